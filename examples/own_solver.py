@@ -1,4 +1,4 @@
-"""Minimise by a method of your own, whose vectors lie beside the weights on the shards.
+"""Minimize by a method of your own, whose vectors lie beside the weights on the shards.
 
 Start a cluster, then this program:
 

@@ -155,7 +155,7 @@ class RequestFailed(ParamserverError):
 
 
 class DeadlineExceeded(RequestFailed):
-    """The answer did not come within the deadline; the text names the peer that owes it."""
+    """The answer did not come within the timeout; the text names the peer that owes it."""
 
 
 class ConnectionLost(RequestFailed):
@@ -171,7 +171,7 @@ class Refused(ParamserverError):
 
 
 class Moved(Refused):
-    """The slice is on another peer, or its chain has another epoch; ``detail`` has the newer entry."""
+    """The slice is on another peer, or its chain has another chain version; ``detail`` has the newer entry."""
 
 
 class NonFinite(Refused):
@@ -183,7 +183,7 @@ class Quarantined(Refused):
 
 
 class StaleSequence(Refused):
-    """A push id is below the window in which repeated pushes are recognised."""
+    """A push id is below the window in which repeated pushes are recognized."""
 
 
 class WrongAttempt(Refused):

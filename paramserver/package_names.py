@@ -13,7 +13,7 @@ from pathlib import Path
 from paramserver.errors import NotReady
 
 DISTRIBUTION = "paramserver"
-PACKAGES = ("kernels", "nodes")
+PACKAGES = ("nodes",)
 OURS = Path(__file__).resolve().parents[1]
 """The folder of our packages."""
 

@@ -1,4 +1,4 @@
-"""Give every test printed seeds, a deadline that dumps stacks, no process left behind, data."""
+"""Give every test printed seeds, a timeout that dumps stacks, no process left behind, data."""
 
 import asyncio
 import faulthandler
@@ -21,15 +21,16 @@ from typing import Any
 import hypothesis
 import numpy as np
 import pytest
-from zookeeper_server.jars import NoZooKeeper
-from zookeeper_server.server import LocalEnsemble
 
-# Seconds that each of a test's phases may take. `@pytest.mark.deadline(seconds)` gives it more.
-DEADLINE = 120.0
-LONG_DEADLINE = 900.0
+from tests.harness.zookeeper.jars import NoZooKeeper
+from tests.harness.zookeeper.server import LocalEnsemble
+
+# Seconds that each of a test's phases may take. `@pytest.mark.timeout(seconds)` gives it more.
+TIMEOUT = 120.0
+LONG_TIMEOUT = 900.0
 # A main thread stuck inside a C call runs no signal handler: after this much more the process ends.
 GRACE = 30.0
-MOST_PROCESSES = 5
+MAX_PROCESSES = 5
 # Inherited by every process that the tests start, so that orphans are found whoever adopted them.
 SESSION_VARIABLE = "PARAMSERVER_TEST_SESSION"
 # Python's own helpers, which live as long as the test process.
@@ -38,7 +39,7 @@ HELPERS = ("multiprocessing.resource_tracker", "multiprocessing.forkserver")
 SEED = pytest.StashKey[int]()
 STDERR = pytest.StashKey[int]()
 
-# A loaded machine must not fail a property for being slow, the deadline above judges that.
+# A loaded machine must not fail a property for being slow, the timeout above judges that.
 hypothesis.settings.register_profile("paramserver", deadline=None, print_blob=True)
 hypothesis.settings.load_profile("paramserver")
 
@@ -48,7 +49,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "deadline(seconds): what each phase of this test may take")
+    config.addinivalue_line("markers", "timeout(seconds): what each phase of this test may take")
     seed: int | None = config.getoption("--seed")
     config.stash[SEED] = config.option.seed = secrets.randbits(32) if seed is None else seed
     # Capturing is suspended here, so this is the terminal's stderr and stays it.
@@ -60,7 +61,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_xdist_auto_num_workers() -> int:
     """Return the processes of ``-n auto``: many tests wait, so one more than cores keeps them busy."""
-    return min(len(os.sched_getaffinity(0)) + 1, MOST_PROCESSES)
+    return min(len(os.sched_getaffinity(0)) + 1, MAX_PROCESSES)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -101,7 +102,7 @@ def _seed_globals(request: pytest.FixtureRequest) -> None:
     random.seed(request.config.stash[SEED])
 
 
-# Deadlines
+# Timeouts
 
 
 class DeadlinePassed(Exception):
@@ -110,24 +111,24 @@ class DeadlinePassed(Exception):
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
-    return (yield from _within_deadline(item, "set-up"))
+    return (yield from _within_timeout(item, "set-up"))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
-    return (yield from _within_deadline(item, "call"))
+    return (yield from _within_timeout(item, "call"))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object]:
-    return (yield from _within_deadline(item, "teardown"))
+    return (yield from _within_timeout(item, "teardown"))
 
 
-def _within_deadline(item: pytest.Item, phase: str) -> Generator[None, object, object]:
-    """Interrupt the phase with all stacks when its deadline passes."""
+def _within_timeout(item: pytest.Item, phase: str) -> Generator[None, object, object]:
+    """Interrupt the phase with all stacks when its timeout passes."""
     __tracebackhide__ = True
-    seconds = LONG_DEADLINE if item.get_closest_marker("long") else DEADLINE
-    if marker := item.get_closest_marker("deadline"):
+    seconds = LONG_TIMEOUT if item.get_closest_marker("long") else TIMEOUT
+    if marker := item.get_closest_marker("timeout"):
         seconds = float(marker.args[0])
     report: list[str] = []
 

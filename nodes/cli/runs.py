@@ -17,13 +17,13 @@ from pydantic import BaseModel, ConfigDict
 from nodes.driver.folder import LOCK_FILE, RUNS, is_at_work
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import AUTH_FILE, RECIPE_FILE
-from nodes.reports.event_log import EVENTS_FILE
-from nodes.reports.result import RESULT_FILE
 from paramserver.base.files import open_file
 from paramserver.base.wording import aligned_columns, counted, say
 from paramserver.checkpoint.files import FOLDER
 from paramserver.config.documents import LARGEST_FILE, Key, leaves, read_document
 from paramserver.errors import ConfigurationError, UserError
+from paramserver.training.events.event_log import EVENTS_FILE
+from paramserver.training.result import RESULT_FILE
 
 TRACES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, FOLDER)
 """A folder with one of these is a run's."""

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from nodes.reports.progress import State, epoch, number, trains, waiting, workers
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import aligned_columns, counted
 from paramserver.cli.operate import operating, place_of
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.cli.tables import TableDocument, describe
+from paramserver.training.events.progress import State, epoch, number, trains, waiting, workers
 from paramserver.transport.tcp.sockets import is_local
 
 if TYPE_CHECKING:

@@ -7,13 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kernels.engine.optimizer import OPTIMIZERS
 from nodes.data.config import column_of
 from nodes.models.file import BEST_FILE, MODEL_FILE, validation_of
 from nodes.recipe.loading import load_recipe, title_of
-from nodes.reports.progress import Progress, in_terminal
-from nodes.reports.progress_lines import Show, open_progress
-from nodes.reports.result import Result
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import counted, hushed, say
 from paramserver.cli.console import at_end
@@ -21,6 +17,10 @@ from paramserver.cli.options import Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
+from paramserver.training.events.progress import Progress, in_terminal
+from paramserver.training.events.progress_lines import Show, open_progress
+from paramserver.training.result import Result
+from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
 if TYPE_CHECKING:
     from nodes.driver.session import TrainingSession

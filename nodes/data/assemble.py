@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.config import Standardise, Task
+from nodes.data.config import Standardize, Task
 from nodes.data.dataset import PIXEL, Dataset
 from nodes.data.sampling import SPLIT, VALIDATION, hold_out
 from nodes.data.schema import Schema
@@ -51,7 +51,7 @@ def assemble(
     outputs: int,
     shape: tuple[int, ...],
     pixels: bool,
-    standardise: Standardise,
+    standardize: Standardize,
     fill: bool = False,
     class_names: tuple[str, ...] = (),
     validation: Rows | float = 0.0,
@@ -62,7 +62,7 @@ def assemble(
 
     ``validation`` is rows of its own, or the share of the training rows to hold out, which
     ``split_seed`` chooses. Pixels are
-    multiplied by ``scale``; others are standardised by the training rows' mean and deviation if asked,
+    multiplied by ``scale``; others are standardized by the training rows' mean and deviation if asked,
     and ``fill`` puts that mean in place of NaN. What is only multiplied stays 8-bit if all of it is;
     else features become float32. Raises DataError if no row is left to train on, or none is held out.
     """
@@ -82,11 +82,11 @@ def assemble(
         )
     parts: list[Any] = [train.x, held.x, test.x]
     if pixels:
-        filled = Transform.fit(train.x, standardise=False, fill=fill)
+        filled = Transform.fit(train.x, standardize=False, fill=fill)
         transform = replace(filled, scale=scale)
     else:
         marks = train.x.marks if isinstance(train.x, TableFeatures) else None
-        transform = Transform.fit(train.x, standardise=standardise, fill=fill, marks=marks)
+        transform = Transform.fit(train.x, standardize=standardize, fill=fill, marks=marks)
     if transform.mean is not None or any(part.dtype != np.uint8 for part in parts):
         parts = [transform.apply(part) for part in parts]
     train_x, validation_x, test_x = (np.ascontiguousarray(part) for part in parts)

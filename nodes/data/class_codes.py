@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 
 from nodes.errors import DataError
 
-MOST_COUNTED = 1000
+MAX_COUNTED = 1000
 
 Key = int | str
 """A class as a file names it: a whole number, or any other text."""
@@ -63,7 +63,7 @@ def number_classes(found: Collection[Key], what: str, classes: int | None) -> Cl
         keys = list(range(classes))
     elif classes is not None and len(keys) > classes:
         raise DataError(f"{what} has {len(keys)} distinct values, data.classes says {classes}")
-    elif classes is None and len(keys) > MOST_COUNTED:
+    elif classes is None and len(keys) > MAX_COUNTED:
         raise DataError(
             f"{what} has {len(keys)} distinct values: give data.classes if these are classes, or set "
             'data.task = "regression"'

@@ -12,7 +12,7 @@ from pydantic import BeforeValidator, Field, Strict, model_validator
 
 from paramserver.config.fields import parse_text
 from paramserver.config.sections import FilePath, Fraction, Section, fault
-from paramserver.spec.run import MOST_EXAMPLES
+from paramserver.spec.run import MAX_EXAMPLES
 
 Source = Literal[
     "digits", "iris", "mnist", "csv", "jsonl", "parquet", "npz", "images", "libsvm", "text"
@@ -20,7 +20,7 @@ Source = Literal[
 Task = Literal["classification", "regression"]
 
 Missing = Literal["refuse", "mean", "drop"]
-Standardise = bool | Literal["min_max"]
+Standardize = bool | Literal["min_max"]
 Shifts = Literal["training", "all"]
 
 SUFFIXES: dict[str, Source] = {
@@ -58,7 +58,7 @@ def _header(value: object) -> object:
     return value
 
 
-def _standardise(value: object) -> object:
+def _standardize(value: object) -> object:
     if value != "min_max" and not isinstance(value, bool):
         raise ValueError(f'must be true, false or "min_max", not {value!r}')
     return value
@@ -154,8 +154,8 @@ class DataConfig(Section):
     rows left to train on, ``validation`` is the share to watch training by (none unless given), or
     ``validation_path`` a file of such rows, for "mnist" a folder or file of images with its labels.
     Which rows are held out depends on ``split_seed`` alone.
-    ``standardise`` brings each feature to mean 0 and variance 1 over the training rows, or with
-    "min_max" to 0..1, and ``standardise_target`` the numbers that a regression learns; predictions
+    ``standardize`` brings each feature to mean 0 and variance 1 over the training rows, or with
+    "min_max" to 0..1, and ``standardize_target`` the numbers that a regression learns; predictions
     are in the target's own units all the same. ``pixels`` are divided by 255 instead; unless given,
     these are images whose numbers are whole, from 0 to 255, and not all below 128. ``image_size`` is
     the height and width to which all images of a folder are brought. ``shifts`` adds each image moved
@@ -186,7 +186,7 @@ class DataConfig(Section):
     validation: Fraction = 0.0
     validation_path: FilePath | None = None
     split_seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
-    standardise: Annotated[Standardise, BeforeValidator(_standardise)] = True
+    standardize: Annotated[Standardize, BeforeValidator(_standardize)] = True
     pixels: bool | None = None
     image_size: Size | None = None
     shifts: Shifts | None = None
@@ -197,9 +197,9 @@ class DataConfig(Section):
     delimiter: Annotated[str, BeforeValidator(_delimiter)] | None = None
     decimal: Literal[".", ","] | None = None
     encoding: Annotated[str, BeforeValidator(_encoding)] | None = None
-    standardise_target: bool = True
+    standardize_target: bool = True
     context: Annotated[int, Field(gt=0, le=1 << 16)] | None = None
-    windows: Annotated[int, Field(gt=0, le=MOST_EXAMPLES)] | None = None
+    windows: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)] | None = None
     task: Task = "classification"
 
     @model_validator(mode="after")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from kernels.engine.philox import counters, philox4x32
+from paramserver_kernels.engine.philox import counters, philox4x32
 
 # Upper halves of the 128-bit counter, so that no two uses of one seed share words.
 EPOCHS = 1

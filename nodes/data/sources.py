@@ -20,7 +20,7 @@ from nodes.data.readers.mnist import load_mnist
 from nodes.data.readers.npz import load_npz
 from nodes.data.readers.tables import load_table
 from nodes.data.text.reader import load_text
-from nodes.data.transforms.reproduction import reproducing
+from nodes.data.transforms.reconstruction import reproducing
 from nodes.data.transforms.shifts import add_shifts
 from nodes.data.transforms.target import TargetScale
 from nodes.errors import DataError
@@ -39,8 +39,8 @@ def load_dataset(config: DataConfig) -> Dataset:
         dataset = add_shifts(dataset, config.shifts)
     if config.reproduce:
         return reproducing(dataset)
-    if config.task == "regression" and config.standardise_target:
-        return _standardise_target(dataset)
+    if config.task == "regression" and config.standardize_target:
+        return _standardize_target(dataset)
     return dataset
 
 
@@ -73,7 +73,7 @@ def _missing(path: Path, root: Path | None) -> str:
     return f"{name}: no such file here: set PARAMSERVER_DATA to the folder that has {name.parent}/"
 
 
-def _standardise_target(dataset: Dataset) -> Dataset:
+def _standardize_target(dataset: Dataset) -> Dataset:
     """Bring a regression's targets to the scale of its training rows."""
     scale = TargetScale.fit(dataset.train_y)
     return replace(
@@ -126,7 +126,7 @@ def _classification(
         outputs=int(rows.y.max()) + 1,
         shape=shape,
         pixels=config.pixels if config.pixels is not None else pixels,
-        standardise=config.standardise,
+        standardize=config.standardize,
         split_seed=config.split_seed,
         class_names=names,
         validation=config.validation,

@@ -9,10 +9,10 @@ from pathlib import Path
 from nodes.driver.driver import Driver
 from nodes.driver.plan import Plan, Resume
 from nodes.driver.resume import read
-from nodes.reports.result import Result
 from paramserver.base.wording import say
 from paramserver.checkpoint.files import FOLDER, folders, load_latest
 from paramserver.errors import BadCheckpoint, SlicesLost
+from paramserver.training.result import Result
 
 RESTARTS = 3
 """How often a run on peers of its own goes on by itself, unless ``train.restart`` says otherwise."""

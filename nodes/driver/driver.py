@@ -12,12 +12,9 @@ from pathlib import Path
 from nodes.driver.plan import Plan, Resume
 from nodes.driver.saver import RunSaver
 from nodes.driver.solving.run import Solving
-from nodes.reports.progress import State
-from nodes.reports.result import Result
 from nodes.reports.run_metrics import add_metrics
-from nodes.reports.run_page import missing_peers
 from paramserver.base.clock import AwakeClock
-from paramserver.base.timing import PROBE_DEADLINE
+from paramserver.base.timing import PROBE_TIMEOUT
 from paramserver.base.waiting import first_error
 from paramserver.base.wording import counted, say
 from paramserver.client.retry import SCHEDULER_AWAY
@@ -34,6 +31,9 @@ from paramserver.errors import (
 )
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
+from paramserver.training.events.progress import State
+from paramserver.training.events.run_page import missing_peers
+from paramserver.training.result import Result
 from paramserver.wire.messages.cluster import Probe
 from paramserver.wire.messages.scheduler import Drive, StopRun
 
@@ -82,8 +82,8 @@ class Driver:
         self._solver: asyncio.Task[None] | None = None
         self.begun = False
         """True if the scheduler has answered once."""
-        self._deadline = spec.deadline
-        self._awake = AwakeClock(time.monotonic(), 2 * spec.deadline)
+        self._timeout = spec.timeout
+        self._awake = AwakeClock(time.monotonic(), 2 * spec.timeout)
 
     def __repr__(self) -> str:
         return f"<Driver of {self._spec.name}>"
@@ -95,7 +95,7 @@ class Driver:
         plan = replace(self.plan, resume=resume, weights=weights)
         spec = plan.spec(
             workers=before.workers,
-            parts=before.table.parts,
+            microbatches=before.table.microbatches,
             min_workers=before.min_workers,
             min_shards=before.min_shards,
         )
@@ -116,7 +116,7 @@ class Driver:
     def stop(self, reason: str) -> None:
         """End the run in good order: the next request asks the scheduler for it.
 
-        If the run is out of reach, it has one more deadline to answer.
+        If the run is out of reach, it has one more timeout to answer.
         """
         self._stop_asked = reason
         self._limit_silence()
@@ -139,7 +139,7 @@ class Driver:
 
         Raises:
             SlicesLost: the last copy of some slices is gone.
-            TryAgain: the run was out of reach for ``lost_after`` seconds, or when it was to stop.
+            TryAgain: the run was out of reach for ``recovery_timeout`` seconds, or when it was to stop.
             ParamserverError: the run failed.
         """
         await self._publish()
@@ -177,12 +177,12 @@ class Driver:
 
     def _patience(self) -> float:
         """Return the seconds for which peers out of reach are waited for at the run's end."""
-        return self._spec.lost_after if not self.stopping else 0.0
+        return self._spec.recovery_timeout if not self.stopping else 0.0
 
     async def _end_solver(self, solver: asyncio.Task[None], state: State) -> None:
         """Let the solver of a run that is over bring its best weights, if they will be kept."""
         if state["status"] != "failed" or state["exit_code"] == TryAgain.exit_code:
-            _, late = await asyncio.wait((solver,), timeout=self._spec.lost_after)
+            _, late = await asyncio.wait((solver,), timeout=self._spec.recovery_timeout)
             if late:
                 log.warning(
                     "the solver's best weights did not come: those of a later trial are kept"
@@ -240,7 +240,7 @@ class Driver:
                 raise
             raise TryAgain(
                 f"run {self._spec.name} was to stop, but a peer that it needs did not answer within "
-                f"{self._deadline:g} s: its last steps are lost"
+                f"{self._timeout:g} s: its last steps are lost"
             ) from None
         finally:
             self._limit = None
@@ -263,11 +263,11 @@ class Driver:
                     await self._peer.links.request(
                         address,
                         StopRun(run=self._spec.name, reason=self._stop_asked),
-                        deadline=self._deadline,
+                        timeout=self._timeout,
                     )
                     stopping = True
                 directive = await self._peer.links.request(
-                    address, Drive(run=self._spec.name, after=serial), deadline=self._deadline
+                    address, Drive(run=self._spec.name, after=serial), timeout=self._timeout
                 )
                 if directive.attempt != self._spec.attempt:
                     raise UnknownTable(f"run {self._spec.name} is still at an earlier attempt")
@@ -315,7 +315,7 @@ class Driver:
         for holder in dict.fromkeys(one for chain in chains for one in chain.members):
             try:
                 found = await self._peer.links.request(
-                    holder.address, Probe(), deadline=PROBE_DEADLINE
+                    holder.address, Probe(), timeout=PROBE_TIMEOUT
                 )
             except ParamserverError:
                 found = None
@@ -366,13 +366,13 @@ class Driver:
             self._kinds = frozenset()
 
     def _count_idle(self, state: State) -> None:
-        """Report once if there are more workers than a step has parts: some have no work."""
-        there, parts = len(state["workers"]), self._spec.table.parts
-        if state["consistency"] == "bsp" and there > parts and not self._told_idle:
+        """Report once if there are more workers than a step has microbatches: some have no work."""
+        there, microbatches = len(state["workers"]), self._spec.table.microbatches
+        if state["consistency"] == "bsp" and there > microbatches and not self._told_idle:
             self._told_idle = True
-            has = f"{counted(there, 'worker')}, and {counted(parts, 'part')} in each step"
+            has = f"{counted(there, 'worker')}, and {counted(microbatches, 'microbatch')} in each step"
             say(
-                f"{has}: the others wait; a new run with `--set train.parts={there}` has work for all"
+                f"{has}: the others wait; a new run with `--set train.microbatches={there}` has work for all"
             )
 
     async def _look_for_outcome(self) -> None:
@@ -386,7 +386,7 @@ class Driver:
             raise self._failure(outcome)
 
     def _since_when(self, since: float | None, error: ParamserverError) -> float:
-        """Return since when the run is out of reach; give up after ``lost_after`` seconds of it.
+        """Return since when the run is out of reach; give up after ``recovery_timeout`` seconds of it.
 
         Time in which this process stood still does not count.
         """
@@ -401,20 +401,20 @@ class Driver:
         self._out_of_reach |= self.begun
         if self._out_of_reach and not self._said_so and now - began >= SAID_AFTER:
             self._said_so = True
-            left = self._spec.lost_after if self._stop_asked is None else self._deadline
+            left = self._spec.recovery_timeout if self._stop_asked is None else self._timeout
             log.warning("run %s is out of reach, trying for %g s: %s", self._spec.name, left, error)
         self._limit_silence()
-        if now - began > self._spec.lost_after:
+        if now - began > self._spec.recovery_timeout:
             raise TryAgain(
                 f"run {self._spec.name} was out of reach for {now - began:.0f} s: {error}"
             ) from error
         return began
 
     def _limit_silence(self) -> None:
-        """Let a run that is to stop, and is out of reach, end after one more deadline."""
+        """Let a run that is to stop, and is out of reach, end after one more timeout."""
         late = self._stop_asked is not None and self._out_of_reach
         if late and self._limit is not None and self._limit.when() is None:
-            self._limit.reschedule(asyncio.get_running_loop().time() + self._deadline)
+            self._limit.reschedule(asyncio.get_running_loop().time() + self._timeout)
 
     def _reached(self) -> None:
         if self._out_of_reach:

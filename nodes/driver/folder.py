@@ -9,9 +9,9 @@ import shlex
 from pathlib import Path
 
 from nodes.models.file import MODEL_FILE
-from nodes.reports.result import RESULT_FILE
 from paramserver.checkpoint.files import FOLDER, Checkpoint
 from paramserver.errors import UserError
+from paramserver.training.result import RESULT_FILE
 
 RUNS = Path("runs")
 LOCK_FILE = ".lock"

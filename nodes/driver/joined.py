@@ -13,14 +13,14 @@ from nodes.driver.driver import Driver, StateListener
 from nodes.driver.folder import folder_of
 from nodes.driver.local_peers import peer_config
 from nodes.driver.plan import Plan
-from nodes.reports.result import Result
-from nodes.reports.run_page import RunPage, missing_peers
 from paramserver.base.identity import new_identity
 from paramserver.base.wording import counted, say
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
+from paramserver.training.events.run_page import RunPage, missing_peers
+from paramserver.training.result import Result
 
 FIRST_LOOK = 0.5
 SAID_EVERY = 10.0
@@ -40,7 +40,7 @@ async def train_joined(
     Waits for ``cluster.min_workers`` workers and one shard; the cluster outlasts the run.
 
     Raises:
-        NotReady: they were not there within ``lost_after`` seconds.
+        NotReady: they were not there within ``recovery_timeout`` seconds.
     """
     cluster = plan.recipe.cluster
     config = peer_config(plan.recipe)
@@ -96,7 +96,7 @@ async def _gather(peer: Peer, plan: Plan) -> None:
     """Wait until the cluster of a peer has the workers and the shard that a run needs.
 
     Raises:
-        NotReady: they were not there within ``cluster.lost_after`` seconds.
+        NotReady: they were not there within ``cluster.recovery_timeout`` seconds.
     """
     members, cluster = peer.coordinator.members, plan.recipe.cluster
 
@@ -106,12 +106,14 @@ async def _gather(peer: Peer, plan: Plan) -> None:
     def enough() -> bool:
         return there("worker") >= cluster.min_workers and there("shard") > 0
 
-    until = asyncio.get_running_loop().time() + cluster.lost_after
+    until = asyncio.get_running_loop().time() + cluster.recovery_timeout
     patience = FIRST_LOOK
     while not await peer.coordinator.changes.until(enough, patience):
         left = until - asyncio.get_running_loop().time()
         lacks, remedy = missing(plan, there("worker"), there("shard"))
         if left <= 0:
-            raise NotReady(f"{lacks} after {cluster.lost_after:g} s (cluster.lost_after): {remedy}")
+            raise NotReady(
+                f"{lacks} after {cluster.recovery_timeout:g} s (cluster.recovery_timeout): {remedy}"
+            )
         say(f"{lacks}: waiting for {left:.0f} s at most; {remedy}")
         patience = min(left, SAID_EVERY)

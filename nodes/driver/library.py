@@ -7,7 +7,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from kernels.errors import KernelError
 from nodes.data.dataset import Dataset
 from nodes.data.readers.arrays import ARRAYS_FILE, InMemory, write_arrays
 from nodes.data.schema import Schema
@@ -21,12 +20,13 @@ from nodes.recipe.keys import Recipe, TrainConfig
 from nodes.recipe.loading import load_recipe, path_of, title_of
 from nodes.reports.evaluation import Labelled, measure_model
 from nodes.reports.notebook import as_html, said_as_in_notebooks
-from nodes.reports.progress_lines import Show, open_progress
-from nodes.reports.result import Result
 from paramserver.base.wording import counted, did_you_mean, hushed
 from paramserver.config.fields import keys_of, section_at
 from paramserver.config.layers import COMMAND_LINE
 from paramserver.errors import ConfigurationError, NotReady, UserError
+from paramserver.training.events.progress_lines import Show, open_progress
+from paramserver.training.result import Result
+from paramserver_kernels.errors import KernelError
 
 SHORT = {
     "label": "data.label",

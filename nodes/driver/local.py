@@ -10,18 +10,18 @@ from nodes.driver.attempts import RESTARTS, drive
 from nodes.driver.driver import Driver, StateListener
 from nodes.driver.local_peers import LocalPeers, loopback_of
 from nodes.driver.plan import Plan
-from nodes.reports.progress import State
-from nodes.reports.result import Result
-from nodes.reports.run_page import RunPage
 from paramserver.base.identity import new_identity
 from paramserver.base.wording import say
 from paramserver.config.sections import ClusterConfig, PeerConfig, StatusConfig
 from paramserver.errors import ParamserverError, TryAgain, error_class
 from paramserver.launch.children import Child
-from paramserver.launch.lifeline import Handover
+from paramserver.launch.lifeline import BootstrapInfo
 from paramserver.launch.presence import announced
 from paramserver.launch.replacement import Replacer
 from paramserver.peer.peer import Peer
+from paramserver.training.events.progress import State
+from paramserver.training.events.run_page import RunPage
+from paramserver.training.result import Result
 
 
 class ChildMonitor:
@@ -78,7 +78,7 @@ async def train_locally(
     own = PeerConfig(
         cluster=ClusterConfig(
             name=cluster.name,
-            deadline=cluster.deadline,
+            timeout=cluster.timeout,
             session_timeout=cluster.session_timeout,
             host=loopback_of(cluster),
         ),
@@ -91,7 +91,7 @@ async def train_locally(
         peers.children as children,
         Replacer(children) as replacer,
     ):
-        children.hand_over(Handover(secret.hex(), peer.address))
+        children.hand_over(BootstrapInfo(secret.hex(), peer.address))
         spec = plan.spec(
             workers=cluster.worker_count,
             min_workers=cluster.worker_count,

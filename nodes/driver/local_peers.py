@@ -6,13 +6,13 @@ import os
 from dataclasses import dataclass
 from itertools import cycle
 
-from kernels.device.choice import gpus
 from nodes.recipe.keys import Recipe
 from paramserver.base.wording import counted, say
 from paramserver.config.address import is_loopback
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import UserError
 from paramserver.launch.children import Children, core_shares
+from paramserver_kernels.device.choice import gpus
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 LOOPBACK = "127.0.0.1"
@@ -86,7 +86,7 @@ def start_peers(children: Children, recipe: Recipe) -> frozenset[str]:
     common = [
         f"--set=cluster.name={cluster.name}",
         f"--set=cluster.host={loopback_of(cluster)}",
-        f"--set=cluster.deadline={cluster.deadline}",
+        f"--set=cluster.timeout={cluster.timeout}",
         f"--set=cluster.session_timeout={cluster.session_timeout}",
         f"--set=cluster.replicas={cluster.replicas}",
     ]

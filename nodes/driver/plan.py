@@ -17,15 +17,15 @@ from nodes.recipe.loading import AUTH_FILE
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import FOLDER, Checkpoint, folders
 from paramserver.client.capture import TableState
-from paramserver.config.sections import MOST_PARTS
+from paramserver.config.sections import MAX_MICROBATCHES
 from paramserver.errors import ConfigurationError
 from paramserver.spec.run import EarlyStoppingSpec, PretrainedLayer, RunSpec
 from paramserver.spec.table import Combine, Optimizer, TableSpec
 
 ADDED = Optimizer(name="sgd", learning_rate=1.0)
 """The table's optimizer if workers train locally: it subtracts their pushes from the weights."""
-PARTS_OF_PASS = 4
-"""Parts of a solver's pass for each worker: quick workers share those that a slow one does not do."""
+MICROBATCHES_OF_PASS = 4
+"""Microbatches of a solver's pass for each worker: quick workers share those that a slow one does not do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,17 +65,19 @@ class Plan:
     weights: Floats | None = None
 
     def spec(
-        self, *, workers: int, min_workers: int, min_shards: int, parts: int | None = None
+        self, *, workers: int, min_workers: int, min_shards: int, microbatches: int | None = None
     ) -> RunSpec:
         """Return what the cluster is told; ``workers`` is how many the run starts with.
 
-        The ``parts`` of a clock are given if an earlier attempt had some. If the run resumes, the
-        checkpoint decides what must stay as it was: seed, data, table, parts.
+        The ``microbatches`` of a step are given if an earlier attempt had some. If the run resumes, the
+        checkpoint decides what must stay as it was: seed, data, table, microbatches.
         """
         if self.resume is None:
-            return self._fresh(self._parts(workers, parts), workers, min_workers, min_shards)
+            return self._fresh(
+                self._microbatches(workers, microbatches), workers, min_workers, min_shards
+            )
         old = self.resume.checkpoint.spec
-        spec = self._fresh(old.table.parts, workers, min_workers, min_shards)
+        spec = self._fresh(old.table.microbatches, workers, min_workers, min_shards)
         new = (
             "staleness",
             "local",
@@ -86,8 +88,8 @@ class Plan:
             "workers",
             "min_workers",
             "min_shards",
-            "deadline",
-            "lost_after",
+            "timeout",
+            "recovery_timeout",
             "recipe",
         )
         return old.model_copy(
@@ -125,19 +127,19 @@ class Plan:
             command += ["--set", one] if one.partition("=")[0] not in given else []
         return shlex.join([*command, *options])
 
-    def _parts(self, workers: int, before: int | None) -> int:
-        """Return how many parts a clock has; ``before`` is the number of an earlier attempt."""
+    def _microbatches(self, workers: int, before: int | None) -> int:
+        """Return how many microbatches a step has; ``before`` is the number of an earlier attempt."""
         train = self.recipe.train
         if self.recipe.consistency != "bsp":
             return 1
-        if train.parts is not None or before is not None:
-            return train.parts or before or 1
+        if train.microbatches is not None or before is not None:
+            return train.microbatches or before or 1
         if train.solver is None:
             return workers
-        most = min(MOST_PARTS, _even(self.dataset.examples, train.batch_size))
-        return min(PARTS_OF_PASS * workers, most)
+        most = min(MAX_MICROBATCHES, _even(self.dataset.examples, train.batch_size))
+        return min(MICROBATCHES_OF_PASS * workers, most)
 
-    def _fresh(self, parts: int, workers: int, min_workers: int, min_shards: int) -> RunSpec:
+    def _fresh(self, microbatches: int, workers: int, min_workers: int, min_shards: int) -> RunSpec:
         recipe = self.recipe
         train = recipe.train
         bsp = recipe.consistency == "bsp"
@@ -147,23 +149,23 @@ class Plan:
                     'model.layers: batch_norm needs consistency = "bsp": late changes of its running '
                     "moments add up; layer_norm has none"
                 )
-            if train.batch_size < 2 * parts:
+            if train.batch_size < 2 * microbatches:
                 raise ConfigurationError(
-                    f"train.batch_size: {train.batch_size} in {parts} parts leaves batch_norm single "
-                    f"examples: set {2 * parts} or more, or fewer train.parts"
+                    f"train.batch_size: {train.batch_size} in {microbatches} microbatches leaves batch_norm single "
+                    f"examples: set {2 * microbatches} or more, or fewer train.microbatches"
                 )
         optimizer, epochs = train.make_optimizer(), train.epochs
         layers: tuple[PretrainedLayer, ...] = ()
         if self.pretraining is not None:
-            updates = -(-self.dataset.examples // (train.batch_size * train.period))
+            updates = -(-self.dataset.examples // (train.batch_size * train.local_steps))
             optimizer = self.pretraining.schedule(optimizer, updates)
             epochs += self.pretraining.epochs
             layers = self.pretraining.layers()
             chains = [one.chains.shape[0] for one in self.pretraining.machines if one.chains]
-            if min(chains, default=parts) < parts:
+            if min(chains, default=microbatches) < microbatches:
                 raise ConfigurationError(
-                    f"pretrain.chains: {chains[0]} cannot be shared by the {parts} parts of a clock: "
-                    "set more chains, or train.parts"
+                    f"pretrain.chains: {chains[0]} cannot be shared by the {microbatches} microbatches of a step: "
+                    "set more chains, or train.microbatches"
                 )
         local = optimizer if recipe.mode in ("delta", "average") else None
         solves = train.solver is not None
@@ -175,7 +177,7 @@ class Plan:
                 size=self.model.size,
                 optimizer=optimizer if local is None and not solves else ADDED,
                 consistency=recipe.consistency,
-                parts=parts,
+                microbatches=microbatches,
                 combine="solver" if solves else combine,
                 state=self.model.state,
             ),
@@ -183,9 +185,11 @@ class Plan:
             batch_size=_even(self.dataset.examples, train.batch_size)
             if solves
             else train.batch_size,
-            period=train.period if not solves else 1,
+            local_steps=train.local_steps if not solves else 1,
             local=local,
-            pull_every=(train.pull_every or train.period) if recipe.mode == "downpour" else None,
+            pull_every=(train.pull_every or train.local_steps)
+            if recipe.mode == "downpour"
+            else None,
             epochs=epochs,
             pretraining=layers,
             examples=self.dataset.examples,
@@ -197,8 +201,8 @@ class Plan:
             workers=workers,
             min_workers=min_workers,
             min_shards=min_shards,
-            deadline=recipe.cluster.deadline,
-            lost_after=recipe.cluster.lost_after,
+            timeout=recipe.cluster.timeout,
+            recovery_timeout=recipe.cluster.recovery_timeout,
             resumed=self.weights is not None,
             recipe=recipe.dump(),
         )

@@ -38,7 +38,7 @@ from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
 
 TOPOLOGY = ("peers", "shards", "workers")
 DECIDED = (
-    *("seed", "table", "staleness", "period", "local", "pull_every"),
+    *("seed", "table", "staleness", "local_steps", "local", "pull_every"),
     *("examples", "test_examples", "validation_examples"),
 )
 """The parts of a run's specification that its recipe and its data decide."""
@@ -86,7 +86,9 @@ def read(checkpoint: Checkpoint, plan: Plan, output: Path) -> Resume:
         )
     before = Recipe.model_validate(_recipe(checkpoint))
     stored = replace(plan, recipe=before)
-    fresh = stored.spec(workers=1, parts=spec.table.parts, min_workers=1, min_shards=1)
+    fresh = stored.spec(
+        workers=1, microbatches=spec.table.microbatches, min_workers=1, min_shards=1
+    )
     if spec.data_fingerprint != fresh.data_fingerprint:
         raise BadCheckpoint(
             f"checkpoint {checkpoint.folder}: the run trained on other data (fingerprint "
@@ -117,7 +119,7 @@ def read(checkpoint: Checkpoint, plan: Plan, output: Path) -> Resume:
 def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, object]) -> Recipe:
     """Return the recipe of a checkpoint's run, overridden by command line and environment.
 
-    Seed, data, model, mode, optimizer and parts stay the run's. If the command line asks for local
+    Seed, data, model, mode, optimizer and microbatches stay the run's. If the command line asks for local
     peers, the run leaves its ZooKeeper.
 
     Raises:

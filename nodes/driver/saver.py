@@ -13,14 +13,13 @@ from typing import Any
 
 from nodes.driver.best_model import BEFORE, bring_best, hold_best, link, link_best
 from nodes.driver.folder import folder_of
-from nodes.driver.outlook import LARGEST, try_weights
 from nodes.driver.plan import Plan
+from nodes.driver.sanity_checks import LARGEST, try_weights
 from nodes.driver.solving.run import Solving
 from nodes.models.file import BEST_FILE, MODEL_FILE, validation_of, write_model
-from nodes.reports.result import RESULT_FILE, Result
 from paramserver.base.arrays import Floats
 from paramserver.base.clock import AwakeClock
-from paramserver.base.timing import SHORTEST_PAUSE
+from paramserver.base.timing import MIN_PAUSE
 from paramserver.checkpoint.checkpointer import Checkpointer, Snapshot
 from paramserver.checkpoint.files import FOLDER, folders
 from paramserver.client.capture import CaptureClient
@@ -29,6 +28,7 @@ from paramserver.errors import NotReady, ParamserverError, RequestFailed, TryAga
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.early_stopping import exploded
 from paramserver.spec.run import RunSpec
+from paramserver.training.result import RESULT_FILE, Result
 from paramserver.wire.messages.scheduler import Best, CheckpointMade, Kept
 
 log = logging.getLogger(__name__)
@@ -50,14 +50,14 @@ class RunSaver:
         self._spec = spec
         self._peer = peer
         self._output = output
-        self._deadline = spec.deadline
+        self._timeout = spec.timeout
         self._client = CaptureClient(
             peer.bulk_links,
             peer.maps,
             spec.table_name,
             spec.attempt,
             peer.me,
-            deadline=spec.deadline,
+            timeout=spec.timeout,
         )
         self._checkpointer = Checkpointer(
             spec,
@@ -121,7 +121,7 @@ class RunSaver:
             error=fault,
         )
         try:
-            await self._peer.links.request(self._scheduler(), made, deadline=self._deadline)
+            await self._peer.links.request(self._scheduler(), made, timeout=self._timeout)
         except ParamserverError as error:
             log.debug("the scheduler was not told of the checkpoint: %s", error)
 
@@ -166,13 +166,13 @@ class RunSaver:
 
     async def keep_best(self, best: Best) -> None:
         """Write the weights that the last validation found best; the run waits for that."""
-        number, clock, found = best
+        number, step, found = best
         if number == self._best_kept:
             return
         copy = PulledTable(self._spec.table.size)
-        if not await self._client.pull_into(copy, clock=clock, deadline=self._deadline):
+        if not await self._client.pull_into(copy, step=step, timeout=self._timeout):
             return
-        if clock is not None and not copy.is_of(clock):
+        if step is not None and not copy.is_of(step):
             log.warning("the best model is not kept: the run went on before it was pulled")
             return
         try:
@@ -186,7 +186,7 @@ class RunSaver:
         except NotReady as error:
             log.warning("the best model is not kept: %s", error)
         await self._peer.links.request(
-            self._scheduler(), Kept(run=self._spec.name, number=number), deadline=self._deadline
+            self._scheduler(), Kept(run=self._spec.name, number=number), timeout=self._timeout
         )
         self._best_kept = number
 
@@ -198,7 +198,7 @@ class RunSaver:
         Raises:
             TryAgain: they did not come back.
         """
-        awake = AwakeClock(time.monotonic(), 2 * self._deadline)
+        awake = AwakeClock(time.monotonic(), 2 * self._timeout)
         began, told = time.monotonic(), False
         while True:
             try:
@@ -210,7 +210,7 @@ class RunSaver:
                 if not told:
                     log.warning("waiting for the run's last weights: %s", error)
                 told = True
-                await asyncio.sleep(SHORTEST_PAUSE)
+                await asyncio.sleep(MIN_PAUSE)
         try:
             await self._keep_model(snapshot)
             result.model_file = str(self._output / MODEL_FILE)

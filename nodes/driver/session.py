@@ -10,23 +10,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kernels.device.choice import choose
-from kernels.errors import KernelError
 from nodes.data import load_dataset
 from nodes.data.schema import Schema
 from nodes.driver.folder import RunFolder, folder_of, home_of
 from nodes.driver.local_peers import LocalPeers, peer_config, start_peers
-from nodes.driver.outlook import check_data, remedy_after_divergence, untrained_loss
 from nodes.driver.plan import Plan, name_run
 from nodes.driver.resume import changes, read
+from nodes.driver.sanity_checks import check_data, remedy_after_divergence, untrained_loss
 from nodes.driver.solving.checks import check_solver
-from nodes.models.adoption import adopt
+from nodes.models.warm_start import adopt
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.keys import Recipe
 from nodes.recipe.loading import RECIPE_FILE
-from nodes.reports.history import History, earlier_epochs
-from nodes.reports.progress import Progress, State
-from nodes.reports.result import RESULT_FILE, Result
 from paramserver.base.files import write_whole
 from paramserver.base.line_writer import said_aside
 from paramserver.base.wording import counted, say
@@ -36,11 +31,16 @@ from paramserver.config.documents import as_toml
 from paramserver.config.secrets import read_secret
 from paramserver.errors import ConfigurationError, NotReady, ParamserverError, error_class
 from paramserver.launch.children import Children
+from paramserver.training.events.history import History, earlier_epochs
+from paramserver.training.events.progress import Progress, State
+from paramserver.training.result import RESULT_FILE, Result
 from paramserver.wire.messages.run_document import Validations
+from paramserver_kernels.device.choice import choose
+from paramserver_kernels.errors import KernelError
 
 if TYPE_CHECKING:
     from nodes.driver.driver import Driver
-    from nodes.reports.run_page import RunPage
+    from paramserver.training.events.run_page import RunPage
 
 
 RECIPE_HEAD = "# The recipe of run "
@@ -210,7 +210,7 @@ class TrainingSession:
             say(f"device: {info}")
         say(repr(plan.dataset))
         if plan.dataset.schema.target is not None:
-            notes.append("losses are of the standardised target: always answering its mean gives 1")
+            notes.append("losses are of the standardized target: always answering its mean gives 1")
         for note in notes:
             say(note)
         before, epochs = pretraining.epochs, pretraining.epochs + recipe.train.epochs
@@ -239,8 +239,8 @@ class TrainingSession:
         # Imported late: the run's own peers start meanwhile.
         from nodes.driver.joined import train_joined
         from nodes.driver.local import train_locally
-        from nodes.reports.event_log import EVENTS_FILE, EventLog
-        from nodes.reports.run_page import RunPage
+        from paramserver.training.events.event_log import EVENTS_FILE, EventLog
+        from paramserver.training.events.run_page import RunPage
 
         self._task = asyncio.current_task()
         page = self._page = RunPage(result)

@@ -13,9 +13,9 @@ from contextvars import copy_context
 from types import FrameType
 
 from nodes.driver.session import TrainingSession
-from nodes.reports.progress import Progress
 from paramserver.base.loop import run_loop
 from paramserver.cli.signals import StopRequests
+from paramserver.training.events.progress import Progress
 
 
 class _SessionRun:

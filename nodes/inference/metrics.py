@@ -39,7 +39,7 @@ def figures(schema: Schema, tally: Tally) -> dict[str, object]:
     - ``mcc``: Matthews' correlation coefficient, 0 if all rows have one class or are taken for one;
     - ``roc_auc``: the area under the ROC curve, with more than two classes the mean over each class
       against the rest. Classes without rows are left out, where scikit-learn has no result. None if
-      only one class has rows, or for more outputs than `nodes.inference.tally.MOST_SCORES`;
+      only one class has rows, or for more outputs than `nodes.inference.tally.MAX_SCORES`;
     - ``majority``: the ``name`` of the most frequent class of these rows, and the ``accuracy`` of
       always answering it;
     - ``classes``: for each its ``name``, the ``rows`` of it, ``precision``, ``recall`` and ``f1``;

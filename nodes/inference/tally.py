@@ -22,7 +22,7 @@ from paramserver.base.arrays import Doubles, Floats
 
 TOP = 5
 """The largest outputs among which the label's may be, for top-k accuracy."""
-MOST_SCORES = 1 << 22
+MAX_SCORES = 1 << 22
 """Outputs that are kept for ROC-AUC: rows times classes. Beyond it there is none."""
 AT_ONCE = 1 << 22
 """Outputs that are counted at once."""
@@ -39,7 +39,7 @@ class Tally:
     In a classification ``sums`` are the exact sum of the losses, and how many labels are among the
     `TOP` largest outputs. ``pairs`` are the true class times the number of classes plus the predicted
     one, ascending, and ``counts`` how often each came. ``scores`` are the outputs [rows, classes] and
-    ``labels`` the true classes [rows], both without rows beyond `MOST_SCORES` outputs.
+    ``labels`` the true classes [rows], both without rows beyond `MAX_SCORES` outputs.
 
     In a regression ``sums`` are four exact sums for each target: of the targets and of their squares,
     of the errors' squares and of their absolute values. The others are empty.
@@ -71,7 +71,7 @@ def count(
         return merge([_targets(outputs.astype(np.float64), answers.astype(np.float64))])
     whole = outputs.size if examples is None else examples * schema.positions * schema.outputs
     outputs, answers = outputs.reshape(-1, schema.outputs), answers.reshape(-1)
-    step, keep = max(1, AT_ONCE // schema.outputs), whole <= MOST_SCORES
+    step, keep = max(1, AT_ONCE // schema.outputs), whole <= MAX_SCORES
     return merge(
         [
             _classes(outputs[start : start + step], answers[start : start + step], keep)
@@ -88,7 +88,7 @@ def merge(parts: Sequence[Tally]) -> Tally:
     np.add.at(counts, places, np.concatenate([part.counts for part in parts]))
     scores, labels = parts[0].scores[:0], parts[0].labels[:0]
     kept = all(len(part.labels) == part.rows for part in parts)
-    if kept and rows * scores.shape[1] <= MOST_SCORES:
+    if kept and rows * scores.shape[1] <= MAX_SCORES:
         scores = np.concatenate([part.scores for part in parts])
         labels = np.concatenate([part.labels for part in parts])
     sums = tuple(map(sum, zip(*(part.sums for part in parts), strict=True)))

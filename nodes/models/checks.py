@@ -64,7 +64,7 @@ def check_outputs(model: Model) -> None:
 
 
 def check_learning(model: Model) -> None:
-    """Refuse a model that cannot learn, or through whose frozen normalisation a gradient must pass.
+    """Refuse a model that cannot learn, or through whose frozen normalization a gradient must pass.
 
     Raises:
         ModelError: the text names the layer.
@@ -96,7 +96,7 @@ def check_data(model: Model, dataset: Dataset) -> None:
         if schema.target is not None:
             raise ModelError(
                 "model.loss: binary_cross_entropy takes targets from 0 to 1 as they are: set "
-                "data.standardise_target = false"
+                "data.standardize_target = false"
             )
         start = 0
         for head in model.heads:
@@ -117,8 +117,8 @@ def check_data(model: Model, dataset: Dataset) -> None:
             mask = model.features_of(vertex.sources[1])
             if mask is not None and not schema.transform.keeps(mask):
                 raise ModelError(
-                    f"model.layers: {vertex.name} takes a mask of 0 and 1, but it is standardised: set "
-                    "data.standardise = false, and bring the other features to one scale yourself"
+                    f"model.layers: {vertex.name} takes a mask of 0 and 1, but it is standardized: set "
+                    "data.standardize = false, and bring the other features to one scale yourself"
                 )
         if isinstance(vertex.layer, Embedding) and schema.positions == 1:
             ids = model.features_of(vertex.sources[0])
@@ -130,5 +130,5 @@ def _check_ids(layer: str, ids: Features, vocabulary: int) -> None:
     if (ids != np.floor(ids)).any() or ids.min() < 0 or ids.max() >= vocabulary:
         raise ModelError(
             f"model.layers: {layer} takes whole numbers from 0 to {vocabulary - 1}, but the data has "
-            "others: set data.standardise = false, or a larger vocabulary"
+            "others: set data.standardize = false, or a larger vocabulary"
         )

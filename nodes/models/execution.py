@@ -8,14 +8,14 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from kernels.engine.interface import Array, Engine
-from kernels.ops.activations import activate_gradient
-from kernels.ops.vectors import affine, fill
 from nodes.models.buffer_plan import Needed, lay_out
 from nodes.models.flow import rooms
 from nodes.models.graph import DATA, Source
 from nodes.models.layers import Below, Visit
 from nodes.models.model import Model
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops.activations import activate_gradient
+from paramserver_kernels.ops.vectors import affine, fill
 
 PURPOSE = 16
 """The first purpose of a model's random numbers: `nodes.data.sampling` has those below."""
@@ -75,7 +75,7 @@ class Activations:
         self._stream = engine.shared((4,), np.int32)
 
     def draw(self, stream: npt.NDArray[np.int32]) -> None:
-        """Choose the random numbers of the next step, from `kernels.ops.random.stream`."""
+        """Choose the random numbers of the next step, from `paramserver_kernels.ops.random.stream`."""
         self._stream.put(stream)
 
     def forward(self, x: Array, parameters: Parameters, *, training: bool) -> list[Array]:

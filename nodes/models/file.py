@@ -14,7 +14,7 @@ output is ``activation(x @ weight + bias)``, a convolution's is PyTorch's conv2d
     layers.<i>.bias     float32 [units], conv2d: [filters]
     layers.<i>.<...>    float32, of other types of layers: see their classes in nodes.models.layers
     pretraining.<...>   float32, what pretraining alone needs
-    input.mean          float64 [features], only if the data was standardised
+    input.mean          float64 [features], only if the data was standardized
     input.factor        float64 [features], as above
     input.fill          float64 [features], only if empty cells were filled in: it takes their place
 

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from kernels.engine.interface import Array, Engine
-from kernels.reference.float64 import Float64Engine
 from nodes.models.execution import Activations, Parameters, plan_activations
 from nodes.models.model import Model
 from paramserver.base.arrays import Doubles, Floats
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.reference.float64 import Float64Engine
 
 Forward = Callable[[Floats], Doubles]
 """Maps prepared rows [rows, inputs] to the model's outputs [rows, width]."""

@@ -11,14 +11,14 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kernels.errors import KernelError
 from nodes.errors import ModelError
 from nodes.models.layer_config import LayerConfig
 from nodes.models.layers.interface import Layer, Shape
+from paramserver_kernels.errors import KernelError
 
 DATA = -1
 """The number of the data among the vertices."""
-MOST_LAYERS = 4096
+MAX_LAYERS = 4096
 INPUT = "input"
 """What layers call the data, or in a block what the block is given."""
 
@@ -112,8 +112,8 @@ class GraphBuilder:
                 is_output=name in outputs,
                 frozen=frozen or bool(config.frozen),
             )
-            if self.number >= MOST_LAYERS:
-                raise ModelError(f"{here}: is beyond {MOST_LAYERS:,} layers: repeat fewer blocks")
+            if self.number >= MAX_LAYERS:
+                raise ModelError(f"{here}: is beyond {MAX_LAYERS:,} layers: repeat fewer blocks")
             try:
                 last = self.build(place, config)
             except KernelError as error:

@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field, Strict, model_serializer, model_validator
 
-from kernels.engine.window import Pair, Window
 from paramserver.config.sections import Section, fault
+from paramserver_kernels.engine.window import Pair, Window
 
 ActivationName = Literal[
     "identity", "relu", "leaky_relu", "elu", "softplus", "tanh", "hardtanh", "sigmoid", "gelu"

@@ -17,7 +17,7 @@ from nodes.models.checks import check_data, check_learning, check_outputs
 from nodes.models.config import LOSSES_OF_LABELS, Loss, ModelConfig
 from nodes.models.flow import Flow
 from nodes.models.graph import DATA, INPUT, GraphBuilder, Source, Vertex
-from nodes.models.initialisation import draw
+from nodes.models.initialization import draw
 from nodes.models.layers import Layer, Shape, Subset, Weight
 from nodes.models.layers.building import build
 from paramserver.base.arrays import Floats

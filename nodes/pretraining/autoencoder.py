@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kernels.engine.epilogue import Epilogue
-from kernels.engine.interface import Engine
-from kernels.ops.random import masking_noise
-from kernels.ops.reductions import column_sum
-from kernels.ops.vectors import fill
 from nodes.pretraining.plan import Machine
 from nodes.pretraining.step import PURPOSE, Reconstruction, Step, mirror
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.ops.random import masking_noise
+from paramserver_kernels.ops.reductions import column_sum
+from paramserver_kernels.ops.vectors import fill
 
 
 class Autoencoder:

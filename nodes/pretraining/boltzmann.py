@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from kernels.engine.epilogue import Epilogue
-from kernels.engine.interface import Array, Engine
-from kernels.ops.boltzmann import binarise, pseudo_likelihood
-from kernels.ops.reductions import column_sum
-from kernels.ops.vectors import add_row, affine, difference, fill
 from nodes.pretraining.plan import Machine
 from nodes.pretraining.step import PURPOSE, Reconstruction, Step, chains_of, mirror
 from nodes.pretraining.units import mean, sample
 from paramserver.base.spans import Span
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops.boltzmann import binarize, pseudo_likelihood
+from paramserver_kernels.ops.reductions import column_sum
+from paramserver_kernels.ops.vectors import add_row, affine, difference, fill
 
 
 class Boltzmann:
@@ -21,7 +21,7 @@ class Boltzmann:
     Of hidden units it takes the means, of visible ones samples.
 
     The chains begin at the data (contrastive divergence), or persist in the flat vector as hidden
-    units. Then each part of a clock has its share of them, so that the result does not depend on
+    units. Then each microbatch of a step has its share of them, so that the result does not depend on
     the worker.
     """
 
@@ -70,7 +70,7 @@ class Boltzmann:
             state = self._state.view(0, of_ends.shape)
             # What lies in the table was subtracted, and may be off by a rounding error.
             binary = one.hidden in ("binary", "softmax")
-            (binarise if binary else affine)(engine, held, state)
+            (binarize if binary else affine)(engine, held, state)
             self._go_on(step, state, ends, of_ends, step.chain_stream, begun=False)
             difference(engine, held, state, pushed, factor=float(step.share.examples))
         self._compare(step, visible, hidden)
@@ -149,7 +149,7 @@ class Boltzmann:
             fill(engine, sums, 0.0)
             return
         bits = self._spare.view(0, data.shape)
-        binarise(engine, data, bits)
+        binarize(engine, data, bits)
         weight = step.weights.view(one.weight.offset, one.weight.shape)
         bias = step.weights.view(one.visible_bias.offset, one.visible_bias.shape)
         energies = self._energies.view(0, (rows,))

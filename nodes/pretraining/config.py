@@ -7,7 +7,7 @@ from typing import Annotated, Literal, TypeVar
 from pydantic import BeforeValidator, Field, Strict, model_validator
 
 from paramserver.config.sections import Fraction, Section, fault
-from paramserver.spec.run import MOST_EPOCHS
+from paramserver.spec.run import MAX_EPOCHS
 
 Method = Literal["rbm", "autoencoder"]
 Units = Literal["binary", "gaussian", "softmax", "rectified", "continuous"]
@@ -56,7 +56,7 @@ class PretrainConfig(Section):
     """
 
     method: Method | None = None
-    epochs: Each[Annotated[int, Field(gt=0, le=MOST_EPOCHS)]] = (10,)
+    epochs: Each[Annotated[int, Field(gt=0, le=MAX_EPOCHS)]] = (10,)
     learning_rate: Each[Annotated[float, Field(gt=0, le=1e30)]] = (0.01,)
     momentum: Each[Fraction] = (0.5,)
     visible: Each[Units] | None = None

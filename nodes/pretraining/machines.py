@@ -7,14 +7,15 @@ from collections.abc import Hashable
 import numpy as np
 import numpy.typing as npt
 
-from kernels.engine.interface import Array, Engine
-from kernels.ops.random import stream
-from kernels.ops.vectors import fill
 from nodes.models.execution import Activations, Parameters
 from nodes.pretraining.autoencoder import Autoencoder
 from nodes.pretraining.boltzmann import Boltzmann
 from nodes.pretraining.plan import Pretraining
-from nodes.pretraining.step import Share, Step, Stepper, chains_of
+from nodes.pretraining.step import Step, Stepper, chains_of
+from paramserver.training.task import Share
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops.random import stream
+from paramserver_kernels.ops.vectors import fill
 
 
 class Machines:
@@ -42,18 +43,18 @@ class Machines:
         """Return what a recorded step depends on, besides its rows."""
         if number is None or self._machines[number].chains is None:
             return number
-        return number, share.part, share.parts, share.examples
+        return number, share.microbatch, share.microbatches, share.examples
 
     def draw(self, number: int, of_rows: npt.NDArray[np.int32], seed: int, share: Share) -> None:
         """Choose the random numbers of a machine's next step.
 
-        Those of rows are ``of_rows``, from `kernels.ops.random.stream`. Those of persistent chains
-        follow from the clock, and from the number of the first one.
+        Those of rows are ``of_rows``, from `paramserver_kernels.ops.random.stream`. Those of persistent chains
+        follow from the step, and from the number of the first one.
         """
         self._stream.put(of_rows)
         if self._machines[number].chains is not None:
             first = chains_of(self._machines[number], share).start
-            self._drawn[:] = stream(seed, share.clock, first)
+            self._drawn[:] = stream(seed, share.step, first)
             self._chain_stream.put(self._drawn)
 
     def enqueue(

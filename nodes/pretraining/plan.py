@@ -21,7 +21,7 @@ from paramserver.spec.table import Optimizer, OptimizerPhase
 
 T = TypeVar("T")
 
-MOST_LAYERS = 64
+MAX_LAYERS = 64
 """The most layers that are pretrained: a run's specification has each."""
 
 HIDDEN: dict[str, Units] = {
@@ -260,8 +260,8 @@ def _check_layers(model: Model, learning: Sequence[int]) -> None:
     Raises:
         ModelError: the text names the layer.
     """
-    if len(learning) > MOST_LAYERS:
-        raise ModelError(f"pretrain: {len(learning)} layers are over the limit of {MOST_LAYERS}")
+    if len(learning) > MAX_LAYERS:
+        raise ModelError(f"pretrain: {len(learning)} layers are over the limit of {MAX_LAYERS}")
     above = {
         source.vertex
         for vertex in model.vertices
@@ -398,5 +398,5 @@ def _check_range(visible: Units, dataset: Dataset) -> None:
     if low < 0 or high > 1:
         raise ModelError(
             f'pretrain.visible: "{visible}" units take numbers in 0..1, but the data has {low:.3g} to '
-            f'{high:.3g}: use "gaussian", or set data.standardise = "min_max"'
+            f'{high:.3g}: use "gaussian", or set data.standardize = "min_max"'
         )

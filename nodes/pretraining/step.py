@@ -3,39 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
-from kernels.engine.interface import Array, Engine
-from kernels.ops import losses
-from kernels.ops.vertices import transpose
 from nodes.pretraining.plan import Machine
 from nodes.pretraining.units import mean
 from paramserver.base.spans import Span
+from paramserver.training.task import Share
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops import losses
+from paramserver_kernels.ops.vertices import transpose
 
 PURPOSE = 1 << 20
 """The first purpose of the random numbers: layers of models have those below."""
 
 
-class Share(NamedTuple):
-    """The share of a clock that a worker computes: a ``part`` of so many ``parts``, counted from 0.
-
-    ``examples`` are those of the whole clock.
-    """
-
-    clock: int = 0
-    part: int = 0
-    parts: int = 1
-    examples: int = 0
-
-
-WHOLE = Share()
-"""The share of a minibatch that is no part of a clock."""
-
-
 def chains_of(machine: Machine, share: Share) -> Span:
-    """Return which persistent chains of a machine a part of a clock goes on with."""
+    """Return which persistent chains of a machine a microbatch of a step goes on with."""
     count = machine.chains.shape[0] if machine.chains is not None else 0
-    return Span(0, count).split(share.parts)[share.part]
+    return Span(0, count).split(share.microbatches)[share.microbatch]
 
 
 @dataclass(frozen=True, slots=True)

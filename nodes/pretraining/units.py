@@ -5,11 +5,11 @@ A unit is ``given`` its bias and the sum of its weights times the other side's u
 
 from __future__ import annotations
 
-from kernels.engine.interface import Array, Engine
-from kernels.ops import random
-from kernels.ops.activations import activate, softmax
-from kernels.ops.random import truncated_exponential_mean
 from nodes.pretraining.config import Units
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops import random
+from paramserver_kernels.ops.activations import activate, softmax
+from paramserver_kernels.ops.random import truncated_exponential_mean
 
 ACTIVATIONS = {"binary": "sigmoid", "gaussian": "identity", "rectified": "relu"}
 

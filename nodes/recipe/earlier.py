@@ -10,11 +10,11 @@ from nodes.recipe.keys import TrainConfig
 def by_todays_names(recipe: Mapping[str, object]) -> dict[str, object]:
     """Return a stored recipe with each key under the name that it has now.
 
-    A regression that was stored without ``data.standardise_target`` learned its target as it was.
+    A regression that was stored without ``data.standardize_target`` learned its target as it was.
     """
     found, train, data = dict(recipe), recipe.get("train"), recipe.get("data")
     if isinstance(train, Mapping):
         found["train"] = {TrainConfig.RENAMED.get(key, key): value for key, value in train.items()}
     if isinstance(data, Mapping) and data.get("task") == "regression":
-        found["data"] = {"standardise_target": False, **data}
+        found["data"] = {"standardize_target": False, **data}
     return found

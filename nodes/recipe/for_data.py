@@ -29,7 +29,7 @@ from nodes.data.tables.table import NAMELESS, Column, Numbers, Table, Texts
 from nodes.errors import DataError
 from paramserver.base.wording import counted, hushed, say
 
-MOST_NUMBERED_CLASSES = 20
+MAX_NUMBERED_CLASSES = 20
 """A label with more different numbers is taken for a quantity."""
 INDEX = re.compile(rf"{NAMELESS}\d+|.*(?:id|idx|index|row|nr|no|number|#)", re.IGNORECASE)
 """Names of columns that are no features if they only count the rows."""
@@ -192,7 +192,7 @@ def _is_quantity(column: Column) -> bool:
     if isinstance(column, Texts):
         return False
     there = np.unique(column.values[~column.empty])
-    return len(there) > MOST_NUMBERED_CLASSES or bool((there != np.floor(there)).any())
+    return len(there) > MAX_NUMBERED_CLASSES or bool((there != np.floor(there)).any())
 
 
 def _different(column: Column) -> str:

@@ -11,13 +11,12 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from kernels.optimizer import OptimizerName
 from nodes.data.config import PLACES, DataConfig
 from nodes.models.config import ModelConfig
 from nodes.pretraining.config import PretrainConfig
 from paramserver.base.identity import Consistency
 from paramserver.config.sections import (
-    MOST_PARTS,
+    MAX_MICROBATCHES,
     ClusterConfig,
     DeviceConfig,
     Limit,
@@ -28,8 +27,9 @@ from paramserver.config.sections import (
     fault,
 )
 from paramserver.spec.rates import LARGEST_COUNT
-from paramserver.spec.run import LONGEST_PERIOD, MOST_EPOCHS, Mode
+from paramserver.spec.run import MAX_EPOCHS, MAX_LOCAL_STEPS, Mode
 from paramserver.spec.table import Hyperparameters, Optimizer
+from paramserver_kernels.optimizer import OptimizerName
 
 LARGEST_BATCH = 1 << 20
 BATCH = 128
@@ -73,9 +73,9 @@ class CheckpointConfig(Section):
 class TrainConfig(Section, Hyperparameters):
     """How to train.
 
-    ``batch_size`` is the global minibatch of one clock in bsp, one push's minibatch otherwise; in
-    the other modes than gradient a clock or push covers ``period`` of them. A bsp
-    clock's examples are split into ``parts``, by default one for each worker at the start, or 4 with a
+    ``batch_size`` is the global minibatch of one step in bsp, one push's minibatch otherwise; in
+    the other modes than gradient a step or push covers ``local_steps`` of them. A bsp
+    step's examples are split into ``microbatches``, by default one for each worker at the start, or 4 with a
     ``solver``.
 
     A worker computes its gradient in ``accumulate`` pieces, one after the other, and adds them up: so a
@@ -86,9 +86,9 @@ class TrainConfig(Section, Hyperparameters):
     counts server updates, and grows to what it says over the first ``warmup`` of them.
 
     ``clip_value`` bounds each element of the mean gradient, and then ``clip_norm`` its L2 norm, on
-    the worker before the gradient leaves: in bsp of each part, in the other modes than gradient of each
-    step. The norm of a whole clock's gradient cannot bound it: the parts are summed on the shards, and
-    each shard holds some slices only. With ``parts`` = 1 the part is the whole.
+    the worker before the gradient leaves: in bsp of each microbatch, in the other modes than gradient of each
+    step. The norm of a whole step's gradient cannot bound it: the microbatches are summed on the shards, and
+    each shard holds some slices only. With ``microbatches`` = 1 the microbatch is the whole.
 
     The optimizer's numbers mean what its paper says: ``decay`` is RMSProp's, ``beta1`` and ``beta2``
     Adam's. ``weight_decay`` times the weights is added to the gradient, after clipping, and in adamw
@@ -96,9 +96,9 @@ class TrainConfig(Section, Hyperparameters):
     or a list of [update, momentum] pairs. After every ``reset_every`` server updates the optimizer's
     state is set to zero again, which lets AdaGrad's steps grow again.
 
-    A ``solver`` takes the place of an optimizer. It minimises the sum of the losses, and ``l2`` / 2
+    A ``solver`` takes the place of an optimizer. It minimizes the sum of the losses, and ``l2`` / 2
     times the squared norm of the weights without their biases. Unless ``batch_size`` is given, the
-    minibatch is all of the training data, up to `LARGEST_BATCH`. It makes ``period`` passes at most
+    minibatch is all of the training data, up to `LARGEST_BATCH`. It makes ``local_steps`` passes at most
     over each of several minibatches. An epoch is as many examples as there are: `PASSES` unless given.
 
     If the last copy of some slices is lost, the run goes on by itself from its newest checkpoint,
@@ -114,10 +114,10 @@ class TrainConfig(Section, Hyperparameters):
     """Old names of keys and the names of today; an error for an old one names the new."""
 
     batch_size: Annotated[int, Field(gt=0, le=LARGEST_BATCH)] = BATCH
-    parts: Annotated[int, Field(gt=0, le=MOST_PARTS)] | None = None
-    epochs: Annotated[int, Field(gt=0, le=MOST_EPOCHS)] = 5
-    period: Annotated[int, Field(gt=0, le=LONGEST_PERIOD)] = 1
-    pull_every: Annotated[int, Field(gt=0, le=LONGEST_PERIOD)] | None = None
+    microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
+    epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
+    local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
+    pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     accumulate: Annotated[int, Field(gt=0, le=LARGEST_BATCH)] = 1
     optimizer: OptimizerName = "momentum"
     solver: SolverName | None = None
@@ -131,7 +131,7 @@ class TrainConfig(Section, Hyperparameters):
         if self.solver is not None:
             self._follow("epochs", PASSES)
             self._follow("batch_size", LARGEST_BATCH)
-            self._follow("period", PASSES_OF_ONE)
+            self._follow("local_steps", PASSES_OF_ONE)
             for key in ("clip_value", "clip_norm"):
                 if getattr(self, key) is not None:
                     raise fault(
@@ -139,10 +139,10 @@ class TrainConfig(Section, Hyperparameters):
                     )
         elif self.l2:
             raise fault("l2", "belongs to train.solver: train.weight_decay is that of an optimizer")
-        if self.parts is not None and self.solver is None:
-            self._follow("batch_size", max(BATCH, self.parts))
-        if self.parts is not None and self.parts > self.batch_size:
-            raise fault("parts", f"must not exceed train.batch_size ({self.batch_size})")
+        if self.microbatches is not None and self.solver is None:
+            self._follow("batch_size", max(BATCH, self.microbatches))
+        if self.microbatches is not None and self.microbatches > self.batch_size:
+            raise fault("microbatches", f"must not exceed train.batch_size ({self.batch_size})")
         return self
 
     def make_optimizer(self) -> Optimizer:
@@ -161,7 +161,7 @@ def _mode(value: object) -> object:
 class Recipe(Section):
     """The configuration of one training job, as `load_recipe` reads it.
 
-    ``mode`` says what workers push: "gradient", "delta" (the difference after ``train.period`` local
+    ``mode`` says what workers push: "gradient", "delta" (the difference after ``train.local_steps`` local
     steps), "average" (the weights after them, in bsp) or "downpour" (their gradients' sum, in asp).
     "hogwild" stands for gradient with asp, "iterative_reduce" for average with bsp, "sandblaster" for a
     solver, L-BFGS unless given.
@@ -219,7 +219,7 @@ class Recipe(Section):
         if self.mode == "average" and self.consistency != "bsp":
             raise fault(
                 "consistency",
-                f'mode "average" needs "bsp", not "{self.consistency}": a mean takes every part',
+                f'mode "average" needs "bsp", not "{self.consistency}": a mean takes every microbatch',
             )
         if self.mode != "gradient" and self.train.accumulate != 1:
             raise fault("train.accumulate", 'over 1 needs the mode "gradient"')
@@ -228,12 +228,12 @@ class Recipe(Section):
                 if getattr(self, key) != needed:
                     raise fault(
                         "pretrain.persistent",
-                        f'needs the {key} "{needed}", in which each part of a clock has chains of '
+                        f'needs the {key} "{needed}", in which each microbatch of a step has chains of '
                         "its own: leave it out, and set pretrain.k",
                     )
-        if self.mode == "gradient" and self.train.period != 1 and self.train.solver is None:
+        if self.mode == "gradient" and self.train.local_steps != 1 and self.train.solver is None:
             raise fault(
-                "train.period",
+                "train.local_steps",
                 'over 1 needs the mode "delta", "average" or "downpour": "gradient" pushes after each '
                 "step",
             )

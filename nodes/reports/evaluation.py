@@ -13,8 +13,6 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from kernels.device.choice import choose
-from kernels.open import open_engine
 from nodes.data import DataConfig, Dataset, Schema, load_dataset
 from nodes.data.assemble import Rows
 from nodes.data.config import PLACES, column_of
@@ -28,13 +26,15 @@ from nodes.inference.tally import Tally, count, merge
 from nodes.inference.trained import TrainedModel
 from nodes.models.forward import ROWS, EngineForward, Forward
 from nodes.recipe.loading import path_of
-from nodes.reports.progress_lines import RowsDone
-from nodes.reports.result import RESULT_FILE
 from paramserver.base.arrays import Doubles
 from paramserver.base.files import open_file
 from paramserver.base.wording import counted, say
 from paramserver.config.documents import LARGEST_FILE
 from paramserver.config.faults import first_fault
+from paramserver.training.events.progress_lines import RowsDone
+from paramserver.training.result import RESULT_FILE
+from paramserver_kernels.device.choice import choose
+from paramserver_kernels.open import open_engine
 
 Labelled = str | Path | Sequence[Any]
 """The file of labelled rows, or arrays (x, y)."""

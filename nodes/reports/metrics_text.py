@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-MOST_SHOWN = 20
+MAX_SHOWN = 20
 """The most classes or targets that have a line, and the most classes whose confusion is shown."""
 
 SUMMARY: dict[str, Callable[[Mapping[str, Any]], float | None]] = {
@@ -37,11 +37,11 @@ def _classification(metrics: Mapping[str, Any]) -> list[str]:
         f"always answering {name}: accuracy {majority['accuracy']:.4f}",
     ]
     classes = [{**one, "name": shown(one["name"])} for one in metrics["classes"]]
-    if len(classes) > MOST_SHOWN:
+    if len(classes) > MAX_SHOWN:
         there = sorted(
             (one for one in classes if one["rows"]), key=lambda one: (one["f1"], -one["rows"])
         )
-        worst = there[:MOST_SHOWN]
+        worst = there[:MAX_SHOWN]
         lines.append(f"the {len(worst)} classes of {len(classes):,} with the lowest F1:")
         return lines + _by_class(worst)
     return lines + _by_class(classes) + _confusion(classes, metrics["confusion"], rows)
@@ -80,7 +80,7 @@ def _regression(metrics: Mapping[str, Any]) -> list[str]:
         f"mean squared error {metrics['mse']:.6g}"
     ]
     targets = metrics["targets"]
-    if 1 < len(targets) <= MOST_SHOWN:
+    if 1 < len(targets) <= MAX_SHOWN:
         lines.append("target      R2  mean absolute error  mean squared error")
         lines += [
             f"{number:>6}  {_r2(one):>6}  {one['mae']:>19.6g}  {one['mse']:>18.6g}"

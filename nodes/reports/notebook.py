@@ -9,13 +9,13 @@ from collections.abc import Iterator, Sequence
 from html import escape
 
 from nodes.reports.metrics_text import summary
-from nodes.reports.progress import number
-from nodes.reports.result import Result
 from paramserver.base.wording import counted, said_through
+from paramserver.training.events.progress import number
+from paramserver.training.result import Result
 
 WIDTH, HEIGHT = 480, 140
 CURVES = {"loss": "#1f77b4", "val_loss": "#e6770b"}
-MOST_POINTS = 500
+MAX_POINTS = 500
 
 
 def said_as_in_notebooks() -> contextlib.AbstractContextManager[None]:
@@ -86,7 +86,7 @@ def _curves(result: Result) -> str:
 
 
 def _points(epochs: Sequence[int], line: Sequence[float | None], top: float, bottom: float) -> str:
-    step = -(-len(line) // MOST_POINTS)
+    step = -(-len(line) // MAX_POINTS)
     wide, high = epochs[-1] - epochs[0], (top - bottom) or 1.0
     return " ".join(
         f"{(epoch - epochs[0]) / wide * WIDTH:.1f},{(top - value) / high * HEIGHT:.1f}"

@@ -8,11 +8,11 @@ from nodes.data.schema import Schema
 from nodes.errors import DataError
 from nodes.inference.metrics import figures
 from nodes.inference.tally import merge, unpack
-from nodes.reports.result import Result
 from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.evaluation import RANGE
 from paramserver.spec.run import RunSpec
+from paramserver.training.result import Result
 from paramserver.wire.messages.scheduler import AskMeasured
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ async def _counted(start: int, spec: RunSpec, peer: Peer) -> bytes:
     found = b""
     while True:
         ask = AskMeasured(run=spec.name, start=start, offset=len(found))
-        answer = await peer.links.request(peer.runs.address(spec.name), ask, deadline=spec.deadline)
+        answer = await peer.links.request(peer.runs.address(spec.name), ask, timeout=spec.timeout)
         if not answer.size:
             raise DataError(f"nothing was counted from test example {start:,} on")
         found += answer.piece

@@ -8,7 +8,7 @@ from typing import Any
 from nodes.solvers.interface import Pair, Terms
 from nodes.solvers.method import Point, Step, Wanted
 
-MOST_OVERLAP = 0.2
+MAX_OVERLAP = 0.2
 """The share of a gradient that may lie along the one before it (Powell, "Restart procedures", 1977)."""
 
 
@@ -61,7 +61,7 @@ class ConjugateGradient:
         if (
             self._steps < self._size
             and share > 0
-            and abs(overlap) < MOST_OVERLAP * new
+            and abs(overlap) < MAX_OVERLAP * new
             and share * step.slope_after < new
         ):
             self._kept = step.direction, share

@@ -32,7 +32,7 @@ class Vectors(Protocol):
 
 
 class Objective(Protocol):
-    """A function to minimise, over the same vectors."""
+    """A function to minimize, over the same vectors."""
 
     async def evaluate(self, point: str, gradient: str) -> float:
         """Return the objective at the vector ``point``, and make its gradient the vector ``gradient``.

@@ -12,7 +12,7 @@ SUFFICIENT_DECREASE = 1e-4
 ROUNDING = 1e-6
 """Objectives that differ by no more than this share are compared by their slopes."""
 
-MOST_TRIALS = 20
+MAX_TRIALS = 20
 """Passes that a search may cost."""
 
 FARTHEST = 10.0
@@ -59,7 +59,7 @@ class LineSearch:
         self.ceiling = objective + ROUNDING * abs(objective)
         self._flatness = flatness
         self._widths = (math.inf, math.inf)
-        self._left = MOST_TRIALS
+        self._left = MAX_TRIALS
         self._last_resort = False
         self.step = first
         self.verdict = Verdict.GO_ON

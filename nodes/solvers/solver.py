@@ -13,7 +13,7 @@ from nodes.solvers.limits import WINDOW, Limits, Stop
 from nodes.solvers.line_search import LineSearch, Verdict
 from nodes.solvers.method import Method, Point, Step, Wanted
 
-MOST_STEPS = 10
+MAX_STEPS = 10
 """Steps that an iteration may take: rounding can make the objective look higher after some of them."""
 
 
@@ -33,7 +33,7 @@ class Iteration:
 
 
 class Solver:
-    """Minimises an objective over vectors that it never sees.
+    """Minimizes an objective over vectors that it never sees.
 
     `start` makes one, or `load` from what `save` returned. ``point`` is the lowest one so far.
     ``passes`` counts evaluations of the objective. ``stopped`` says why the last run ended. A trial
@@ -153,7 +153,7 @@ class Solver:
         The first one does, except near an optimum, where rounding hides the gain of several steps.
         """
         here, self._saved = self.point, self.kept
-        for _ in range(MOST_STEPS):
+        for _ in range(MAX_STEPS):
             step = await self._search(here)
             if step is None and self._method.restart():
                 step = await self._search(here)

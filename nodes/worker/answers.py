@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from kernels.engine.interface import Array, Engine
-from kernels.ops import losses
-from kernels.ops.vertices import copy_part
 from nodes.models import Model
 from nodes.models.config import LOSSES_OF_LABELS, Loss
 from nodes.models.execution import Activations
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.ops import losses
+from paramserver_kernels.ops.vertices import copy_part
 
 _LOSSES: dict[Loss, Callable[..., None]] = {
     "cross_entropy": losses.softmax_cross_entropy,
@@ -39,7 +39,7 @@ class Answers:
             self._given = engine.shared((rows, model.outputs))
         self._work = losses.workspace(engine, rows * model.positions)
         several = model.heads if len(model.heads) > 1 else ()
-        self._parts = [engine.empty((rows, head.source.size)) for head in several]
+        self._microbatches = [engine.empty((rows, head.source.size)) for head in several]
 
     def put(self, y: npt.NDArray[Any]) -> None:
         """Take the answers of the next minibatch."""
@@ -59,8 +59,8 @@ class Answers:
                 target = given.view(0, (answers,))
             else:
                 target = given.view(0, (rows, given.shape[1]))
-            if self._parts:
-                target = self._parts[index].view(0, (rows, units))
+            if self._microbatches:
+                target = self._microbatches[index].view(0, (rows, units))
                 copy_part(engine, given.view(0, (rows, given.shape[1])), target, start)
                 start += units
             _LOSSES[head.loss](

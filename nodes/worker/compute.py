@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from kernels.open import Engine
 from nodes.data import Dataset
 from nodes.inference.tally import Tally, count, merge, pack
 from nodes.models import Model
 from nodes.pretraining.plan import Pretraining
-from nodes.pretraining.step import WHOLE, Share
 from nodes.worker.learner import Learner
-from nodes.worker.step import Clip, Local, Place, StepResult
+from nodes.worker.step import Clip, Local, Place
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
+from paramserver.training.task import WHOLE, Share, StepResult
+from paramserver_kernels.open import Engine
 
 ORDERS_KEPT = 3
 EVALUATE_ROWS = 1024
@@ -27,66 +27,6 @@ HELD_BYTES = 16 << 20
 """The most bytes of minibatches kept on the host for local steps that the device has yet to do."""
 STEPS_AHEAD = 64
 """Local steps that are enqueued before the host waits for the device."""
-
-
-class Compute(Protocol):
-    """The numerical side of a worker. Every call blocks; all come from one thread."""
-
-    def forget(self) -> None:
-        """Let go of the arrays that calls have brought: another worker brings its own."""
-
-    def initial_weights(self, seed: int) -> Floats:
-        """Make the model's first weights."""
-
-    def gradient(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        start: int,
-        stop: int,
-        out: Floats,
-        share: Share = WHOLE,
-    ) -> StepResult:
-        """Compute the gradient summed over positions ``[start, stop)`` of the epoch's order.
-
-        ``weights`` None means the previous call's. The gradient is written to ``out``. ``share`` says
-        which part of a clock it is.
-        """
-
-    def local(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        pieces: Sequence[Span],
-        rate: float,
-        out: Floats,
-        momentum: float | None = None,
-    ) -> StepResult:
-        """Train from ``weights`` by one local step on each piece of the epoch's order.
-
-        ``weights`` None means the previous call's, before its local steps. What the run's mode pushes
-        is written to ``out``; the result sums over the steps.
-        """
-
-    def accrue(
-        self,
-        weights: Floats | None,
-        epoch: int,
-        pieces: Sequence[Span],
-        rate: float,
-        out: Floats,
-        more: bool = False,
-    ) -> StepResult:
-        """Take one step of plain SGD on each piece, and add up their mean gradients.
-
-        ``weights`` None means those that the previous call's steps have made. The sum is written to
-        ``out``, or with ``more`` added to it.
-        """
-
-    def evaluate(
-        self, weights: Floats | None, start: int, stop: int, split: Split = "test"
-    ) -> StepResult:
-        """Compute loss and correct answers over examples ``[start, stop)`` of a split."""
 
 
 class ModelCompute:
@@ -117,7 +57,9 @@ class ModelCompute:
             engine, model, self._rows, clip=clip, local=local, pretraining=pretraining
         )
         self._orders: OrderedDict[int, npt.NDArray[np.int64]] = OrderedDict()
-        wanted = min(largest * local.period, HELD_BYTES // (4 * dataset.features)) if local else 0
+        wanted = (
+            min(largest * local.local_steps, HELD_BYTES // (4 * dataset.features)) if local else 0
+        )
         self._x, self._y = dataset.buffers(max(self._rows, wanted))
 
     def __repr__(self) -> str:
@@ -142,7 +84,7 @@ class ModelCompute:
     ) -> StepResult:
         """Compute the gradient summed over positions ``[start, stop)`` of the epoch's order.
 
-        An empty range gives zeros: a bsp clock may have fewer examples than parts.
+        An empty range gives zeros: a bsp step may have fewer examples than microbatches.
         """
         if stop <= start:
             return self._nothing(weights, out)

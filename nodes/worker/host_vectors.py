@@ -6,13 +6,13 @@ from typing import Literal
 
 import numpy as np
 
-from kernels.open import Array, Engine, Mirror
 from nodes.errors import ModelError
 from nodes.models import Model
 from nodes.models.execution import Parameters
 from paramserver.base.arrays import Floats
+from paramserver_kernels.open import Array, Engine, Mirror
 
-MOST_MIRRORS = 64
+MAX_MIRRORS = 64
 """The most host arrays that are mirrored; further ones are copied."""
 
 
@@ -103,7 +103,7 @@ class HostVectors:
             raise ModelError(f"{host.shape} numbers for a model of {self._model.size} parameters")
         key = (host.__array_interface__["data"][0], written)
         found = self._mirrors.get(key)
-        if found is None and self._engine.mirrors and len(self._mirrors) < MOST_MIRRORS:
+        if found is None and self._engine.mirrors and len(self._mirrors) < MAX_MIRRORS:
             mirror = self._engine.mirror(host, written=written)
             found = self._mirrors[key] = _Mirrored(self._model, mirror)
         return found

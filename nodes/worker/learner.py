@@ -9,10 +9,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from kernels.engine.magnitude import is_finite
-from kernels.open import Array, Engine, Replay
-from kernels.ops import reductions, vectors
-from kernels.ops.random import stream
 from nodes.errors import ModelError
 from nodes.models import Model
 from nodes.models.config import LOSSES_OF_LABELS
@@ -23,13 +19,18 @@ from nodes.pretraining.plan import Pretraining
 from nodes.worker.answers import Answers
 from nodes.worker.host_vectors import HostVectors
 from nodes.worker.local_optimizer import LocalOptimizer
-from nodes.worker.step import NOWHERE, Clip, Local, Place, StepResult
+from nodes.worker.step import NOWHERE, Clip, Local, Place
 from paramserver.base.arrays import Floats
+from paramserver.training.task import StepResult
+from paramserver_kernels.engine.magnitude import is_finite
+from paramserver_kernels.open import Array, Engine, Replay
+from paramserver_kernels.ops import reductions, vectors
+from paramserver_kernels.ops.random import stream
 
 Minibatch = tuple[Floats, npt.NDArray[Any], Place]
 """Its x and y as in `Learner.gradient`, and its place."""
 
-MOST_REPLAYS = 256
+MAX_REPLAYS = 256
 """The most recordings kept; one more drops them all."""
 
 
@@ -71,7 +72,7 @@ class Learner:
         self._make_room(max_batch)
         steps = 1
         if local is not None:
-            steps = local.period
+            steps = local.local_steps
             self._trained = Parameters(model, engine.empty((model.size,)))
             self._optimizer = LocalOptimizer(engine, local.optimizer, model.size, model.state)
             if local.accrues:
@@ -138,7 +139,7 @@ class Learner:
 
         Args:
             weights: as in `gradient`.
-            minibatches: x, y and place as in `gradient`, one at least and ``period`` at most.
+            minibatches: x, y and place as in `gradient`, one at least and ``local_steps`` at most.
             rate: the learning rate of all of these steps.
             out: float32 [size]: weights or a difference, as `Local` says.
             momentum: that of all of these steps; None for the optimizer's.
@@ -248,7 +249,7 @@ class Learner:
     ) -> int:
         """Update ``current`` weights into our own, by a gradient that is left; return the examples."""
         assert self._local is not None
-        if step == self._local.period:
+        if step == self._local.local_steps:
             raise ModelError(f"more minibatches than the {step} of a period")
         x, y, place = minibatch
         rows, number = self._load(x, y), self._number_at(place)
@@ -297,7 +298,7 @@ class Learner:
         if replay is None:
             with self._engine.recording() as replay:
                 compute()
-            if len(self._replays) >= MOST_REPLAYS:
+            if len(self._replays) >= MAX_REPLAYS:
                 self._replays.clear()
             self._replays[key] = replay
         replay()

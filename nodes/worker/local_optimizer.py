@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kernels.open import Array, Engine
-from kernels.ops import vectors
-from kernels.optimizer import OptimizerSpec, state_count
+from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.ops import vectors
+from paramserver_kernels.optimizer import OptimizerSpec, state_count
 
 
 class LocalOptimizer:
@@ -40,7 +40,7 @@ class LocalOptimizer:
         momentum: float | None,
         learning: Sequence[tuple[int, int]] | None = None,
     ) -> None:
-        """Enqueue one update of ``vector`` into ``out``; see `kernels.engine.interface`.
+        """Enqueue one update of ``vector`` into ``out``; see `paramserver_kernels.engine.interface`.
 
         Of the weights only the spans ``learning`` change; None: all.
         """

@@ -11,17 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from kernels.device.trial import Tell
-from kernels.engine.device_info import DeviceInfo
-from kernels.errors import KernelError
-from kernels.open import Engine, open_engine
-from kernels.optimizer import OptimizerSpec
 from nodes.data import load_dataset
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.keys import Recipe
-from nodes.worker.compute import Compute, ModelCompute
+from nodes.worker.compute import ModelCompute
 from nodes.worker.step import Clip, Local
-from nodes.worker.worker import RunWorker
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LOOK_AGAIN
 from paramserver.base.waiting import Changed, end
@@ -39,14 +33,21 @@ from paramserver.errors import (
 from paramserver.peer.role import RoleHost
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import optimizer_spec
+from paramserver.training.task import Compute
+from paramserver.training.worker.loop import RunWorker
 from paramserver.wire.messages.scheduler import Report
+from paramserver_kernels.device.trial import Tell
+from paramserver_kernels.engine.device_info import DeviceInfo
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine, open_engine
+from paramserver_kernels.optimizer import OptimizerSpec
 
 log = logging.getLogger(__name__)
 
-LONGEST_REASON = 1000
+MAX_REASON = 1000
 ATTEMPTS = 20
 PAUSE = 0.1
-MOST_FUTILE = 16
+MAX_FUTILE = 16
 """Joins in vain after which the pause before the next one grows no more."""
 
 
@@ -172,8 +173,8 @@ class WorkerRole:
             except Barred:
                 raise
             except TryAgain as error:
-                futile = 0 if self._useful else min(futile + 1, MOST_FUTILE)
-                pause = min(spec.deadline * max(2 ** (futile - 1) - 1, 0), spec.lost_after)
+                futile = 0 if self._useful else min(futile + 1, MAX_FUTILE)
+                pause = min(spec.timeout * max(2 ** (futile - 1) - 1, 0), spec.recovery_timeout)
                 log.warning("%s: joining anew in %g s", error, pause)
                 me = PeerId(me.name, max(time.time_ns(), me.incarnation + 1))
                 await loop.run_in_executor(self._thread, compute.forget)
@@ -198,7 +199,7 @@ class WorkerRole:
                 spec.table_name,
                 spec.attempt,
                 me,
-                deadline=spec.deadline,
+                timeout=spec.timeout,
             ),
             lambda: peer.runs.address(spec.name),
             compute,
@@ -231,14 +232,14 @@ class WorkerRole:
             data="",
             wants=False,
             number=1,
-            unable=" ".join(reason.split()).encode(errors="replace").decode()[:LONGEST_REASON],
+            unable=" ".join(reason.split()).encode(errors="replace").decode()[:MAX_REASON],
         )
         for _ in range(ATTEMPTS):
             try:
                 await peer.links.request(
                     peer.runs.address(spec.name),
                     report,
-                    deadline=spec.deadline,
+                    timeout=spec.timeout,
                     attempt=spec.attempt,
                 )
                 return
@@ -271,13 +272,13 @@ class WorkerRole:
                 f"the recipe's model has {model.size:,} weights, the run's table {spec.table.size:,}"
             )
         train = recipe.train
-        part = -(-spec.batch_size * spec.period // spec.table.parts)
+        microbatch = -(-spec.batch_size * spec.local_steps // spec.table.microbatches)
         compute: Compute = ModelCompute(
             self._engine,
             model,
             dataset,
             seed=spec.seed,
-            largest=min(-(-part // spec.period), spec.examples),
+            largest=min(-(-microbatch // spec.local_steps), spec.examples),
             pieces=train.accumulate,
             clip=Clip(train.clip_value, train.clip_norm),
             local=_local(spec),
@@ -293,7 +294,7 @@ def _local(spec: RunSpec) -> Local | None:
     optimizer = optimizer_spec(spec.local) if spec.local is not None else OptimizerSpec("sgd")
     return Local(
         optimizer,
-        spec.period,
+        spec.local_steps,
         average=spec.mode == "average",
         weighted=spec.table.consistency == "bsp",
         accrues=spec.mode == "downpour",

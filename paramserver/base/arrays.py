@@ -15,7 +15,7 @@ ALIGNMENT = 128
 
 
 def aligned(count: int) -> Floats:
-    """Return an uninitialised float32 array whose memory begins at a multiple of 128 bytes."""
+    """Return an uninitialized float32 array whose memory begins at a multiple of 128 bytes."""
     raw = np.empty(count * 4 + ALIGNMENT, dtype=np.uint8)
     skip = -raw.ctypes.data % ALIGNMENT
     return raw[skip : skip + count * 4].view(np.float32)

@@ -27,17 +27,17 @@ _asking: dict[tuple[str, int], list[asyncio.Future[Sequence[Address]]]] = {}
 _lock = threading.Lock()
 
 
-async def connect_to(host: str, port: int, *, deadline: float) -> socket.socket:
+async def connect_to(host: str, port: int, *, timeout: float) -> socket.socket:
     """Return a socket that is connected to the first of a host's addresses that answers.
 
     Raises:
         ConnectionRefusedError: no process listens at any of them.
-        TimeoutError: none answers within ``deadline`` seconds.
+        TimeoutError: none answers within ``timeout`` seconds.
         OSError: none can be reached (the first one's error), or there is no such host.
     """
     errors: list[OSError] = []
     trials: set[asyncio.Task[socket.socket]] = set()
-    async with asyncio.timeout(deadline):
+    async with asyncio.timeout(timeout):
         left = [*await addresses_of(host, port)]
         try:
             while left or trials:

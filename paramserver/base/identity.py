@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 
 Consistency = Literal["bsp", "ssp", "asp"]
 
-LONGEST_MACHINE = 48
+MAX_MACHINE = 48
 """The most characters of a machine's name in a peer's: a line of a log has to have room for it."""
 
 
@@ -44,4 +44,4 @@ def _machine(host: str) -> str:
     """Return a host's name as a part of a peer's: without its domain, in the characters of names."""
     first = host.partition(".")[0]
     short = host if first.isdecimal() else first  # an address stays whole
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", short)[:LONGEST_MACHINE].strip("-.") or "peer"
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", short)[:MAX_MACHINE].strip("-.") or "peer"

@@ -10,7 +10,7 @@ from contextvars import copy_context
 
 from paramserver.base.wording import said_through, say
 
-MOST_LINES = 1000
+MAX_LINES = 1000
 """Lines that wait at most; later ones are dropped."""
 PATIENCE = 2.0
 """Seconds that `LineWriter.close` waits for a stream that stands still."""
@@ -33,7 +33,7 @@ class LineWriter:
 
     def __call__(self, line: str) -> None:
         """Write a line soon."""
-        if self._lines.qsize() < MOST_LINES:
+        if self._lines.qsize() < MAX_LINES:
             self._lines.put(line)
 
     def close(self) -> None:

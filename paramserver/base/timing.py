@@ -1,12 +1,12 @@
-"""Times that hang together: shares of deadlines, beats, probes and the pauses between attempts.
+"""Times that hang together: shares of timeouts, beats, probes and the pauses between attempts.
 
-Two keys set the pace of a cluster, both in seconds. D, `cluster.deadline`, bounds each request, and the
+Two keys set the pace of a cluster, both in seconds. D, `cluster.timeout`, bounds each request, and the
 time until a dead peer's work is given to others. T, `cluster.session_timeout`, is the time after which
 the coordinator forgets a peer that it does not hear of. T is a share of D, so that the map has lost a
 dead peer before requests to it run out of time.
 
 - A worker's beat is D/8. The worker counts as silent at 0.8 D; the next look for silent workers comes
-  D/40 later. So its work is lent again within the deadline. If its connection has lost a direction, the
+  D/40 later. So its work is lent again within the timeout. If its connection has lost a direction, the
   worker gives it up after D/2, and is heard of over a new one before that.
 - A request may wait D/4 for its condition (work, a newer version, a newer map) before it is told to ask
   again. So the peer that asks hears something well before D, and repeats itself before it counts as
@@ -22,13 +22,13 @@ from __future__ import annotations
 
 # Shares of D
 
-SHORTEST_DEADLINE = 0.001
+MIN_TIMEOUT = 0.001
 """The least D in seconds: the shares of a shorter one would keep a peer busy looking at the clock."""
-BEATS_PER_DEADLINE = 8
+BEATS_PER_TIMEOUT = 8
 """Heartbeats that a worker sends within D."""
 SILENT_SHARE = 0.8
 """The share of D after which a silent worker is dropped."""
-CHECKS_PER_DEADLINE = 40
+CHECKS_PER_TIMEOUT = 40
 """Looks for silent workers within D."""
 STALL_CHECKS = 2
 """Such looks that may be due until the scheduler itself counts as stalled: then it heard no worker."""
@@ -44,15 +44,15 @@ is more than D."""
 
 LINK_SHARE = 0.5
 """The share of D after which a silent connection is given up if an answer is due: its patience."""
-SHORTEST_PATIENCE = 1.0
-"""The least seconds of a connection's patience, in clusters with a short deadline."""
+MIN_IDLE_TIMEOUT = 1.0
+"""The least seconds of a connection's patience, in clusters with a short timeout."""
 
 # The end of a worker's connection
 
 GRACE_BEATS = 1.5
 """Beats until a worker whose connection ended is dropped, unless it is heard of."""
-SHORTEST_GRACE = 1.0
-"""The least seconds until it is dropped, in clusters with a short deadline."""
+MIN_GRACE = 1.0
+"""The least seconds until it is dropped, in clusters with a short timeout."""
 
 # The session with the coordinator
 
@@ -69,7 +69,7 @@ ANSWER_SHARE = 2 / 3
 """The share of T in which the host of the coordination store must answer."""
 ATTACH_SHARE = 1 / 3
 """The share of T that one attempt to reach the host may take: it may be frozen, and another well."""
-SHORTEST_ATTACH = 1.0
+MIN_ATTACH = 1.0
 """The least seconds of such an attempt, unless the session would end soon."""
 HURRY_SHARE = 1 / 6
 """The longest pause between two attempts, as a share of T, while the host still knows the session."""
@@ -96,7 +96,7 @@ REFUSED_SHARE = 0.25
 """The longest pause between two attempts at such an address, as a share of `REFUSED_FOR`."""
 COMES_BACK = 0.25
 """Seconds in which a removed peer that is alive has registered again."""
-PROBE_DEADLINE = 2.0
+PROBE_TIMEOUT = 2.0
 """Seconds that a scheduler has to tell the leader whether its run has ended, and a peer to answer a
 peer that joins."""
 
@@ -120,9 +120,9 @@ MAP_LAG = 0.5
 
 # Pauses between attempts: they double from the shortest to the longest
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.05, 1.0
+MIN_PAUSE, MAX_PAUSE = 0.05, 1.0
 """Between two attempts at one request to a peer."""
-SHORTEST_BACKOFF, LONGEST_BACKOFF = 0.05, 2.0
+MIN_BACKOFF, MAX_BACKOFF = 0.05, 2.0
 """Between two attempts to reach the coordinator; each pause is drawn at random up to these."""
 STORE_PAUSE = 0.1
 """After a read of the coordination store that failed though the session is connected."""

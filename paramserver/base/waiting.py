@@ -1,4 +1,4 @@
-"""Waiting with a deadline: for a change, for several coroutines, for a task to end."""
+"""Waiting with a timeout: for a change, for several coroutines, for a task to end."""
 
 from __future__ import annotations
 

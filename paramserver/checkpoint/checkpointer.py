@@ -27,12 +27,12 @@ from paramserver.scheduler.run import Run
 from paramserver.scheduler.snapshot import take
 from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.scheduler import AwaitSnapshot, GoOn, SnapshotAt, TakeSnapshot
+from paramserver.wire.messages.scheduler import AwaitSnapshot, ResumeRun, SnapshotAt, TakeSnapshot
 
 log = logging.getLogger(__name__)
 
 AHEAD = 4
-"""Clocks from now until a snapshot in bsp is taken, at first and at most."""
+"""Steps from now until a snapshot in bsp is taken, at first and at most."""
 FURTHEST = 4096
 ATTEMPTS = 12
 PAUSE = 0.1
@@ -84,13 +84,13 @@ class Checkpointer:
     async def take(self) -> Snapshot:
         """Take a consistent snapshot without stopping the training.
 
-        In bsp the scheduler and the shards each copy their state at the beginning of one clock, a few
-        clocks ahead, however long those take. If that clock has passed when the request comes, a
+        In bsp the scheduler and the shards each copy their state at the beginning of one step, a few
+        steps ahead, however long those take. If that step has passed when the request comes, a
         later one is tried. If the run has ended, or has no workers, the state is that of now.
 
         Raises:
             NonFinite, Quarantined: the table takes no more updates.
-            TryAgain: the clock had passed each time, or the last step is not whole.
+            TryAgain: the step had passed each time, or the last step is not whole.
             RequestFailed, NotReady: the scheduler or a shard did not answer, or copies of it did not.
             UnknownTable: the run is not in the cluster.
         """
@@ -105,21 +105,21 @@ class Checkpointer:
                     torn = True
                     await asyncio.sleep(PAUSE)  # pushes may be under way, or a worker may come back
                     continue
-                assert reply.clock is not None
-                snapshot = await self._take_at(reply.clock)
+                assert reply.step is not None
+                snapshot = await self._take_at(reply.step)
                 self._ahead = max(self._ahead // 2, AHEAD)
                 return snapshot
             except (RequestFailed, NotReady):
                 if failed:
                     raise
-                failed = True  # once more: this process may have stood still beyond the deadline
+                failed = True  # once more: this process may have stood still beyond the timeout
                 continue
             except _Over:
                 continue  # if training has ended, the next answer brings its last state
             except (NonFinite, Quarantined, UnknownTable):
-                raise  # there will be no later clock
+                raise  # there will be no later step
             except Refused as error:
-                log.debug("the snapshot at clock %s was missed: %s", reply.clock, error)
+                log.debug("the snapshot at step %s was missed: %s", reply.step, error)
                 self._ahead = min(self._ahead * 2, FURTHEST)
                 continue
         if torn:
@@ -131,50 +131,52 @@ class Checkpointer:
             f"run {self._spec.name} was too fast for a checkpoint {ATTEMPTS} times: ask for one again"
         )
 
-    async def _take_at(self, clock: int) -> Snapshot:
-        """Take the snapshot at the beginning of ``clock``, however long it takes to begin.
+    async def _take_at(self, step: int) -> Snapshot:
+        """Take the snapshot at the beginning of ``step``, however long it takes to begin.
 
-        The scheduler begins it as soon as the shards hold all parts of the one before. If a shard dies
+        The scheduler begins it as soon as the shards hold all microbatches of the one before. If a shard dies
         then, and no worker is left to repeat them, the shards never do.
         """
         loop = asyncio.get_running_loop()
 
         async def state() -> dict[str, object]:
-            found = await self._state(clock)
-            limit.reschedule(loop.time() + 2 * self._spec.lost_after)
+            found = await self._state(step)
+            limit.reschedule(loop.time() + 2 * self._spec.recovery_timeout)
             return found
 
         try:
             async with asyncio.timeout(None) as limit:
                 found, table = await all_of(
-                    [state(), self._client.capture(clock, patience=self._spec.lost_after)]
+                    [state(), self._client.capture(step, patience=self._spec.recovery_timeout)]
                 )
         except TimeoutError:
             raise NotReady(
-                f"the shards of run {self._spec.name} did not begin clock {clock}"
+                f"the shards of run {self._spec.name} did not begin step {step}"
             ) from None
         assert isinstance(found, dict)
         assert isinstance(table, TableState)
         return Snapshot(found, table)
 
     async def _take_last(self, now: SnapshotAt) -> Snapshot | None:
-        """Capture the table of a run that makes no more steps; None if its slices' clocks differ.
+        """Capture the table of a run that makes no more steps; None if its slices' steps differ.
 
-        In bsp the shards may have closed the last clock though its last worker was gone before it
+        In bsp the shards may have closed the last step though its last worker was gone before it
         reported that. Then the scheduler is told.
         """
         assert now.state is not None
-        await self._client.until_epoch(now.epoch)  # a deposed primary lacks what the state counts
-        table = await self._client.capture(None, patience=self._spec.lost_after)
-        clocks = {int(clock) for clock in table.versions[:, 1]}
-        if now.clock is None or clocks == {now.clock}:
+        await self._client.until_chain_version(
+            now.chain_version
+        )  # a deposed primary lacks what the state counts
+        table = await self._client.capture(None, patience=self._spec.recovery_timeout)
+        steps = {int(step) for step in table.versions[:, 1]}
+        if now.step is None or steps == {now.step}:
             return Snapshot(now.state, table)
-        if clocks != {now.clock + 1}:
+        if steps != {now.step + 1}:
             return None
         again = await self._ask(
-            TakeSnapshot(run=self._spec.name, ahead=self._ahead, closed=now.clock)
+            TakeSnapshot(run=self._spec.name, ahead=self._ahead, closed=now.step)
         )
-        return Snapshot(again.state, table) if again.state and {again.clock} == clocks else None
+        return Snapshot(again.state, table) if again.state and {again.step} == steps else None
 
     async def write(self, snapshot: Snapshot) -> Path:
         """Write a snapshot as a checkpoint; return its folder.
@@ -186,9 +188,9 @@ class Checkpointer:
 
     async def restore(self, checkpoint: Checkpoint, table: TableState) -> None:
         """Restore a checkpoint's weights and state on the cluster, and let the run go on from it."""
-        await self._client.restore(table, patience=self._spec.lost_after)
-        go_on = GoOn(run=self._spec.name, state=dict(checkpoint.run), updates=table.updates)
-        await self._links.request(self._run_address(), go_on, deadline=self._spec.deadline)
+        await self._client.restore(table, patience=self._spec.recovery_timeout)
+        go_on = ResumeRun(run=self._spec.name, state=dict(checkpoint.run), updates=table.updates)
+        await self._links.request(self._run_address(), go_on, timeout=self._spec.timeout)
 
     async def begin(self, weights: Floats) -> None:
         """Begin a run with weights that the driver brings, in place of random ones."""
@@ -196,10 +198,10 @@ class Checkpointer:
         for array in table.arrays:
             array[...] = 0
         table.weights[...] = weights
-        await self._client.restore(table, patience=self._spec.lost_after)
+        await self._client.restore(table, patience=self._spec.recovery_timeout)
         fresh = take(Run(self._spec, 0.0), 0.0)
-        go_on = GoOn(run=self._spec.name, state=fresh, updates=0)
-        await self._links.request(self._run_address(), go_on, deadline=self._spec.deadline)
+        go_on = ResumeRun(run=self._spec.name, state=fresh, updates=0)
+        await self._links.request(self._run_address(), go_on, timeout=self._spec.timeout)
 
     def _write(self, snapshot: Snapshot) -> Path:
         return write(
@@ -211,23 +213,23 @@ class Checkpointer:
             keep=self._keep,
         )
 
-    async def _state(self, clock: int) -> dict[str, object]:
-        """Wait for the scheduler's state as of ``clock``, as long as the scheduler answers."""
+    async def _state(self, step: int) -> dict[str, object]:
+        """Wait for the scheduler's state as of ``step``, as long as the scheduler answers."""
         while True:
-            answer = await self._ask(AwaitSnapshot(run=self._spec.name, clock=clock))
+            answer = await self._ask(AwaitSnapshot(run=self._spec.name, step=step))
             if answer.state is not None:
                 return answer.state
             if answer.over:
-                raise _Over(f"there is no state as of clock {clock}")
+                raise _Over(f"there is no state as of step {step}")
 
     async def _ask(self, message: TakeSnapshot | AwaitSnapshot) -> SnapshotAt:
-        """Ask the scheduler, and again within the deadline if it fails or another one takes over."""
+        """Ask the scheduler, and again within the timeout if it fails or another one takes over."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + self._spec.deadline
+        until = loop.time() + self._spec.timeout
         while True:
             left = until - loop.time()
             try:
-                return await self._links.request(self._run_address(), message, deadline=left)
+                return await self._links.request(self._run_address(), message, timeout=left)
             except (RequestFailed, NotReady, Unsupported):
                 if until - loop.time() < 2 * PAUSE:
                     raise
@@ -235,4 +237,4 @@ class Checkpointer:
 
 
 class _Over(ParamserverError):
-    """The scheduler will have no state as of the clock of the snapshot."""
+    """The scheduler will have no state as of the step of the snapshot."""

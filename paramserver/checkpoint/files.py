@@ -1,9 +1,9 @@
 """The file format of checkpoints: whole or absent, checked on reading, the last few kept.
 
-A checkpoint is a folder named by run, attempt and clock (in ssp and asp: server updates):
+A checkpoint is a folder named by run, attempt and step (in ssp and asp: server updates):
 
-    manifest.json        format, clock, time, the run's specification with its recipe, the run's state,
-                         the (n, clock) of each slice, the size and checksum of each file
+    manifest.json        format, step, time, the run's specification with its recipe, the run's state,
+                         the (n, step) of each slice, the size and checksum of each file
     state.safetensors    the optimizer's state: float32 tensors ``state.0``, ``state.1``, … [size]
     model.safetensors    the weights, in the format of a model file (`nodes.models.file`)
 
@@ -32,16 +32,16 @@ from pydantic import ValidationError, model_validator
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save_file
 
-from kernels.optimizer import state_count
 from paramserver.base.arrays import Floats
 from paramserver.base.files import open_file, size_of
 from paramserver.checkpoint.earlier import FORMAT_1, from_format_1
 from paramserver.client.capture import TableState
 from paramserver.errors import BadCheckpoint, NotReady
 from paramserver.scheduler.snapshot import Count, RunState
-from paramserver.spec.run import MOST_ATTEMPTS, RunSpec
+from paramserver.spec.run import MAX_ATTEMPTS, RunSpec
 from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import Frozen, TableSpec
+from paramserver_kernels.optimizer import state_count
 
 FORMAT = "paramserver-checkpoint/2"
 MANIFEST = "manifest.json"
@@ -60,7 +60,7 @@ class _File(Frozen):
 
 class _Manifest(Frozen):
     format: str
-    clock: Count
+    step: Count
     written: float
     spec: RunSpec
     run: RunState
@@ -77,9 +77,9 @@ class _Manifest(Frozen):
         consistency = self.spec.table.consistency
         if (consistency, self.spec.examples) != (self.run.consistency, self.run.examples_an_epoch):
             raise ValueError("the run's state is of another run")
-        clocks = {clock for _, clock in self.versions}
-        if self.clock != self.run.updates or (consistency == "bsp" and clocks != {self.clock}):
-            raise ValueError("the run and its slices are not at the same clock")
+        steps = {step for _, step in self.versions}
+        if self.step != self.run.updates or (consistency == "bsp" and steps != {self.step}):
+            raise ValueError("the run and its slices are not at the same step")
         return self
 
 
@@ -88,12 +88,12 @@ class Checkpoint:
     """A checkpoint's manifest; `load` has checked every file against its checksum.
 
     ``run`` is the run's state as `paramserver.scheduler.snapshot.take` returned it. ``versions`` holds
-    the (n, clock) of each slice, int64 [slices, 2].
+    the (n, step) of each slice, int64 [slices, 2].
     """
 
     folder: Path
     spec: RunSpec
-    clock: int
+    step: int
     written: float
     run: Mapping[str, Any]
     versions: npt.NDArray[np.int64]
@@ -128,8 +128,8 @@ def write(
     Raises:
         NotReady: the disk is full, or the folder cannot be written to; earlier checkpoints stay.
     """
-    clock = int(run["clock"] if run["consistency"] == "bsp" else run["steps"])
-    final = parent / f"{spec.name}-{spec.attempt}-{clock:09d}"
+    step = int(run["step"] if run["consistency"] == "bsp" else run["steps"])
+    final = parent / f"{spec.name}-{spec.attempt}-{step:09d}"
     part = parent / f".{final.name}.part"
     try:
         parent.mkdir(parents=True, exist_ok=True)
@@ -144,7 +144,7 @@ def write(
         write_model(part / MODEL_FILE)
         manifest = {
             "format": FORMAT,
-            "clock": clock,
+            "step": step,
             "written": time.time(),
             "spec": spec.model_dump(mode="json"),
             "run": dict(run),
@@ -190,7 +190,7 @@ def next_attempt(parent: Path, checkpoint: Checkpoint) -> int:
     It is above the attempts of all checkpoints there, so that its own count as the newest.
     """
     with contextlib.suppress(OSError):
-        found = [_attempt_and_clock(folder)[0] for folder in folders(parent)]
+        found = [_attempt_and_step(folder)[0] for folder in folders(parent)]
         return max(checkpoint.spec.attempt, *found, 0) + 1
     return checkpoint.spec.attempt + 1
 
@@ -219,7 +219,7 @@ def load(folder: Path) -> Checkpoint:
     return Checkpoint(
         folder,
         manifest.spec,
-        manifest.clock,
+        manifest.step,
         manifest.written,
         manifest.run.model_dump(),
         np.array(manifest.versions, np.int64),
@@ -328,25 +328,25 @@ def _float_tensors(path: Path) -> dict[str, list[int]]:
         raise BadCheckpoint(f"{path}: {error}") from error
 
 
-def _attempt_and_clock(folder: Path) -> tuple[int, int]:
-    """Return attempt and clock from a checkpoint's name; raise ValueError if it is no such name."""
+def _attempt_and_step(folder: Path) -> tuple[int, int]:
+    """Return attempt and step from a checkpoint's name; raise ValueError if it is no such name."""
     found = _NAME.fullmatch(folder.name)
-    if found is None or int(found[1]) > MOST_ATTEMPTS:
+    if found is None or int(found[1]) > MAX_ATTEMPTS:
         raise ValueError(f"{folder.name} is no checkpoint's name")
     return int(found[1]), int(found[2])
 
 
 def folders(parent: Path, since: int = 0) -> list[Path]:
-    """Return the checkpoints in a folder, if it is there, by attempt and clock: the newest first.
+    """Return the checkpoints in a folder, if it is there, by attempt and step: the newest first.
 
     Those of attempts before ``since`` are left out.
     """
     found = []
     for folder in parent.iterdir() if parent.is_dir() else ():
         with contextlib.suppress(ValueError):
-            attempt, clock = _attempt_and_clock(folder)
+            attempt, step = _attempt_and_step(folder)
             if attempt >= since and folder.is_dir():
-                found.append((attempt, clock, folder))
+                found.append((attempt, step, folder))
     return [folder for *_, folder in sorted(found, reverse=True)]
 
 

@@ -14,11 +14,11 @@ from typing import Any
 
 import typer
 
-from kernels.errors import KernelError
 from paramserver.base.line_writer import LineWriter
 from paramserver.base.wording import did_you_mean, say, visible
 from paramserver.cli.signals import Interrupted, end_by
 from paramserver.errors import NotReady, ParamserverError, UserError
+from paramserver_kernels.errors import KernelError
 
 USAGE: type[Exception] = next(
     kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "ClickException"
@@ -154,7 +154,7 @@ def start_logging(verbose: bool) -> None:
         handler.addFilter(_name_kind)
     handler.setFormatter(logging.Formatter(text, "%Y-%m-%d %H:%M:%S"))
     logging.basicConfig(level=logging.INFO if verbose else logging.WARNING, handlers=[handler])
-    for package in ("kernels", "nodes", "paramserver"):
+    for package in ("paramserver_kernels", "nodes", "paramserver"):
         logging.getLogger(package).setLevel(logging.DEBUG if verbose else logging.INFO)
 
 

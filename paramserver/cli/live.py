@@ -6,7 +6,6 @@ import asyncio
 import logging
 from functools import partial
 
-from kernels.open import open_optimizers
 from paramserver.base.identity import PeerId
 from paramserver.base.loop import run_loop
 from paramserver.base.waiting import first_error
@@ -17,10 +16,11 @@ from paramserver.config.address import is_loopback, parse_address
 from paramserver.config.sections import PeerConfig
 from paramserver.launch.lifeline import read_handover, watch_lifeline
 from paramserver.peer.abandonment import until_abandoned
-from paramserver.peer.logbook import keep_logbook
 from paramserver.peer.peer import Peer
 from paramserver.peer.role import Role
+from paramserver.training.events.peer_log import keep_logbook
 from paramserver.transport.tcp.sockets import is_local
+from paramserver_kernels.open import open_optimizers
 
 log = logging.getLogger(__name__)
 

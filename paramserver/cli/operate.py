@@ -81,7 +81,7 @@ def set_value(
     async def change() -> None:
         async with operator(local, join, zookeeper, secret_file, config, set_) as run:
             await run.set_batch_size(int(text))
-            say(f"run {run.run}: {key} = {int(text)} from the next clock or lease on")
+            say(f"run {run.run}: {key} = {int(text)} from the next step or lease on")
 
     run_loop(change())
 
@@ -151,7 +151,7 @@ async def operating(place: Place, addresses: Sequence[str]) -> AsyncIterator[Ope
             addresses,
             cluster=cluster.name,
             secret=place.secret,
-            deadline=cluster.deadline,
+            timeout=cluster.timeout,
         ) as found:
             yield found
     except (RequestFailed, Unsupported) as error:

@@ -27,7 +27,7 @@ Sets = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Any key of `config show`, such as cluster.deadline=5; may be repeated.",
+        help="Any key of `config show`, such as cluster.timeout=5; may be repeated.",
     ),
 ]
 Join = Annotated[

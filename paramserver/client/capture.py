@@ -8,7 +8,6 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from kernels.optimizer import state_count
 from paramserver.base.arrays import Floats, aligned
 from paramserver.client.retry import send_to_all
 from paramserver.client.routing import Group, slice_refs
@@ -17,11 +16,12 @@ from paramserver.cluster.map import TableEntry
 from paramserver.errors import NotReady
 from paramserver.spec.slicing import slice_bounds
 from paramserver.wire.messages.shard import Capture, CapturedVersion, Restore
+from paramserver_kernels.optimizer import state_count
 
 
 @dataclass(slots=True)
 class TableState:
-    """A table as of one moment: weights, optimizer state, and the (n, clock) of each slice.
+    """A table as of one moment: weights, optimizer state, and the (n, step) of each slice.
 
     ``n`` counts the updates of a slice. Arrays are float32 [size], versions int64 [slices, 2].
     """
@@ -32,7 +32,7 @@ class TableState:
 
     @classmethod
     def empty(cls, size: int, optimizer: str) -> TableState:
-        """Return uninitialised arrays for a table of ``size`` elements under an optimizer."""
+        """Return uninitialized arrays for a table of ``size`` elements under an optimizer."""
         arrays = [aligned(size) for _ in range(1 + state_count(optimizer))]
         versions = np.zeros((len(slice_bounds(size)) - 1, 2), np.int64)
         return cls(arrays[0], tuple(arrays[1:]), versions)
@@ -54,16 +54,16 @@ class CaptureClient(TableClient):
     def _arrays(self, entry: TableEntry) -> int:
         return 1 + state_count(entry.spec.optimizer.name)
 
-    async def capture(self, clock: int | None, *, patience: float) -> TableState:
-        """Capture weights and optimizer state, in bsp as of the beginning of ``clock``.
+    async def capture(self, step: int | None, *, patience: float) -> TableState:
+        """Capture weights and optimizer state, in bsp as of the beginning of ``step``.
 
-        In ssp and asp each slice is captured as it is now. The clock may take any time to begin, as
+        In ssp and asp each slice is captured as it is now. The step may take any time to begin, as
         long as the shards answer: cancel this if it will not. ``patience`` is the seconds that they
         may take to send the slices, which have more bytes than a pull. Each must be reached within the
-        deadline.
+        timeout.
 
         Raises:
-            Refused: the clock had passed at a shard.
+            Refused: the step had passed at a shard.
             RequestFailed, NotReady: a shard did not answer, or did not copy its slices, in time.
         """
         entry, groups = self._router.route()
@@ -74,21 +74,21 @@ class CaptureClient(TableClient):
             into = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
             channel = await self._links.connection(group.member.address, left)
             answer = await channel.request(
-                Capture(table=self.name, slices=slice_refs(entry, group), clock=clock),
-                deadline=patience,
+                Capture(table=self.name, slices=slice_refs(entry, group), step=step),
+                timeout=patience,
                 into=into,
                 attempt=entry.attempt,
             )
             if answer.ready:
                 state.versions[list(group.indices)] = answer.versions
                 waiting.difference_update(group.indices)
-            elif clock is None:
+            elif step is None:
                 raise NotReady(
                     f"{group.member.name} has not copied its slices of table {self.name!r} yet"
                 )
 
         while waiting:
-            until = asyncio.get_running_loop().time() + self._deadline
+            until = asyncio.get_running_loop().time() + self._timeout
             await send_to_all(
                 self._router, one, until, lambda group: not waiting.isdisjoint(group.indices)
             )
@@ -100,15 +100,15 @@ class CaptureClient(TableClient):
         async def one(entry: TableEntry, group: Group, left: float) -> None:
             parts = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
             versions = [
-                CapturedVersion(int(n), int(clock))
-                for n, clock in state.versions[list(group.indices)]
+                CapturedVersion(int(n), int(step))
+                for n, step in state.versions[list(group.indices)]
             ]
             address = group.member.address
-            channel = await self._links.connection(address, min(left, self._deadline))
+            channel = await self._links.connection(address, min(left, self._timeout))
             await channel.request(
                 Restore(table=self.name, slices=slice_refs(entry, group), versions=versions),
                 parts,
-                deadline=left,
+                timeout=left,
                 attempt=entry.attempt,
             )
 

@@ -28,31 +28,31 @@ from paramserver.errors import (
 )
 from paramserver.spec.table import Optimizer, check_table_name, read_table
 from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.tcp.liveness import patience_for
+from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.cluster import CreateTable, DropTable, TablesChanged
 
-LONGEST_DEADLINE = 86_400
+MAX_TIMEOUT = 86_400
 """Seconds."""
 UNDO_SHARE = 0.1
-"""The share of a creation's deadline that is left to drop the table if the creation fails."""
+"""The share of a creation's timeout that is left to drop the table if the creation fails."""
 
 
 class Client:
     """A connection to a cluster: see `connect`.
 
-    A call repeats what failed until its deadline, and asks every peer that it knows of.
+    A call repeats what failed until its timeout, and asks every peer that it knows of.
     """
 
     def __init__(
-        self, cluster: str, links: ConnectionPool, maps: RemoteMap, me: PeerId, deadline: float
+        self, cluster: str, links: ConnectionPool, maps: RemoteMap, me: PeerId, timeout: float
     ) -> None:
         self._cluster = cluster
         self._links = links
         self._maps = maps
         self._me = me
-        self._deadline = deadline
+        self._timeout = timeout
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._me} of cluster {self._cluster}: {self._maps!r}>"
@@ -76,7 +76,7 @@ class Client:
         initial: object,
         *,
         optimizer: Optimizer | None = None,
-        parts: int | None = None,
+        microbatches: int | None = None,
         exist_ok: bool = False,
     ) -> TableClient:
         """Create a table and set its first weights.
@@ -86,14 +86,14 @@ class Client:
             initial: its weights: an array of any shape, or dicts, lists and tuples of arrays. Pulls
                 return the same, and gradients have its shapes; see `paramserver.client.values`.
             optimizer: applies what is pushed: plain SGD with learning rate 0.1 unless given.
-            parts: None: each push is applied as it comes (asp). A number: an update takes the mean
-                gradient of so many `TableClient.push_part` (bsp).
-            exist_ok: open the table if there is one of that name, shapes, optimizer and parts, so that
+            microbatches: None: each push is applied as it comes (asp). A number: an update takes the mean
+                gradient of so many `TableClient.push_microbatch` (bsp).
+            exist_ok: open the table if there is one of that name, shapes, optimizer and microbatches, so that
                 several copies of a program share it. Its weights stay as they are.
 
         Raises:
-            UserError: name, weights, optimizer or parts cannot be a table's; nothing was sent.
-            NotReady: the cluster has no shard, or had no leader within the deadline.
+            UserError: name, weights, optimizer or microbatches cannot be a table's; nothing was sent.
+            NotReady: the cluster has no shard, or had no leader within the timeout.
             TableExists: there is a table of that name, or ``exist_ok`` and it is another.
             Refused: there is no room for one more.
 
@@ -107,8 +107,8 @@ class Client:
         }
         if optimizer is not None:
             given["optimizer"] = optimizer
-        if parts is not None:
-            given |= {"consistency": "bsp", "parts": parts}
+        if microbatches is not None:
+            given |= {"consistency": "bsp", "microbatches": microbatches}
         spec = read_table(name, given)
         value = put_together(spec, join(name, arrays, spec))
         until = self._until()
@@ -117,7 +117,7 @@ class Client:
             return await self._create(
                 CreateTable(name, spec.model_dump(mode="json"), exist_ok, creation),
                 value,
-                until - UNDO_SHARE * self._deadline,
+                until - UNDO_SHARE * self._timeout,
             )
         except BaseException:
             await self._undo(name, creation, until)
@@ -128,7 +128,7 @@ class Client:
         entry = find_table(self._maps.view.map, message.name)
         table = self._open(message.name, entry)
         if entry.creation == message.creation:
-            await table.initialise(initial, deadline=until - asyncio.get_running_loop().time())
+            await table.initialize(initial, timeout=until - asyncio.get_running_loop().time())
         return table
 
     async def _undo(self, name: str, creation: int, until: float) -> None:
@@ -167,9 +167,7 @@ class Client:
     def _open(self, name: str, entry: TableEntry) -> TableClient:
         """Return a table's client. Each counts its own pushes, so each needs its own incarnation."""
         me = new_identity(self._me.name)
-        return TableClient(
-            self._links, self._maps, name, entry.attempt, me, deadline=self._deadline
-        )
+        return TableClient(self._links, self._maps, name, entry.attempt, me, timeout=self._timeout)
 
     async def _change(self, message: CreateTable | DropTable, until: float) -> None:
         """Have the leader change the tables, and wait for the map that says so."""
@@ -184,7 +182,7 @@ class Client:
             )
 
     def _until(self) -> float:
-        return asyncio.get_running_loop().time() + self._deadline
+        return asyncio.get_running_loop().time() + self._timeout
 
 
 @contextlib.asynccontextmanager
@@ -193,7 +191,7 @@ async def connect(
     *,
     cluster: str = "local",
     secret_file: str | Path | None = None,
-    deadline: float = 10.0,
+    timeout: float = 10.0,
 ) -> AsyncIterator[Client]:
     """Connect to any peer of a cluster, at ``address`` (host:port, or several: host:port,host:port).
 
@@ -202,10 +200,10 @@ async def connect(
             weights = await table.pull()
             await table.push(gradient)
 
-    ``deadline`` bounds each call, in seconds.
+    ``timeout`` bounds each call, in seconds.
 
     Raises:
-        UserError: address, secret or deadline cannot be one.
+        UserError: address, secret or timeout cannot be one.
         Unreachable: no peer answers at ``address``.
         AuthenticationFailed: the cluster has another name or secret.
     """
@@ -214,12 +212,12 @@ async def connect(
     for one in addresses:
         if not is_peer_address(one):
             raise UserError(f"{one!r:.80} is no address: write host:port, such as 127.0.0.1:7000")
-    if not isinstance(deadline, int | float) or not 0 < deadline <= LONGEST_DEADLINE:
+    if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_TIMEOUT:
         raise UserError(
-            f"a deadline is a positive number of seconds, {LONGEST_DEADLINE:,} at most, not "
-            f"{deadline!r:.50}"
+            f"a timeout is a positive number of seconds, {MAX_TIMEOUT:,} at most, not "
+            f"{timeout!r:.50}"
         )
-    async with reach(Client, addresses, cluster=cluster, secret=secret, deadline=deadline) as found:
+    async with reach(Client, addresses, cluster=cluster, secret=secret, timeout=timeout) as found:
         yield found
 
 
@@ -233,16 +231,16 @@ async def reach(
     *,
     cluster: str,
     secret: bytes,
-    deadline: float,
+    timeout: float,
 ) -> AsyncIterator[AnyClient]:
     """Connect a client of some ``kind`` to the peers at ``addresses``: see `connect`."""
     me = new_identity(None)
     identity = Identity(cluster, me.name, me.incarnation, "client")
-    links = ConnectionPool(TcpNetwork(identity, secret, patience=patience_for(deadline)))
+    links = ConnectionPool(TcpNetwork(identity, secret, patience=idle_timeout_for(timeout)))
     maps = RemoteMap(links, addresses)
     try:
-        await maps.refresh(deadline)
-        yield kind(cluster, links, maps, me, deadline)
+        await maps.refresh(timeout)
+        yield kind(cluster, links, maps, me, timeout)
     finally:
         await maps.close()
         await links.close()

@@ -20,7 +20,7 @@ from paramserver.wire.messages.scheduler import (
     Follow,
     SetBatchSize,
 )
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
@@ -85,7 +85,7 @@ class Operator(Client):
         )
 
     async def set_batch_size(self, size: int) -> None:
-        """Change the run's minibatch, from the next clock or lease on.
+        """Change the run's minibatch, from the next step or lease on.
 
         Raises:
             Refused: it is no minibatch of this run.
@@ -93,7 +93,7 @@ class Operator(Client):
         run = self.run
         await self._ask(run, SetBatchSize(run=run, batch_size=size))
 
-    async def _ask(self, run: str, message: Asks[A]) -> A:
+    async def _ask(self, run: str, message: RequestMessage[A]) -> A:
         """Ask the run's scheduler, wherever it is by then."""
 
         async def once(left: float) -> A | None:
@@ -101,7 +101,7 @@ class Operator(Client):
             scheduler = placed.scheduler()
             if placed.run is None or placed.run.name != run or scheduler is None:
                 return None
-            return await self._links.request(scheduler.address, message, deadline=left)
+            return await self._links.request(scheduler.address, message, timeout=left)
 
         answer = await until_answered(self._maps, self._until(), once, SCHEDULER_AWAY)
         if answer is None:

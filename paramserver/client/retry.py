@@ -1,4 +1,4 @@
-"""Requests that are repeated until their deadline, and how those of a table find its slices again.
+"""Requests that are repeated until their timeout, and how those of a table find its slices again.
 
 Each group of slices gets one request, and all groups get theirs at once. If a group's request fails it
 is repeated, to whatever peers the newest map names by then.
@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from paramserver.base.timing import LONGEST_PAUSE, LOOK_AGAIN, SHORTEST_PAUSE
+from paramserver.base.timing import LOOK_AGAIN, MAX_PAUSE, MIN_PAUSE
 from paramserver.base.waiting import all_of
 from paramserver.client.routing import Group, Router
 from paramserver.cluster.map import TableEntry
@@ -39,7 +39,7 @@ class Attempts:
         self._source = source
         self._until = until
         self._time = asyncio.get_running_loop().time
-        self._pause = SHORTEST_PAUSE
+        self._pause = MIN_PAUSE
 
     def __repr__(self) -> str:
         return f"<Attempts, the next after {self._pause:g} s>"
@@ -55,10 +55,10 @@ class Attempts:
         Raises:
             ParamserverError: ``error``, if there is no time for another attempt.
         """
-        if self.left < 2 * SHORTEST_PAUSE:
+        if self.left < 2 * MIN_PAUSE:
             raise error
         await self._source.newer(self._source.view.map.serial, min(self._pause, self.left / 2))
-        self._pause = min(self._pause * 2, LONGEST_PAUSE)
+        self._pause = min(self._pause * 2, MAX_PAUSE)
 
 
 class MapWatch:

@@ -12,13 +12,13 @@ from paramserver.spec.slicing import slice_bounds
 from paramserver.wire.messages.shard import SliceRef
 
 LARGEST_BODY = 32 * 1024 * 1024
-MOST_LISTED = 20
+MAX_LISTED = 20
 """Tables that an error lists."""
 
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Neighbouring slices with one primary: elements ``[start, stop)`` of the table."""
+    """Neighboring slices with one primary: elements ``[start, stop)`` of the table."""
 
     member: Member
     indices: tuple[int, ...]
@@ -29,34 +29,34 @@ class Group:
 def group_slices(
     entry: TableEntry, members: tuple[Member, ...], slices: Sequence[int], arrays: int = 1
 ) -> list[Group]:
-    """Group neighbouring ``slices`` by primary, each group at most 32 MiB in so many ``arrays``."""
+    """Group neighboring ``slices`` by primary, each group at most 32 MiB in so many ``arrays``."""
     bounds = slice_bounds(entry.spec.size)
     groups: list[Group] = []
-    neighbours: list[int] = []
+    neighbors: list[int] = []
 
     def close() -> None:
-        if neighbours:
-            member = members[entry.chains[neighbours[0]][0]]
+        if neighbors:
+            member = members[entry.chains[neighbors[0]][0]]
             groups.append(
-                Group(member, tuple(neighbours), bounds[neighbours[0]], bounds[neighbours[-1] + 1])
+                Group(member, tuple(neighbors), bounds[neighbors[0]], bounds[neighbors[-1] + 1])
             )
-            neighbours.clear()
+            neighbors.clear()
 
     for index in slices:
-        if neighbours and (
-            index != neighbours[-1] + 1
-            or entry.chains[index][0] != entry.chains[neighbours[-1]][0]
-            or (bounds[index + 1] - bounds[neighbours[0]]) * 4 * arrays > LARGEST_BODY
+        if neighbors and (
+            index != neighbors[-1] + 1
+            or entry.chains[index][0] != entry.chains[neighbors[-1]][0]
+            or (bounds[index + 1] - bounds[neighbors[0]]) * 4 * arrays > LARGEST_BODY
         ):
             close()
-        neighbours.append(index)
+        neighbors.append(index)
     close()
     return groups
 
 
 def slice_refs(entry: TableEntry, group: Group) -> list[SliceRef]:
-    """Return a group's slices as a request names them, each with the epoch of its chain."""
-    return [SliceRef(index, entry.epochs[index]) for index in group.indices]
+    """Return a group's slices as a request names them, each with the chain version of its chain."""
+    return [SliceRef(index, entry.chain_versions[index]) for index in group.indices]
 
 
 def find_table(placed: ClusterMap, name: str) -> TableEntry:
@@ -68,10 +68,10 @@ def find_table(placed: ClusterMap, name: str) -> TableEntry:
     entry = placed.tables.get(name)
     if entry is None:
         there = sorted(placed.tables)
-        more = f" and {len(there) - MOST_LISTED} more" if len(there) > MOST_LISTED else ""
+        more = f" and {len(there) - MAX_LISTED} more" if len(there) > MAX_LISTED else ""
         raise UnknownTable(
             f"no table {name!r:.80} in the cluster; there are "
-            f"{', '.join(there[:MOST_LISTED]) or 'none'}{more}"
+            f"{', '.join(there[:MAX_LISTED]) or 'none'}{more}"
         )
     return entry
 

@@ -30,7 +30,7 @@ from paramserver.spec.table import Optimizer
 T = TypeVar("T")
 
 PATIENCE = 5.0
-"""Seconds that the thread may take beyond a call's deadline, to cancel a call, and to end."""
+"""Seconds that the thread may take beyond a call's timeout, to cancel a call, and to end."""
 
 
 class _ClientThread:
@@ -153,26 +153,26 @@ class SyncTable:
         return self._table.size
 
     @property
-    def clock(self) -> int:
-        """The clock of bsp with which a worker goes on after a `pull`: see `TableClient.clock`."""
-        return self._table.clock
+    def step(self) -> int:
+        """The step of bsp with which a worker goes on after a `pull`: see `TableClient.step`."""
+        return self._table.step
 
-    def pull(self, *, clock: int | None = None) -> Any:
-        """Return the table's value, in bsp once ``clock`` has begun: see `TableClient.pull`."""
-        return self._client.call(self._table.pull(clock=clock))
+    def pull(self, *, step: int | None = None) -> Any:
+        """Return the table's value, in bsp once ``step`` has begun: see `TableClient.pull`."""
+        return self._client.call(self._table.pull(step=step))
 
     def push(self, gradient: object, *, scale: float = 1.0) -> PushResult:
         """Push a gradient (times ``scale``), which the optimizer applies: see `TableClient.push`."""
         taken = _on_host(self.name, gradient)
         return self._client.call(self._table.push(taken, scale=scale))
 
-    def push_part(
-        self, gradient: object, *, clock: int, part: int, examples: int = 1
+    def push_microbatch(
+        self, gradient: object, *, step: int, microbatch: int, examples: int = 1
     ) -> PushResult:
-        """Push one part of a bsp clock: see `TableClient.push_part`."""
+        """Push one microbatch of a bsp step: see `TableClient.push_microbatch`."""
         taken = _on_host(self.name, gradient)
         return self._client.call(
-            self._table.push_part(taken, clock=clock, part=part, examples=examples)
+            self._table.push_microbatch(taken, step=step, microbatch=microbatch, examples=examples)
         )
 
 
@@ -182,10 +182,10 @@ class SyncClient:
     Several threads may use it. A process that is forked needs a client of its own.
     """
 
-    def __init__(self, opening: AbstractAsyncContextManager[Client], deadline: float) -> None:
+    def __init__(self, opening: AbstractAsyncContextManager[Client], timeout: float) -> None:
         self._thread = _ClientThread(opening)
         weakref.finalize(self, self._thread.end)  # also called at the interpreter's exit
-        self._deadline = deadline
+        self._timeout = timeout
         try:
             self._client = self._thread.connect()
         except BaseException:
@@ -212,7 +212,7 @@ class SyncClient:
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Return the result of one of the client's coroutines."""
-        return self._thread.call(work, self._deadline + PATIENCE)
+        return self._thread.call(work, self._timeout + PATIENCE)
 
     def tables(self) -> dict[str, int]:
         """Return the tables of the cluster and their sizes in elements."""
@@ -228,13 +228,13 @@ class SyncClient:
         initial: object,
         *,
         optimizer: Optimizer | None = None,
-        parts: int | None = None,
+        microbatches: int | None = None,
         exist_ok: bool = False,
     ) -> SyncTable:
         """Create a table and set its first weights: see `Client.create_table`."""
         taken = _on_host(name, initial)
         made = self._client.create_table(
-            name, taken, optimizer=optimizer, parts=parts, exist_ok=exist_ok
+            name, taken, optimizer=optimizer, microbatches=microbatches, exist_ok=exist_ok
         )
         return SyncTable(self, self.call(made))
 
@@ -253,7 +253,7 @@ def connect_sync(
     *,
     cluster: str = "local",
     secret_file: str | Path | None = None,
-    deadline: float = 10.0,
+    timeout: float = 10.0,
 ) -> SyncClient:
     """Connect to any peer of a cluster, from a program without an event loop; see `connect`.
 
@@ -262,13 +262,13 @@ def connect_sync(
             weights = table.pull()
             table.push({"w": gradient_of_w, "b": gradient_of_b})
 
-    Without ``with``, call the client's `close` at the end. ``deadline`` bounds each call, in seconds.
+    Without ``with``, call the client's `close` at the end. ``timeout`` bounds each call, in seconds.
     Ctrl-C ends a call at once; a push that it ends may have been applied.
 
     Raises:
-        UserError: address, secret or deadline cannot be one.
+        UserError: address, secret or timeout cannot be one.
         Unreachable: no peer answers at ``address``.
         AuthenticationFailed: the cluster has another name or secret.
     """
-    opening = connect(address, cluster=cluster, secret_file=secret_file, deadline=deadline)
-    return SyncClient(opening, deadline)
+    opening = connect(address, cluster=cluster, secret_file=secret_file, timeout=timeout)
+    return SyncClient(opening, timeout)

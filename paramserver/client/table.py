@@ -1,6 +1,6 @@
 """Pull from and push to a table, on whatever peers its slices are.
 
-A push has one id, under which `paramserver.client.retry` repeats it, so the shards recognise a
+A push has one id, under which `paramserver.client.retry` repeats it, so the shards recognize a
 repeat.
 """
 
@@ -28,42 +28,42 @@ from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import (
-    Initialise,
+    Initialize,
     Pull,
     Push,
     Pushed,
     PushedSlice,
-    PushPart,
+    PushMicrobatch,
     SliceVersion,
 )
 
 
 class PulledTable:
-    """The place of a pulled table: its weights, and the version ``n`` and clock of each slice."""
+    """The place of a pulled table: its weights, and the version ``n`` and step of each slice."""
 
     def __init__(self, size: int) -> None:
         slices = len(slice_bounds(size)) - 1
         self.weights = aligned(size)
         self.versions: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
-        self.clocks: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
+        self.steps: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
 
     def __repr__(self) -> str:
-        clocks = self.clocks
-        return f"<PulledTable of {self.weights.size} at clocks {clocks.min()} to {clocks.max()}>"
+        steps = self.steps
+        return f"<PulledTable of {self.weights.size} at steps {steps.min()} to {steps.max()}>"
 
-    def part(self, group: Group) -> memoryview:
-        """Return the memory for the weights of neighbouring slices."""
+    def microbatch(self, group: Group) -> memoryview:
+        """Return the memory for the weights of neighboring slices."""
         return self.weights[group.start : group.stop].data.cast("B")
 
     def note(self, slices: Sequence[int], versions: Sequence[SliceVersion]) -> None:
         """Note the versions of slices whose weights have come."""
         for index, version in zip(slices, versions, strict=True):
             self.versions[index] = version.n
-            self.clocks[index] = version.clock
+            self.steps[index] = version.step
 
-    def is_of(self, clock: int) -> bool:
-        """Return True if every slice is as of the beginning of ``clock``."""
-        return bool((self.clocks == clock).all())
+    def is_of(self, step: int) -> bool:
+        """Return True if every slice is as of the beginning of ``step``."""
+        return bool((self.steps == step).all())
 
 
 class TableClient:
@@ -82,50 +82,52 @@ class TableClient:
         attempt: int,
         me: PeerId,
         *,
-        deadline: float,
+        timeout: float,
     ) -> None:
         self._links = links
         self._router = Router(source, name, attempt, self._arrays)
         self._me = me
-        self._deadline = deadline
+        self._timeout = timeout
         self._sequence = 0
         self._open: set[int] = set()
         self.name = name
         self._pulled: npt.NDArray[np.int64] | None = None
         """The version of each slice that the last `pull` brought."""
-        self._clock: int | None = None
+        self._step: int | None = None
 
     def __repr__(self) -> str:
         return f"<TableClient {self.name!r}, {self._sequence} pushes>"
 
     @property
-    def epoch(self) -> int:
-        """The newest chain epoch of the table that is known here.
+    def chain_version(self) -> int:
+        """The newest chain version of the table that is known here.
 
         Raises:
             UnknownTable: the table was dropped.
         """
-        return self._router.route()[0].epoch
+        return self._router.route()[0].chain_version
 
     async def moved(self, since: int, seconds: float) -> None:
-        """Wait for chains newer than epoch ``since``, or for the table's end, so many seconds at most.
+        """Wait for chains newer tha chain version ``since``, or for the table's end, so many seconds at most.
 
         A slice of such a chain may have another primary.
         """
         loop, source = asyncio.get_running_loop(), self._router.source
         until = loop.time() + seconds
         with contextlib.suppress(UnknownTable):
-            while self.epoch <= since and (left := until - loop.time()) > 0:
+            while self.chain_version <= since and (left := until - loop.time()) > 0:
                 await source.newer(source.view.map.serial, left)
 
-    async def until_epoch(self, epoch: int) -> None:
-        """Wait until the table's chains of ``epoch`` are known here, or newer ones.
+    async def until_chain_version(self, chain_version: int) -> None:
+        """Wait until the table's chains of ``chain_version`` are known here, or newer ones.
 
         Raises:
-            NotReady: they are not within the deadline.
+            NotReady: they are not within the timeout.
             UnknownTable: the table was dropped.
         """
-        if self.epoch < epoch and not await self._router.source.newer(epoch - 1, self._deadline):
+        if self.chain_version < chain_version and not await self._router.source.newer(
+            chain_version - 1, self._timeout
+        ):
             raise NotReady(
                 f"the map in which table {self.name!r} has other primaries is not here yet"
             )
@@ -140,17 +142,17 @@ class TableClient:
         return self._spec.size
 
     @property
-    def clock(self) -> int:
-        """The clock of bsp that the table was at in the last `pull`: those before have closed.
+    def step(self) -> int:
+        """The step of bsp that the table was at in the last `pull`: those before have closed.
 
         A worker that starts again goes on with it.
 
         Raises:
             UserError: nothing was pulled yet.
         """
-        if self._clock is None:
-            raise UserError(f"pull table {self.name!r} first: its clock comes with its weights")
-        return self._clock
+        if self._step is None:
+            raise UserError(f"pull table {self.name!r} first: its step comes with its weights")
+        return self._step
 
     @property
     def _spec(self) -> TableSpec:
@@ -162,9 +164,9 @@ class TableClient:
 
     @contextlib.asynccontextmanager
     async def vectors(self) -> AsyncIterator[TableVectors]:
-        """Open vectors beside the weights, for an optimiser of one's own; they go at the end."""
+        """Open vectors beside the weights, for an optimizer of one's own; they go at the end."""
         owner = new_identity(self._me.name).incarnation
-        found = TableVectors(self._links, self._router, self.name, owner, deadline=self._deadline)
+        found = TableVectors(self._links, self._router, self.name, owner, timeout=self._timeout)
         try:
             yield found
         finally:
@@ -172,45 +174,45 @@ class TableClient:
 
     # Pulls
 
-    async def pull(self, *, clock: int | None = None) -> Any:
-        """Pull the whole table, in bsp once ``clock`` has begun, and return its value.
+    async def pull(self, *, step: int | None = None) -> Any:
+        """Pull the whole table, in bsp once ``step`` has begun, and return its value.
 
         The value has the shapes that the table was created with. Its float32 arrays are new ones, and
         views of one flat array.
 
         Raises:
-            DeadlineExceeded: a primary had no weights, or did not answer, within the deadline.
+            DeadlineExceeded: a primary had no weights, or did not answer, within the timeout.
         """
         spec = self._spec
         copy = PulledTable(spec.size)
-        clock = whole_number(clock) if clock is not None else None
-        if clock:
-            why = f"has not begun clock {clock}: the one before lacks parts"
+        step = whole_number(step) if step is not None else None
+        if step:
+            why = f"has not begun step {step}: the one before lacks microbatches"
         else:
             why = (
                 "has no weights: its creator has not set them; if that has ended, drop the table "
                 f"with `paramserver tables drop {self.name}`"
             )
         try:
-            ready = await self.pull_into(copy, clock=clock, deadline=self._deadline)
+            ready = await self.pull_into(copy, step=step, timeout=self._timeout)
         except DeadlineExceeded as error:
-            if not clock:
+            if not step:
                 raise
-            # A shard waits for a share of its own deadline, which may be longer, before it says so.
+            # A shard waits for a share of its own timeout, which may be longer, before it says so.
             raise DeadlineExceeded(f"{error}; or table {self.name!r} {why}") from error
         if not ready:
-            raise DeadlineExceeded(f"after {self._deadline:g} s table {self.name!r} {why}")
-        self._pulled, self._clock = copy.versions, int(copy.clocks.min())
+            raise DeadlineExceeded(f"after {self._timeout:g} s table {self.name!r} {why}")
+        self._pulled, self._step = copy.versions, int(copy.steps.min())
         return put_together(spec, copy.weights)
 
-    async def pull_into(self, copy: PulledTable, *, clock: int | None, deadline: float) -> bool:
-        """Pull the table into ``copy``, in bsp as of the beginning of ``clock``.
+    async def pull_into(self, copy: PulledTable, *, step: int | None, timeout: float) -> bool:
+        """Pull the table into ``copy``, in bsp as of the beginning of ``step``.
 
-        Returns False if it was not ready within ``deadline`` seconds. A slice may be beyond ``clock``
-        already: see ``copy.clocks``.
+        Returns False if it was not ready within ``timeout`` seconds. A slice may be beyond ``step``
+        already: see ``copy.steps``.
         """
         loop = asyncio.get_running_loop()
-        until = loop.time() + deadline
+        until = loop.time() + timeout
         waiting = set(range(self._router.route()[0].slices))
         unready = False
 
@@ -218,9 +220,9 @@ class TableClient:
             nonlocal unready
             answer = await self._links.request(
                 group.member.address,
-                Pull(table=self.name, slices=slice_refs(entry, group), clock=clock),
-                deadline=left,
-                into=[copy.part(group)],
+                Pull(table=self.name, slices=slice_refs(entry, group), step=step),
+                timeout=left,
+                into=[copy.microbatch(group)],
                 attempt=entry.attempt,
             )
             if answer.ready:
@@ -244,21 +246,21 @@ class TableClient:
 
     # Pushes
 
-    async def initialise(self, weights: object, *, deadline: float | None = None) -> int:
+    async def initialize(self, weights: object, *, timeout: float | None = None) -> int:
         """Set the first weights; return the number of slices that took them (others had some)."""
         values = flatten(self.name, weights, self._spec)
 
         async def one(entry: TableEntry, group: Group, left: float) -> int:
             answer = await self._links.request(
                 group.member.address,
-                Initialise(table=self.name, slices=slice_refs(entry, group)),
+                Initialize(table=self.name, slices=slice_refs(entry, group)),
                 [values[group.start : group.stop].data.cast("B")],
-                deadline=left,
+                timeout=left,
                 attempt=entry.attempt,
             )
             return answer.taken
 
-        seconds = deadline if deadline is not None else self._deadline
+        seconds = timeout if timeout is not None else self._timeout
         until = asyncio.get_running_loop().time() + seconds
         return sum(await send_to_all(self._router, one, until))
 
@@ -269,7 +271,7 @@ class TableClient:
         scale: float = 1.0,
         computed_from: PulledTable | None = None,
         finite: bool = False,
-        deadline: float | None = None,
+        timeout: float | None = None,
     ) -> PushResult:
         """Push a gradient (times ``scale``) and return once every primary has applied it.
 
@@ -277,7 +279,7 @@ class TableClient:
         shards measure its staleness against it. ``finite`` says that the caller has checked the
         gradient. The gradient must stay unchanged until this returns.
 
-        Within ``deadline`` seconds (default: the table's) a request that failed is repeated under the
+        Within ``timeout`` seconds (default: the table's) a request that failed is repeated under the
         same id. A second call has another id, so a gradient that is pushed again after a failure may
         count twice.
 
@@ -310,7 +312,10 @@ class TableClient:
                     sequence,
                     acknowledged_below,
                     scale,
-                    [PushedSlice(at, entry.epochs[at], versions[at]) for at in group.indices],
+                    [
+                        PushedSlice(at, entry.chain_versions[at], versions[at])
+                        for at in group.indices
+                    ],
                     first,
                 )
                 try:
@@ -318,7 +323,7 @@ class TableClient:
                         group.member.address,
                         message,
                         [values[group.start : group.stop].data.cast("B")],
-                        deadline=min(left, self._deadline),
+                        timeout=min(left, self._timeout),
                         attempt=entry.attempt,
                     )
                     break
@@ -333,7 +338,7 @@ class TableClient:
                 )
             return answer
 
-        seconds = deadline if deadline is not None else self._deadline
+        seconds = timeout if timeout is not None else self._timeout
         until = asyncio.get_running_loop().time() + seconds
         result = PushResult()
         try:
@@ -343,61 +348,68 @@ class TableClient:
             self._open.discard(sequence)  # answered or given up: it is never sent again
         return result
 
-    async def push_part(
-        self, gradient: object, *, clock: int, part: int, examples: int = 1
+    async def push_microbatch(
+        self, gradient: object, *, step: int, microbatch: int, examples: int = 1
     ) -> PushResult:
-        """Push a part of a bsp clock; return when the clock has closed.
+        """Push a microbatch of a bsp step; return when the step has closed.
 
-        Parts count from 0. The gradient is the sum over ``examples``: the optimizer takes the sum of
-        all parts, divided by their examples. It must be finite, which the shards check, and must stay
-        unchanged until the clock has closed.
+        Microbatches count from 0. The gradient is the sum over ``examples``: the optimizer takes the sum of
+        all microbatches, divided by their examples. It must be finite, which the shards check, and must stay
+        unchanged until the step has closed.
 
         Raises:
-            DeadlineExceeded: it lacks other parts. Push this one again: if a shard dies meanwhile, no
+            DeadlineExceeded: it lacks other microbatches. Push this one again: if a shard dies meanwhile, no
                 other has it. A repeat does not count twice.
         """
-        until = asyncio.get_running_loop().time() + self._deadline
+        until = asyncio.get_running_loop().time() + self._timeout
         held = asyncio.Event()
 
         async def send() -> PushResult:
             try:
-                return await self.send_part(
-                    gradient, clock=clock, part=part, examples=examples, held=held.set, until=until
+                return await self.send_microbatch(
+                    gradient,
+                    step=step,
+                    microbatch=microbatch,
+                    examples=examples,
+                    held=held.set,
+                    until=until,
                 )
             except DeadlineExceeded:
                 if not held.is_set():
                     raise
-                return PushResult(committed=False)  # all shards hold it, so the clock is open
+                return PushResult(committed=False)  # all shards hold it, so the step is open
 
         result = await send()
         while not result.committed:
             if asyncio.get_running_loop().time() >= until:
                 raise DeadlineExceeded(
-                    f"clock {clock} of table {self.name!r} lacks other parts after "
-                    f"{self._deadline:g} s: push part {part} again"
+                    f"step {step} of table {self.name!r} lacks other microbatches after "
+                    f"{self._timeout:g} s: push microbatch {microbatch} again"
                 )
             result.committed = (await send()).committed
         return result
 
-    async def send_part(
+    async def send_microbatch(
         self,
         gradient: object,
         *,
-        clock: int,
-        part: int,
+        step: int,
+        microbatch: int,
         examples: int,
         held: Callable[[], None] | None = None,
         into: PulledTable | None = None,
         until: float | None = None,
     ) -> PushResult:
-        """Push a part as `push_part` does, but wait no longer than one request may.
+        """Push a microbatch as `push_microbatch` does, but wait no longer than one request may.
 
-        The result says whether the clock has closed. ``held`` is called once every primary holds the
-        part. The weights of the next clock come with the answers and go ``into`` a copy, if there is
-        one. Its clocks say for which slices they have come. ``until`` is the loop's time to give up, at
-        the deadline unless given.
+        The result says whether the step has closed. ``held`` is called once every primary holds the
+        microbatch. The weights of the next step come with the answers and go ``into`` a copy, if there is
+        one. Its steps say for which slices they have come. ``until`` is the loop's time to give up, at
+        the timeout unless given.
         """
-        clock, part, examples = (whole_number(number) for number in (clock, part, examples))
+        step, microbatch, examples = (
+            whole_number(number) for number in (step, microbatch, examples)
+        )
         values = flatten(self.name, gradient, self._spec, finite=True)
         missing = set(range(self._router.route()[0].slices))
 
@@ -409,19 +421,19 @@ class TableClient:
 
             answer = await self._links.request(
                 group.member.address,
-                PushPart(
+                PushMicrobatch(
                     table=self.name,
                     worker=self._me.name,
                     incarnation=self._me.incarnation,
-                    clock=clock,
-                    part=part,
+                    step=step,
+                    microbatch=microbatch,
                     examples=examples,
                     slices=slice_refs(entry, group),
                     wants=into is not None,
                 ),
                 [values[group.start : group.stop].data.cast("B")],
-                deadline=left,
-                into=None if into is None else [into.part(group)],
+                timeout=left,
+                into=None if into is None else [into.microbatch(group)],
                 attempt=entry.attempt,
                 on_interim=note,
             )
@@ -430,7 +442,7 @@ class TableClient:
             return answer
 
         if until is None:
-            until = asyncio.get_running_loop().time() + self._deadline
+            until = asyncio.get_running_loop().time() + self._timeout
         result = PushResult()
         for answer in await send_to_all(self._router, one, until):
             result.add(answer)

@@ -16,16 +16,16 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from kernels.engine.magnitude import is_finite
 from paramserver.base.arrays import Floats, aligned, unboxed
 from paramserver.errors import NonFinite, UserError
 from paramserver.spec.shapes import DEEPEST, SEQUENCES, Shape, Shapes, at_index, at_key
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.shard import LARGEST_FLOAT32
+from paramserver_kernels.engine.magnitude import is_finite
 
 LARGEST_WHOLE = 1 << 24
 """float32 has every whole number up to this one."""
-MOST_LISTED = 5
+MAX_LISTED = 5
 """Arrays that an error lists."""
 
 Arrays = dict[str, npt.NDArray[Any]]
@@ -167,8 +167,8 @@ def _differences(arrays: Arrays, wanted: dict[str, Shape]) -> str:
             found.append(f"no {name if path else 'single array'} of shape {[*arrays[path].shape]}")
         elif arrays[path].shape != wanted[path]:
             found.append(f"{name} of shape {[*wanted[path]]}, not {[*arrays[path].shape]}")
-    more = f"; and {len(found) - MOST_LISTED} more" if len(found) > MOST_LISTED else ""
-    return "; ".join(found[:MOST_LISTED]) + more
+    more = f"; and {len(found) - MAX_LISTED} more" if len(found) > MAX_LISTED else ""
+    return "; ".join(found[:MAX_LISTED]) + more
 
 
 def _places(spec: TableSpec, flat: Floats) -> Iterator[tuple[str, Floats]]:
@@ -200,7 +200,7 @@ def assemble(shapes: Shapes, arrays: Arrays) -> Any:
 
 
 def whole_number(number: Any) -> int:
-    """Return a clock, part or count of a program, which may be numpy's, as the wire takes it.
+    """Return a step, microbatch or count of a program, which may be numpy's, as the wire takes it.
 
     Raises:
         UserError: it is no whole number.
@@ -209,7 +209,7 @@ def whole_number(number: Any) -> int:
         return operator.index(number)
     except TypeError:
         raise UserError(
-            f"clocks, parts and examples are whole numbers, not {number!r:.50}"
+            f"steps, microbatches and examples are whole numbers, not {number!r:.50}"
         ) from None
 
 

@@ -19,7 +19,7 @@ from paramserver.wire.messages.vectors import Compute, Made, Pair, Term
 
 WEIGHTS, GRADIENT = "weights", "gradient"
 """The names of the table's weights among its vectors; and, if a solver makes its weights, of the sum of
-the last clock's parts."""
+the last step's parts."""
 
 CLOSING = 2.0
 """Seconds that shards may take to drop a program's vectors when it closes them."""
@@ -44,13 +44,13 @@ class TableVectors:
     """
 
     def __init__(
-        self, links: ConnectionPool, router: Router, table: str, owner: int, *, deadline: float
+        self, links: ConnectionPool, router: Router, table: str, owner: int, *, timeout: float
     ) -> None:
         self._links = links
         self._router = router
         self._table = table
         self._owner = owner
-        self._deadline = deadline
+        self._timeout = timeout
         self._numbers = {WEIGHTS: 0, GRADIENT: 1}
         self._made = 1
         self._request = 0
@@ -84,7 +84,7 @@ class TableVectors:
             UserError: there is no such vector, or there is one of that name already.
             NonFinite: a vector would hold NaN or infinity.
             Refused: another program has opened the vectors, or there are too many.
-            RequestFailed: a shard did not answer within the deadline.
+            RequestFailed: a shard did not answer within the timeout.
         """
         before = dict(self._numbers)
         try:
@@ -187,13 +187,13 @@ class TableVectors:
                 group.member.address,
                 message,
                 [given[1][span].data.cast("B")] if given is not None else (),
-                deadline=left,
+                timeout=left,
                 into=[wanted[1][span].data.cast("B")] if wanted is not None else None,
                 attempt=entry.attempt,
             )
             parts.update(zip(group.indices, answer.dots, strict=True))
 
-        until = asyncio.get_running_loop().time() + self._deadline
+        until = asyncio.get_running_loop().time() + self._timeout
         await send_to_all(self._router, one, until)
         self._busy = False
         return [parts[index] for index in sorted(parts)]

@@ -6,7 +6,7 @@ from paramserver.base.clock import AwakeClock
 from paramserver.cluster.failover import missed_by_run
 from paramserver.cluster.view import View, is_here
 
-LONGEST_TURN = 5.0
+MAX_TURN = 5.0
 """Seconds between two looks of a leader at most, while its process runs."""
 
 
@@ -22,14 +22,14 @@ class Absences:
     def __init__(self, now: float, patience: float) -> None:
         self._patience = patience
         self._unclaimed_since: float | None = None
-        self._awake = AwakeClock(now, LONGEST_TURN)
+        self._awake = AwakeClock(now, MAX_TURN)
         self._since: dict[tuple[str, int], float] = {}
 
     def __repr__(self) -> str:
         return f"<Absences {sorted(self._since)}>"
 
     def look(self, view: View, now: float) -> frozenset[tuple[str, int]]:
-        """Return the peers that have been away for no longer than the run's ``lost_after``."""
+        """Return the peers that have been away for no longer than the run's ``recovery_timeout``."""
         now = self._awake.read(now)
         run = view.map.run
         spec = view.runs.get(run.name) if run is not None else None
@@ -41,7 +41,7 @@ class Absences:
             missed.add(spec.driver)
         self._since = {peer: self._since.get(peer, now) for peer in missed}
         return frozenset(
-            peer for peer, since in self._since.items() if now - since <= spec.lost_after
+            peer for peer, since in self._since.items() if now - since <= spec.recovery_timeout
         )
 
     def is_forsaken(self, view: View, now: float) -> bool:

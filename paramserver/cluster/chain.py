@@ -21,10 +21,10 @@ from paramserver.errors import Moved, NotReady, Refused
 C = TypeVar("C")
 
 CONFIRMED_FOR = 1.0
-"""Seconds for which a primary may answer readers after it asked its chain for the chain epoch."""
+"""Seconds for which a primary may answer readers after it asked its chain for the chain version."""
 
 
-class Standing(Enum):
+class ReplicaRole(Enum):
     """What a member is to its chain. One that is being filled does not belong to it yet."""
 
     PRIMARY = "primary"
@@ -33,27 +33,27 @@ class Standing(Enum):
 
 
 class Position(NamedTuple):
-    """A member's position in a chain, as the map has it under a chain epoch.
+    """A member's position in a chain, as the map has it under a chain version.
 
     ``successor`` is the next member, None for the last one. ``fills`` is True if that is a newcomer
     which this member fills. ``depth`` counts the members before this one.
     """
 
-    epoch: int
-    standing: Standing
+    chain_version: int
+    standing: ReplicaRole
     successor: PeerId | None = None
     fills: bool = False
     depth: int = 0
 
 
 class Filling(NamedTuple):
-    """A newcomer that a member fills under a chain epoch, and whether it lacks nothing by now.
+    """A newcomer that a member fills under a chain version, and whether it lacks nothing by now.
 
     The chains are those of a ``table``, or that of the run if it is None.
     """
 
     newcomer: PeerId
-    epoch: int
+    chain_version: int
     table: str | None
     is_filled: bool
 
@@ -63,11 +63,11 @@ class Batch(Generic[C]):
     """Changes for a successor that has all up to number ``after``, and then has all up to ``number``.
 
     If ``after`` is None it is an image: it needs nothing before it, and the sender adds all that it
-    holds. A batch without changes asks the rest of the chain to confirm the chain epoch. A member's
+    holds. A batch without changes asks the rest of the chain to confirm the chain version. A member's
     batches are counted by ``turn``.
     """
 
-    epoch: int
+    chain_version: int
     turn: int
     after: int | None
     number: int
@@ -87,7 +87,7 @@ class Replica(Generic[C]):
         self.position = position
         self.number = 0
         self.settled = 0
-        self._whole = position.standing is not Standing.FILLING
+        self._whole = position.standing is not ReplicaRole.FILLING
         self._kept: deque[C] = deque()  # the last changes, which the successor may lack
         self._reached: int | None = None  # by the successor; None: it needs an image
         self._waits = False  # for the successor, before a change is settled
@@ -97,17 +97,17 @@ class Replica(Generic[C]):
         self._follow(position)
 
     def __repr__(self) -> str:
-        epoch, standing, successor, *_ = self.position
+        chain_version, standing, successor, *_ = self.position
         return (
-            f"<Replica, {standing.value} before {successor or 'none'} under chain epoch {epoch}, "
+            f"<Replica, {standing.value} before {successor or 'none'} under chain version {chain_version}, "
             f"{self.settled} of {self.number} changes settled>"
         )
 
     def move(self, position: Position) -> None:
         """Take another position, by a newer map. Changes that are not settled are sent again."""
-        if position.epoch <= self.position.epoch:
+        if position.chain_version <= self.position.chain_version:
             return
-        if position.standing is Standing.FILLING:
+        if position.standing is ReplicaRole.FILLING:
             self._whole = False
             self.number = self.settled = 0
             self._kept.clear()
@@ -141,8 +141,8 @@ class Replica(Generic[C]):
         Raises:
             Moved: this member is not the primary.
         """
-        if self.position.standing is not Standing.PRIMARY:
-            raise Moved(f"{self!r} is not the primary", epoch=self.position.epoch)
+        if self.position.standing is not ReplicaRole.PRIMARY:
+            raise Moved(f"{self!r} is not the primary", chain_version=self.position.chain_version)
         self._add(self.number + 1, (change,))
         return self.number
 
@@ -152,16 +152,19 @@ class Replica(Generic[C]):
         None if it brings nothing. An image that is taken replaces all that this member holds.
 
         Raises:
-            Moved: the chain has another epoch by now.
+            Moved: the chain has another chain version by now.
             NotReady: the batch is of a newer map than this member knows.
             Refused: changes are missing before it, or this member is the primary.
         """
-        epoch = self.position.epoch
-        if batch.epoch < epoch:
-            raise Moved(f"a batch of chain epoch {batch.epoch} came to {self!r}", epoch=epoch)
-        if batch.epoch > epoch:
-            raise NotReady(f"{self!r} has yet to learn of chain epoch {batch.epoch}")
-        if self.position.standing is Standing.PRIMARY:
+        chain_version = self.position.chain_version
+        if batch.chain_version < chain_version:
+            raise Moved(
+                f"a batch of chain version {batch.chain_version} came to {self!r}",
+                chain_version=chain_version,
+            )
+        if batch.chain_version > chain_version:
+            raise NotReady(f"{self!r} has yet to learn of chain version {batch.chain_version}")
+        if self.position.standing is ReplicaRole.PRIMARY:
             raise Refused(f"a batch came to {self!r}, which takes none")
         if self._whole and batch.number <= self.number:
             return None
@@ -195,7 +198,7 @@ class Replica(Generic[C]):
         return self._send(reached, self.number, changes, now)
 
     def next_question(self, now: float) -> Batch[C] | None:
-        """Return a batch without changes if the successor has yet to confirm the chain epoch."""
+        """Return a batch without changes if the successor has yet to confirm the chain version."""
         reached = self._reached
         if reached is None or self._under_way is not None or self._asked <= self._answered:
             return None
@@ -203,14 +206,14 @@ class Replica(Generic[C]):
 
     def _send(self, after: int | None, number: int, changes: tuple[C, ...], now: float) -> Batch[C]:
         self._sent += 1
-        batch = Batch(self.position.epoch, self._sent, after, number, changes)
+        batch = Batch(self.position.chain_version, self._sent, after, number, changes)
         self._under_way = batch, now
         return batch
 
     def answered(self, batch: Batch[C]) -> None:
         """Note that the successor has answered a batch: it and all behind it hold the changes."""
         if self._under_way is None or self._under_way[0] is not batch:
-            return  # it was given up, or is of an earlier chain epoch
+            return  # it was given up, or is of an earlier chain version
         self._confirmed, self._under_way = self._under_way[1], None
         self._answered, self._reached = batch.turn, batch.number
         self._forget(self.number - batch.number)
@@ -251,7 +254,7 @@ class Replica(Generic[C]):
 
     def may_show(self, now: float) -> bool:
         """Return True if the primary may show what is settled: no other can have served for long."""
-        if self.position.standing is not Standing.PRIMARY:
+        if self.position.standing is not ReplicaRole.PRIMARY:
             return False
         return not self._waits or now - self._confirmed <= CONFIRMED_FOR
 

@@ -11,7 +11,7 @@ from paramserver.cluster.view import View, is_here, shards_of, workers_of
 from paramserver.errors import NotReady, Refused, SlicesLost, TableExists, UserError
 from paramserver.spec.table import TableSpec
 
-MOST_LISTED = 5
+MAX_LISTED = 5
 """Differences of two tables that an error lists."""
 
 
@@ -123,8 +123,8 @@ def _differences(there: TableSpec, asked: TableSpec) -> str:
         for key in one | other
         if one.get(key) != other.get(key)
     ]
-    more = f"; and {len(found) - MOST_LISTED} more" if len(found) > MOST_LISTED else ""
-    return "; ".join(found[:MOST_LISTED]) + more
+    more = f"; and {len(found) - MAX_LISTED} more" if len(found) > MAX_LISTED else ""
+    return "; ".join(found[:MAX_LISTED]) + more
 
 
 def _values(spec: TableSpec) -> dict[str, object]:

@@ -74,7 +74,7 @@ def pass_over(
 
     def passed(chain: Chain) -> Chain:
         order, filling = [one.id for one in chain.all], chain.filling
-        if chain.table not in tables or chain.epoch > serial:
+        if chain.table not in tables or chain.chain_version > serial:
             return chain
         if (member, following) not in pairwise(order):
             return chain
@@ -95,17 +95,21 @@ def pass_over(
 
 
 def join(
-    placed: ClusterMap, last: PeerId, newcomer: PeerId, epoch: int, tables: Collection[str | None]
+    placed: ClusterMap,
+    last: PeerId,
+    newcomer: PeerId,
+    chain_version: int,
+    tables: Collection[str | None],
 ) -> ClusterMap:
     """Return the map in which a newcomer belongs to the chains that it was filled for.
 
-    These are the chains of some tables, and that of the run for None, under this ``epoch``, whose
+    These are the chains of some tables, and that of the run for None, under this ``chain_version``, whose
     ``last`` member says so. If they have changed since, it is the same map.
     """
 
     def joined(chain: Chain) -> Chain:
         filling = chain.filling
-        if filling is None or chain.epoch != epoch or chain.table not in tables:
+        if filling is None or chain.chain_version != chain_version or chain.table not in tables:
             return chain
         if (chain.members[-1].id, filling.id) != (last, newcomer):
             return chain

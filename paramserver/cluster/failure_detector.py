@@ -23,11 +23,11 @@ from paramserver.base.identity import PeerId
 from paramserver.base.timing import (
     LEADER_REFUSED_FOR,
     LOOK_AGAIN,
+    MIN_PAUSE,
     PROBE_EVERY,
     PROBES_MISSED,
     REFUSED_FOR,
     REFUSED_SHARE,
-    SHORTEST_PAUSE,
 )
 from paramserver.base.waiting import Changed
 from paramserver.cluster.map_view import MapView
@@ -58,7 +58,7 @@ class FailureDetector:
         links: ConnectionPool,
         view: MapView,
         me: PeerId,
-        deadline: float,
+        timeout: float,
         *,
         hosts: bool,
     ) -> None:
@@ -67,7 +67,7 @@ class FailureDetector:
         self._view = view
         self._hosts = hosts
         self._me = me
-        self._deadline = deadline
+        self._timeout = timeout
         self._changes = Changed()
         self._dirty = False
         self._watched: dict[PeerId, tuple[str, asyncio.Task[None]]] = {}
@@ -235,7 +235,7 @@ class FailureDetector:
     async def _answers(self, peer: PeerId, address: str) -> bool | None:
         """Return True if a peer answers a probe, None if it cannot be asked now."""
         try:
-            await self._links.request(address, Probe(), deadline=self._deadline)
+            await self._links.request(address, Probe(), timeout=self._timeout)
         except RequestFailed:
             return False
         except ParamserverError as error:
@@ -246,7 +246,7 @@ class FailureDetector:
     async def _hold(self, peer: PeerId, address: str) -> None:
         """Hold a connection to a peer; suspect the peer if it is gone for a moment."""
         loop = asyncio.get_running_loop()
-        pause, since = SHORTEST_PAUSE, None
+        pause, since = MIN_PAUSE, None
         while True:
             try:
                 connection = await self._connect(peer, address)
@@ -266,8 +266,8 @@ class FailureDetector:
                 if connection is not None:
                     began = loop.time()
                     await self._until_closed(connection)
-                    if loop.time() - began > SHORTEST_PAUSE:
-                        pause = SHORTEST_PAUSE
+                    if loop.time() - began > MIN_PAUSE:
+                        pause = MIN_PAUSE
                         continue  # if the peer has died, its address refuses connections already
             await asyncio.sleep(pause)
             pause = min(2 * pause, LOOK_AGAIN)
@@ -280,7 +280,7 @@ class FailureDetector:
                 connections or belongs to another peer. (A wrong address refuses connections, too.)
         """
         try:
-            connection = await self._links.connection(address, self._deadline)
+            connection = await self._links.connection(address, self._timeout)
         except NotReady as error:
             log.debug("%s is not watched now: %s", peer, error)
             return None

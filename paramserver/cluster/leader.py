@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LOOK_AGAIN, PROBE_DEADLINE
+from paramserver.base.timing import LOOK_AGAIN, PROBE_TIMEOUT
 from paramserver.base.waiting import Changed
 from paramserver.cluster.absences import Absences
 from paramserver.cluster.decisions import add_table, decide, drop_table
@@ -175,7 +175,7 @@ class Leader:
             await self._coordinator.records.put_outcome(placed.run.name, outcome)
 
     async def _end_orphan(self, view: View) -> None:
-        """Withdraw the run under way if its driver has been gone for the run's ``lost_after``."""
+        """Withdraw the run under way if its driver has been gone for the run's ``recovery_timeout``."""
         run = view.map.run
         spec = view.runs.get(run.name) if run is not None else None
         if spec is None or spec.driver is None or is_here(view, spec.driver) or not view.quiesced:
@@ -210,14 +210,16 @@ class Leader:
         return await self._change_tables(lambda view: drop_table(view, name, attempt))
 
     async def join(
-        self, last: PeerId, newcomer: PeerId, epoch: int, tables: Collection[str | None]
+        self, last: PeerId, newcomer: PeerId, chain_version: int, tables: Collection[str | None]
     ) -> None:
         """Let a newcomer join the chains for which it was filled: see `join`.
 
         Raises:
             NotReady: this peer does not lead.
         """
-        await self._change_tables(lambda view: join(view.map, last, newcomer, epoch, tables))
+        await self._change_tables(
+            lambda view: join(view.map, last, newcomer, chain_version, tables)
+        )
 
     async def pass_over(
         self,
@@ -301,7 +303,9 @@ class Leader:
         now = self._clock()
         away = self._absences.look(view, now)
         for name, _ in away - self._away:
-            log.warning("%s is silent: its run waits for it for cluster.lost_after at most", name)
+            log.warning(
+                "%s is silent: its run waits for it for cluster.recovery_timeout at most", name
+            )
         self._away = away
         view = replace(view, away=away, forsaken=self._absences.is_forsaken(view, now))
         if self._may_end_for_another(view):
@@ -347,7 +351,7 @@ class Leader:
         assert scheduler is not None
         try:
             answer = await self._links.request(
-                scheduler.address, Follow(run=placed.run.name, after=-1), deadline=PROBE_DEADLINE
+                scheduler.address, Follow(run=placed.run.name, after=-1), timeout=PROBE_TIMEOUT
             )
         except ParamserverError as error:
             log.debug("it is not known whether run %s has finished: %s", placed.run.name, error)
@@ -410,7 +414,7 @@ class Leader:
         async def ask(member: MemberInfo) -> None:
             try:
                 answer = await self._links.request(
-                    member.address, GetMap(after=0, wait=0.0), deadline=PROBE_DEADLINE
+                    member.address, GetMap(after=0, wait=0.0), timeout=PROBE_TIMEOUT
                 )
                 if answer.document is not None:
                     self._view.offer(parse_map(answer.document))

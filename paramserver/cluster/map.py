@@ -55,13 +55,13 @@ class Chain(NamedTuple):
     """The members that hold the same slices of a ``table`` or, if that is None, the run.
 
     The primary comes first. ``filling`` is the newcomer that the last one fills; it does not belong to
-    the chain yet. The chain changed last in the map whose serial is ``epoch``, and is to have
+    the chain yet. The chain changed last in the map whose serial is ``chain_version``, and is to have
     ``replicas`` members.
     """
 
     members: tuple[Member, ...]
     filling: Member | None
-    epoch: int
+    chain_version: int
     slices: int
     replicas: int
     table: str | None
@@ -73,14 +73,14 @@ class Chain(NamedTuple):
 
 
 class Block(NamedTuple):
-    """Neighbouring slices with one chain and one chain epoch.
+    """Neighboring slices with one chain and one chain version.
 
     The chain holds indices of the map's members, the primary first. ``filling`` is that of a newcomer.
     """
 
     slices: Annotated[int, Field(gt=0)]
     chain: tuple[int, ...]
-    epoch: Number
+    chain_version: Number
     filling: int | None = None
 
 
@@ -120,14 +120,14 @@ class TableEntry(Frozen):
         return tuple(block.chain for block in self.blocks for _ in range(block.slices))
 
     @cached_property
-    def epochs(self) -> tuple[int, ...]:
-        """The chain epoch of each slice."""
-        return tuple(block.epoch for block in self.blocks for _ in range(block.slices))
+    def chain_versions(self) -> tuple[int, ...]:
+        """The chain version of each slice."""
+        return tuple(block.chain_version for block in self.blocks for _ in range(block.slices))
 
     @cached_property
-    def epoch(self) -> int:
-        """The newest chain epoch of its slices."""
-        return max(block.epoch for block in self.blocks)
+    def chain_version(self) -> int:
+        """The newest chain version of its slices."""
+        return max(block.chain_version for block in self.blocks)
 
 
 class RunEntry(Frozen):
@@ -136,7 +136,7 @@ class RunEntry(Frozen):
     name: str
     attempt: Attempt
     chain: tuple[int, ...]
-    epoch: Number
+    chain_version: Number
     filling: int | None = None
 
     @property
@@ -146,7 +146,7 @@ class RunEntry(Frozen):
 
 
 class ClusterMap(Frozen):
-    """The map: the chain and the chain epoch of each slice, and the run under way."""
+    """The map: the chain and the chain version of each slice, and the run under way."""
 
     serial: Annotated[int, Field(ge=0, le=LARGEST_COUNT)] = 0
     members: tuple[Member, ...] = ()
@@ -210,8 +210,8 @@ class ClusterMap(Frozen):
     ) -> ClusterMap:
         """Return this map with one more table, whose slices have ``replicas`` members among ``shards``.
 
-        Its chain epochs begin at the map's new serial, so a table made anew under an old name never
-        has an old chain epoch.
+        Its chain versions begin at the map's new serial, so a table made anew under an old name never
+        has an old chain version.
         """
         members = self._members_with(shards)
         serial = self.serial + 1
@@ -236,7 +236,9 @@ class ClusterMap(Frozen):
             spec.table_name, spec.table, shards, spec.attempt, replicas=replicas
         )
         chain = placed.tables[spec.table_name].blocks[0].chain
-        run = RunEntry(name=spec.name, attempt=spec.attempt, chain=chain, epoch=placed.serial)
+        run = RunEntry(
+            name=spec.name, attempt=spec.attempt, chain=chain, chain_version=placed.serial
+        )
         return placed.model_copy(update={"run": run})
 
     def without_table(self, table: str) -> ClusterMap:
@@ -278,7 +280,7 @@ class ClusterMap(Frozen):
     ) -> Chain:
         filling = self.members[named.filling] if named.filling is not None else None
         members = tuple(self.members[one] for one in named.chain)
-        return Chain(members, filling, named.epoch, slices, replicas, table)
+        return Chain(members, filling, named.chain_version, slices, replicas, table)
 
     def with_chains(self, change: Callable[[Chain], Chain]) -> ClusterMap:
         """Return this map with all chains as ``change`` returns them; the same map if none changes."""
@@ -292,12 +294,14 @@ class ClusterMap(Frozen):
         def block(old: Chain, new: Chain) -> Block:
             filling = members.index(new.filling) if new.filling is not None else None
             chain = tuple(members.index(one) for one in new.members)
-            return Block(new.slices, chain, old.epoch if new == old else serial, filling)
+            return Block(new.slices, chain, old.chain_version if new == old else serial, filling)
 
         blocks, run = map(block, before, after), self.run
         if run is not None:
-            _, chain, epoch, filling = next(blocks)
-            run = run.model_copy(update={"chain": chain, "epoch": epoch, "filling": filling})
+            _, chain, chain_version, filling = next(blocks)
+            run = run.model_copy(
+                update={"chain": chain, "chain_version": chain_version, "filling": filling}
+            )
         tables = {
             name: TableEntry(
                 spec=entry.spec,
@@ -326,7 +330,7 @@ class ClusterMap(Frozen):
 
 
 def _merged(blocks: Iterable[Block]) -> tuple[Block, ...]:
-    """Return blocks with neighbours of the same chain and epoch as one."""
+    """Return blocks with neighbors of the same chain and chain version as one."""
     return tuple(
         Block(sum(block.slices for block in same), *chain)
         for chain, same in groupby(blocks, key=lambda block: block[1:])

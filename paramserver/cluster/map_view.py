@@ -10,16 +10,16 @@ from typing import Any, Protocol, TypeVar
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import (
     ASK_NEXT_AFTER,
-    LONGEST_PAUSE,
     MAP_ANSWER_WITHIN,
-    SHORTEST_PAUSE,
+    MAX_PAUSE,
+    MIN_PAUSE,
 )
 from paramserver.base.waiting import Changed, end, first_answer
 from paramserver.cluster.map import ClusterMap, departed, parse_map
 from paramserver.errors import ClientClosed, NotReady, ParamserverError
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.cluster import GetMap
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 log = logging.getLogger(__name__)
 
@@ -130,18 +130,18 @@ class RemoteMap:
         if self._looking is not None:
             await end(self._looking)
 
-    async def ask(self, message: Asks[A], deadline: float) -> A:
-        """Return the answer of the first peer that has one, within ``deadline`` seconds.
+    async def ask(self, message: RequestMessage[A], timeout: float) -> A:
+        """Return the answer of the first peer that has one, within ``timeout`` seconds.
 
         Raises:
             RequestFailed: no peer answers; the text names the first that was asked.
             ParamserverError: a peer's refusal.
         """
-        return await self._ask(lambda address: self._request(address, message, deadline))
+        return await self._ask(lambda address: self._request(address, message, timeout))
 
-    async def refresh(self, deadline: float) -> None:
+    async def refresh(self, timeout: float) -> None:
         """Learn the map as a peer knows it now; see `ask`."""
-        answer = await self.ask(GetMap(after=self._view.map.serial, wait=0.0), deadline)
+        answer = await self.ask(GetMap(after=self._view.map.serial, wait=0.0), timeout)
         if answer.document is not None:
             self._view.offer(parse_map(answer.document))
 
@@ -174,7 +174,7 @@ class RemoteMap:
             await self._ask(self._newer_of)
         except ParamserverError as error:
             log.debug("no newer map: %s", error)
-            await asyncio.sleep(SHORTEST_PAUSE)
+            await asyncio.sleep(MIN_PAUSE)
 
     async def _newer_of(self, address: str) -> None:
         """Take a peer's map if it is newer.
@@ -182,8 +182,8 @@ class RemoteMap:
         Raises:
             NotReady: the peer has no newer one; its map may even be older.
         """
-        ask = GetMap(after=self._view.map.serial, wait=LONGEST_PAUSE)
-        answer = await self._request(address, ask, LONGEST_PAUSE + MAP_ANSWER_WITHIN)
+        ask = GetMap(after=self._view.map.serial, wait=MAX_PAUSE)
+        answer = await self._request(address, ask, MAX_PAUSE + MAP_ANSWER_WITHIN)
         if answer.document is None:
             raise NotReady(f"{address} has no map beyond {ask.after}")
         placed, known = parse_map(answer.document), self._view.map
@@ -191,8 +191,8 @@ class RemoteMap:
             gone = [member.address for member in departed(known, placed)]
             await asyncio.gather(*map(self._links.drop, gone))
 
-    async def _request(self, address: str, message: Asks[A], deadline: float) -> A:
-        return await self._links.request(address, message, deadline=deadline)
+    async def _request(self, address: str, message: RequestMessage[A], timeout: float) -> A:
+        return await self._links.request(address, message, timeout=timeout)
 
     async def _ask(self, ask: Callable[[str], Coroutine[Any, Any, T]]) -> T:
         members = (member.address for member in self.view.map.members)

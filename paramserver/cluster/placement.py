@@ -21,7 +21,7 @@ def assign(count: int, members: int) -> tuple[int, ...]:
 
 
 def place(slices: int, hosts: Sequence[str], replicas: int) -> list[tuple[int, tuple[int, ...]]]:
-    """Return the chains of a table's slices, each with the number of neighbours that have it.
+    """Return the chains of a table's slices, each with the number of neighbors that have it.
 
     ``hosts`` has the host of each shard. A chain has ``replicas`` members if there are so many shards,
     the primary first. The slices of one primary have their backups on several others: if it dies, each
@@ -37,7 +37,7 @@ def place(slices: int, hosts: Sequence[str], replicas: int) -> list[tuple[int, t
 def _extend(
     chain: tuple[int, ...], count: int, hosts: Sequence[str], replicas: int
 ) -> Iterator[tuple[int, tuple[int, ...]]]:
-    """Yield the chains that begin with ``chain``, for so many neighbouring slices."""
+    """Yield the chains that begin with ``chain``, for so many neighboring slices."""
     found = candidates(chain, hosts)[:SPREAD] if len(chain) < replicas else []
     if not found:
         yield count, chain
@@ -49,7 +49,7 @@ def _extend(
 def candidates(chain: Sequence[int], hosts: Sequence[str]) -> list[int]:
     """Return the shards that may come next in a chain: on hosts of their own, if there are any.
 
-    The first one is the last member's neighbour.
+    The first one is the last member's neighbor.
     """
     shards = len(hosts)
     after = [(chain[-1] + step) % shards for step in range(1, shards)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import Position, Standing
+from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import Chain, ClusterMap
 
 
@@ -15,10 +15,10 @@ def position_in(chain: Chain, me: PeerId) -> Position | None:
     at = order.index(me)
     successor = order[at + 1] if at + 1 < len(order) else None
     if at == len(chain.members):
-        return Position(chain.epoch, Standing.FILLING, depth=at)
-    standing = Standing.BACKUP if at else Standing.PRIMARY
+        return Position(chain.chain_version, ReplicaRole.FILLING, depth=at)
+    standing = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
     fills = successor is not None and at + 1 == len(chain.members)
-    return Position(chain.epoch, standing, successor, fills, at)
+    return Position(chain.chain_version, standing, successor, fills, at)
 
 
 def positions_of(placed: ClusterMap, table: str, me: PeerId) -> dict[int, Position]:

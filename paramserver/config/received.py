@@ -16,7 +16,7 @@ from paramserver.errors import Unreadable
 
 Model = TypeVar("Model", bound=BaseModel)
 
-LONGEST_FAULT = 300
+MAX_FAULT = 300
 """The most characters of a fault, which may hold keys and values of the document."""
 
 
@@ -86,7 +86,7 @@ def _section(document: Any, place: Key) -> Any:
 def _unreadable(error: ValidationError, model: type[BaseModel]) -> Unreadable:
     words = first_fault(error, model).removeprefix(": ").split()
     line = " ".join(words).encode(errors="replace").decode()
-    if len(line) > LONGEST_FAULT:
-        line = f"{line[:LONGEST_FAULT]}..."
+    if len(line) > MAX_FAULT:
+        line = f"{line[:MAX_FAULT]}..."
     others = error.error_count() - 1
     return Unreadable(f"{line} (and {others} more)" if others else line)

@@ -8,7 +8,7 @@ from paramserver.base.files import open_file
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import ConfigurationError
 
-SHORTEST_SECRET = 16
+MIN_SECRET = 16
 LARGEST = 64 << 10
 
 
@@ -27,9 +27,9 @@ def read_secret(config: PeerConfig) -> bytes:
 def secret_of(path: Path) -> bytes:
     """Read a secret file: 16 bytes or more, without the white space around them."""
     secret = read_private(path, "cluster.secret_file")
-    if len(secret) < SHORTEST_SECRET:
+    if len(secret) < MIN_SECRET:
         raise ConfigurationError(
-            f"cluster.secret_file: {path}: shorter than {SHORTEST_SECRET} bytes; make one with "
+            f"cluster.secret_file: {path}: shorter than {MIN_SECRET} bytes; make one with "
             f"`openssl rand -hex 32 > {path}`"
         )
     return secret

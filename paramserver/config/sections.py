@@ -22,11 +22,11 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError
 
-from kernels.device.target_cpu import check_name
-from kernels.errors import DeviceError
-from paramserver.base.timing import SESSION_SHARE, SESSION_TIMEOUT, SHORTEST_DEADLINE
+from paramserver.base.timing import MIN_TIMEOUT, SESSION_SHARE, SESSION_TIMEOUT
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.spec.rates import LARGEST_COUNT
+from paramserver_kernels.device.target_cpu import check_name
+from paramserver_kernels.errors import DeviceError
 
 Positive = Annotated[int, Field(gt=0, le=LARGEST_COUNT)]
 Seconds = Annotated[float, Field(gt=0)]
@@ -35,8 +35,8 @@ Port = Annotated[int, Field(ge=0, le=65535)]
 Text = Annotated[str, Field(min_length=1)]
 Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 
-MOST_PARTS = 65536
-DEADLINE = 10.0
+MAX_MICROBATCHES = 65536
+TIMEOUT = 10.0
 
 
 def fault(key: str, text: str) -> PydanticCustomError:
@@ -127,10 +127,10 @@ class ClusterConfig(Section):
     """How peers find each other, how many a local cluster starts, and the time limits in seconds.
 
     ``peers`` is the number of peers with both roles that the launcher starts: 2 unless ``workers`` is
-    given. Those only compute, and ``shards``, 1 unless given, hold the slices. ``deadline`` bounds
+    given. Those only compute, and ``shards``, 1 unless given, hold the slices. ``timeout`` bounds
     every request. The coordinator forgets a peer that it has not heard of for ``session_timeout``: at
-    most 0.4 of the deadline unless given. A run ends after ``lost_after`` without a worker, or if it
-    cannot be reached for so long. A checkpoint's transfer may take ``lost_after`` too. A peer listens
+    most 0.4 of the timeout unless given. A run ends after ``recovery_timeout`` without a worker, or if it
+    cannot be reached for so long. A checkpoint's transfer may take ``recovery_timeout`` too. A peer listens
     at ``host`` and ``port`` (0: any free port) and announces the host name ``advertise`` instead, if
     given. An operator raises ``generation`` after the coordinator was wiped, so that terms keep
     growing.
@@ -142,8 +142,8 @@ class ClusterConfig(Section):
     workers: Annotated[int, Field(gt=0, le=1024)] | None = None
     replicas: Positive = 2
     min_workers: Positive = 1
-    deadline: Seconds = DEADLINE
-    lost_after: Seconds = 60.0
+    timeout: Seconds = TIMEOUT
+    recovery_timeout: Seconds = 60.0
     session_timeout: Seconds = SESSION_TIMEOUT
     host: Host = "127.0.0.1"
     port: Port = 0
@@ -157,21 +157,21 @@ class ClusterConfig(Section):
     def _check(self) -> ClusterConfig:
         if self.peers is None and self.shards is None and self.workers is None:
             self.__dict__["peers"] = 2
-        self._follow("deadline", max(DEADLINE, self.session_timeout))
-        self._follow("session_timeout", min(SESSION_TIMEOUT, SESSION_SHARE * self.deadline))
+        self._follow("timeout", max(TIMEOUT, self.session_timeout))
+        self._follow("session_timeout", min(SESSION_TIMEOUT, SESSION_SHARE * self.timeout))
         if self.peers is not None and (self.shards is not None or self.workers is not None):
             raise fault("peers", "give either peers, or shards and workers, not both")
         if self.workers is not None and self.shards is None:
             self.__dict__["shards"] = 1
         if self.workers is None and self.shards is not None:
             raise fault("shards", "is of no use without cluster.workers: give both")
-        if self.deadline < SHORTEST_DEADLINE:
-            raise fault("deadline", f"must be at least {SHORTEST_DEADLINE}, not {self.deadline:g}")
-        if self.session_timeout > self.deadline:
+        if self.timeout < MIN_TIMEOUT:
+            raise fault("timeout", f"must be at least {MIN_TIMEOUT}, not {self.timeout:g}")
+        if self.session_timeout > self.timeout:
             raise fault(
                 "session_timeout",
-                f"must not exceed cluster.deadline ({self.deadline:g} s): a dead peer must be "
-                "noticed within the deadline",
+                f"must not exceed cluster.timeout ({self.timeout:g} s): a dead peer must be "
+                "noticed within the timeout",
             )
         if not self.insecure and self.secret_file is None and not is_loopback(self.host):
             raise fault(

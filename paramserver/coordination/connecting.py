@@ -28,7 +28,7 @@ async def open_store(
     If ``make``, the path of ZooKeeper's address is made in case it is missing.
 
     Raises:
-        NotReady: it cannot be reached within the deadline, or refuses this peer.
+        NotReady: it cannot be reached within the timeout, or refuses this peer.
         AuthenticationFailed: it does not take the secret, or the credentials.
     """
     try:
@@ -36,12 +36,12 @@ async def open_store(
             # Its import would take a tenth of the start of peers that meet without a ZooKeeper.
             from paramserver.coordination.store.ensemble import open_zookeeper
 
-            return await open_zookeeper(cluster, deadline=cluster.deadline, make=make, clock=clock)
+            return await open_zookeeper(cluster, timeout=cluster.timeout, make=make, clock=clock)
         return await open_remote(
             join,
             network,
             session_timeout=cluster.session_timeout,
-            deadline=cluster.deadline,
+            timeout=cluster.timeout,
             clock=clock,
         )
     except Unavailable as error:

@@ -30,7 +30,7 @@ VERSION = 1
 DEEPEST = 64
 """The most levels of lists and objects in a document."""
 
-MOST_NAMED = 20
+MAX_NAMED = 20
 """The most faults that are kept of one source; a last one counts the others."""
 
 
@@ -86,10 +86,10 @@ class NodeReader:
         if not faults:
             return
         kept = {
-            _printable(path): _printable(text) for path, text in islice(faults.items(), MOST_NAMED)
+            _printable(path): _printable(text) for path, text in islice(faults.items(), MAX_NAMED)
         }
-        if len(faults) > MOST_NAMED:
-            kept[source] = f"{len(faults) - MOST_NAMED} more nodes cannot be read"
+        if len(faults) > MAX_NAMED:
+            kept[source] = f"{len(faults) - MAX_NAMED} more nodes cannot be read"
         self._by_source[source] = kept
         for path in kept.keys() - before.keys():
             log.warning("%s: %s", path, kept[path])

@@ -13,7 +13,7 @@ from paramserver.errors import BadVersion, NoNode, Unavailable
 
 log = logging.getLogger(__name__)
 
-MOST_REMEMBERED = 1024
+MAX_REMEMBERED = 1024
 
 
 class Removals:
@@ -73,7 +73,7 @@ class Removals:
         """Forget the peers that have come back."""
         for one in self._members.current.values():
             self._removed_at.pop(one.id, None)
-        while len(self._removed_at) > MOST_REMEMBERED:
+        while len(self._removed_at) > MAX_REMEMBERED:
             del self._removed_at[next(iter(self._removed_at))]
 
     def close(self) -> None:

@@ -11,13 +11,13 @@ import sys
 import time
 from dataclasses import asdict, astuple
 
-from kernels.device.choice import choose
-from kernels.device.discovery import devices
-from kernels.errors import KernelError
-from kernels.measure import measure
-from kernels.open import open_engine
 from paramserver.doctor.checks.agreement import disagreements
 from paramserver.doctor.trial_process import TrialChannel
+from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.measure import measure
+from paramserver_kernels.open import open_engine
 
 
 def try_device(select: str, channel: TrialChannel) -> None:
@@ -48,7 +48,7 @@ def tune_device(select: str, channel: TrialChannel) -> None:
         engine = open_engine(select)
         channel.send(device=asdict(engine.info))
         if engine.info.type != "numpy":
-            from kernels.opencl.engine import OpenCLEngine  # pyopencl may be missing
+            from paramserver_kernels.opencl.engine import OpenCLEngine  # pyopencl may be missing
 
             assert isinstance(engine, OpenCLEngine)
             for found in engine.tune():

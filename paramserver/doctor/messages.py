@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.wire.registry import Asks, message
+from paramserver.wire.registry import RequestMessage, message
 
 SMALL = 1024
 LARGE = 16 << 20
@@ -15,7 +15,7 @@ class Given:
 
 
 @message(160)
-class Ask(Asks[Given]):
+class Ask(RequestMessage[Given]):
     """Ask for a body of ``size`` bytes."""
 
     size: int

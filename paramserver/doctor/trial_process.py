@@ -1,4 +1,4 @@
-"""Trial processes: children of the doctor, each with a deadline and a lifeline.
+"""Trial processes: children of the doctor, each with a timeout and a lifeline.
 
 Drivers crash, hang and abort, and PoCL ends its process if it cannot link. So all code that touches a
 device runs in a child, which sends its results as lines of JSON. A child ends with its parent, after
@@ -35,16 +35,16 @@ LINES = 4
 class TrialProcess:
     """The parent's side of a trial: the child process and the documents that it sends.
 
-    It has ``deadline`` seconds for all of them; ``errors`` is the file with its stderr.
+    It has ``timeout`` seconds for all of them; ``errors`` is the file with its stderr.
     """
 
     def __init__(
-        self, process: asyncio.subprocess.Process, errors: IO[bytes], deadline: float
+        self, process: asyncio.subprocess.Process, errors: IO[bytes], timeout: float
     ) -> None:
         self._process = process
         self._errors = errors
-        self._seconds = deadline
-        self._until = asyncio.get_running_loop().time() + deadline
+        self._seconds = timeout
+        self._until = asyncio.get_running_loop().time() + timeout
 
     def __repr__(self) -> str:
         return f"<TrialProcess pid {self._process.pid}, exit {self._process.returncode}>"
@@ -58,7 +58,7 @@ class TrialProcess:
         """Return the child's next document.
 
         Raises:
-            NotReady: it ended or crashed first, or its deadline passed; the text says how.
+            NotReady: it ended or crashed first, or its timeout passed; the text says how.
         """
         assert self._process.stdout is not None
         try:
@@ -98,8 +98,8 @@ class TrialProcess:
 
 
 @asynccontextmanager
-async def started(module: str, *arguments: str, deadline: float) -> AsyncIterator[TrialProcess]:
-    """Run ``python -m module arguments`` while the context is open, ``deadline`` seconds at most."""
+async def started(module: str, *arguments: str, timeout: float) -> AsyncIterator[TrialProcess]:
+    """Run ``python -m module arguments`` while the context is open, ``timeout`` seconds at most."""
     with TemporaryFile() as errors:
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -112,7 +112,7 @@ async def started(module: str, *arguments: str, deadline: float) -> AsyncIterato
             stderr=errors,
             start_new_session=True,
         )
-        trial = TrialProcess(process, errors, deadline)
+        trial = TrialProcess(process, errors, timeout)
         try:
             yield trial
         except BaseException:

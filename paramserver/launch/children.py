@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paramserver.base.wording import say
-from paramserver.launch.lifeline import Handover
+from paramserver.launch.lifeline import BootstrapInfo
 
 TAIL = 4000
 """The most bytes of a log that are read at once."""
@@ -123,7 +123,7 @@ class Children:
         self.all: list[Child] = []
         self.began: list[Path] = []
         """The logs that did not exist before."""
-        self._handover: Handover | None = None
+        self._handover: BootstrapInfo | None = None
 
     def __repr__(self) -> str:
         return f"<Children {self.all}>"
@@ -193,7 +193,7 @@ class Children:
             os.close(read)
         return Child(name, command, process, write, path, begins)
 
-    def hand_over(self, handover: Handover) -> None:
+    def hand_over(self, handover: BootstrapInfo) -> None:
         """Send all children, and those that are started again, the address to join and the secret."""
         self._handover = handover
         for child in self.all:
@@ -225,7 +225,7 @@ class Children:
                 child.process.wait(max(end - time.monotonic(), 0.0))
 
 
-def _send(child: Child, handover: Handover) -> None:
+def _send(child: Child, handover: BootstrapInfo) -> None:
     with contextlib.suppress(BrokenPipeError):  # the child has ended, and its exit code says why
         os.write(child.lifeline, handover.encode())
 

@@ -27,7 +27,7 @@ PR_SET_PDEATHSIG = 1  # from Linux's prctl.h; other systems have none
 
 
 @dataclass(frozen=True, slots=True)
-class Handover:
+class BootstrapInfo:
     """What a launcher tells a child: the cluster's secret (hex) and the address to join."""
 
     secret: str
@@ -38,7 +38,7 @@ class Handover:
         return json.dumps(asdict(self)).encode() + b"\n"
 
 
-def read_handover(fd: int) -> Handover:
+def read_handover(fd: int) -> BootstrapInfo:
     """Read the first line of the lifeline ``fd``; block until the launcher has written it or ended.
 
     Raises:
@@ -57,7 +57,7 @@ def read_handover(fd: int) -> Handover:
     if not line:
         raise TryAgain("the launcher ended before it sent the address to join")
     try:
-        return Handover(**json.loads(line))
+        return BootstrapInfo(**json.loads(line))
     except (ValueError, TypeError) as error:
         raise NotReady(
             f"the lifeline (file descriptor {fd}) holds no handover; it is for children of "

@@ -16,9 +16,9 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from kernels.device.cache import user_folder
-from kernels.errors import NoFolder
 from paramserver.errors import NotReady, UserError
+from paramserver_kernels.device.cache import user_folder
+from paramserver_kernels.errors import NoFolder
 
 MEMORY = "paramserver-run"
 """The name of the anonymous file, which /proc shows."""

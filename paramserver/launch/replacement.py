@@ -17,7 +17,7 @@ LOOK_EVERY = 0.1
 """Seconds between two looks at the children."""
 SHORT_LIFE = 12.0
 """Seconds from a child's start within which its death counts as one in a row."""
-MOST_DEATHS = 5
+MAX_DEATHS = 5
 """Deaths in a row after which a child is given up."""
 
 
@@ -85,7 +85,7 @@ class Replacer:
             self._deaths[child.name] = 0
         self._deaths[child.name] += 1
         deaths = self._deaths[child.name]
-        if deaths >= MOST_DEATHS:
+        if deaths >= MAX_DEATHS:
             self.gone[child.name] = child
             self._tell(f"{child.name} {what}, {deaths} times in a row: given up; see {child.log}")
             return

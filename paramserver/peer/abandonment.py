@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from paramserver.base.clock import AwakeClock
-from paramserver.base.timing import LOOK_AGAIN, PROBE_DEADLINE
+from paramserver.base.timing import LOOK_AGAIN, PROBE_TIMEOUT
 from paramserver.errors import TryAgain
 from paramserver.peer.peer import Peer
 
@@ -18,10 +18,10 @@ async def until_abandoned(peer: Peer) -> None:
     """Watch the coordinator of a peer that joined another, until cancelled.
 
     Raises:
-        TryAgain: it was gone for ``cluster.lost_after``, and no run was under way meanwhile.
+        TryAgain: it was gone for ``cluster.recovery_timeout``, and no run was under way meanwhile.
     """
-    loop, patience = asyncio.get_running_loop(), peer.config.cluster.lost_after
-    awake = AwakeClock(loop.time(), PROBE_DEADLINE + 2 * LOOK_AGAIN)
+    loop, patience = asyncio.get_running_loop(), peer.config.cluster.recovery_timeout
+    awake = AwakeClock(loop.time(), PROBE_TIMEOUT + 2 * LOOK_AGAIN)
     since, over = awake.read(loop.time()), False
     while True:
         await asyncio.sleep(min(LOOK_AGAIN, patience))

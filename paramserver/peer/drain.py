@@ -134,7 +134,7 @@ class Drain:
             await self._links.request(
                 self._runs.address(run.name),
                 StopRun(run=run.name, reason=reason),
-                deadline=LEAVES_WITHIN,
+                timeout=LEAVES_WITHIN,
             )
         except ParamserverError as error:
             log.warning("run %s was not stopped: %s", run.name, error)
@@ -177,7 +177,7 @@ class Drain:
 
     async def _answers(self, member: MemberInfo) -> bool:
         with contextlib.suppress(ParamserverError):
-            await self._links.request(member.address, Probe(), deadline=LOOK_AGAIN)
+            await self._links.request(member.address, Probe(), timeout=LOOK_AGAIN)
             return True
         return False
 

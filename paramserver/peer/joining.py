@@ -6,7 +6,7 @@ import logging
 import socket
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import PROBE_DEADLINE
+from paramserver.base.timing import PROBE_TIMEOUT
 from paramserver.config.address import join_address
 from paramserver.coordination.coordinator import MemberInfo
 from paramserver.coordination.members import Members
@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 WILDCARDS = ("0.0.0.0", "::")
 """Hosts to listen at that stand for every address of the machine; no other peer can connect to them."""
 
-MOST_ASKED = 3
+MAX_ASKED = 3
 """The most members that a new peer connects to before it registers."""
 
 
@@ -33,7 +33,7 @@ def announced_address(bound: str, host: str, advertise: str | None) -> str:
 
 
 async def prove_membership(
-    me: PeerId, members: Members, links: ConnectionPool, *, deadline: float
+    me: PeerId, members: Members, links: ConnectionPool, *, timeout: float
 ) -> None:
     """Connect to the newest members until one accepts this peer.
 
@@ -46,9 +46,9 @@ async def prove_membership(
     others = [one for one in await members.read() if one.name != me.name]
     others.sort(key=lambda one: one.incarnation)
     refusal: NotReady | None = None
-    for other in others[-MOST_ASKED:]:
+    for other in others[-MAX_ASKED:]:
         try:
-            await links.connection(other.address, min(PROBE_DEADLINE, deadline))
+            await links.connection(other.address, min(PROBE_TIMEOUT, timeout))
         except RequestFailed as error:
             log.debug("%s does not answer: %s", other.name, error)
         except NotReady as error:

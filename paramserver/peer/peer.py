@@ -7,7 +7,6 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
 
-from kernels.open import OptimizerHost
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import ATTACH_SHARE, HURRY_SHARE, RETURN_GRACE, WAIT_SHARE
@@ -42,9 +41,10 @@ from paramserver.transport.inprocess import OwnChannel
 from paramserver.transport.network import Listener, Network
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.transport.tcp.liveness import patience_for
+from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
+from paramserver_kernels.open import OptimizerHost
 
 CLOSES_WITHIN = 1.0
 """Seconds that the server's connections have to close."""
@@ -84,7 +84,7 @@ class Peer:
         self._clock = clock
         self._open_page = open_page
         self._role = role
-        self._deadline = deadline = config.cluster.deadline
+        self._timeout = timeout = config.cluster.timeout
         self._identity = Identity(config.cluster.name, me.name, me.incarnation)
         self._hosts_coordinator = join is None and config.cluster.zookeeper.address is None
         self._coordinator: Coordinator | None = None
@@ -92,13 +92,13 @@ class Peer:
         self.roles = (*(("shard",) if shard else ()), *((role.name,) if role is not None else ()))
         """The roles of this peer; a spare has none."""
         self._network = network or TcpNetwork(
-            self._identity, secret, patience=patience_for(deadline)
+            self._identity, secret, patience=idle_timeout_for(timeout)
         )
         self.links = ConnectionPool(self._network)
         self._probed = ConnectionPool(self._network)  # on `links` a probe would wait behind bodies
         self.bulk_links = ConnectionPool(self._network)
         """For whole models: what is asked on `links` does not wait behind them."""
-        self.requests = Requests(me, self.roles, self.view, self.links, deadline=deadline)
+        self.requests = Requests(me, self.roles, self.view, self.links, timeout=timeout)
         self.store = SliceStore()
         broken = BrokenLinks(clock)
         self._applier: Applier | None = None
@@ -108,7 +108,7 @@ class Peer:
             if open_optimizers is None:
                 raise ValueError("a shard needs open_optimizers")
             self._applier = Applier(open_optimizers)
-            self._shard = Shard(me, self._applier, self.store, wait=WAIT_SHARE * deadline)
+            self._shard = Shard(me, self._applier, self.store, wait=WAIT_SHARE * timeout)
             self.requests.add(self._shard.handlers)
             self._forwarder = Forwarder(
                 me,
@@ -117,7 +117,7 @@ class Peer:
                 self.links,
                 self.view,
                 self._leader_address,
-                deadline=deadline,
+                timeout=timeout,
                 run=lambda: self.runs.filling(),
                 broken=broken,
                 clock=clock,
@@ -130,7 +130,7 @@ class Peer:
             self.requests.handlers,
             self._config_of,
             broken,
-            deadline=deadline,
+            timeout=timeout,
             clock=clock,
         )
         self._status = PeerStatus(
@@ -188,7 +188,7 @@ class Peer:
             self.runs,
             self.links,
             self.coordinator,
-            patience=self.config.cluster.lost_after,
+            patience=self.config.cluster.recovery_timeout,
         ).run()
 
     async def _prepare(self, stack: contextlib.AsyncExitStack) -> None:
@@ -267,7 +267,7 @@ class Peer:
                 self._probed,
                 self.view,
                 self.me,
-                self._deadline,
+                self._timeout,
                 hosts=self._hosts_coordinator,
             )
             leader = Leader(
@@ -277,7 +277,7 @@ class Peer:
                 stored,
                 detector,
                 replicas=self.config.cluster.replicas,
-                patience=self.config.cluster.lost_after,
+                patience=self.config.cluster.recovery_timeout,
                 returning=self._returning,
                 clock=self._clock,
             )
@@ -299,7 +299,7 @@ class Peer:
 
     async def _join_members(self) -> None:
         members = self.coordinator.members
-        await prove_membership(self.me, members, self.links, deadline=self._deadline)
+        await prove_membership(self.me, members, self.links, timeout=self._timeout)
         info = MemberInfo(
             name=self.me.name,
             incarnation=self.me.incarnation,

@@ -29,7 +29,7 @@ from paramserver.wire.messages.cluster import (
     Probe,
     TablesChanged,
 )
-from paramserver.wire.messages.replication import Join, Joined, PassedOver, PassOver
+from paramserver.wire.messages.replication import Join, Joined, PassedOver, ReportUnreachable
 
 
 class Requests:
@@ -46,13 +46,13 @@ class Requests:
         view: MapView,
         links: ConnectionPool,
         *,
-        deadline: float,
+        timeout: float,
     ) -> None:
         self._me = me
         self._roles = roles
         self._view = view
         self._links = links
-        self._deadline = deadline
+        self._timeout = timeout
         self._coordinator: Coordinator | None = None
         self._leader: Leader | None = None
         self.handlers: dict[type, Handler] = handlers_of(self)
@@ -90,7 +90,7 @@ class Requests:
     async def _get_map(self, request: Request[GetMap]) -> Response:
         ask = request.message
         newer = await self._view.changes.until(
-            lambda: self._view.map.serial > ask.after, min(ask.wait, WAIT_SHARE * self._deadline)
+            lambda: self._view.map.serial > ask.after, min(ask.wait, WAIT_SHARE * self._timeout)
         )
         return Response(MapIs(document=self._view.map.dump() if newer else None))
 
@@ -109,11 +109,11 @@ class Requests:
             raise NotReady(f"peer {self._me.name} does not lead the cluster")
         last = PeerId(ask.last, ask.last_incarnation)
         newcomer = PeerId(ask.newcomer, ask.newcomer_incarnation)
-        await self._leader.join(last, newcomer, ask.epoch, ask.tables)
+        await self._leader.join(last, newcomer, ask.chain_version, ask.tables)
         return Response(Joined())
 
-    @handles(PassOver)
-    async def _pass_over(self, request: Request[PassOver]) -> Response:
+    @handles(ReportUnreachable)
+    async def _pass_over(self, request: Request[ReportUnreachable]) -> Response:
         ask = request.message
         if self._leader is None:
             raise NotReady(f"peer {self._me.name} does not lead the cluster")
@@ -147,5 +147,5 @@ class Requests:
         if leader is None or leader.name == self._me.name or passed_on:
             raise NotReady("the cluster has no leader now: ask again in a moment")
         return Response(
-            await self._links.request(leader.address, ask, deadline=WAIT_SHARE * self._deadline)
+            await self._links.request(leader.address, ask, timeout=WAIT_SHARE * self._timeout)
         )

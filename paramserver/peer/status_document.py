@@ -123,7 +123,7 @@ class PeerStatus:
             if held is not None:
                 table |= {
                     "held": len(held.slices),
-                    "clock": held.clock,
+                    "step": held.step,
                     "applied": held.applied,
                     "repeated": held.repeated,
                     "refused": held.refused,

@@ -13,27 +13,27 @@ from paramserver.shard.vectors import Vectors
 from paramserver.wire.messages.replication import VECTORS, LedgerEntry, SliceBatch
 
 Change = LedgerEntry | None
-"""A change of a slice: a push, or an eviction; None stands for first weights and for a clock of bsp."""
+"""A change of a slice: a push, or an eviction; None stands for first weights and for a step of bsp."""
 
 
 class Backup:
     """What a peer holds of a slice that another one serves.
 
     ``arrays`` has the weights after ``n`` updates and each optimizer state; there are none before the
-    first weights. ``previous`` has the weights of bsp's clock before. An array never changes. They are
+    first weights. ``previous`` has the weights of bsp's step before. An array never changes. They are
     ``shared`` if their memory is another process's, or if they may still be on their way to others.
     """
 
     def __init__(self) -> None:
         self.arrays: tuple[Floats, ...] = ()
         self.previous: Floats | None = None
-        self.n = self.clock = 0
+        self.n = self.step = 0
         self.shared = False
         self.ledger = Ledger()
         self.vectors = Vectors()
 
     def __repr__(self) -> str:
-        return f"<Backup n={self.n} clock={self.clock} of {len(self.arrays)} arrays>"
+        return f"<Backup n={self.n} step={self.step} of {len(self.arrays)} arrays>"
 
     def take(
         self,
@@ -49,11 +49,11 @@ class Backup:
         if arrays:
             if len(arrays) > 1 + states:
                 self.previous = arrays.pop()
-            elif batch.clock > self.clock:
+            elif batch.step > self.step:
                 self.previous = self.arrays[0] if self.arrays else None
                 shared = shared or self.shared
             self.shared = shared
-            self.arrays, self.n, self.clock = tuple(arrays), batch.n, batch.clock
+            self.arrays, self.n, self.step = tuple(arrays), batch.n, batch.step
         if batch.after is None:
             self.ledger = Ledger()
         for entry in (*batch.ledger, *new):
@@ -90,7 +90,7 @@ class ChainedSlice:
                 weights,
                 tuple(state),
                 backup.n,
-                backup.clock,
+                backup.step,
                 previous=backup.previous,
                 shared=backup.shared,
             )

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from kernels.optimizer import state_count
 from paramserver.base.arrays import Floats
 from paramserver.base.clock import Clock
-from paramserver.cluster.chain import Batch, Position, Standing
+from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import BadMessage, Moved
 from paramserver.replication.chained_slice import ChainedSlice, Change
@@ -16,6 +15,7 @@ from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 from paramserver.spec.slicing import slice_bounds
 from paramserver.wire.messages.replication import SliceBatch
+from paramserver_kernels.optimizer import state_count
 
 
 class TableCopies:
@@ -51,11 +51,11 @@ class TableCopies:
             one = self.slices.get(index)
             if one is None:
                 one = self.slices[index] = ChainedSlice(index, position)
-            elif position.epoch > one.replica.position.epoch:
+            elif position.chain_version > one.replica.position.chain_version:
                 one.replica.move(position)
-                if position.standing is Standing.FILLING:
+                if position.standing is ReplicaRole.FILLING:
                     one.let_go()
-            if position.standing is Standing.PRIMARY and one.served is None:
+            if position.standing is ReplicaRole.PRIMARY and one.served is None:
                 assert table is not None
                 one.serve(table.slices[index], table.ledger)
             one.show()
@@ -99,7 +99,7 @@ class TableCopies:
                 f"slice {held.name} is served by another peer now",
                 table=self.name,
                 index=held.index,
-                epoch=-1,
+                chain_version=-1,
             )
         return one
 
@@ -144,20 +144,27 @@ class TableCopies:
         """
         one = self.slices.get(batch.slice)
         if one is None:
-            raise Moved(f"slice {self.name}/{batch.slice} is not copied here", epoch=-1)
+            raise Moved(f"slice {self.name}/{batch.slice} is not copied here", chain_version=-1)
         is_news = batch.number > one.replica.number
         if batch.vectors is not None and batch.after is not None and is_news:
             one.backup.vectors.check(batch.vectors)
         replica, own = one.replica, arrays if lasts else [copied(array) for array in arrays]
-        new = replica.take(Batch(batch.epoch, 0, batch.after, batch.number, tuple(batch.changes)))
+        new = replica.take(
+            Batch(batch.chain_version, 0, batch.after, batch.number, tuple(batch.changes))
+        )
         if new is not None:
             one.backup.take(batch, new, own, self._states, shared=lasts)
         turn = replica.ask()
         self._pass_on(one)
 
         def answered() -> bool:
-            if self.slices.get(batch.slice) is not one or replica.position.epoch != batch.epoch:
-                raise Moved(f"the chain of slice {self.name}/{batch.slice} has changed", epoch=-1)
+            if (
+                self.slices.get(batch.slice) is not one
+                or replica.position.chain_version != batch.chain_version
+            ):
+                raise Moved(
+                    f"the chain of slice {self.name}/{batch.slice} has changed", chain_version=-1
+                )
             return replica.has_answered(turn)
 
         return answered

@@ -12,7 +12,7 @@ import numpy as np
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LOOK_AGAIN, SHORTEST_PAUSE, WAIT_SHARE
+from paramserver.base.timing import LOOK_AGAIN, MIN_PAUSE, WAIT_SHARE
 from paramserver.cluster.broken_links import BrokenLinks, Feed
 from paramserver.cluster.chain import Filling, Position, Replica
 from paramserver.cluster.map import ClusterMap
@@ -28,12 +28,12 @@ from paramserver.errors import (
 )
 from paramserver.replication.chained_slice import Change
 from paramserver.replication.copies import TableCopies
-from paramserver.replication.packing import PackWork, Parcel, pack_backups, pack_questions
+from paramserver.replication.packing import OutgoingBatch, PackWork, pack_backups, pack_questions
 from paramserver.shard.applier import Applier
 from paramserver.shard.store import SliceStore
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler, Request, Response, handlers_of, handles
-from paramserver.wire.messages.replication import Forward, Forwarded, Join, PassOver
+from paramserver.wire.messages.replication import Forward, Forwarded, Join, ReportUnreachable
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class Forwarder:
         view: MapView,
         leader: Callable[[], str | None],
         *,
-        deadline: float,
+        timeout: float,
         run: Callable[[], Filling | None],
         broken: BrokenLinks,
         clock: Clock = time.monotonic,
@@ -83,7 +83,7 @@ class Forwarder:
         self._links = links
         self._view = view
         self._leader = leader
-        self._deadline = deadline
+        self._timeout = timeout
         self._run = run
         self._broken = broken
         self._clock = clock
@@ -155,12 +155,12 @@ class Forwarder:
         except ParamserverError as error:
             log.debug("changes of table %r wait: %s", way.table, error)
             self._due[way] = None
-            await asyncio.sleep(SHORTEST_PAUSE)
+            await asyncio.sleep(MIN_PAUSE)
         finally:
             self._busy.discard(way)
             self._wake.set()
 
-    async def _pack(self, copies: TableCopies, way: Way) -> list[Parcel]:
+    async def _pack(self, copies: TableCopies, way: Way) -> list[OutgoingBatch]:
         """Return what is to be sent now.
 
         Raises:
@@ -182,7 +182,7 @@ class Forwarder:
             parcels += work.parcels
         return parcels
 
-    async def _deliver(self, copies: TableCopies, way: Way, parcels: list[Parcel]) -> bool:
+    async def _deliver(self, copies: TableCopies, way: Way, parcels: list[OutgoingBatch]) -> bool:
         """Send parcels; return True if the successor, and all behind it, have taken them."""
         successor, taken = way.successor, set[int]()
         feed = Feed(successor, way.table, way.images)
@@ -194,7 +194,7 @@ class Forwarder:
                 self._view.address(successor),
                 Forward(copies.name, [parcel.message for parcel in parcels]),
                 body,
-                deadline=self._deadline + extra,
+                timeout=self._timeout + extra,
                 attempt=copies.attempt,
             )
             taken = set(answer.slices)
@@ -218,9 +218,9 @@ class Forwarder:
             filled: dict[tuple[PeerId, int], list[str | None]] = {}
             for one in self._newcomers():
                 if one.is_filled:
-                    filled.setdefault((one.newcomer, one.epoch), []).append(one.table)
-            for (newcomer, epoch), tables in filled.items():
-                await self._tell_leader(Join(*self._me, *newcomer, epoch, tables))
+                    filled.setdefault((one.newcomer, one.chain_version), []).append(one.table)
+            for (newcomer, chain_version), tables in filled.items():
+                await self._tell_leader(Join(*self._me, *newcomer, chain_version, tables))
             await self._report_broken()
 
     async def _report_broken(self) -> None:
@@ -231,17 +231,19 @@ class Forwarder:
             tables = [feed.table for feed in feeds]
             log.debug("%s takes nothing of tables %s from here", member, tables)
             serial = self._view.map.serial
-            if await self._tell_leader(PassOver(*self._me, *member, serial, tables, images)):
+            if await self._tell_leader(
+                ReportUnreachable(*self._me, *member, serial, tables, images)
+            ):
                 for feed in feeds:
                     self._broken.forget(feed)
 
-    async def _tell_leader(self, message: Join | PassOver) -> bool:
+    async def _tell_leader(self, message: Join | ReportUnreachable) -> bool:
         """Tell the leader something; return False if it has to be told again."""
         leader = self._leader()
         if leader is None:
             return False
         try:
-            await self._links.request(leader, message, deadline=self._deadline)
+            await self._links.request(leader, message, timeout=self._timeout)
         except ParamserverError as error:
             log.debug("the leader has yet to hear this: %s: %s", message, error)
             return False
@@ -254,12 +256,12 @@ class Forwarder:
         for name, copies in self._tables.items():
             filled: dict[tuple[PeerId, int], list[Replica[Change]]] = {}
             for replica in (one.replica for one in copies.slices.values()):
-                epoch, _, successor, fills, _ = replica.position
+                chain_version, _, successor, fills, _ = replica.position
                 if successor is not None and fills:
-                    filled.setdefault((successor, epoch), []).append(replica)
+                    filled.setdefault((successor, chain_version), []).append(replica)
             found += [
-                Filling(newcomer, epoch, name, all(one.has_filled for one in replicas))
-                for (newcomer, epoch), replicas in filled.items()
+                Filling(newcomer, chain_version, name, all(one.has_filled for one in replicas))
+                for (newcomer, chain_version), replicas in filled.items()
             ]
         return found
 
@@ -267,8 +269,8 @@ class Forwarder:
 
     @handles(Forward)
     async def _forward(self, request: Request[Forward]) -> Response:
-        ask, wait = request.message, WAIT_SHARE * self._deadline
-        newest = max((batch.epoch for batch in ask.batches), default=0)
+        ask, wait = request.message, WAIT_SHARE * self._timeout
+        newest = max((batch.chain_version for batch in ask.batches), default=0)
         await self._view.changes.until(lambda: self._view.map.serial >= newest, wait)
         copies = self._tables.get(ask.table)
         if copies is None:

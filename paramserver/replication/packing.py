@@ -17,11 +17,11 @@ from paramserver.shard.vectors import Vectors
 from paramserver.wire.messages.replication import VECTORS, LedgerEntry, SliceBatch, VectorsCopy
 
 LARGEST_BODY = 32 * 1024 * 1024
-MOST_ENTRIES = 2048
+MAX_ENTRIES = 2048
 """Bytes of arrays, and entries of ledgers, after which a message takes no further slice."""
 
 
-class Parcel(NamedTuple):
+class OutgoingBatch(NamedTuple):
     """A batch that is ready to be sent, for which the versions in ``pinned`` keep their memory.
 
     These are versions of the slice that was ``served`` then, the newest first. It may have lent its
@@ -54,7 +54,7 @@ class Room:
     """What a message has room for yet."""
 
     def __init__(self) -> None:
-        self._bytes, self._entries = LARGEST_BODY, MOST_ENTRIES
+        self._bytes, self._entries = LARGEST_BODY, MAX_ENTRIES
 
     def __repr__(self) -> str:
         return f"<Room for {self._bytes} bytes, {self._entries} entries>"
@@ -76,7 +76,7 @@ class PackWork(Work):
     def __init__(self, table: ShardTable, copies: Iterable[ChainedSlice], clock: Clock) -> None:
         self.table = table
         self.notable = False
-        self.parcels: list[Parcel] = []
+        self.parcels: list[OutgoingBatch] = []
         self._copies = copies
         self._clock = clock
 
@@ -93,15 +93,15 @@ class PackWork(Work):
             pinned: list[Weights] = []
             state: tuple[Floats, ...] | None = None
             if held.current is not None and _brings_weights(batch):
-                pinned = held.pin_newest(with_previous=_spans_clocks(batch))
+                pinned = held.pin_newest(with_previous=_spans_steps(batch))
                 state = held.lend_state()
             weights = [version.array for version in pinned]
             body = [*weights[:1], *(state or ()), *weights[1:]]
             ledger = self.table.ledger.entries(copy.index) if batch.after is None else []
             vectors, ranges = _vectors_of(held.vectors, batch)
-            message = _message(copy, batch, ledger, len(body), held.n, held.clock, vectors)
+            message = _message(copy, batch, ledger, len(body), held.n, held.step, vectors)
             body += ranges
-            self.parcels.append(Parcel(copy, batch, message, body, held, pinned, state))
+            self.parcels.append(OutgoingBatch(copy, batch, message, body, held, pinned, state))
             room.take(message, body)
         return Job(())
 
@@ -116,9 +116,9 @@ class PackWork(Work):
         return error.again()
 
 
-def pack_backups(copies: Iterable[ChainedSlice], now: float) -> list[Parcel]:
+def pack_backups(copies: Iterable[ChainedSlice], now: float) -> list[OutgoingBatch]:
     """Return batches of slices of which this peer is a backup."""
-    parcels: list[Parcel] = []
+    parcels: list[OutgoingBatch] = []
     room = Room()
     for copy in copies:
         if not room.is_left:
@@ -128,26 +128,26 @@ def pack_backups(copies: Iterable[ChainedSlice], now: float) -> list[Parcel]:
             continue
         body = [*backup.arrays] if _brings_weights(batch) else []
         backup.shared |= bool(body)
-        if body and backup.previous is not None and _spans_clocks(batch):
+        if body and backup.previous is not None and _spans_steps(batch):
             body.append(backup.previous)
         ledger = backup.ledger.entries(0) if batch.after is None else []
         vectors, ranges = _vectors_of(backup.vectors, batch)
-        message = _message(copy, batch, ledger, len(body), backup.n, backup.clock, vectors)
+        message = _message(copy, batch, ledger, len(body), backup.n, backup.step, vectors)
         body += ranges
-        parcels.append(Parcel(copy, batch, message, body))
+        parcels.append(OutgoingBatch(copy, batch, message, body))
         room.take(message, body)
     return parcels
 
 
-def pack_questions(copies: Iterable[ChainedSlice], now: float) -> list[Parcel]:
+def pack_questions(copies: Iterable[ChainedSlice], now: float) -> list[OutgoingBatch]:
     """Return batches without changes, of slices whose table takes no more updates.
 
-    Its weights can still be pulled, and for that the chain has to confirm the chain epoch. The changes
+    Its weights can still be pulled, and for that the chain has to confirm the chain version. The changes
     that wait stay here: the error that stopped the table may have left the optimizer's state half
     changed.
     """
     return [
-        Parcel(copy, batch, _message(copy, batch, [], 0, 0, 0, None), ())
+        OutgoingBatch(copy, batch, _message(copy, batch, [], 0, 0, 0, None), ())
         for copy in copies
         if (batch := copy.replica.next_question(now)) is not None
     ]
@@ -159,8 +159,8 @@ def _brings_weights(batch: Batch[Change]) -> bool:
     return batch.after is None or changed
 
 
-def _spans_clocks(batch: Batch[Change]) -> bool:
-    """Return True if the successor may lack the weights of the clock before, too."""
+def _spans_steps(batch: Batch[Change]) -> bool:
+    """Return True if the successor may lack the weights of the step before, too."""
     return batch.after is None or batch.changes.count(None) > 1
 
 
@@ -182,8 +182,8 @@ def _message(
     ledger: list[LedgerEntry],
     arrays: int,
     n: int,
-    clock: int,
+    step: int,
     vectors: VectorsCopy | None,
 ) -> SliceBatch:
-    numbers = copy.index, batch.epoch, batch.after, batch.number
-    return SliceBatch(*numbers, [*batch.changes], ledger, arrays, n, clock, vectors)
+    numbers = copy.index, batch.chain_version, batch.after, batch.number
+    return SliceBatch(*numbers, [*batch.changes], ledger, arrays, n, step, vectors)

@@ -21,7 +21,7 @@ Split = Literal["test", "validation"]
 
 RANGE = 1000
 """Examples of one range."""
-MOST_MEASURED = 64 << 20
+MAX_MEASURED = 64 << 20
 """Bytes of what workers measured in one pass; beyond it nothing is kept."""
 
 
@@ -41,7 +41,7 @@ class Evaluation:
         )
         self._results: dict[int, Tally] = {}
         self.measured: dict[int, bytes] = {}
-        self._room = MOST_MEASURED
+        self._room = MAX_MEASURED
 
     def __repr__(self) -> str:
         return f"<Evaluation {self.number} of {self._examples} {self.split} examples>"
@@ -116,8 +116,8 @@ class Evaluations:
         self.began = now
         self.current = Evaluation(self._passes, split, examples)
 
-    def work_for(self, worker: Worker, clock: int | None) -> Evaluate | None:
-        """Return a range of the pass under way with the weights of ``clock``, None if all are lent."""
+    def work_for(self, worker: Worker, step: int | None) -> Evaluate | None:
+        """Return a range of the pass under way with the weights of ``step``, None if all are lent."""
         current, lease = self.current, worker.lease
         assert current is not None
         if lease is None or not lease.evaluate or lease.epoch != current.number:
@@ -126,7 +126,7 @@ class Evaluations:
                 return None
             lease = worker.lease = self._leases.grant(current.number, span, evaluate=True)
         start, stop = lease.span.start, lease.span.stop
-        return Evaluate(lease.number, start, stop, clock, current.split, current.number)
+        return Evaluate(lease.number, start, stop, step, current.split, current.number)
 
     def take(self, lease: int, measured: bytes) -> None:
         """Take what a worker measured on a lease, which it reports next."""
@@ -161,8 +161,8 @@ class Evaluations:
         self._keeping_since = now
 
     def overdue(self, now: float) -> bool:
-        """Return True if the driver has not kept the weights within the run's deadline."""
-        return self.to_keep is not None and now - self._keeping_since > self._spec.deadline
+        """Return True if the driver has not kept the weights within the run's timeout."""
+        return self.to_keep is not None and now - self._keeping_since > self._spec.timeout
 
     def end(self) -> None:
         """End the pass under way."""

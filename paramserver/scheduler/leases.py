@@ -29,7 +29,7 @@ LEASE_SECONDS = 1.0
 class Leases:
     """What is lent of a run's epochs, what came back undone, and the numbers of all leases.
 
-    ``bound`` knows the clocks of the workers that have a lease of an epoch.
+    ``bound`` knows the steps of the workers that have a lease of an epoch.
     """
 
     def __init__(self, spec: RunSpec, workers: Workers, statistics: Statistics) -> None:
@@ -62,10 +62,10 @@ class Leases:
                 return None
             lease = worker.lease = self.grant(*found)
             least = self.bound.least
-            if least is not None and least > worker.clock:
-                worker.clock = least
-            self.bound.enter(worker.clock)
-        return Range(lease.number, lease.epoch, lease.done, lease.span.stop, stride, worker.clock)
+            if least is not None and least > worker.step:
+                worker.step = least
+            self.bound.enter(worker.step)
+        return Range(lease.number, lease.epoch, lease.done, lease.span.stop, stride, worker.step)
 
     def _next_range(self, worker: Worker, stride: int) -> tuple[int, Span] | None:
         """Return (epoch, range) for a worker, None if there is none now.
@@ -108,12 +108,12 @@ class Leases:
             raise BadMessage(f"progress to {reached} does not fit the lease {lease}")
         lease.done = reached
         worker.pushes += 1
-        self.bound.advance(worker.clock)
-        worker.clock += 1
+        self.bound.advance(worker.step)
+        worker.step += 1
         worker.examples += tally.examples
         statistics.count_step(tally, tally.examples, now)
         if self._in_asp:
-            statistics.staleness.add(worker.clock - (self.bound.least or 0))
+            statistics.staleness.add(worker.step - (self.bound.least or 0))
         self._epochs[lease.epoch].tally.add(tally)
         while self._epochs:  # in their order: a slow worker may keep an earlier one open
             first = self._epochs[min(self._epochs)]
@@ -127,7 +127,7 @@ class Leases:
         """End a worker's lease, if it has one; what is left of an epoch is lent again."""
         lease, worker.lease = worker.lease, None
         if lease is not None and not lease.evaluate:
-            self.bound.leave(worker.clock)
+            self.bound.leave(worker.step)
             self.give_back(lease)
 
     def give_back(self, lease: Lease) -> None:
@@ -135,11 +135,11 @@ class Leases:
         if lease.done < lease.span.stop:
             self._returned.append((lease.epoch, Span(lease.done, lease.span.stop)))
 
-    def admit(self, clock: int) -> int:
-        """Count that a worker pulls for ``clock``; return the least active clock."""
+    def admit(self, step: int) -> int:
+        """Count that a worker pulls for ``step``; return the least active step."""
         least = self.bound.least
-        self._statistics.staleness.add(max(clock - least, 0) if least is not None else 0)
-        return least if least is not None else clock
+        self._statistics.staleness.add(max(step - least, 0) if least is not None else 0)
+        return least if least is not None else step
 
     # Leases of workers that were dropped
 
@@ -149,7 +149,7 @@ class Leases:
         if lease is not None:
             self._withheld[worker.id] = (lease, worker.pushes)
             if not lease.evaluate:
-                self.bound.leave(worker.clock)
+                self.bound.leave(worker.step)
 
     @property
     def withheld(self) -> list[PeerId]:

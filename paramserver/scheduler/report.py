@@ -7,7 +7,7 @@ from typing import cast
 
 from pydantic import BaseModel, Field
 
-from paramserver.scheduler.lending import late_workers
+from paramserver.scheduler.assignment import late_workers
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.statistics import pseudo_likelihood
 from paramserver.scheduler.workers import LEFT
@@ -62,8 +62,8 @@ def direct(run: Run, now: float) -> Directive:
     return Directive(
         serial=run.serial,
         attempt=run.spec.attempt,
-        begin=run.phase is Phase.INITIALISE,
-        keep=Best(keep, run.final_clock, last) if keep is not None and last is not None else None,
+        begin=run.phase is Phase.INITIALIZE,
+        keep=Best(keep, run.final_step, last) if keep is not None and last is not None else None,
         checkpoint=max(known.asked, known.number + 1) if run.phase is Phase.TRAIN else None,
         asked=known.asked > known.number,
         over=run.finished,
@@ -97,8 +97,8 @@ def describe(run: Run, now: float) -> RunDocument:
         "epochs": statistics.epochs_done,
         "epochs_wanted": run.spec.epochs,
         "pretraining": layer.name if layer is not None else None,
-        "clock": run.clock.number,
-        "final_clock": run.final_clock,
+        "step": run.step.number,
+        "final_step": run.final_step,
         "steps": statistics.steps,
         "examples": statistics.examples,
         "examples_wanted": run.spec.examples * run.spec.epochs,
@@ -120,7 +120,7 @@ def describe(run: Run, now: float) -> RunDocument:
             "versions_mean": statistics.versions[0] / statistics.versions[1]
             if statistics.versions[1]
             else 0.0,
-            "clocks": statistics.staleness.dump(),
+            "steps": statistics.staleness.dump(),
         },
         "pushes": dict(zip(("applied", "duplicate", "refused"), statistics.pushes, strict=True)),
         "validation": {
@@ -142,7 +142,7 @@ def describe(run: Run, now: float) -> RunDocument:
                 "incarnation": who.incarnation,
                 "device": worker.device,
                 "kind": worker.kind,
-                "clock": worker.clock,
+                "step": worker.step,
                 "examples": worker.examples,
                 "samples_per_second": _rate(worker.examples, spent - worker.trained),
                 "heard_ago": now - worker.heard,

@@ -1,9 +1,9 @@
 """A run's state machine: its phases, what each worker does next, and when the run ends.
 
-The scheduler, not the cluster's leader, lends work: `paramserver.scheduler.lending` chooses it.
-`paramserver.scheduler.clock` assigns the parts of a clock (bsp), `paramserver.scheduler.leases` lends
-ranges of an epoch (ssp, asp), and `paramserver.scheduler.evaluation` lends ranges of a split. A part
-that a lost worker left undone is assigned to another; the identity of its push is (clock, part), so a
+The scheduler, not the cluster's leader, lends work: `paramserver.scheduler.assignment` chooses it.
+`paramserver.scheduler.step` assigns the microbatches of a step (bsp), `paramserver.scheduler.leases` lends
+ranges of an epoch (ssp, asp), and `paramserver.scheduler.evaluation` lends ranges of a split. A microbatch
+that a lost worker left undone is assigned to another; the identity of its push is (step, microbatch), so a
 repeat does no harm.
 
 Times are seconds of a monotonic clock given by the caller as ``now``.
@@ -15,8 +15,7 @@ import math
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError, TryAgain
-from paramserver.scheduler import lending, snapshot
-from paramserver.scheduler.clock import BspClock
+from paramserver.scheduler import assignment, snapshot
 from paramserver.scheduler.commands import handling
 from paramserver.scheduler.commands.events import Event
 from paramserver.scheduler.commands.instructions import (
@@ -32,6 +31,7 @@ from paramserver.scheduler.evaluation import Evaluations, Split
 from paramserver.scheduler.leases import Leases
 from paramserver.scheduler.state import Checkpoints, Tally, Worker
 from paramserver.scheduler.statistics import Statistics
+from paramserver.scheduler.step import BspStep
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.wire.messages.scheduler import SnapshotAt
@@ -50,7 +50,7 @@ class Run:
     def __init__(self, spec: RunSpec, now: float) -> None:
         self.spec = spec
         self.in_bsp = spec.table.consistency == "bsp"
-        self.phase = Phase.INITIALISE
+        self.phase = Phase.INITIALIZE
         self.status = "running"
         self.error: str | None = None
         self.exit_code = 0
@@ -59,13 +59,13 @@ class Run:
         self.kinds: set[str] = set()
         self.workers = Workers(spec, now)
         self.statistics = Statistics(spec, now)
-        self.clock = BspClock(spec, self.workers, self.statistics)
+        self.step = BspStep(spec, self.workers, self.statistics)
         self.leases = Leases(spec, self.workers, self.statistics)
         self.evaluations = Evaluations(spec, self.leases, now)
         self.early_stopping = EarlyStopping(spec.early_stopping)
         self.checkpoints = Checkpoints()
         self.snapshot: dict[str, object] | None = None
-        self._snapshot_clock: int | None = None
+        self._snapshot_step: int | None = None
         self.commands = 0
         self.instructions: list[Instruction] = []
         self.idle: dict[PeerId, None] = {}
@@ -76,7 +76,7 @@ class Run:
 
     def __repr__(self) -> str:
         return (
-            f"<Run {self.spec.name}: {self.phase.value}, {self.status}, clock {self.clock.number}, "
+            f"<Run {self.spec.name}: {self.phase.value}, {self.status}, step {self.step.number}, "
             f"{self.statistics.examples} examples, {len(self.workers.active)} workers>"
         )
 
@@ -92,17 +92,17 @@ class Run:
 
     @property
     def stride(self) -> int:
-        """The positions of an epoch that one clock (bsp) or one push (ssp, asp) covers."""
-        return self.batch_size * self.spec.period
+        """The positions of an epoch that one step (bsp) or one push (ssp, asp) covers."""
+        return self.batch_size * self.spec.local_steps
 
     @property
-    def final_clock(self) -> int | None:
-        """The clock whose weights are the newest in bsp; None in ssp and asp: those of now are."""
-        return self.clock.number if self.in_bsp else None
+    def final_step(self) -> int | None:
+        """The step whose weights are the newest in bsp; None in ssp and asp: those of now are."""
+        return self.step.number if self.in_bsp else None
 
     @property
     def _halted(self) -> bool:
-        """True if no clock closes now."""
+        """True if no step closes now."""
         return self.phase is not Phase.TRAIN or not self.workers.active
 
     def seconds(self, now: float) -> float:
@@ -124,11 +124,11 @@ class Run:
             self.instructions.append(Refuse(error))
         if self.turned:
             self.turned = False
-            lending.lend(self, tuple(self.idle), now)
-            if self._snapshot_clock is not None and self._halted:
+            assignment.lend(self, tuple(self.idle), now)
+            if self._snapshot_step is not None and self._halted:
                 self.instructions.append(SnapshotDue())
-        for who, clock in self.leases.bound.release():
-            lending.let_pull(self, who, clock, now)
+        for who, step in self.leases.bound.release():
+            assignment.let_pull(self, who, step, now)
         if self.serial != serial:
             self.instructions.append(StatusChanged())
         instructions, self.instructions = self.instructions, []
@@ -141,31 +141,33 @@ class Run:
 
     # Training
 
-    def initialised(self, now: float) -> None:
+    def initialized(self, now: float) -> None:
         """Begin to train: the initial weights are made."""
-        if self.phase is Phase.INITIALISE:
+        if self.phase is Phase.INITIALIZE:
             self.workers.journal.note("training began", now)
             self.statistics.start(now)
             self._train_on(now)
 
-    def part_done(self, worker: Worker, clock: int, part: int, tally: Tally, now: float) -> None:
-        """Record a part of a clock (bsp); the last one closes the clock."""
+    def microbatch_done(
+        self, worker: Worker, step: int, microbatch: int, tally: Tally, now: float
+    ) -> None:
+        """Record a microbatch of a step (bsp); the last one closes the step."""
         if self.phase is not Phase.TRAIN:
-            self.clock.record_again(clock, part, tally)
-        elif self.clock.record(worker, clock, part, tally):
-            self.close_clock(now)
+            self.step.record_again(step, microbatch, tally)
+        elif self.step.record(worker, step, microbatch, tally):
+            self.close_step(now)
 
-    def close_clock(self, now: float) -> None:
-        """Count the open clock (bsp), which the shards have closed, and train on unless the run ended.
+    def close_step(self, now: float) -> None:
+        """Count the open step (bsp), which the shards have closed, and train on unless the run ended.
 
-        If a worker pushed the last part and was dropped before it reported, its result is not counted.
+        If a worker pushed the last microbatch and was dropped before it reported, its result is not counted.
         """
         epochs = self.statistics.epochs_done
-        self.clock.close(now)
+        self.step.close(now)
         self.early_stopping.watch_time(self.statistics.seconds(now))
         self.serial += 1
-        if self.clock.number == self._snapshot_clock:
-            self.snapshot, self._snapshot_clock = snapshot.take(self, now), None
+        if self.step.number == self._snapshot_step:
+            self.snapshot, self._snapshot_step = snapshot.take(self, now), None
             self.instructions.append(SnapshotDue())
         if self.finished:
             return
@@ -175,16 +177,16 @@ class Run:
         else:
             self._go_on(self.statistics.epochs_done > epochs, now)
 
-    def solved(self, clock: int, now: float, *, moves: bool, over: bool) -> None:
-        """Train on with the weights that the driver's solver has made for a clock, or end training.
+    def solved(self, step: int, now: float, *, moves: bool, over: bool) -> None:
+        """Train on with the weights that the driver's solver has made for a step, or end training.
 
         A run that stops goes on until its driver has brought the best weights. What the solver made of
         a minibatch is validated.
         """
-        if self.phase is not Phase.SOLVE or clock != self.clock.number:
+        if self.phase is not Phase.SOLVE or step != self.step.number:
             return
         if moves:
-            self.clock.leave_minibatch()
+            self.step.leave_minibatch()
         self.solver_ended = over and self.stopped_because is None
         ends = over and self._stop_reason is None
         if (moves or ends) and self.spec.validation_examples:
@@ -193,7 +195,7 @@ class Run:
             self._end_training(now)
         else:
             self.phase = Phase.TRAIN
-            self.clock.open(self.stride)
+            self.step.open(self.stride)
             self.turn()
 
     def range_done(
@@ -240,7 +242,7 @@ class Run:
         if epochs_over or self.solver_ended or self.stopped_because is not None:
             self._end_training(now)
         elif self.in_bsp:
-            self.clock.open(self.stride)
+            self.step.open(self.stride)
         self.turn()
 
     def _end_if_all_is_done(self, now: float) -> None:
@@ -340,17 +342,17 @@ class Run:
             return
         self._stop_reason = reason
         self.serial += 1
-        if self.phase is Phase.INITIALISE or not self.workers.active:
+        if self.phase is Phase.INITIALIZE or not self.workers.active:
             self._finish("stopped", now)
         self._end_if_all_is_done(now)
 
     # Snapshots, checkpoints and changes under way
 
     def request_snapshot(self, ahead: int) -> int:
-        """Take a snapshot of a bsp run ``ahead`` clocks from now; return that clock."""
+        """Take a snapshot of a bsp run ``ahead`` steps from now; return that step."""
         self.snapshot = None
-        self._snapshot_clock = self.clock.number + ahead
-        return self._snapshot_clock
+        self._snapshot_step = self.step.number + ahead
+        return self._snapshot_step
 
     def resume(self, seconds: float, now: float) -> None:
         """Train on from a restored snapshot, after ``seconds`` of training."""
@@ -364,12 +366,12 @@ class Run:
         else:
             self._train_on(now)
 
-    def snapshot_at(self, clock: int) -> SnapshotAt | None:
-        """Return the snapshot as of a clock, or that there will be none; None: it has not come yet."""
-        if self.snapshot is not None and self.snapshot["clock"] == clock:
-            return SnapshotAt(clock=clock, state=self.snapshot)
-        if self._halted or self.clock.number >= clock:  # a later request may have taken its place
-            return SnapshotAt(clock=clock, state=None, over=True)
+    def snapshot_at(self, step: int) -> SnapshotAt | None:
+        """Return the snapshot as of a step, or that there will be none; None: it has not come yet."""
+        if self.snapshot is not None and self.snapshot["step"] == step:
+            return SnapshotAt(step=step, state=self.snapshot)
+        if self._halted or self.step.number >= step:  # a later request may have taken its place
+            return SnapshotAt(step=step, state=None, over=True)
         return None
 
     # Workers that leave, die or go wrong
@@ -387,7 +389,7 @@ class Run:
         self.idle.pop(who, None)
         self.leases.bound.forget(who)
         self.leases.withhold(worker)
-        self.clock.take_from(who)
+        self.step.take_from(who)
         if self.maker == who:
             self.maker = None
         if self._stop_reason is not None and not self.workers.active:
@@ -417,7 +419,7 @@ class Run:
     def tick(self, now: float) -> None:
         """Drop the workers that were silent for too long, and have others do the work of late ones.
 
-        A run without workers fails after ``lost_after`` seconds.
+        A run without workers fails after ``recovery_timeout`` seconds.
         """
         if self.finished:
             return
@@ -427,4 +429,4 @@ class Run:
             self.drop(who, why, now)
         if (error := self.workers.abandoned(now)) is not None:
             self.fail(error, TryAgain.exit_code, now)
-        lending.lend_again(self, now)
+        assignment.reassign(self, now)

@@ -1,6 +1,6 @@
 """Snapshots: a run's state as plain values, to be stored in a checkpoint and restored later.
 
-A snapshot in bsp is the state between two clocks. In ssp and asp it may be taken at any time: what is
+A snapshot in bsp is the state between two steps. In ssp and asp it may be taken at any time: what is
 lent and not reported counts as not done, and is lent again after the restore. Floats keep every bit,
 because JSON text written by Python reads back as the same number.
 """
@@ -17,8 +17,8 @@ from paramserver.base.histogram import Histogram
 from paramserver.base.identity import Consistency
 from paramserver.config.received import read_as
 from paramserver.errors import BadCheckpoint, Unreadable
-from paramserver.scheduler.state import MOST_POINTS, Curve, Tally
-from paramserver.spec.run import MOST_EXAMPLES
+from paramserver.scheduler.state import MAX_POINTS, Curve, Tally
+from paramserver.spec.run import MAX_EXAMPLES
 from paramserver.spec.table import Frozen
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ SavedTally = tuple[Count, Number, Correct]
 SavedPoint = tuple[Count, Number, Count, Number, Correct]
 """A point of a curve: the run's examples, its learning rate, and the point's `SavedTally`."""
 SavedCurve = tuple[
-    Annotated[int, Field(gt=0)], Count, Annotated[list[SavedPoint], Field(max_length=MOST_POINTS)]
+    Annotated[int, Field(gt=0)], Count, Annotated[list[SavedPoint], Field(max_length=MAX_POINTS)]
 ]
 
 
@@ -84,9 +84,9 @@ class RunState(Frozen):
 
     format: Count
     consistency: Consistency
-    examples_an_epoch: Annotated[int, Field(gt=0, le=MOST_EXAMPLES)]
-    batch_size: Annotated[int, Field(gt=0, le=MOST_EXAMPLES)]
-    clock: Count
+    examples_an_epoch: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
+    batch_size: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
+    step: Count
     epoch: Count
     position: Count
     epochs_done: Count
@@ -129,8 +129,8 @@ class RunState(Frozen):
 
     @property
     def updates(self) -> int:
-        """The clock in bsp; the server's updates in ssp and asp."""
-        return self.clock if self.consistency == "bsp" else self.steps
+        """The step in bsp; the server's updates in ssp and asp."""
+        return self.step if self.consistency == "bsp" else self.steps
 
 
 def take(run: Run, now: float) -> dict[str, object]:
@@ -143,9 +143,9 @@ def take(run: Run, now: float) -> dict[str, object]:
         "consistency": run.spec.table.consistency,
         "examples_an_epoch": run.spec.examples,
         "batch_size": run.batch_size,
-        "clock": run.clock.number,
-        "epoch": run.clock.epoch,
-        "position": run.clock.position,
+        "step": run.step.number,
+        "epoch": run.step.epoch,
+        "position": run.step.position,
         "epochs_done": statistics.epochs_done,
         "steps": statistics.steps,
         "examples": statistics.examples,
@@ -154,7 +154,7 @@ def take(run: Run, now: float) -> dict[str, object]:
         "versions": list(statistics.versions),
         "staleness": statistics.staleness.save(),
         "last_epoch": _tally(statistics.last_epoch),
-        "epoch_tally": _tally(run.clock.epoch_tally),
+        "epoch_tally": _tally(run.step.epoch_tally),
         "leases": run.leases.snapshot(),
         "early_stopping": stopping.snapshot() if kept else stopping.snapshot_before_last(),
         "epochs_wanted": run.spec.epochs,
@@ -188,10 +188,10 @@ def restore(run: Run, state: Mapping[str, object], updates: int, now: float) -> 
         )
     statistics, stopping = run.statistics, run.early_stopping
     run.batch_size = found.batch_size
-    run.clock.number = found.clock
-    run.clock.epoch = found.epoch
-    run.clock.position = found.position
-    run.clock.epoch_tally = Tally(*found.epoch_tally)
+    run.step.number = found.step
+    run.step.epoch = found.epoch
+    run.step.position = found.position
+    run.step.epoch_tally = Tally(*found.epoch_tally)
     statistics.epochs_done = found.epochs_done
     statistics.steps = found.steps
     statistics.examples = found.examples

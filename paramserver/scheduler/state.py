@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.wire.messages.run_document import CurveDocument, EventDocument
-from paramserver.wire.messages.scheduler import Parts
+from paramserver.wire.messages.scheduler import Microbatches
 
 EPOCH_ENDS_KEPT = 64
 """Epochs, and validations, that a run's status lists: its driver reads them several times a second."""
@@ -42,8 +42,8 @@ class Tally:
         return self.correct / self.examples if self.examples else None
 
 
-MOST_POINTS = 128
-MOST_EVENTS = 64
+MAX_POINTS = 128
+MAX_EVENTS = 64
 
 
 @dataclass(slots=True)
@@ -56,9 +56,9 @@ class CurvePoint:
 
 
 class Curve:
-    """How a run's results changed, in at most `MOST_POINTS` points.
+    """How a run's results changed, in at most `MAX_POINTS` points.
 
-    A point covers ``every`` results in a row. When all are full, each two neighbours become one, and
+    A point covers ``every`` results in a row. When all are full, each two neighbors become one, and
     from then on a point covers twice as many. So a curve never grows, and holds every result once.
     """
 
@@ -73,7 +73,7 @@ class Curve:
     def add(self, result: Tally, examples: int, learning_rate: float) -> None:
         """Add a result that the run had after so many examples."""
         if self._covered == self.every or not self.points:
-            if len(self.points) == MOST_POINTS:
+            if len(self.points) == MAX_POINTS:
                 self._halve()
             self.points.append(CurvePoint(examples, learning_rate, Tally()))
             self._covered = 0
@@ -115,11 +115,11 @@ class Curve:
 
 
 class Journal:
-    """The latest events of a run, for people: at most `MOST_EVENTS`, each with its time."""
+    """The latest events of a run, for people: at most `MAX_EVENTS`, each with its time."""
 
     def __init__(self, began: float) -> None:
         self._began = began
-        self._events: deque[EventDocument] = deque(maxlen=MOST_EVENTS)
+        self._events: deque[EventDocument] = deque(maxlen=MAX_EVENTS)
 
     def __repr__(self) -> str:
         return f"<Journal of {len(self._events)} events>"
@@ -157,7 +157,7 @@ class Worker:
     ``trained`` is the run's training time, in seconds, when the worker joined.
     ``owes_since`` is the time at which it got work, or last brought some; None: it waits for work, or
     for other workers. ``trouble`` says in its own words why it could not finish, ``late`` why others do
-    its work too. ``in_hand`` has the parts that it computes now. ``push_seconds`` is the time that each
+    its work too. ``in_hand`` has the microbatches that it computes now. ``push_seconds`` is the time that each
     push of its last work took.
     """
 
@@ -168,12 +168,12 @@ class Worker:
     disconnected: float | None = None
     departed: bool = False
     reports: int = 0
-    clock: int = 0
+    step: int = 0
     pushes: int = 0
     examples: int = 0
     lease: Lease | None = None
     owes_since: float | None = None
-    in_hand: Parts | None = None
+    in_hand: Microbatches | None = None
     push_seconds: float | None = None
     trouble: str | None = None
     late: str | None = None

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from paramserver.base.identity import PeerId, lasting_name
-from paramserver.base.timing import GRACE_BEATS, SHORTEST_GRACE, SILENT_SHARE
+from paramserver.base.timing import GRACE_BEATS, MIN_GRACE, SILENT_SHARE
 from paramserver.errors import Barred, Evicted
 from paramserver.scheduler.state import Journal, Worker
 from paramserver.scheduler.statistics import Statistics
@@ -16,7 +16,7 @@ from paramserver.spec.run import RunSpec
 
 STRIKE_STEPS = 100
 """Results that are not finite, of two workers within so many steps, end the run."""
-MOST_DROPPED = 1024
+MAX_DROPPED = 1024
 """Incarnations that were dropped and are remembered: the oldest are long gone."""
 
 
@@ -82,11 +82,11 @@ class Workers:
         return other
 
     def add(
-        self, who: PeerId, device: str, kind: str, now: float, *, clock: int, trained: float
+        self, who: PeerId, device: str, kind: str, now: float, *, step: int, trained: float
     ) -> Worker:
-        """Add a worker that begins at ``clock``, after ``trained`` seconds of training."""
+        """Add a worker that begins at ``step``, after ``trained`` seconds of training."""
         worker = self.active[who] = Worker(
-            who, device, joined=now, heard=now, clock=clock, kind=kind, trained=trained
+            who, device, joined=now, heard=now, step=step, kind=kind, trained=trained
         )
         self._named[who.name] = who
         self.journal.note(f"{who.name} joined", now)
@@ -108,7 +108,7 @@ class Workers:
             self.journal.note(f"{who.name} {text}", now)
             if bar:
                 self._barred.add(who)
-            if len(self.dropped) > MOST_DROPPED:
+            if len(self.dropped) > MAX_DROPPED:
                 oldest = next(iter(self.dropped))
                 del self.dropped[oldest]
                 self._barred.discard(oldest)
@@ -141,11 +141,11 @@ class Workers:
     @property
     def silence(self) -> float:
         """The seconds of silence after which a worker is dropped."""
-        return SILENT_SHARE * self._spec.deadline
+        return SILENT_SHARE * self._spec.timeout
 
     def silent(self, now: float) -> Iterable[tuple[PeerId, str]]:
         """Yield the workers that were silent for too long, with the reason to drop them."""
-        grace = max(SHORTEST_GRACE, GRACE_BEATS * self._spec.beat)
+        grace = max(MIN_GRACE, GRACE_BEATS * self._spec.beat)
         for who, worker in list(self.active.items()):
             ended, departed = worker.disconnected, worker.departed
             if ended is not None and now - ended > (0 if departed else grace):
@@ -158,20 +158,20 @@ class Workers:
         """Return what a run without workers waits for; None if it has some."""
         if self.active:
             return None
-        left = max(self._spec.lost_after - (now - self._alone_since), 0.0)
+        left = max(self._spec.recovery_timeout - (now - self._alone_since), 0.0)
         return f"a worker: there is none now, and the run ends without one in {left:.0f} s"
 
     # Failures that end the run
 
     def abandoned(self, now: float) -> str | None:
-        """Return an error if the run has had no worker for ``lost_after`` seconds."""
-        if self.active or now - self._alone_since <= self._spec.lost_after:
+        """Return an error if the run has had no worker for ``recovery_timeout`` seconds."""
+        if self.active or now - self._alone_since <= self._spec.recovery_timeout:
             return None
         last = {who.name: why for who, why in self.dropped.items()}
         gone = "; ".join(f"{name}: {why}" for name, why in last.items())
         return (
-            f"no worker for {self._spec.lost_after:g} s ({gone or 'none ever joined'}): "
-            "start one with `paramserver worker`, or raise cluster.lost_after"
+            f"no worker for {self._spec.recovery_timeout:g} s ({gone or 'none ever joined'}): "
+            "start one with `paramserver worker`, or raise cluster.recovery_timeout"
         )
 
     def note_unable(self, who: PeerId, reason: str) -> str | None:

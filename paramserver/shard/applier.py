@@ -8,10 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from kernels.errors import DeviceError, NoMemory, NotFinite
-from kernels.open import OptimizerHost, open_optimizers
-from kernels.optimizer import OptimizerRunner, OptimizerSpec
-from paramserver.base.timing import SHORTEST_PAUSE
+from paramserver.base.timing import MIN_PAUSE
 from paramserver.base.waiting import Changed
 from paramserver.errors import (
     ConnectionLost,
@@ -23,10 +20,13 @@ from paramserver.errors import (
 )
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.table import ShardTable, Work
+from paramserver_kernels.errors import DeviceError, NoMemory, NotFinite
+from paramserver_kernels.open import OptimizerHost, open_optimizers
+from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
 
 log = logging.getLogger(__name__)
 
-MOST_RUNNERS = 16
+MAX_RUNNERS = 16
 """Optimizers whose kernels and scratch memory are kept."""
 SMALL = 800.0
 """Microseconds at most of a job that is done on the event loop. To wake a thread and to be woken by it
@@ -151,7 +151,7 @@ class Applier:
                     self._in_numpy[optimizer] = in_numpy
             self._optimizers[optimizer] = runner  # the last one used is the last one
             runners[optimizer] = runner
-        while len(self._optimizers) > MOST_RUNNERS:
+        while len(self._optimizers) > MAX_RUNNERS:
             oldest = next(iter(self._optimizers))
             del self._optimizers[oldest]
             self._in_numpy.pop(oldest, None)
@@ -175,7 +175,7 @@ class Applier:
                 log.warning("table %r waits for memory: %s", work.table.name, error)
             queued.waits = True
             self._short.add(work.table)
-            asyncio.get_running_loop().call_later(SHORTEST_PAUSE, self._try_again, work.table)
+            asyncio.get_running_loop().call_later(MIN_PAUSE, self._try_again, work.table)
             return
         self._queue.remove(queued)
         queued.release()

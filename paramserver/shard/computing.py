@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kernels.errors import NotFinite
 from paramserver.base.arrays import Floats
 from paramserver.errors import (
     BadMessage,
@@ -18,7 +17,8 @@ from paramserver.shard.jobs import Combine, Dot, Job, Step
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work, record_vectors
 from paramserver.shard.vectors import GRADIENT, LARGEST_COPY, MOST, RESERVED, WEIGHTS
-from paramserver.wire.messages.vectors import MOST_TERMS, Compute
+from paramserver.wire.messages.vectors import MAX_TERMS, Compute
+from paramserver_kernels.errors import NotFinite
 
 
 class ComputeWork(Work):
@@ -39,13 +39,13 @@ class ComputeWork(Work):
                 alone does.
         """
         super().__init__(table, slices)
-        if sum(len(one.terms) for one in message.made) > MOST_TERMS:
-            raise BadMessage(f"a request makes vectors of {MOST_TERMS} terms at most")
+        if sum(len(one.terms) for one in message.made) > MAX_TERMS:
+            raise BadMessage(f"a request makes vectors of {MAX_TERMS} terms at most")
         if WEIGHTS in (message.given, message.wanted):
             raise BadMessage("weights are pushed and pulled, not put and got as vectors")
         solves = table.spec.combine == "solver"
-        if table.has_clocks and not solves and any(one.vector == WEIGHTS for one in message.made):
-            raise Refused(f"the weights of table {table.name!r} change with its clocks alone (bsp)")
+        if table.has_steps and not solves and any(one.vector == WEIGHTS for one in message.made):
+            raise Refused(f"the weights of table {table.name!r} change with its steps alone (bsp)")
         self._message = message
         self._slices = slices
         self._given = given
@@ -61,7 +61,7 @@ class ComputeWork(Work):
         """Return the job that makes the vectors that are new, and the dot products.
 
         Raises:
-            NotReady: a clock that the request needs has not closed.
+            NotReady: a step that the request needs has not closed.
             OutOfMemory
             Refused: another program has the vectors; one does not exist, or there are too many.
             StaleSequence: the program has made later requests.
@@ -96,13 +96,13 @@ class ComputeWork(Work):
         return held.weights.array if number == WEIGHTS else held.vectors[number]
 
     def _until_closed(self, held: Slice) -> None:
-        """Raise NotReady while the clock at which a slice is has no gradient, Refused if none will."""
+        """Raise NotReady while the step at which a slice is has no gradient, Refused if none will."""
         if self.table.spec.combine != "solver":
             raise Refused(
                 f"table {self.table.name!r} has no gradient: only a run with a solver has"
             )
-        if held.vectors.closed <= held.clock:
-            raise NotReady(f"clock {held.clock} of slice {held.name} has yet to close: ask again")
+        if held.vectors.closed <= held.step:
+            raise NotReady(f"step {held.step} of slice {held.name} has yet to close: ask again")
 
     def _make(self, held: Slice, given: Floats, steps: list[Step]) -> dict[int, Floats]:
         """Return the arrays of the vectors to make; ``steps`` are to fill them."""
@@ -120,7 +120,7 @@ class ComputeWork(Work):
         if message.given is not None:
             add(message.given, [(1.0, given, None)])
         for number, terms in message.made:
-            if number == WEIGHTS and self.table.has_clocks:
+            if number == WEIGHTS and self.table.has_steps:
                 self._until_closed(held)
             found = [
                 (

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from kernels.engine.magnitude import is_bounded, is_finite
-from kernels.errors import NotFinite
-from kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.shard.memory import reserve
+from paramserver_kernels.engine.magnitude import is_bounded, is_finite
+from paramserver_kernels.errors import NotFinite
+from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
 Runners = Mapping[OptimizerSpec, OptimizerRunner]
 """What applies each optimizer that a job needs."""
@@ -27,14 +27,14 @@ UPDATE = ((7.0, 0.0009), (9.0, 0.002), (20.0, 0.0045))
 
 @dataclass(slots=True)
 class Sum:
-    """Add parts to ``total`` in order, each with its examples; if ``first``, they overwrite it.
+    """Add microbatches to ``total`` in order, each with its examples; if ``first``, they overwrite it.
 
-    If ``total`` is of float64, parts are multiplied by their examples. The product of a float32 and
+    If ``total`` is of float64, microbatches are multiplied by their examples. The product of a float32 and
     fewer than 2^29 examples is exact then, so only the sums of such products lose anything.
     """
 
     total: Floats | Doubles
-    parts: Sequence[tuple[Floats, int]]
+    microbatches: Sequence[tuple[Floats, int]]
     first: bool
 
 
@@ -42,7 +42,7 @@ class Sum:
 class Average:
     """Write a weighted sum, divided by its examples and rounded to float32, to ``out``.
 
-    The mean of finite parts is finite: it lies between the smallest and the largest.
+    The mean of finite microbatches is finite: it lies between the smallest and the largest.
     """
 
     total: Floats | Doubles
@@ -102,7 +102,7 @@ class Job:
     """Steps in their order. If one lacks memory, the job can be run again, and goes on with it.
 
     ``cost`` is the microseconds that it takes in numpy on one core. ``bounded`` is True if all weights
-    that it has written are known to be bounded (`kernels.engine.magnitude`).
+    that it has written are known to be bounded (`paramserver_kernels.engine.magnitude`).
     """
 
     def __init__(self, steps: Sequence[Step]) -> None:
@@ -147,7 +147,7 @@ def _cost(step: Step) -> float:
         return sum([call + each * one.weights.size for one in step.updates])
     call, each = PASS
     if isinstance(step, Sum):
-        return (call + each * step.total.nbytes / 4) * len(step.parts)
+        return (call + each * step.total.nbytes / 4) * len(step.microbatches)
     if isinstance(step, Combine):
         return (call + 2 * each * step.out.nbytes / 4) * (len(step.terms) + 1)
     if isinstance(step, Dot):
@@ -157,27 +157,27 @@ def _cost(step: Step) -> float:
 
 
 def _add(step: Sum) -> None:
-    total, parts = step.total, step.parts
+    total, microbatches = step.total, step.microbatches
     weighted = total.dtype == np.float64
     if step.first:
-        (values, examples), *parts = parts
+        (values, examples), *microbatches = microbatches
         if values is not total:
             np.copyto(total, values)
         if weighted:
             np.multiply(total, np.float64(examples), out=total)
-    if weighted and parts:
-        _add_weighted(total, parts)
+    if weighted and microbatches:
+        _add_weighted(total, microbatches)
         return
-    for values, _ in parts:
+    for values, _ in microbatches:
         np.add(total, values, out=total)
 
 
-def _add_weighted(total: Floats | Doubles, parts: Sequence[tuple[Floats, int]]) -> None:
+def _add_weighted(total: Floats | Doubles, microbatches: Sequence[tuple[Floats, int]]) -> None:
     scratch = reserve(2 * min(CHUNK, total.size)).view(np.float64)
     for start in range(0, total.size, CHUNK):
         piece = total[start : start + CHUNK]
         weighted = scratch[: piece.size]
-        for values, examples in parts:
+        for values, examples in microbatches:
             here = values[start : start + CHUNK]
             np.multiply(here, np.float64(examples), out=weighted, dtype=np.float64)
             np.add(piece, weighted, out=piece)

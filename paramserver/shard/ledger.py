@@ -27,9 +27,9 @@ from paramserver.wire.messages.replication import (
 
 WINDOW = 4096
 """Pushes of one worker at most that are not acknowledged."""
-MOST_WORKERS = 1024
+MAX_WORKERS = 1024
 """Workers that are remembered: as many as a peer has connections."""
-MOST_EVICTED = 4096
+MAX_EVICTED = 4096
 """Evicted incarnations that are remembered by name."""
 NEVER = -1
 
@@ -129,7 +129,7 @@ class Ledger:
                     del window.seen[old]
         seen = window.seen.get(sequence, UNSEEN)
         window.seen[sequence] = Seen(seen.in_work | slices, seen.applied)
-        if len(self._windows) > MOST_WORKERS:
+        if len(self._windows) > MAX_WORKERS:
             self._forget_one()
 
     def end(self, worker: PeerId, sequence: int, slices: int, applied: int) -> None:
@@ -161,7 +161,7 @@ class Ledger:
             self.end(worker, sequence, bit, bit)
 
     def entries(self, index: int) -> list[LedgerEntry]:
-        """Return all that a copy of slice ``index`` needs to recognise repeats, for `note`."""
+        """Return all that a copy of slice ``index`` needs to recognize repeats, for `note`."""
         found = [
             LedgerEntry("", self._forgotten, FORGOTTEN, 0),
             LedgerEntry("", self._evicted_forgotten, FORGOTTEN_EVICTED, 0),
@@ -195,7 +195,7 @@ class Ledger:
     def evict(self, worker: PeerId) -> int:
         """Refuse this incarnation from now on; return the highest sequence taken of it, -1 if none."""
         self._evicted[worker] = None
-        if len(self._evicted) > MOST_EVICTED:
+        if len(self._evicted) > MAX_EVICTED:
             oldest = next(iter(self._evicted))
             del self._evicted[oldest]
             self._evicted_forgotten = max(self._evicted_forgotten, oldest.incarnation)

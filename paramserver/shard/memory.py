@@ -9,7 +9,7 @@ from paramserver.errors import OutOfMemory
 
 
 def reserve(size: int) -> Floats:
-    """Return a new array of ``size`` elements, uninitialised.
+    """Return a new array of ``size`` elements, uninitialized.
 
     Raises:
         OutOfMemory
@@ -34,7 +34,7 @@ def copied(values: Floats) -> Floats:
     return copy
 
 
-class Spares:
+class BufferPool:
     """Arrays of one table's slices that are not in use: ``most`` of each size."""
 
     def __init__(self) -> None:
@@ -42,13 +42,13 @@ class Spares:
         self._free: dict[int, list[Floats]] = {}
 
     def __repr__(self) -> str:
-        return f"<Spares: {len(self)} arrays>"
+        return f"<BufferPool: {len(self)} arrays>"
 
     def __len__(self) -> int:
         return sum(map(len, self._free.values()))
 
     def take(self, sizes: Iterable[int]) -> list[Floats]:
-        """Return arrays of so many elements, uninitialised; all or none.
+        """Return arrays of so many elements, uninitialized; all or none.
 
         Raises:
             OutOfMemory

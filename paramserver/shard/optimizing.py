@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from kernels.engine.magnitude import BOUND
-from kernels.optimizer import Update
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.shard.jobs import Average, Copy, Step, Updates
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
+from paramserver_kernels.engine.magnitude import BOUND
+from paramserver_kernels.optimizer import Update
 
 
 @dataclass(slots=True)
@@ -33,7 +33,7 @@ def steps_of(table: ShardTable, changes: Iterable[Change]) -> list[Step]:
     Where the schedule begins anew, the optimizer's state is set to zero first.
     """
     if table.spec.combine == "mean":
-        return [Average(one.gradient, one.slice.parts.examples, one.out) for one in changes]
+        return [Average(one.gradient, one.slice.microbatches.examples, one.out) for one in changes]
     optimizer = table.spec.optimizer
     has_state = table.spec.state != 0
     steps: list[Step] = []

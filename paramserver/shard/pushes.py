@@ -1,7 +1,7 @@
 """Pushes: to which slices one is new, what is computed of it, and what is published.
 
-A push has an identity, by which its repeats are known: (worker, sequence) in ssp and asp, (clock, part)
-in bsp. A push of ssp or asp changes the weights on its own. In bsp the parts of a clock are summed, and
+A push has an identity, by which its repeats are known: (worker, sequence) in ssp and asp, (step, microbatch)
+in bsp. A push of ssp or asp changes the weights on its own. In bsp the microbatches of a step are summed, and
 the last one to arrive brings the change.
 """
 
@@ -11,7 +11,6 @@ from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from typing import cast
 
-from kernels.errors import NotFinite
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.errors import BadMessage, NonFinite, OutOfMemory, ParamserverError, Refused
@@ -21,7 +20,8 @@ from paramserver.shard.optimizing import Change, steps_of
 from paramserver.shard.slice import Slice, SliceCopy
 from paramserver.shard.table import ShardTable, Work, record_vectors
 from paramserver.wire.messages.replication import LedgerEntry
-from paramserver.wire.messages.shard import Push, PushPart
+from paramserver.wire.messages.shard import Push, PushMicrobatch
+from paramserver_kernels.errors import NotFinite
 
 
 class PushWork(Work):
@@ -36,7 +36,7 @@ class PushWork(Work):
     def __init__(
         self,
         table: ShardTable,
-        message: Push | PushPart,
+        message: Push | PushMicrobatch,
         slices: Sequence[Slice],
         gradient: Floats,
         norm: float | None = None,
@@ -47,11 +47,11 @@ class PushWork(Work):
         Nothing is changed if it is refused.
 
         Raises:
-            BadMessage: there is no such part, or no example in the whole clock.
+            BadMessage: there is no such microbatch, or no example in the whole step.
             Evicted: the worker was dropped.
-            OutOfMemory: there is none for the part.
+            OutOfMemory: there is none for the microbatch.
             Refused: the table takes no updates, or none of this kind; a slice has no weights, or has
-                not reached the clock.
+                not reached the step.
             StaleSequence: see `paramserver.shard.ledger.Ledger.judge`.
         """
         super().__init__(table, slices)
@@ -94,7 +94,7 @@ class PushWork(Work):
         """Return the sums to make, and the changes that follow."""
 
     def begin(self) -> Job:
-        """Return the job that sums parts, and makes the next versions and the copies due with them."""
+        """Return the job that sums microbatches, and makes the next versions and the copies due with them."""
         sums, self._changes = self._plan()
         steps: list[Step] = [*sums, *steps_of(self.table, self._changes)]
         for change in self._changes:
@@ -131,10 +131,10 @@ class SequencedPush(PushWork):
 
     def _judge(self, slices: Sequence[Slice]) -> Seen:
         push, table = self._message, self.table
-        if table.has_clocks:
+        if table.has_steps:
             raise Refused(
-                f"table {table.name!r} is updated in clocks (bsp): push it a part of one, by "
-                "push_part()"
+                f"table {table.name!r} is updated in steps (bsp): push it a microbatch of one, by "
+                "push_microbatch()"
             )
         return table.ledger.judge(
             self.worker, push.sequence, push.acknowledged_below, first=push.first
@@ -183,49 +183,53 @@ class SequencedPush(PushWork):
         self.table.ledger.end(self.worker, sequence, self._new_bits, _bits_of(applied))
 
 
-class PartPush(PushWork):
-    """A part of a clock of bsp, named by (clock, part).
+class MicrobatchPush(PushWork):
+    """A microbatch of a step of bsp, named by (step, microbatch).
 
-    The first copy of a part counts. A part of a clock that is closed is a repeat. The worker is told
-    that the shard holds the part, and does not bring it again, so the work is patient.
+    The first copy of a microbatch counts. A microbatch of a step that is closed is a repeat. The worker is told
+    that the shard holds the microbatch, and does not bring it again, so the work is patient.
     """
 
     patient = True
-    _message: PushPart
+    _message: PushMicrobatch
 
     def _judge(self, slices: Sequence[Slice]) -> Seen:
         push, table = self._message, self.table
         table.ledger.refuse_evicted(self.worker)
-        if not table.has_clocks:
+        if not table.has_steps:
             raise Refused(
-                f"table {table.name!r} takes whole updates ({table.spec.consistency}), not parts of "
-                "a clock: push them by push()"
+                f"table {table.name!r} takes whole updates ({table.spec.consistency}), not microbatches of "
+                "a step: push them by push()"
             )
-        if push.part >= table.spec.parts:
-            raise BadMessage(f"part {push.part} of a clock that has {table.spec.parts}")
+        if push.microbatch >= table.spec.microbatches:
+            raise BadMessage(
+                f"microbatch {push.microbatch} of a step that has {table.spec.microbatches}"
+            )
         for held in slices:
-            if push.clock > held.clock:
+            if push.step > held.step:
                 raise Refused(
-                    f"a push for clock {push.clock} to slice {held.name} which is at {held.clock}"
+                    f"a push for step {push.step} to slice {held.name} which is at {held.step}"
                 )
         return Seen(
             applied=_bits_of(
-                held for held in slices if push.clock < held.closed or held.parts.holds(push.part)
+                held
+                for held in slices
+                if push.step < held.closed or held.microbatches.holds(push.microbatch)
             )
         )
 
     def _take(self) -> bool:
         push, table = self._message, self.table
         prepared = [
-            (held, held.parts.prepare(push.part, values, push.examples))
+            (held, held.microbatches.prepare(push.microbatch, values, push.examples))
             for held, values in self.new
         ]
-        closing = [held for held, one in prepared if held.parts.completes(one)]
+        closing = [held for held, one in prepared if held.microbatches.completes(one)]
         if table.spec.combine == "mean" and not all(
-            held.parts.examples + push.examples for held in closing
+            held.microbatches.examples + push.examples for held in closing
         ):
             raise BadMessage(
-                f"the parts of a clock of table {table.name!r} have no example: no mean"
+                f"the microbatches of a step of table {table.name!r} have no example: no mean"
             )
         for held in closing:
             held.free_previous()
@@ -236,32 +240,40 @@ class PartPush(PushWork):
         self._solved = closing if solves else []
         self._sums = [one for _, one in prepared if isinstance(one, Sum)]
         for held, one in prepared:
-            held.parts.take(push.part, one, push.examples, self._norm or 0.0)
+            held.microbatches.take(push.microbatch, one, push.examples, self._norm or 0.0)
         table.applied += 1
         return bool(self._sums)
 
     def _plan(self) -> tuple[list[Sum], list[Change]]:
         changes = []
         for held, out in self._closing:
-            parts = held.parts
-            assert parts.total is not None
-            changes.append(Change(held, parts.total, 1 / max(parts.examples, 1), parts.norm, out))
+            microbatches = held.microbatches
+            assert microbatches.total is not None
+            changes.append(
+                Change(
+                    held,
+                    microbatches.total,
+                    1 / max(microbatches.examples, 1),
+                    microbatches.norm,
+                    out,
+                )
+            )
         return self._sums, changes
 
     def finish(self, job: Job) -> None:
         """Publish the next version; a solver makes it, from the gradient that it gets here."""
         super().finish(job)
         for held in self._solved:
-            held.vectors.take_gradient(held.clock, cast(Floats, held.parts.total))
+            held.vectors.take_gradient(held.step, cast(Floats, held.microbatches.total))
             record_vectors(self.table, held)
         self.notable |= bool(self._solved)
 
     def fail(self, error: Exception) -> ParamserverError:
-        """Stop the table if the clock has overflowed: its parts cannot be taken back."""
+        """Stop the table if the step has overflowed: its microbatches cannot be taken back."""
         if isinstance(error, NotFinite):
             error = self.table.stopped = NonFinite(
-                f"clock {self._message.clock} of table {self.table.name!r} has overflowed, though each "
-                "of its parts was finite: lower the learning rate"
+                f"step {self._message.step} of table {self.table.name!r} has overflowed, though each "
+                "of its microbatches was finite: lower the learning rate"
             )
         return super().fail(error)
 

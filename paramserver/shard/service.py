@@ -8,8 +8,6 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from kernels.engine.magnitude import norm_of
-from kernels.optimizer import state_count
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap
@@ -17,7 +15,7 @@ from paramserver.errors import BadMessage, NonFinite, NotReady, WrongAttempt
 from paramserver.shard import copies
 from paramserver.shard.applier import Applier
 from paramserver.shard.computing import ComputeWork
-from paramserver.shard.pushes import PartPush, PushWork, SequencedPush
+from paramserver.shard.pushes import MicrobatchPush, PushWork, SequencedPush
 from paramserver.shard.slice import Slice, SliceCopy
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import Chains, ShardTable
@@ -37,20 +35,22 @@ from paramserver.wire.messages.shard import (
     CapturedVersion,
     Evict,
     Held,
-    Initialise,
-    Initialised,
+    Initialize,
+    Initialized,
     Pull,
     Pulled,
     Push,
     Pushed,
     PushedSlice,
-    PushPart,
+    PushMicrobatch,
     Restore,
     SliceRef,
     SliceVersion,
     WasEvicted,
 )
 from paramserver.wire.messages.vectors import Compute, Computed
+from paramserver_kernels.engine.magnitude import norm_of
+from paramserver_kernels.optimizer import state_count
 
 INLINE_CHECK = 1 << 20
 """Elements at most that are measured on the event loop: some 0.2 ms."""
@@ -83,7 +83,10 @@ class Shard:
             indices = mine.get(name, [])
             if indices:
                 self._store.adopt(
-                    name, entry.spec, entry.attempt, [SliceRef(i, entry.epochs[i]) for i in indices]
+                    name,
+                    entry.spec,
+                    entry.attempt,
+                    [SliceRef(i, entry.chain_versions[i]) for i in indices],
                 )
         for name in set(self._store.tables) - set(mine):
             self._store.drop(name)
@@ -144,18 +147,18 @@ class Shard:
     def _pull(self, request: Request[Pull]) -> Answered:
         ask = request.message
         table, slices = self._find(request, ask.table, ask.slices)
-        if ask.clock is not None:
-            table.refuse_clock()
-        clock, chains = ask.clock or 0, table.chains if ask.clock is None else None
+        if ask.step is not None:
+            table.refuse_step()
+        step, chains = ask.step or 0, table.chains if ask.step is None else None
 
         def answer(ready: bool) -> Answered:
             if not ready or chains is None or chains.may_show(slices):
-                return _pulled(slices if ready else (), ask.clock, ready=ready)
+                return _pulled(slices if ready else (), ask.step, ready=ready)
             return self._pull_confirmed(chains, slices)
 
         return self._once(
             table,
-            lambda: all(held.shown is not None and held.shown.clock >= clock for held in slices),
+            lambda: all(held.shown is not None and held.shown.step >= step for held in slices),
             answer,
         )
 
@@ -209,61 +212,65 @@ class Shard:
             raise self._refusal(str(error)) from None
         return self._settled(push.table, slices, lambda: _pushed(push, committed=not push.joined))
 
-    @handles(PushPart)
-    def _push_part(self, request: Request[PushPart]) -> Answered:
+    @handles(PushMicrobatch)
+    def _push_microbatch(self, request: Request[PushMicrobatch]) -> Answered:
         _, slices = self._find(request, request.message.table, request.message.slices)
-        part = self._body(request, slices)
-        if part.size > INLINE_CHECK:
-            return self._push_large_part(request, part)
-        return self._take_part(request, part, norm_of(part))
+        microbatch = self._body(request, slices)
+        if microbatch.size > INLINE_CHECK:
+            return self._push_large_microbatch(request, microbatch)
+        return self._take_microbatch(request, microbatch, norm_of(microbatch))
 
-    async def _push_large_part(self, request: Request[PushPart], part: Floats) -> Response:
-        """Measure a part beside the event loop, and take it."""
-        norm = await asyncio.get_running_loop().run_in_executor(None, norm_of, part)
-        return await response_of(self._take_part(request, part, norm))
+    async def _push_large_microbatch(
+        self, request: Request[PushMicrobatch], microbatch: Floats
+    ) -> Response:
+        """Measure a microbatch beside the event loop, and take it."""
+        norm = await asyncio.get_running_loop().run_in_executor(None, norm_of, microbatch)
+        return await response_of(self._take_microbatch(request, microbatch, norm))
 
-    def _take_part(self, request: Request[PushPart], part: Floats, norm: float) -> Answered:
-        """Take a part, say that it is held, and answer once its clock has closed."""
+    def _take_microbatch(
+        self, request: Request[PushMicrobatch], microbatch: Floats, norm: float
+    ) -> Answered:
+        """Take a microbatch, say that it is held, and answer once its step has closed."""
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         if math.isnan(norm):
             table.refused += 1
             raise self._refusal(
-                f"part {message.part} of clock {message.clock} for table {table.name!r}, pushed by "
+                f"microbatch {message.microbatch} of step {message.step} for table {table.name!r}, pushed by "
                 f"{message.worker}, holds NaN or infinity"
             )
-        push = PartPush(table, message, slices, part, norm)
+        push = MicrobatchPush(table, message, slices, microbatch, norm)
         release = request.keep().release
         try:
-            request.interim(Held(clock=message.clock, part=message.part))
+            request.interim(Held(step=message.step, microbatch=message.microbatch))
         finally:
             if push.due:
                 self._applier.submit(push, release)
             else:
-                release()  # a part that waits holds no memory that an earlier one may need
+                release()  # a microbatch that waits holds no memory that an earlier one may need
         return self._once(
             table,
             lambda: all(
-                held.shown is not None and held.shown.clock > message.clock for held in slices
+                held.shown is not None and held.shown.step > message.step for held in slices
             ),
             lambda closed: _pushed(
                 push,
                 committed=closed,
                 wanted=slices if closed and message.wants else (),
-                clock=message.clock + 1,
+                step=message.step + 1,
             ),
         )
 
     def _refusal(self, why: str) -> NonFinite:
         return NonFinite(f"{why}: {self._me.name} applied none of it")
 
-    @handles(Initialise)
-    def _initialise(self, request: Request[Initialise]) -> Answered:
+    @handles(Initialize)
+    def _initialize(self, request: Request[Initialize]) -> Answered:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
-        taken = copies.initialise(table, slices, self._body(request, slices))
+        taken = copies.initialize(table, slices, self._body(request, slices))
         self._applier.published.notify()
-        return self._settled(table, slices, lambda: Response(Initialised(taken=taken)))
+        return self._settled(table, slices, lambda: Response(Initialized(taken=taken)))
 
     # Vectors
 
@@ -286,11 +293,11 @@ class Shard:
     async def _capture(self, request: Request[Capture]) -> Response:
         ask = request.message
         table, slices = self._find(request, ask.table, ask.slices)
-        work = copies.CopyWork(table, slices, ask.clock)
+        work = copies.CopyWork(table, slices, ask.step)
         made = work.copies
         try:
             if work.due:
-                self._applier.submit(work)  # it may wait long, behind a clock that lacks memory
+                self._applier.submit(work)  # it may wait long, behind a step that lacks memory
             return await self._later(
                 table,
                 lambda: all(copy.done for copy in made),
@@ -315,7 +322,7 @@ class Shard:
         values = np.frombuffer(request.body, dtype=np.float32).reshape(arrays, size)
         taken = copies.restore(table, slices, values, message.versions)
         self._applier.published.notify()
-        return self._settled(table, slices, lambda: Response(Initialised(taken=taken)))
+        return self._settled(table, slices, lambda: Response(Initialized(taken=taken)))
 
     @handles(Evict)
     def _evict(self, request: Request[Evict]) -> Answered:
@@ -330,34 +337,36 @@ class Shard:
         return self._settled(table, slices, lambda: Response(WasEvicted(highest=highest)))
 
 
-def _pulled(slices: Sequence[Slice], clock: int | None, *, ready: bool) -> Response:
-    """Answer with the current weights, in bsp those of ``clock`` if they are still here."""
-    versions, body, unpin = _pin(slices, clock)
+def _pulled(slices: Sequence[Slice], step: int | None, *, ready: bool) -> Response:
+    """Answer with the current weights, in bsp those of ``step`` if they are still here."""
+    versions, body, unpin = _pin(slices, step)
     return Response(Pulled(ready=ready, versions=versions), body, on_sent=unpin)
 
 
 def _pin(
-    slices: Sequence[Slice], clock: int | None
+    slices: Sequence[Slice], step: int | None
 ) -> tuple[list[SliceVersion], list[memoryview], Callable[[], None]]:
     """Return versions and weights of slices, unchanged until the function that comes last is called."""
-    pinned = [(held, held.pin(clock)) for held in slices]
+    pinned = [(held, held.pin(step)) for held in slices]
 
     def unpin() -> None:
         for held, version in pinned:
             held.unpin(version)
 
-    versions = [SliceVersion(held.epoch, version.n, version.clock) for held, version in pinned]
+    versions = [
+        SliceVersion(held.chain_version, version.n, version.step) for held, version in pinned
+    ]
     return versions, [version.array.data.cast("B") for _, version in pinned], unpin
 
 
 def _pushed(
-    push: PushWork, *, committed: bool, wanted: Sequence[Slice] = (), clock: int | None = None
+    push: PushWork, *, committed: bool, wanted: Sequence[Slice] = (), step: int | None = None
 ) -> Response:
-    """Answer a push, with the weights of ``clock`` of the slices for which they are ``wanted``.
+    """Answer a push, with the weights of ``step`` of the slices for which they are ``wanted``.
 
     Staleness is that of the slices which have applied the push now.
     """
-    versions, body, unpin = _pin(wanted, clock)
+    versions, body, unpin = _pin(wanted, step)
     answer = Pushed(committed, push.repeats, sum(push.staleness), len(push.new), versions)
     return Response(answer, body, on_sent=unpin)
 
@@ -366,4 +375,4 @@ def _captured(copies: Sequence[SliceCopy], *, ready: bool) -> Response:
     """Answer with copies: the weights of all slices, then each optimizer state."""
     arrays = zip(*(copy.arrays for copy in copies), strict=True)
     body = [array.data.cast("B") for one_of_each in arrays for array in one_of_each]
-    return Response(Captured(ready, [CapturedVersion(copy.n, copy.clock) for copy in copies]), body)
+    return Response(Captured(ready, [CapturedVersion(copy.n, copy.step) for copy in copies]), body)

@@ -1,4 +1,4 @@
-"""A slice of the weights: its numbered versions, its optimizer state, and the clock it is at."""
+"""A slice of the weights: its numbered versions, its optimizer state, and the step it is at."""
 
 from __future__ import annotations
 
@@ -8,47 +8,47 @@ import numpy as np
 
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.shard.jobs import Copy, Sum
-from paramserver.shard.memory import Spares, copied, reserve
+from paramserver.shard.memory import BufferPool, copied, reserve
 from paramserver.shard.vectors import Vectors
 
 
 class Weights:
     """One published version of a slice: immutable, with ``n`` updates in it.
 
-    In bsp it is as of the beginning of ``clock``. Pulls pin it while they send it.
+    In bsp it is as of the beginning of ``step``. Pulls pin it while they send it.
     """
 
-    __slots__ = ("array", "clock", "n", "pins", "retired")
+    __slots__ = ("array", "n", "pins", "retired", "step")
 
-    def __init__(self, array: Floats, n: int, clock: int) -> None:
+    def __init__(self, array: Floats, n: int, step: int) -> None:
         self.array = array
         self.n = n
-        self.clock = clock
+        self.step = step
         self.pins = 0
         self.retired = False
 
     def __repr__(self) -> str:
-        return f"<Weights n={self.n} clock={self.clock} of {self.array.size}, {self.pins} pins>"
+        return f"<Weights n={self.n} step={self.step} of {self.array.size}, {self.pins} pins>"
 
 
 @dataclass(slots=True)
 class SliceCopy:
     """A copy of a slice for a checkpoint, complete if ``done``: weights, then each optimizer state.
 
-    In bsp it is as of the beginning of ``clock``. ``n`` counts the updates that it holds.
+    In bsp it is as of the beginning of ``step``. ``n`` counts the updates that it holds.
     """
 
-    clock: int
+    step: int
     arrays: tuple[Floats, ...]
     n: int = 0
     done: bool = False
 
 
-class PartSum:
-    """The sum of the parts of a slice's clock in bsp; there are ``count``, or 0 without clocks.
+class MicrobatchSum:
+    """The sum of the microbatches of a slice's step in bsp; there are ``count``, or 0 without steps.
 
-    ``summed`` counts the parts that are in the sum, or in a job that adds them. Others wait for an
-    earlier one. So a part is known from one number and the few that wait. ``norm`` is no less than the
+    ``summed`` counts the microbatches that are in the sum, or in a job that adds them. Others wait for an
+    earlier one. So a microbatch is known from one number and the few that wait. ``norm`` is no less than the
     Euclidean norm of the sum. A sum that is ``kept`` has its memory for itself.
     """
 
@@ -64,64 +64,64 @@ class PartSum:
         self._waiting: dict[int, tuple[Floats, int]] = {}
 
     def __repr__(self) -> str:
-        return f"<PartSum: {self.summed} of {self.count}, {len(self._waiting)} wait>"
+        return f"<MicrobatchSum: {self.summed} of {self.count}, {len(self._waiting)} wait>"
 
-    def holds(self, part: int) -> bool:
-        """Return True if a part is here."""
-        return part < self.summed or part in self._waiting
+    def holds(self, microbatch: int) -> bool:
+        """Return True if a microbatch is here."""
+        return microbatch < self.summed or microbatch in self._waiting
 
     @property
     def is_complete(self) -> bool:
-        """True if all parts are here."""
+        """True if all microbatches are here."""
         return 0 < self.count == self.summed
 
-    def prepare(self, part: int, values: Floats, examples: int) -> Sum | Floats:
-        """Return the sum that a part makes possible, or else a copy of it; nothing is changed.
+    def prepare(self, microbatch: int, values: Floats, examples: int) -> Sum | Floats:
+        """Return the sum that a microbatch makes possible, or else a copy of it; nothing is changed.
 
-        A part that must wait is copied, so that it never holds the memory that an earlier one needs.
+        A microbatch that must wait is copied, so that it never holds the memory that an earlier one needs.
 
         Raises:
             OutOfMemory
         """
-        if part != self.summed:
+        if microbatch != self.summed:
             copy = reserve(self.size)
             copy[:] = values
             return copy
-        parts = [(values, examples)]
+        microbatches = [(values, examples)]
         if self._borrows:
-            return Sum(values, parts, first=True)  # it is its own sum
-        while (waited := self._waiting.get(part + len(parts))) is not None:
-            parts.append(waited)
+            return Sum(values, microbatches, first=True)  # it is its own sum
+        while (waited := self._waiting.get(microbatch + len(microbatches))) is not None:
+            microbatches.append(waited)
         total = self.total
         if total is None and self.weighted:
             total = reserve(2 * self.size).view(np.float64)
         elif total is None:
             total = reserve(self.size)
-        return Sum(total, parts, first=part == 0)
+        return Sum(total, microbatches, first=microbatch == 0)
 
     @property
     def _borrows(self) -> bool:
-        """True if the only part is the sum, in the memory of its request."""
+        """True if the only microbatch is the sum, in the memory of its request."""
         return self.count == 1 and not self.weighted and not self.kept
 
     def completes(self, prepared: Sum | Floats) -> bool:
-        """Return True if a part, as it was prepared, is the last one that was missing."""
-        return isinstance(prepared, Sum) and self.summed + len(prepared.parts) == self.count
+        """Return True if a microbatch, as it was prepared, is the last one that was missing."""
+        return isinstance(prepared, Sum) and self.summed + len(prepared.microbatches) == self.count
 
-    def take(self, part: int, prepared: Sum | Floats, examples: int, norm: float) -> None:
-        """Take a part as it was prepared."""
+    def take(self, microbatch: int, prepared: Sum | Floats, examples: int, norm: float) -> None:
+        """Take a microbatch as it was prepared."""
         self.examples += examples
         self.norm += norm
         if not isinstance(prepared, Sum):
-            self._waiting[part] = (prepared, examples)
+            self._waiting[microbatch] = (prepared, examples)
             return
         self.total = prepared.total
-        self.summed += len(prepared.parts)
-        for one in range(part + 1, self.summed):
+        self.summed += len(prepared.microbatches)
+        for one in range(microbatch + 1, self.summed):
             del self._waiting[one]
 
-    def begin_clock(self) -> None:
-        """Begin the next clock, with the memory of this one's sum."""
+    def begin_step(self) -> None:
+        """Begin the next step, with the memory of this one's sum."""
         if self._borrows or self.kept:
             self.total = None  # it was the request's, or it is a vector
         self.summed = self.examples = 0
@@ -129,30 +129,36 @@ class PartSum:
 
 
 class Slice:
-    """One slice as its primary holds it, under chain epoch ``epoch``.
+    """One slice as its primary holds it, under chain version ``chain_version``.
 
     Weights are never changed in place. An update reads the ``current`` version and writes the next into
     another array; `publish` makes that the current one, with the next number ``n``. Readers keep the
     version that they pinned. The optimizer's ``state`` belongs to the update in work, of which there is
     one at most; `state_to_change` returns it. ``bounded`` is True if weights and state are known to be
-    (`kernels.engine.magnitude`).
+    (`paramserver_kernels.engine.magnitude`).
 
     Readers get the version that is ``shown``: the current one. If the slice is ``chained``, other peers
     have copies of it, and `show` tells what they hold.
 
-    In bsp, an update closes a clock. ``parts`` are those of the present one.
+    In bsp, an update closes a step. ``microbatches`` are those of the present one.
     """
 
     def __init__(
-        self, name: str, index: int, size: int, epoch: int, spares: Spares, parts: PartSum
+        self,
+        name: str,
+        index: int,
+        size: int,
+        chain_version: int,
+        spares: BufferPool,
+        microbatches: MicrobatchSum,
     ) -> None:
         self.name = name
         self.index = index
         self.size = size
-        self.epoch = epoch
-        self.parts = parts
+        self.chain_version = chain_version
+        self.microbatches = microbatches
         self.n = 0
-        self.clock = 0
+        self.step = 0
         self.current: Weights | None = None
         self.shown: Weights | None = None
         self.chained = False
@@ -165,7 +171,7 @@ class Slice:
         self._spares = spares
 
     def __repr__(self) -> str:
-        return f"<Slice {self.name} of {self.size}, epoch {self.epoch}, {self.current}>"
+        return f"<Slice {self.name} of {self.size}, chain_version {self.chain_version}, {self.current}>"
 
     @property
     def weights(self) -> Weights:
@@ -175,8 +181,8 @@ class Slice:
 
     @property
     def closed(self) -> int:
-        """The clocks of which all parts are here, or the gradient that a solver gets of them."""
-        return max(self.clock + self.parts.is_complete, self.vectors.closed)
+        """The steps of which all microbatches are here, or the gradient that a solver gets of them."""
+        return max(self.step + self.microbatches.is_complete, self.vectors.closed)
 
     # Versions
 
@@ -185,20 +191,20 @@ class Slice:
         weights: Floats,
         state: tuple[Floats, ...],
         n: int,
-        clock: int,
+        step: int,
         *,
         previous: Floats | None = None,
         shared: bool = False,
     ) -> None:
-        """Set the first version, with ``n`` updates in it, and that of bsp's clock before.
+        """Set the first version, with ``n`` updates in it, and that of bsp's step before.
 
         Arrays that are ``shared`` are never written to.
         """
         assert self.current is None
-        self.n, self.clock, self.state = n, clock, state
-        self.current = Weights(weights, n, clock)
+        self.n, self.step, self.state = n, step, state
+        self.current = Weights(weights, n, step)
         if previous is not None:
-            self._previous = Weights(previous, n - 1, clock - 1)
+            self._previous = Weights(previous, n - 1, step - 1)
         if shared:
             self.pin_newest(with_previous=True)
             self.lend_state()
@@ -206,14 +212,14 @@ class Slice:
             self.shown = self.current
 
     def publish(self, array: Floats, *, bounded: bool) -> None:
-        """Make ``array`` the current version: the next number, and in bsp the next clock."""
+        """Make ``array`` the current version: the next number, and in bsp the next step."""
         old = self.weights
         self.n += 1
-        self.clock += self.parts.count > 0
-        self.current = Weights(array, self.n, self.clock)
+        self.step += self.microbatches.count > 0
+        self.current = Weights(array, self.n, self.step)
         self.bounded = bounded
-        if self.parts.count:
-            self.parts.begin_clock()
+        if self.microbatches.count:
+            self.microbatches.begin_step()
             self._previous = old
         elif old is not self.shown:
             self._retire(old)
@@ -224,31 +230,31 @@ class Slice:
         """Give readers this version from now on."""
         old, self.shown = self.shown, version
         version.retired = False
-        if old is not None and old is not version and not self.parts.count:
+        if old is not None and old is not version and not self.microbatches.count:
             self._retire(old)
 
     def free_previous(self) -> None:
-        """Free the previous clock's weights, once all parts of the present clock are there.
+        """Free the previous step's weights, once all microbatches of the present step are there.
 
-        The parts prove that every slice has finished the previous clock. Until then its weights are
-        kept: a worker may die after its part has reached this slice and before it has reached another.
-        The worker that computes the part again needs the same weights.
+        The microbatches prove that every slice has finished the previous step. Until then its weights are
+        kept: a worker may die after its microbatch has reached this slice and before it has reached another.
+        The worker that computes the microbatch again needs the same weights.
         """
         old, self._previous = self._previous, None
         if old is not None and old is not self.shown:  # other members may lack the newer one
             self._retire(old)
 
-    def pin(self, clock: int | None = None) -> Weights:
-        """Pin the version that is shown, or the previous one if that is as of bsp's ``clock``."""
+    def pin(self, step: int | None = None) -> Weights:
+        """Pin the version that is shown, or the previous one if that is as of bsp's ``step``."""
         version, previous = self.shown, self._previous
         assert version is not None
-        if previous is not None and previous.clock == clock:
+        if previous is not None and previous.step == step:
             version = previous
         version.pins += 1
         return version
 
     def pin_newest(self, *, with_previous: bool) -> list[Weights]:
-        """Pin the current version, shown or not, and perhaps that of bsp's clock before."""
+        """Pin the current version, shown or not, and perhaps that of bsp's step before."""
         pinned = [self.weights]
         if with_previous and self._previous is not None:
             pinned.append(self._previous)
@@ -291,7 +297,7 @@ class Slice:
     # Copies
 
     def request_copy(self, copy: SliceCopy) -> None:
-        """Have the update that begins the copy's clock make it; a later request replaces it."""
+        """Have the update that begins the copy's step make it; a later request replaces it."""
         self._requested = copy
 
     def forget_copy(self, copy: SliceCopy) -> None:
@@ -300,9 +306,9 @@ class Slice:
             self._requested = None
 
     def requested_copy(self) -> SliceCopy | None:
-        """Return the copy to make as of the next clock, if one was asked for."""
+        """Return the copy to make as of the next step, if one was asked for."""
         copy = self._requested
-        return copy if copy is not None and copy.clock == self.clock + 1 else None
+        return copy if copy is not None and copy.step == self.step + 1 else None
 
     def copy_to(self, copy: SliceCopy, weights: Floats | None = None) -> list[Copy]:
         """Return the steps that copy ``weights``, by default the current ones, and the state."""

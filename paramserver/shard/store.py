@@ -1,4 +1,4 @@
-"""The tables and slices that one shard holds: which ones, under which chain epoch."""
+"""The tables and slices that one shard holds: which ones, under which chain version."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ class SliceStore:
         table.spares.most = len(wanted)
         for index in set(table.slices) - set(wanted):
             table.let_go(index)
-        for index, epoch in wanted.items():
-            table.hold(index, epoch)
+        for index, chain_version in wanted.items():
+            table.hold(index, chain_version)
         return table
 
     def drop(self, name: str) -> None:
@@ -54,23 +54,25 @@ class SliceStore:
         return table
 
     def find(self, table: ShardTable, wanted: Sequence[SliceRef | PushedSlice]) -> list[Slice]:
-        """Return the slices that a message names, each by its index and the chain epoch that it knows.
+        """Return the slices that a message names, each by its index and the chain version that it knows.
 
         Raises:
             BadMessage: it names no slice, or one twice.
-            Moved: a slice is not here, or here under another epoch.
+            Moved: a slice is not here, or here under another chain version.
         """
         found: dict[int, Slice] = {}
         for entry in wanted:
-            index, epoch = entry[:2]
+            index, chain_version = entry[:2]
             held = table.slices.get(index)
-            if held is None or held.epoch != epoch:
-                here = "not here" if held is None else f"here under chain epoch {held.epoch}"
+            if held is None or held.chain_version != chain_version:
+                here = (
+                    "not here" if held is None else f"here under chain version {held.chain_version}"
+                )
                 raise Moved(
-                    f"slice {table.name}/{index} is {here}, asked for under {epoch}",
+                    f"slice {table.name}/{index} is {here}, asked for under {chain_version}",
                     table=table.name,
                     index=index,
-                    epoch=held.epoch if held is not None else -1,
+                    chain_version=held.chain_version if held is not None else -1,
                 )
             found[index] = held
         if not found or len(found) < len(wanted):

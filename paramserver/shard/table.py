@@ -1,4 +1,4 @@
-"""A shard's part of a table: its slices, the pushes that they have seen, and work on them."""
+"""A shard's microbatch of a table: its slices, the pushes that they have seen, and work on them."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
-from kernels.optimizer import OptimizerSpec
 from paramserver.base.histogram import Histogram
 from paramserver.errors import ParamserverError, Refused
 from paramserver.shard.jobs import Job
 from paramserver.shard.ledger import Ledger
-from paramserver.shard.memory import Spares
-from paramserver.shard.slice import PartSum, Slice
+from paramserver.shard.memory import BufferPool
+from paramserver.shard.slice import MicrobatchSum, Slice
 from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import TableSpec, optimizer_spec
 from paramserver.wire.messages.replication import VECTORS, LedgerEntry
+from paramserver_kernels.optimizer import OptimizerSpec
 
 SUBTRACT = OptimizerSpec("sgd")
 """What is applied to elements that are no weights, with learning rate 1."""
@@ -38,13 +38,13 @@ class Chains(Protocol):
 
 
 class ShardTable:
-    """The part of a table that this shard holds."""
+    """The microbatch of a table that this shard holds."""
 
     def __init__(self, name: str, spec: TableSpec, attempt: int) -> None:
         self.name = name
         self.spec = spec
         self.attempt = attempt
-        self.has_clocks = spec.consistency == "bsp"
+        self.has_steps = spec.consistency == "bsp"
         self.bounds = slice_bounds(spec.size)
         self.optimizer = optimizer_spec(spec.optimizer)
         self.optimizers: tuple[OptimizerSpec, ...] = ()
@@ -52,7 +52,7 @@ class ShardTable:
         if spec.combine == "update":
             self.optimizers = (self.optimizer, SUBTRACT) if spec.state else (self.optimizer,)
         self.slices: dict[int, Slice] = {}
-        self.spares = Spares()
+        self.spares = BufferPool()
         self.ledger = Ledger()
         self.chains: Chains | None = None
         """What copies its slices to other peers; None: there is one copy."""
@@ -67,21 +67,25 @@ class ShardTable:
         return f"<ShardTable {self.name}: {len(self.slices)} of {len(self.bounds) - 1} slices>"
 
     @property
-    def clock(self) -> int:
-        """The smallest clock of the slices held here."""
-        return min((held.clock for held in self.slices.values()), default=0)
+    def step(self) -> int:
+        """The smallest step of the slices held here."""
+        return min((held.step for held in self.slices.values()), default=0)
 
-    def hold(self, index: int, epoch: int) -> None:
-        """Hold a slice under a chain epoch; it has no weights if it is new here."""
+    def hold(self, index: int, chain_version: int) -> None:
+        """Hold a slice under a chain version; it has no weights if it is new here."""
         held = self.slices.get(index)
         if held is not None:
-            held.epoch = epoch
+            held.chain_version = chain_version
             return
         size = self.bounds[index + 1] - self.bounds[index]
-        count = self.spec.parts if self.has_clocks else 0
+        count = self.spec.microbatches if self.has_steps else 0
         combine = self.spec.combine
-        parts = PartSum(size, count, weighted=combine == "mean", kept=combine == "solver")
-        self.slices[index] = Slice(f"{self.name}/{index}", index, size, epoch, self.spares, parts)
+        microbatches = MicrobatchSum(
+            size, count, weighted=combine == "mean", kept=combine == "solver"
+        )
+        self.slices[index] = Slice(
+            f"{self.name}/{index}", index, size, chain_version, self.spares, microbatches
+        )
 
     def let_go(self, index: int) -> None:
         """Hold a slice no longer."""
@@ -97,11 +101,11 @@ class ShardTable:
         if self.stopped is not None:
             raise self.stopped.again()
 
-    def refuse_clock(self) -> None:
-        """Raise Refused if the table has no clocks."""
-        if not self.has_clocks:
+    def refuse_step(self) -> None:
+        """Raise Refused if the table has no steps."""
+        if not self.has_steps:
             raise Refused(
-                f"table {self.name!r} has no clocks ({self.spec.consistency}): ask for it without one"
+                f"table {self.name!r} has no steps ({self.spec.consistency}): ask for it without one"
             )
 
 

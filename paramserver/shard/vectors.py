@@ -1,4 +1,4 @@
-"""The vectors of one slice: arrays beside its weights, for optimisers that work on the shards.
+"""The vectors of one slice: arrays beside its weights, for optimizers that work on the shards.
 
 A vector has a number, is written once, and never changes. So a request that is repeated finds what it
 made, and copies on other members need no comparison: they have a vector or lack it.
@@ -15,7 +15,7 @@ from paramserver.wire.frames import Limits
 from paramserver.wire.messages.replication import VectorCopy, VectorsCopy
 
 WEIGHTS, GRADIENT = 0, 1
-"""The numbers that stand for the slice's weights, and for the gradient of its last clock."""
+"""The numbers that stand for the slice's weights, and for the gradient of its last step."""
 MOST = 64
 """Vectors of a slice."""
 LARGEST_COPY, RESERVED = Limits().body - (32 << 20), 4
@@ -33,7 +33,7 @@ class Vector(NamedTuple):
 class Vectors:
     """The vectors of one slice by number, of the program that opened them last: its ``owner``.
 
-    Its requests are counted from 1, and ``done`` up to now. ``closed`` counts the clocks of bsp whose
+    Its requests are counted from 1, and ``done`` up to now. ``closed`` counts the steps of bsp whose
     gradient has come. ``change`` counts all changes.
     """
 
@@ -94,9 +94,9 @@ class Vectors:
         self.done = request
         self._add(made)
 
-    def take_gradient(self, clock: int, gradient: Floats) -> None:
-        """Note the gradient of a clock."""
-        self.closed = clock + 1
+    def take_gradient(self, step: int, gradient: Floats) -> None:
+        """Note the gradient of a step."""
+        self.closed = step + 1
         self._add({GRADIENT: gradient})
 
     def _add(self, made: Mapping[int, Floats]) -> None:

@@ -1,7 +1,7 @@
 """Learning rates and momentum by server updates: how a recipe writes them, and their values.
 
 A rate is a number, a table of (first update, rate), or one of the kinds below; a warm-up goes before
-each of them. Momentum is a number or a table. Updates count from 0, the run's clocks in bsp and a
+each of them. Momentum is a number or a table. Updates count from 0, the run's steps in bsp and a
 slice's own updates otherwise. All of it is float64, so every peer finds the same numbers.
 """
 
@@ -23,7 +23,7 @@ LARGEST = 1e30
 """The largest rate."""
 LARGEST_COUNT = 1 << 53
 """The largest whole number of a document: every reader of JSON has it exactly."""
-MOST_PAIRS = 1000
+MAX_PAIRS = 1000
 """The most pairs of a table, which every map of the cluster holds."""
 
 Number = Annotated[float, Field(ge=0, le=LARGEST)]
@@ -153,8 +153,8 @@ def _table(
     number: Callable[[object], float],
     remedy: str,
 ) -> Pairs:
-    if len(value) > MOST_PAIRS:
-        raise ValueError(f"has {len(value)} pairs, and {MOST_PAIRS} are the limit: {remedy}")
+    if len(value) > MAX_PAIRS:
+        raise ValueError(f"has {len(value)} pairs, and {MAX_PAIRS} are the limit: {remedy}")
     pairs: list[tuple[int, float]] = []
     for pair in value:
         if not isinstance(pair, list | tuple) or len(pair) != 2:

@@ -1,7 +1,7 @@
 """The specification of a training run, and its phases.
 
 A `RunSpec` is published as JSON under ``/config/<run>``. It holds all that the scheduler and the shards
-need (sizes, consistency, optimizer). The workers' part of the recipe is an opaque map in it.
+need (sizes, consistency, optimizer). The workers' microbatch of the recipe is an opaque map in it.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from paramserver.base.timing import BEATS_PER_DEADLINE, SHORTEST_DEADLINE
+from paramserver.base.timing import BEATS_PER_TIMEOUT, MIN_TIMEOUT
 from paramserver.spec.rates import LARGEST_COUNT
 from paramserver.spec.table import RUN_TABLE, Frozen, Optimizer, TableSpec
 
 Mode = Literal["gradient", "delta", "average", "downpour"]
 
-MOST_EXAMPLES = 1 << 31
-LONGEST_PERIOD = 10_000
-MOST_ATTEMPTS = 1 << 30
-MOST_EPOCHS = 1_000_000
+MAX_EXAMPLES = 1 << 31
+MAX_LOCAL_STEPS = 10_000
+MAX_ATTEMPTS = 1 << 30
+MAX_EPOCHS = 1_000_000
 
 OVERFLOWED = 1e300
 """The loss that a worker reports for a solver's trial whose loss is not finite."""
 
 Count = Annotated[int, Field(gt=0, le=LARGEST_COUNT)]
-Attempt = Annotated[int, Field(ge=0, le=MOST_ATTEMPTS)]
+Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
 """The number of a run's attempt. Each frame has it in 32 bits, which leaves room for later ones."""
 
 
@@ -50,15 +50,15 @@ class PretrainedLayer(Frozen):
     """
 
     name: Annotated[str, Field(max_length=200)]
-    epochs: Annotated[int, Field(gt=0, le=MOST_EPOCHS)]
+    epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)]
     likelihood: bool = False
 
 
 class RunSpec(Frozen):
     """One training run as the cluster sees it.
 
-    ``batch_size`` is the global minibatch of one clock in bsp, one push's minibatch otherwise; with
-    a ``period`` of k, one clock or push covers k of them. ``local`` is the optimizer that workers train
+    ``batch_size`` is the global minibatch of one step in bsp, one push's minibatch otherwise; with
+    a ``local_steps`` of k, one step or push covers k of them. ``local`` is the optimizer that workers train
     with between two exchanges, None if they push gradients. With ``pull_every``, in asp only, they push
     the sum of a period's gradients, and take steps of their own until they pull after so many.
     In the first of its ``epochs`` the layers of ``pretraining`` learn, one after the other.
@@ -74,22 +74,22 @@ class RunSpec(Frozen):
     table: TableSpec
     staleness: Annotated[int, Field(ge=0, le=LARGEST_COUNT)] = 4
     batch_size: Count = 128
-    period: Annotated[int, Field(gt=0, le=LONGEST_PERIOD)] = 1
+    local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     local: Optimizer | None = None
-    pull_every: Annotated[int, Field(gt=0, le=LONGEST_PERIOD)] | None = None
-    epochs: Annotated[int, Field(gt=0, le=MOST_EPOCHS)] = 5
+    pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
+    epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     pretraining: Annotated[tuple[PretrainedLayer, ...], Field(max_length=64)] = ()
-    examples: Annotated[int, Field(gt=0, le=MOST_EXAMPLES)]
-    test_examples: Annotated[int, Field(ge=0, le=MOST_EXAMPLES)] = 0
-    validation_examples: Annotated[int, Field(ge=0, le=MOST_EXAMPLES)] = 0
+    examples: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
+    test_examples: Annotated[int, Field(ge=0, le=MAX_EXAMPLES)] = 0
+    validation_examples: Annotated[int, Field(ge=0, le=MAX_EXAMPLES)] = 0
     early_stopping: EarlyStoppingSpec = EarlyStoppingSpec()
     untrained_loss: Annotated[float, Field(ge=0)] | None = None
     data_fingerprint: str = ""
     workers: Count = 1
     min_workers: Count = 1
     min_shards: Count = 1
-    deadline: Annotated[float, Field(ge=SHORTEST_DEADLINE)] = 10.0
-    lost_after: Annotated[float, Field(gt=0)] = 60.0
+    timeout: Annotated[float, Field(ge=MIN_TIMEOUT)] = 10.0
+    recovery_timeout: Annotated[float, Field(gt=0)] = 60.0
     driver: tuple[str, int] | None = None
     resumed: bool = False
     recipe: dict[str, object] = Field(default_factory=dict)
@@ -126,13 +126,13 @@ class RunSpec(Frozen):
 
     @property
     def solves(self) -> bool:
-        """True if a solver makes the weights, from the gradients of whole clocks."""
+        """True if a solver makes the weights, from the gradients of whole steps."""
         return self.table.combine == "solver"
 
     @property
     def beat(self) -> float:
         """The seconds between two heartbeats of a worker."""
-        return self.deadline / BEATS_PER_DEADLINE
+        return self.timeout / BEATS_PER_TIMEOUT
 
     @property
     def table_name(self) -> str:
@@ -141,9 +141,9 @@ class RunSpec(Frozen):
 
 
 class Phase(Enum):
-    """The phase of a run. It solves while its driver makes the weights of the next clock."""
+    """The phase of a run. It solves while its driver makes the weights of the next step."""
 
-    INITIALISE = "initialise"
+    INITIALIZE = "initialize"
     TRAIN = "train"
     SOLVE = "solve"
     VALIDATE = "validate"

@@ -23,7 +23,7 @@ Shape = tuple[int, ...]
 SEQUENCES = ("list", "tuple")
 DEEPEST = 32
 """Dicts and lists in each other."""
-MOST_DIMENSIONS = 32
+MAX_DIMENSIONS = 32
 LARGEST = 64 * 1024
 """Bytes of a table's shapes as JSON: every map of the cluster holds them."""
 
@@ -98,7 +98,7 @@ def _check(shapes: object, path: str, depth: int) -> None:
             _check(inner, at_index(path, index), depth + 1)
     elif (
         not isinstance(shapes, list)
-        or len(shapes) > MOST_DIMENSIONS
+        or len(shapes) > MAX_DIMENSIONS
         or not all(type(length) is int and 0 <= length <= 1 << 40 for length in shapes)
     ):
         raise ValueError(f"{place} is no shape: {shapes!r:.80}")

@@ -12,7 +12,6 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
-from kernels.optimizer import OptimizerName, OptimizerSpec
 from paramserver.base.identity import Consistency
 from paramserver.errors import UserError
 from paramserver.spec.rates import (
@@ -24,11 +23,12 @@ from paramserver.spec.rates import (
     rate_at,
 )
 from paramserver.spec.shapes import Shape, arrays_of, check_shapes
+from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
 Combine = Literal["update", "mean", "solver"]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 
-MOST_PHASES = 100
+MAX_PHASES = 100
 """The most phases of an optimizer, which every map of the cluster holds."""
 RUN_TABLE = "/model"
 """What follows the run's name in the name of its table."""
@@ -93,7 +93,7 @@ class OptimizerPhase(Schedule, Frozen):
 
 
 Phases = Annotated[
-    tuple[OptimizerPhase, ...], Field(max_length=MOST_PHASES), BeforeValidator(_as_tuple)
+    tuple[OptimizerPhase, ...], Field(max_length=MAX_PHASES), BeforeValidator(_as_tuple)
 ]
 
 
@@ -170,8 +170,8 @@ class TableSpec(Frozen):
     """A dense table: a flat float32 vector of ``size`` elements, and how it is updated.
 
     ``shapes`` are those of the arrays that a program sees in it: see `paramserver.spec.shapes`.
-    ``parts`` is the number of parts of a bsp clock and 1 otherwise. With ``combine`` "update" the
-    optimizer applies what is pushed. With "mean", in bsp only, a clock's parts are weights, and their
+    ``microbatches`` is the number of microbatches of a bsp step and 1 otherwise. With ``combine`` "update" the
+    optimizer applies what is pushed. With "mean", in bsp only, a step's microbatches are weights, and their
     mean weighted by examples is the next version. With "solver", in bsp only, their sum becomes a
     vector beside the weights, and a solver makes the next version (`paramserver.shard.vectors`).
 
@@ -182,7 +182,7 @@ class TableSpec(Frozen):
     size: Annotated[int, Field(gt=0, le=1 << 40)]
     optimizer: Optimizer = Optimizer()
     consistency: Consistency = "asp"
-    parts: Annotated[int, Field(gt=0, le=65536)] = 1
+    microbatches: Annotated[int, Field(gt=0, le=65536)] = 1
     combine: Combine = "update"
     state: Annotated[int, Field(ge=0)] = 0
     shapes: Any = None
@@ -203,8 +203,8 @@ class TableSpec(Frozen):
             raise ValueError(
                 f"a {self.combine} is not updated by {self.optimizer.name}: leave it out"
             )
-        if self.parts != 1 and self.consistency != "bsp":
-            raise ValueError(f"only a clock of bsp has parts, not {self.consistency}")
+        if self.microbatches != 1 and self.consistency != "bsp":
+            raise ValueError(f"only a step of bsp has microbatches, not {self.consistency}")
         return self
 
 

@@ -46,7 +46,7 @@ TABLES = (
         "paramserver_table_copies_wanted", "copies_wanted", "Copies that each slice should have."
     ),
     Reading("paramserver_table_slices_held", "held", "Slices that this peer holds."),
-    Reading("paramserver_table_clock", "clock", "Clock that this peer's slices have reached."),
+    Reading("paramserver_table_step", "step", "Step that this peer's slices have reached."),
     Reading(
         "paramserver_table_updates_applied", "applied", "Updates applied to slices here.", True
     ),
@@ -75,7 +75,7 @@ RUN = (
         "Number of the run's attempt; each restart from a checkpoint raises it.",
     ),
     Reading("paramserver_run_epochs_wanted", "epochs_wanted", "Epochs that the run will do."),
-    Reading("paramserver_run_clock", "clock", "The run's clock (bsp)."),
+    Reading("paramserver_run_step", "step", "The run's step (bsp)."),
     Reading(
         "paramserver_run_examples_wanted", "examples_wanted", "Examples that the run will train."
     ),
@@ -121,7 +121,7 @@ RUN_COUNTERS = (
 )
 """Counts of an attempt. The next one goes on from a checkpoint, so it may begin with lower ones."""
 WORKERS = (
-    Reading("paramserver_run_worker_clock", "clock", "Iterations that the worker has finished."),
+    Reading("paramserver_run_worker_step", "step", "Iterations that the worker has finished."),
     Reading(
         "paramserver_run_worker_examples", "examples", "Examples that the worker trained.", True
     ),
@@ -247,8 +247,8 @@ def _run(run: dict[str, object]) -> Iterator[Metric]:
 
 
 def _staleness(attempt: Sequence[str], staleness: dict[str, object]) -> Iterator[Metric]:
-    clocks = _map(staleness.get("clocks"))
-    counts = {int(value): int(_number(count) or 0) for value, count in clocks.items()}
+    steps = _map(staleness.get("steps"))
+    counts = {int(value): int(_number(count) or 0) for value, count in steps.items()}
     total = sum(counts.values())
     buckets = [
         (f"{bound:.1f}", float(sum(n for value, n in counts.items() if value <= bound)))
@@ -256,8 +256,8 @@ def _staleness(attempt: Sequence[str], staleness: dict[str, object]) -> Iterator
     ]
     buckets.append(("+Inf", float(total)))
     family = HistogramMetricFamily(
-        "paramserver_run_staleness_clocks",
-        "Clocks by which a worker was ahead of the slowest active worker.",
+        "paramserver_run_staleness_steps",
+        "Steps by which a worker was ahead of the slowest active worker.",
         labels=["run", "attempt"],
     )
     # The mean is exact; `counts` has large values rounded down.

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-MOST_VISITS = 128
+MAX_VISITS = 128
 """The most connections at once; half of them may listen to events."""
 FILES_SHARE = 1 / 8
 """The most connections as a share of the files that this process may open: the others are for peers."""
@@ -70,7 +70,7 @@ class StatusServer:
         self._status = status
         self._ready = ready
         self._names: tuple[str, ...] = ()
-        self._most = MOST_VISITS
+        self._most = MAX_VISITS
         self._listening: socket.socket | None = None
         self._admitting: asyncio.Task[None] | None = None
         self._visits: Visits | None = None
@@ -99,7 +99,7 @@ class StatusServer:
         self._names = (host, name)
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if files != resource.RLIM_INFINITY:
-            self._most = min(MOST_VISITS, max(int(files * FILES_SHARE), 1))
+            self._most = min(MAX_VISITS, max(int(files * FILES_SHARE), 1))
         bound, number = self._listening.getsockname()[:2]
         everywhere = ipaddress.ip_address(bound).is_unspecified
         self.address = join_address(name if everywhere else bound, number)

@@ -14,7 +14,7 @@ from paramserver.transport.receive_budget import ReceiveBudget, ReceiveBuffer
 from paramserver.transport.requests import Buffer, Handler, Request, Response, error_of, flat
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.handshake import Failure
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
@@ -50,22 +50,22 @@ class OwnChannel:
 
     async def request(
         self,
-        message: Asks[A],
+        message: RequestMessage[A],
         body: Sequence[Buffer] = (),
         *,
-        deadline: float,
+        timeout: float,
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_interim: Callable[[object], None] | None = None,
     ) -> A:
         """Have the handler answer a request; see `paramserver.transport.network.Channel.request`."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + deadline
+        until = loop.time() + timeout
         arrived = None
         if body:
             # What goes to other peers leaves first, and is on its way meanwhile.
             await asyncio.sleep(0)
-            arrived = await self._copy(body, deadline)
+            arrived = await self._copy(body, timeout)
         if self.closed:
             if arrived is not None:
                 arrived.release()
@@ -80,11 +80,11 @@ class OwnChannel:
                     await future
             return future.result()
         except TimeoutError:
-            raise self._late(message, deadline) from None
+            raise self._late(message, timeout) from None
         finally:
             del self._pending[number]
 
-    async def _copy(self, body: Sequence[Buffer], deadline: float) -> ReceiveBuffer:
+    async def _copy(self, body: Sequence[Buffer], timeout: float) -> ReceiveBuffer:
         """Copy a body into memory of the budget, once there is room."""
         pieces = [flat(piece) for piece in body]
         length = sum(map(len, pieces))
@@ -98,7 +98,7 @@ class OwnChannel:
                 return bool(found)
 
             try:
-                await self._room.until(take, deadline)
+                await self._room.until(take, timeout)
             finally:
                 if not found:
                     self._share.leave()
@@ -106,7 +106,7 @@ class OwnChannel:
             if not found:
                 raise DeadlineExceeded(
                     f"{self.remote.name} had no memory for {length} more bytes of its own within "
-                    f"{deadline:g} s: raise cluster.deadline, or start another shard"
+                    f"{timeout:g} s: raise cluster.timeout, or start another shard"
                 )
             (taken,) = found
         # The budget remembers one request that waits, of all that share its place: others ask anew.
@@ -163,10 +163,10 @@ class OwnChannel:
             f"{self.remote.name} is leaving, and answers its own requests no more"
         )
 
-    def _late(self, message: object, deadline: float) -> DeadlineExceeded:
+    def _late(self, message: object, timeout: float) -> DeadlineExceeded:
         return DeadlineExceeded(
-            f"no answer to {type(message).__name__} within {deadline:.1f} s from {self.remote.name}, "
-            "which is this very peer: raise cluster.deadline"
+            f"no answer to {type(message).__name__} within {timeout:.1f} s from {self.remote.name}, "
+            "which is this very peer: raise cluster.timeout"
         )
 
 

@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Buffer, Handler
 from paramserver.wire.handshake import Identity
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
@@ -30,15 +30,15 @@ class Channel(Protocol):
 
     async def request(
         self,
-        message: Asks[A],
+        message: RequestMessage[A],
         body: Sequence[Buffer] = (),
         *,
-        deadline: float,
+        timeout: float,
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_interim: Callable[[object], None] | None = None,
     ) -> A:
-        """Send a request, and return its answer; wait for ``deadline`` seconds at most.
+        """Send a request, and return its answer; wait for ``timeout`` seconds at most.
 
         The body must stay unchanged until the answer. If the reply has a body, it fills the views of
         ``into`` one after another, which hold just as many bytes. When this returns or raises, the
@@ -68,15 +68,15 @@ class Listener(Protocol):
         ``address`` is the one at which all processes know this listener.
         """
 
-    async def close(self, deadline: float) -> None:
-        """Stop listening, and close every channel, within ``deadline`` seconds."""
+    async def close(self, timeout: float) -> None:
+        """Stop listening, and close every channel, within ``timeout`` seconds."""
 
 
 class Network(Protocol):
     """Connects one process with others."""
 
-    async def connect(self, address: str, deadline: float) -> Channel:
-        """Open a channel to ``address`` within ``deadline`` seconds.
+    async def connect(self, address: str, timeout: float) -> Channel:
+        """Open a channel to ``address`` within ``timeout`` seconds.
 
         Raises:
             Unreachable: no process answers there in time, or one that does not speak this protocol.

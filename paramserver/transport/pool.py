@@ -9,7 +9,7 @@ from typing import TypeVar
 from paramserver.errors import ConnectionLost, Unreachable
 from paramserver.transport.network import Channel, Network
 from paramserver.transport.requests import Buffer
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
@@ -27,8 +27,8 @@ class ConnectionPool:
     def __repr__(self) -> str:
         return f"<ConnectionPool to {', '.join(sorted(self._open)) or 'no address'}>"
 
-    async def connection(self, address: str, deadline: float) -> Channel:
-        """Return the connection to ``address``; make it, within ``deadline`` seconds, if there is none.
+    async def connection(self, address: str, timeout: float) -> Channel:
+        """Return the connection to ``address``; make it, within ``timeout`` seconds, if there is none.
 
         Raises:
             Unreachable, NotReady: see `paramserver.transport.network.Network.connect`.
@@ -41,27 +41,27 @@ class ConnectionPool:
             raise self._leaving(address)
         lock = self._locks.setdefault(address, asyncio.Lock())
         attempts = self._attempts.setdefault(address, set())
-        attempt = asyncio.timeout(deadline)
+        attempt = asyncio.timeout(timeout)
         try:
             async with attempt:
                 attempts.add(attempt)
                 async with lock:
                     found = self._open.get(address)
                     if found is None or found.closed:
-                        found = await self._connect(address, deadline)
+                        found = await self._connect(address, timeout)
         except TimeoutError:
             if attempt not in attempts:
                 raise ConnectionLost(f"not connecting to {address}: it was dropped") from None
             raise Unreachable(
-                f"cannot reach {address}: no connection within {deadline:.1f} s; check that the "
+                f"cannot reach {address}: no connection within {timeout:.1f} s; check that the "
                 "peer runs there"
             ) from None
         finally:
             attempts.discard(attempt)
         return found
 
-    async def _connect(self, address: str, deadline: float) -> Channel:
-        made = await self._network.connect(address, deadline)
+    async def _connect(self, address: str, timeout: float) -> Channel:
+        made = await self._network.connect(address, timeout)
         if self._closed:
             await made.close()
             raise self._leaving(address)
@@ -83,15 +83,15 @@ class ConnectionPool:
     async def request(
         self,
         address: str,
-        message: Asks[A],
+        message: RequestMessage[A],
         body: Sequence[Buffer] = (),
         *,
-        deadline: float,
+        timeout: float,
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_interim: Callable[[object], None] | None = None,
     ) -> A:
-        """Send a request to ``address``, within a deadline that covers connecting.
+        """Send a request to ``address``, within a timeout that covers connecting.
 
         See `paramserver.transport.network.Channel.request`.
 
@@ -99,25 +99,25 @@ class ConnectionPool:
             Unreachable: no peer answers there; the request was not sent.
         """
         loop = asyncio.get_running_loop()
-        until = loop.time() + deadline
+        until = loop.time() + timeout
         while True:
             connection = self._open.get(address)
             if connection is None or connection.closed:
-                connection = await self.connection(address, deadline)
-                deadline = max(until - loop.time(), 0.001)
+                connection = await self.connection(address, timeout)
+                timeout = max(until - loop.time(), 0.001)
             try:
                 return await connection.request(
                     message,
                     body,
-                    deadline=deadline,
+                    timeout=timeout,
                     into=into,
                     attempt=attempt,
                     on_interim=on_interim,
                 )
             except Unreachable:
                 # This process was busy, and the other side had given the silent connection up.
-                deadline = until - loop.time()
-                if not connection.closed or deadline <= 0:
+                timeout = until - loop.time()
+                if not connection.closed or timeout <= 0:
                     raise
 
     async def drop(self, address: str) -> None:

@@ -20,7 +20,7 @@ STEPS = 3
 """There are two to this power sizes of buffers between powers of two."""
 IDLE_SHARE = 8
 """At most this part of the budget is kept in idle buffers."""
-LONGEST_ARRIVAL = 60.0
+MAX_ARRIVAL = 60.0
 """Seconds that the rest of a body may take to arrive while others have no room."""
 CONNECTION_SHARE = 2
 """At most this part of the budget is for one connection, unless it holds a single body."""
@@ -205,7 +205,7 @@ class Arrival(NamedTuple):
 
 
 def slowest_first(before: Mapping[T, Arrival], now: Mapping[T, Arrival], seconds: float) -> list[T]:
-    """Return the bodies that would not be whole within `LONGEST_ARRIVAL`, the slowest first.
+    """Return the bodies that would not be whole within `MAX_ARRIVAL`, the slowest first.
 
     The pace of a body is what it brought in the ``seconds`` between two looks. Of those that brought
     nothing, the first is the one that has stood still for longest.
@@ -216,7 +216,7 @@ def slowest_first(before: Mapping[T, Arrival], now: Mapping[T, Arrival], seconds
         if earlier is None or earlier.request != body.request:
             continue
         pace = (earlier.left - body.left) / seconds
-        if body.left > pace * LONGEST_ARRIVAL:
+        if body.left > pace * MAX_ARRIVAL:
             found.append((pace, body.last_heard, len(found), key))
     return [key for *_, key in sorted(found)]
 

@@ -19,8 +19,8 @@ M_co = TypeVar("M_co", covariant=True)
 S = TypeVar("S")
 R = TypeVar("R", bound="Response | Awaitable[Response]")
 
-LONGEST_TEXT = 16 * 1024
-LONGEST_WORD = 1024
+MAX_TEXT = 16 * 1024
+MAX_WORD = 1024
 NOTHING = memoryview(b"")
 
 
@@ -136,7 +136,7 @@ def handlers_of(service: object) -> dict[type, Handler]:
 def failure_of(error: ParamserverError) -> Failure:
     """Return an error as a message, with the values of its detail that are plain and short."""
     detail = {key: value for key, value in error.detail.items() if _plain(value)}
-    text = str(error)[:LONGEST_TEXT].encode(errors="backslashreplace").decode()
+    text = str(error)[:MAX_TEXT].encode(errors="backslashreplace").decode()
     return Failure(code=type(error).__name__, text=text, detail=detail)
 
 
@@ -168,5 +168,5 @@ def _plain(value: object) -> bool:
     if isinstance(value, int):
         return -(1 << 63) <= value < 1 << 64
     if isinstance(value, str):
-        return len(value) <= LONGEST_WORD
+        return len(value) <= MAX_WORD
     return isinstance(value, float) or value is None

@@ -22,7 +22,7 @@ TRUSTED = 1024
 """Up to so many bytes a value cannot take much memory, whatever lengths it announces."""
 FIRST_BUFFER = 1024
 """Bytes of the buffer into which a value is packed; it grows with it."""
-MOST_DIMENSIONS = 8
+MAX_DIMENSIONS = 8
 DTYPES = {
     np.dtype(code).str: np.dtype(code)
     for code in ("f2", "f4", "f8", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "b1")
@@ -122,7 +122,7 @@ def _decode(value: dict[object, object]) -> object:
             raise BadMessage("an array of an unknown kind")
         if (
             not isinstance(shape, list)
-            or len(shape) > MOST_DIMENSIONS
+            or len(shape) > MAX_DIMENSIONS
             or not all(type(length) is int and length >= 0 for length in shape)
         ):
             raise BadMessage(f"an array of shape {shape!r:.80}")

@@ -24,7 +24,7 @@ import xxhash
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
-PROTOCOL = 8
+PROTOCOL = 9
 MAGIC = b"PS"
 _PLAIN = struct.Struct("<6sBBIIIQQ")
 _WHOLE = struct.Struct("<6sBBIIIQQI")

@@ -24,14 +24,14 @@ import hmac
 import os
 from dataclasses import dataclass
 
-from paramserver.base.timing import SHORTEST_PATIENCE
+from paramserver.base.timing import MIN_IDLE_TIMEOUT
 from paramserver.errors import AuthenticationFailed, BadMessage
 from paramserver.wire.codec import pack
 from paramserver.wire.frames import PROTOCOL
 from paramserver.wire.messages.handshake import Challenge, Hello, Proof, Welcome
 
 NONCE = 16
-LONGEST_NAME = 200
+MAX_NAME = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,15 +165,15 @@ def _agreed(mine: float, theirs: float) -> float:
     """Return the shorter patience; the other side cannot make it shorter than any peer's is."""
     if not theirs > 0:
         raise BadMessage(f"a patience of {theirs} s")
-    return min(mine, max(theirs, SHORTEST_PATIENCE))
+    return min(mine, max(theirs, MIN_IDLE_TIMEOUT))
 
 
 def _check_words(said: Hello | Challenge) -> None:
     """Refuse names that would garble a log, and nonces too short to make a proof fresh."""
     for name in (said.cluster, said.name, said.role):
-        if len(name) > LONGEST_NAME or not name.isprintable():
+        if len(name) > MAX_NAME or not name.isprintable():
             raise BadMessage(
-                f"a name of {len(name)} characters: {LONGEST_NAME} printable ones are the limit"
+                f"a name of {len(name)} characters: {MAX_NAME} printable ones are the limit"
             )
     if len(said.nonce) != NONCE:
         raise BadMessage(f"a nonce of {len(said.nonce)} bytes, not {NONCE}")

@@ -40,8 +40,8 @@ T = TypeVar("T")
 A_co = TypeVar("A_co", covariant=True)
 
 
-class Asks(Generic[A_co]):
-    """The base of a request: ``Pull(Asks[Pulled])`` is answered by `Pulled`, or by an error.
+class RequestMessage(Generic[A_co]):
+    """The base of a request: ``Pull(RequestMessage[Pulled])`` is answered by `Pulled`, or by an error.
 
     So a request's answer is named once, where the request is, for the type checker and at run time.
     """
@@ -93,7 +93,7 @@ def _repr(self: object) -> str:
 def message(kind: int, *, interim: tuple[type, ...] = ()) -> Callable[[type[T]], type[T]]:
     """Make an annotated class a dataclass that travels as ``kind`` (1 to 255).
 
-    A request names its answers by its base `Asks`, and here the messages that may come before them.
+    A request names its answers by its base `RequestMessage`, and here the messages that may come before them.
 
     The type checker sees that messages are not changed. All classes share the methods that a frozen
     dataclass would compile for itself: for 60 classes that time would delay every command's start.
@@ -131,7 +131,7 @@ def message(kind: int, *, interim: tuple[type, ...] = ()) -> Callable[[type[T]],
 def _answers_of(cls: type) -> tuple[type, ...]:
     """Return the messages that answer a request, none for other messages."""
     for base in getattr(cls, "__orig_bases__", ()):
-        if get_origin(base) is Asks:
+        if get_origin(base) is RequestMessage:
             (answer,) = get_args(base)
             return get_args(answer) or (answer,)
     return ()

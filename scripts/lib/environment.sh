@@ -19,7 +19,7 @@ say() {
   printf '%s: %s\n' "${0##*/}" "$*" >&2
 }
 
-# Print where this user's caches are, or nothing for a user without a home: see kernels/device/cache.py.
+# Print where this user's caches are, or nothing for a user without a home: see paramserver_kernels/device/cache.py.
 user_cache() {
   local home=~ # the system's users tell where HOME does not
   if [[ ${XDG_CACHE_HOME:-} == /* ]]; then
@@ -241,7 +241,7 @@ ensure_device() {
 
 # Set `found` to the device that a run takes, or to why there is none.
 find_device() {
-  found=$("$venv/bin/python" -I -m kernels.device) || return
+  found=$("$venv/bin/python" -I -m paramserver_kernels.device) || return
   touch "$venv/.device-works"
 }
 

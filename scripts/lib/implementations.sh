@@ -10,7 +10,7 @@ intel="$venv/intel-opencl"
 # Print the levels of CPUs below this one's own, for which pip's PoCL can compile too.
 list_older_levels() {
   "$venv/bin/python" -c '
-from kernels.device.target_cpu import LEVELS, own_level
+from paramserver_kernels.device.target_cpu import LEVELS, own_level
 names = list(LEVELS)
 print(*names[: names.index(own_level())] if own_level() else "")'
 }
@@ -84,7 +84,7 @@ on_intel() {
 test_on_intel() {
   # A platform without a device is passed over, and the tests would pass on numpy alone.
   on_intel "$venv/bin/python" -c '
-from kernels.device.discovery import devices
+from paramserver_kernels.device.discovery import devices
 assert [info.platform for info in devices()] == ["Intel(R) OpenCL"], devices()' || return
   on_intel "$@" tests/device
 }

@@ -12,9 +12,9 @@ from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import TryAgain
 from paramserver.peer.abandonment import until_abandoned
 from paramserver.peer.peer import Peer
-from tests.support.cluster import SECRET, until
+from tests.harness.cluster import SECRET, until
 
-CONFIG = PeerConfig(cluster=ClusterConfig(deadline=2.0, lost_after=0.5))
+CONFIG = PeerConfig(cluster=ClusterConfig(timeout=2.0, recovery_timeout=0.5))
 
 
 async def test_without_a_run_it_ends_after_its_patience() -> None:

@@ -1,4 +1,4 @@
-"""bsp depends on neither workers nor shards, nor on the order in which parts arrive."""
+"""bsp depends on neither workers nor shards, nor on the order in which microbatches arrive."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from kernels import optimizer
-from kernels.errors import NoMemory
 from nodes.data import permutation
 from paramserver.shard import memory
-from tests.support.cluster import plan_of, recipe_of, train, train_alone
+from paramserver_kernels import optimizer
+from paramserver_kernels.errors import NoMemory
+from tests.harness.cluster import plan_of, recipe_of, train, train_alone
 
 Doubles = npt.NDArray[np.float64]
 
@@ -32,7 +32,7 @@ async def test_weights_are_the_same_bits_on_any_workers(tmp_path: Path) -> None:
     recipe = recipe_of(
         model={"layers": layers},
         train__epochs=1,
-        train__parts=4,
+        train__microbatches=4,
         train__weight_decay=0.001,
         train__clip_norm=0.5,
     )
@@ -61,7 +61,7 @@ async def test_pretraining_is_the_same_bits_on_any_workers(tmp_path: Path) -> No
             "chains": 10,
             "k": 2,
         },
-        train={"epochs": 1, "parts": 3, "optimizer": "momentum", "weight_decay": 0.01},
+        train={"epochs": 1, "microbatches": 3, "optimizer": "momentum", "weight_decay": 0.01},
     )
     alone = hashlib.sha256(train_alone(recipe, 3)).hexdigest()
     seen = {"alone": alone}
@@ -81,8 +81,8 @@ async def test_local_training_is_the_same_bits_on_any_workers(tmp_path: Path, mo
         train={
             "epochs": 2,
             "batch_size": 32,
-            "parts": 4,
-            "period": 5,
+            "microbatches": 4,
+            "local_steps": 5,
             "learning_rate": {"kind": "cosine", "start": 0.2, "steps": 18},
             "warmup": 3,
             "momentum": [[0, 0.5], [9, 0.9]],
@@ -126,8 +126,15 @@ def whole_batch_steps(seed: int, batch: int, epochs: int, rate: float, mu: float
             delta[np.arange(len(rows)), data.train_y[rows]] -= 1
             delta /= len(rows)
             inner = (delta @ w2.reshape(16, 10).T) * (hidden > 0)
-            parts = [x[rows].T @ inner, inner.sum(axis=0), hidden.T @ delta, delta.sum(axis=0)]
-            velocity = mu * velocity + np.concatenate([part.ravel() for part in parts])
+            microbatches = [
+                x[rows].T @ inner,
+                inner.sum(axis=0),
+                hidden.T @ delta,
+                delta.sum(axis=0),
+            ]
+            velocity = mu * velocity + np.concatenate(
+                [microbatch.ravel() for microbatch in microbatches]
+            )
             w = w - rate * velocity
     return w
 
@@ -135,7 +142,13 @@ def whole_batch_steps(seed: int, batch: int, epochs: int, rate: float, mu: float
 @pytest.mark.parametrize("device", ["numpy", "auto"])
 async def test_a_hundred_steps_are_those_of_the_whole_batch(tmp_path: Path, device: str) -> None:
     recipe = recipe_of(
-        train={"epochs": 4, "batch_size": 58, "parts": 4, "learning_rate": 0.05, "momentum": 0.5}
+        train={
+            "epochs": 4,
+            "batch_size": 58,
+            "microbatches": 4,
+            "learning_rate": 0.05,
+            "momentum": 0.5,
+        }
     )
     result, weights = await train(recipe, tmp_path, shards=2, workers=3, device=device)
     assert result.steps == 100
@@ -143,8 +156,10 @@ async def test_a_hundred_steps_are_those_of_the_whole_batch(tmp_path: Path, devi
     assert np.abs(weights - exact).max() / np.abs(exact).max() < 1e-5
 
 
-async def test_a_clock_may_have_fewer_examples_than_parts(tmp_path: Path) -> None:
-    recipe = recipe_of(train={"epochs": 1, "batch_size": 1437, "parts": 3, "learning_rate": 0.01})
+async def test_a_step_may_have_fewer_examples_than_microbatches(tmp_path: Path) -> None:
+    recipe = recipe_of(
+        train={"epochs": 1, "batch_size": 1437, "microbatches": 3, "learning_rate": 0.01}
+    )
     alone = train_alone(recipe, 3)
     for peers in (2, 1):
         result, weights = await train(recipe, tmp_path, both=peers, device="auto")
@@ -155,7 +170,9 @@ async def test_a_clock_may_have_fewer_examples_than_parts(tmp_path: Path) -> Non
 async def test_shards_that_lack_memory_now_and_then_change_no_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    recipe = recipe_of(train={"epochs": 1, "batch_size": 240, "parts": 3, "optimizer": "momentum"})
+    recipe = recipe_of(
+        train={"epochs": 1, "batch_size": 240, "microbatches": 3, "optimizer": "momentum"}
+    )
     alone = train_alone(recipe, 3)
     asked = itertools.count(1)
 

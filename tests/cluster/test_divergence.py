@@ -8,21 +8,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kernels.optimizer import OptimizerRunner, Update
 from nodes.models.file import BEST_FILE, unpack
-from tests.support.cluster import recipe_of, train
-from tests.support.computes import Huge
+from paramserver_kernels.optimizer import OptimizerRunner, Update
+from tests.harness.cluster import recipe_of, train
+from tests.harness.computes import Huge
 
 
 @pytest.mark.parametrize("peers", [1, 2])
-async def test_a_clock_whose_sum_overflows_ends_the_run_as_diverged(
+async def test_a_step_whose_sum_overflows_ends_the_run_as_diverged(
     tmp_path: Path, peers: int
 ) -> None:
     wrap = dict.fromkeys([f"peer-{index}" for index in range(peers)], Huge)
-    result, _ = await train(recipe_of(train__parts=2), tmp_path, both=peers, wrap=wrap)
+    result, _ = await train(recipe_of(train__microbatches=2), tmp_path, both=peers, wrap=wrap)
     assert result.status == "failed"
     assert "training diverged" in str(result.error)
-    assert "clock 0 of table" in str(result.error)
+    assert "step 0 of table" in str(result.error)
     assert "has overflowed" in str(result.error)
 
 
@@ -45,7 +45,7 @@ async def test_a_quarantined_table_ends_its_run(
 
 
 @pytest.mark.parametrize(
-    ("consistency", "mode", "period"),
+    ("consistency", "mode", "local_steps"),
     [
         ("bsp", "gradient", 1),
         ("ssp", "gradient", 1),
@@ -54,14 +54,14 @@ async def test_a_quarantined_table_ends_its_run(
     ],
 )
 async def test_a_loss_that_explodes_ends_the_run_and_the_best_model_is_kept(
-    tmp_path: Path, consistency: str, mode: str, period: int
+    tmp_path: Path, consistency: str, mode: str, local_steps: int
 ) -> None:
     recipe = recipe_of(
         consistency=consistency,
         mode=mode,
-        train__period=period,
+        train__local_steps=local_steps,
         train__epochs=40,
-        train__learning_rate=[[0, 0.1], [60 // period, 10_000.0]],
+        train__learning_rate=[[0, 0.1], [60 // local_steps, 10_000.0]],
         train__optimizer="sgd",
         data__validation=0.2,
     )

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from nodes.driver.saver import RunSaver
-from nodes.reports.result import Result
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, reach
 from paramserver.config.sections import ClusterConfig, PeerConfig
@@ -19,8 +18,9 @@ from paramserver.coordination.coordinator import Coordinator
 from paramserver.peer import drain
 from paramserver.peer.drain import Drain
 from paramserver.peer.peer import Peer
+from paramserver.training.result import Result
 from paramserver.wire.messages.scheduler import Follow, Heartbeat, Report
-from tests.support.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
+from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 
 SOON = 6.0
 
@@ -70,9 +70,9 @@ async def test_the_only_shard_waits_for_the_driver_to_save_though_the_coordinato
 
     monkeypatch.setattr(RunSaver, "keep_last", keep_late)
     monkeypatch.setattr(drain, "LEAVES_WITHIN", 0.9)
-    plan = plan_of(recipe_of(train__epochs=100_000, cluster__deadline=1.0))
+    plan = plan_of(recipe_of(train__epochs=100_000, cluster__timeout=1.0))
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-    async with cluster(both=1, deadline=1.0) as running:
+    async with cluster(both=1, timeout=1.0) as running:
         shard = running.peers[0]
         async with running.another_driver() as driven:
             task = asyncio.create_task(
@@ -138,7 +138,7 @@ async def test_a_run_that_waits_is_not_given_to_a_peer_that_leaves(tmp_path: Pat
         running.peers[0].requests.handlers[Follow] = asked.append
         await records.put_config(spec.name, spec.model_dump(mode="json"))
         async with reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=SOON
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=SOON
         ) as client:
             await client.create_table("t", [1.0])  # for that the leader looks at the runs
         assert not asked, "whether the first run has ended is its driver's business"
@@ -154,7 +154,7 @@ async def test_a_peer_with_slices_does_not_wait_for_a_driver_that_is_gone(
 ) -> None:
     plan = plan_of(recipe_of(train__epochs=100_000))
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-    config = PeerConfig(cluster=ClusterConfig(deadline=4.0))
+    config = PeerConfig(cluster=ClusterConfig(timeout=4.0))
     async with cluster(both=1) as running:
         view = running.peers[0].view
         driver = Peer(

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from faults.proxy import Proxy
 
 from paramserver.base.identity import new_identity
 from paramserver.base.timing import PROBE_EVERY, PROBES_MISSED, REFUSED_FOR
@@ -19,7 +18,8 @@ from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import Unsupported
 from paramserver.peer.peer import Peer
 from paramserver.wire.messages.replication import Forward
-from tests.support.cluster import until
+from tests.harness.cluster import until
+from tests.harness.faults.proxy import Proxy
 
 SECRET = b"a secret for tests"
 OWN, ADVERTISED = "127.0.0.2", "127.0.0.3"
@@ -28,7 +28,7 @@ SESSION = 30.0
 
 def config(**cluster: Any) -> PeerConfig:
     return PeerConfig(
-        cluster=ClusterConfig(session_timeout=SESSION, deadline=SESSION, insecure=True, **cluster)
+        cluster=ClusterConfig(session_timeout=SESSION, timeout=SESSION, insecure=True, **cluster)
     )
 
 
@@ -136,7 +136,7 @@ async def test_a_peer_that_a_large_body_is_on_its_way_to_is_in_reach(
         way.rate = 4e6
         body = bytes(int(1.5 * PROBE_EVERY * PROBES_MISSED * way.rate))
         with pytest.raises(Unsupported):
-            await leader.links.request(spare.address, Forward("t", []), [body], deadline=SESSION)
+            await leader.links.request(spare.address, Forward("t", []), [body], timeout=SESSION)
         assert "out of reach" not in caplog.text
 
 
@@ -149,8 +149,8 @@ async def test_a_leader_that_reaches_nobody_lets_another_lead() -> None:
         contextlib.AsyncExitStack() as others,
     ):
         # One on the leader's own host tells nothing of its network.
-        neighbour = Peer(config(), new_identity("neighbour"), SECRET, join=leader.address)
-        await others.enter_async_context(neighbour.running())
+        neighbor = Peer(config(), new_identity("neighbor"), SECRET, join=leader.address)
+        await others.enter_async_context(neighbor.running())
         await until(lambda: len(leader.coordinator.members.current) == 4)
         assert leader.coordinator.election.term is not None
         way.frozen = other.frozen = True

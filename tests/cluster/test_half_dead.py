@@ -6,20 +6,20 @@ from functools import partial
 
 import numpy as np
 import pytest
-from faults.proxy import Proxy
 
 import paramserver
-from kernels.open import open_optimizers
 from paramserver.base.identity import new_identity
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
+from paramserver_kernels.open import open_optimizers
+from tests.harness.faults.proxy import Proxy
 
 OWN, ADVERTISED = "127.0.0.2", "127.0.0.3"
-DEADLINE = 4.0
+TIMEOUT = 4.0
 
 
 @pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "answers lost"])
-async def test_a_push_arrives_once_within_its_deadline(to_clients: bool) -> None:
+async def test_a_push_arrives_once_within_its_timeout(to_clients: bool) -> None:
     shard = Peer(
         PeerConfig(cluster=ClusterConfig(host=OWN, advertise=ADVERTISED, insecure=True)),
         new_identity("shard"),
@@ -32,7 +32,7 @@ async def test_a_push_arrives_once_within_its_deadline(to_clients: bool) -> None
         way = Proxy(f"{OWN}:{port}", port, host=ADVERTISED)
         await way.start()
         try:
-            async with paramserver.connect(shard.address, deadline=DEADLINE) as client:
+            async with paramserver.connect(shard.address, timeout=TIMEOUT) as client:
                 table = await client.create_table("weights", np.zeros(4, np.float32))
                 way.lose(to_clients=to_clients)
                 await table.push(np.full(4, -1, np.float32))

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from faults.proxy import Proxy
 
 from paramserver.transport.tcp import network
-from tests.support.cluster import cluster, plan_of, recipe_of
-from tests.support.computes import Wrapped
+from tests.harness.cluster import cluster, plan_of, recipe_of
+from tests.harness.computes import Wrapped
+from tests.harness.faults.proxy import Proxy
 
 
 class Way(Proxy):
@@ -42,7 +42,7 @@ async def test_the_others_do_the_work_of_a_worker_that_gets_no_answer_from_a_sha
 ) -> None:
     wide = [{"units": 64, "activation": "relu"}, {"units": 10}]  # so that both shards hold slices
     recipe = recipe_of(
-        consistency=consistency, model__layers=wide, train__epochs=2, cluster__deadline=1.0
+        consistency=consistency, model__layers=wide, train__epochs=2, cluster__timeout=1.0
     )
     plan = plan_of(recipe)
     named: dict[str, str] = {}
@@ -52,7 +52,7 @@ async def test_the_others_do_the_work_of_a_worker_that_gets_no_answer_from_a_sha
         ways[0].silent = True
 
     wrap = {"worker-3": lambda inner: Wrapped(inner, fall_silent, lambda: None)}
-    async with cluster(shards=2, workers=2, deadline=1.0, wrap=wrap) as running:
+    async with cluster(shards=2, workers=2, timeout=1.0, wrap=wrap) as running:
         shard = running.peers[1].address
         way = Way(shard)
         ways.append(way)

@@ -29,8 +29,8 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.peer.peer import Peer
-from tests.support.cluster import until
-from tests.support.shard_thread import shard_thread
+from tests.harness.cluster import until
+from tests.harness.shard_thread import shard_thread
 
 ADD = Optimizer(learning_rate=1.0)
 """With learning rate 1 a push takes the gradient from the weights."""
@@ -54,7 +54,7 @@ def shard(running: Peer) -> Iterator[str]:
 
 @pytest.fixture
 def client(shard: str) -> Iterator[SyncClient]:
-    with paramserver.connect_sync(shard, deadline=3.0) as found:
+    with paramserver.connect_sync(shard, timeout=3.0) as found:
         yield found
 
 
@@ -165,14 +165,14 @@ def test_a_creation_that_fails_leaves_nothing_behind(
     assert client.tables() == {"t": 10}, "what others made stays"
 
 
-def test_workers_in_step_take_the_mean_of_their_parts(client: SyncClient) -> None:
+def test_workers_in_step_take_the_mean_of_their_microbatches(client: SyncClient) -> None:
     def work(rank: int) -> Any:
-        table = client.create_table("t", [8.0, 8.0], optimizer=ADD, parts=2, exist_ok=True)
+        table = client.create_table("t", [8.0, 8.0], optimizer=ADD, microbatches=2, exist_ok=True)
         seen = []
         table.pull()
-        for clock in range(table.clock, 3):
-            seen.append(table.pull(clock=clock).tolist())
-            table.push_part([rank, 2.0], clock=clock, part=rank)
+        for step in range(table.step, 3):
+            seen.append(table.pull(step=step).tolist())
+            table.push_microbatch([rank, 2.0], step=step, microbatch=rank)
         return seen
 
     with ThreadPoolExecutor(2) as pool:
@@ -182,25 +182,27 @@ def test_workers_in_step_take_the_mean_of_their_parts(client: SyncClient) -> Non
         client.open_table("t").push([1, 1])
 
 
-def test_a_part_is_pushed_until_its_clock_has_closed(client: SyncClient) -> None:
-    table = client.create_table("t", [8.0, 8.0], optimizer=ADD, parts=2)
-    with pytest.raises(DeadlineExceeded, match="push part 0 again"):
-        table.push_part([0, 2.0], clock=0, part=0)
+def test_a_microbatch_is_pushed_until_its_step_has_closed(client: SyncClient) -> None:
+    table = client.create_table("t", [8.0, 8.0], optimizer=ADD, microbatches=2)
+    with pytest.raises(DeadlineExceeded, match="push microbatch 0 again"):
+        table.push_microbatch([0, 2.0], step=0, microbatch=0)
     with ThreadPoolExecutor(1) as pool:
-        late = pool.submit(table.push_part, [0, 2.0], clock=0, part=0)
-        table.push_part([1, 2.0], clock=0, part=1)
+        late = pool.submit(table.push_microbatch, [0, 2.0], step=0, microbatch=0)
+        table.push_microbatch([1, 2.0], step=0, microbatch=1)
         assert late.result().committed
-    assert table.pull(clock=1).tolist() == [7.5, 6.0]
+    assert table.pull(step=1).tolist() == [7.5, 6.0]
 
 
-def test_a_short_deadline_does_not_blame_a_healthy_shard(shard: str, client: SyncClient) -> None:
-    client.create_table("t", [8.0, 8.0], optimizer=ADD, parts=2)
-    with paramserver.connect_sync(shard, deadline=0.8) as hurried:  # the shard holds it for 1 s
+def test_a_short_timeout_does_not_blame_a_healthy_shard(shard: str, client: SyncClient) -> None:
+    client.create_table("t", [8.0, 8.0], optimizer=ADD, microbatches=2)
+    with paramserver.connect_sync(shard, timeout=0.8) as hurried:  # the shard holds it for 1 s
         table = hurried.open_table("t")
-        with pytest.raises(DeadlineExceeded, match="clock 0 .* lacks other parts after 0.8 s"):
-            table.push_part([0, 2.0], clock=0, part=0)
-        with pytest.raises(DeadlineExceeded, match="or table 't' has not begun clock 1"):
-            table.pull(clock=1)
+        with pytest.raises(
+            DeadlineExceeded, match="step 0 .* lacks other microbatches after 0.8 s"
+        ):
+            table.push_microbatch([0, 2.0], step=0, microbatch=0)
+        with pytest.raises(DeadlineExceeded, match="or table 't' has not begun step 1"):
+            table.pull(step=1)
 
 
 def test_ctrl_c_ends_a_call_and_the_client_goes_on(shard: str) -> None:
@@ -213,32 +215,32 @@ def test_ctrl_c_ends_a_call_and_the_client_goes_on(shard: str) -> None:
 
 
 def end_a_call_by_ctrl_c(shard: str) -> None:
-    with paramserver.connect_sync(shard, deadline=60.0) as client:
-        table = client.create_table("t", [1.0], parts=1)
+    with paramserver.connect_sync(shard, timeout=60.0) as client:
+        table = client.create_table("t", [1.0], microbatches=1)
         main = threading.main_thread().ident
         assert main is not None
         began = time.monotonic()
         bell = threading.Timer(0.2, signal.pthread_kill, (main, signal.SIGINT))
         bell.start()
         with pytest.raises(KeyboardInterrupt):
-            table.pull(clock=5)
+            table.pull(step=5)
         assert time.monotonic() - began < 5.0
         assert table.pull().tolist() == [1.0]
 
 
-def test_a_call_ends_by_its_deadline(shard: str) -> None:
-    with paramserver.connect_sync(shard, deadline=1.2) as client:
-        table = client.create_table("t", [1.0], parts=1)
-        with pytest.raises(DeadlineExceeded, match="after 1.2 s table 't' has not begun clock 5"):
-            table.pull(clock=5)
+def test_a_call_ends_by_its_timeout(shard: str) -> None:
+    with paramserver.connect_sync(shard, timeout=1.2) as client:
+        table = client.create_table("t", [1.0], microbatches=1)
+        with pytest.raises(DeadlineExceeded, match="after 1.2 s table 't' has not begun step 5"):
+            table.pull(step=5)
 
 
 async def test_a_closed_client_says_so_at_once(shard: str) -> None:
     with paramserver.connect_sync(shard) as client:
         table = client.create_table("t", [1.0])
-        waiting = client.create_table("u", [1.0], parts=1)
+        waiting = client.create_table("u", [1.0], microbatches=1)
         with ThreadPoolExecutor(1) as pool:
-            pulled = pool.submit(waiting.pull, clock=5)
+            pulled = pool.submit(waiting.pull, step=5)
             await until(pulled.running)
             client.close()
             with pytest.raises(ClientClosed):

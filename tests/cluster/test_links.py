@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from faults.links import play
+from tests.harness.faults.links import play
 
 
 async def test_work_goes_on_over_broken_links_and_every_push_counts_once(

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.peer.logbook import keep_logbook
-from tests.support.cluster import cluster, plan_of, recipe_of, until
+from paramserver.training.events.peer_log import keep_logbook
+from tests.harness.cluster import cluster, plan_of, recipe_of, until
 
 
 async def test_each_peer_tells_of_a_run(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -11,14 +11,14 @@ from nodes.data import load_dataset
 from nodes.inference.trained import load
 from nodes.reports.evaluation import measure_model
 from nodes.worker.compute import ModelCompute
-from nodes.worker.step import StepResult
-from tests.support.cluster import recipe_of, train
+from paramserver.training.task import StepResult
+from tests.harness.cluster import recipe_of, train
 
 
 async def test_metrics_are_the_same_bits_on_any_workers(tmp_path: Path) -> None:
     found = []
     for number, workers in enumerate([1, 3]):
-        recipe = recipe_of(train__parts=3, data__test=0.7)  # two ranges of test data
+        recipe = recipe_of(train__microbatches=3, data__test=0.7)  # two ranges of test data
         folder = tmp_path / str(number)
         result, _ = await train(recipe, folder, shards=1, workers=workers)
         assert result.metrics is not None

@@ -7,26 +7,26 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kernels.open import open_engine
 from nodes.data import permutation
 from nodes.worker.compute import ModelCompute
 from nodes.worker.step import Local
 from paramserver.base.spans import Span
 from paramserver.spec.table import optimizer_spec
-from tests.support.cluster import plan_of, recipe_of, train
-from tests.support.computes import Poisoned
+from paramserver_kernels.open import open_engine
+from tests.harness.cluster import plan_of, recipe_of, train
+from tests.harness.computes import Poisoned
 
 TRAIN = {
     "epochs": 2,
     "batch_size": 16,
-    "period": 4,
+    "local_steps": 4,
     "optimizer": "momentum",
     "learning_rate": [[0, 0.05], [20, 0.01]],
 }
 
 
 @pytest.mark.parametrize("consistency", ["ssp", "asp"])
-async def test_one_worker_adds_what_it_learns_in_each_period(
+async def test_one_worker_adds_what_it_learns_in_each_local_steps(
     tmp_path: Path, consistency: str
 ) -> None:
     recipe = recipe_of(mode="delta", consistency=consistency, staleness=0, train=TRAIN)
@@ -39,8 +39,8 @@ async def test_one_worker_adds_what_it_learns_in_each_period(
     compute = ModelCompute(engine, plan.model, plan.dataset, seed=1, largest=16, local=local)
     alone, out = compute.initial_weights(1), np.empty(plan.model.size, np.float32)
     for update in range(46):
-        epoch, clock = divmod(update, 23)
-        stops = range(clock * 64, min(clock * 64 + 64, 1438), 16)
+        epoch, step = divmod(update, 23)
+        stops = range(step * 64, min(step * 64 + 64, 1438), 16)
         pieces = [Span(at, min(at + 16, 1438)) for at in stops]
         compute.local(alone, epoch, pieces, optimizer.rate_at(update), out)
         alone = alone - out
@@ -60,12 +60,12 @@ async def test_workers_add_side_by_side(tmp_path: Path) -> None:
 
 
 async def test_local_training_that_diverged_is_named(tmp_path: Path) -> None:
-    recipe = recipe_of(mode="average", train={"period": 3})
+    recipe = recipe_of(mode="average", train={"local_steps": 3})
     result, _ = await train(
         recipe, tmp_path, both=1, wrap={"peer-0": lambda compute: Poisoned(compute, honest=True)}
     )
     assert result.status == "failed"
-    assert "its local training on part 0 of clock 0 held NaN or infinity" in str(result.error)
+    assert "its local training on microbatch 0 of step 0 held NaN or infinity" in str(result.error)
 
 
 async def test_iterative_reduce_is_the_mean_of_what_ten_workers_learned(tmp_path: Path) -> None:
@@ -79,11 +79,11 @@ async def test_iterative_reduce_is_the_mean_of_what_ten_workers_learned(tmp_path
         data={
             "path": str(tmp_path / "data.npz"),
             "task": "regression",
-            "standardise": False,
-            "standardise_target": False,
+            "standardize": False,
+            "standardize_target": False,
             "test": 0.0,
         },
-        train={"epochs": 1, "batch_size": 100, "parts": 10, "optimizer": "sgd"},
+        train={"epochs": 1, "batch_size": 100, "microbatches": 10, "optimizer": "sgd"},
     )
     _, found = await train(recipe, tmp_path / "run", shards=1, workers=2)
     first = plan_of(recipe).model.initial_weights(1).astype(float)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from paramserver.shard.applier import Applier
-from tests.support.cluster import cluster, plan_of, recipe_of
+from tests.harness.cluster import cluster, plan_of, recipe_of
 
 
 async def test_a_worker_outwaits_the_kernels_of_its_own_shard(
@@ -22,8 +22,8 @@ async def test_a_worker_outwaits_the_kernels_of_its_own_shard(
         return build(applier, optimizer)
 
     monkeypatch.setattr(Applier, "_build", build_slowly)
-    plan = plan_of(recipe_of(train__epochs=1, cluster__deadline=1.0))
+    plan = plan_of(recipe_of(train__epochs=1, cluster__timeout=1.0))
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-    async with cluster(both=1, deadline=1.0) as running:
+    async with cluster(both=1, timeout=1.0) as running:
         result, _ = await running.train(plan, spec, tmp_path, lambda _: None)
     assert (result.status, result.examples) == ("done", 1438)

@@ -13,8 +13,8 @@ from paramserver.errors import BadMessage, ParamserverError, UserError
 from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.scheduler import Report
 from paramserver.wire.messages.shard import Pull, Push
-from tests.support.cluster import cluster, plan_of, recipe_of, until
-from tests.support.computes import Wrapped
+from tests.harness.cluster import cluster, plan_of, recipe_of, until
+from tests.harness.computes import Wrapped
 
 
 async def test_a_run_of_a_newer_release_is_refused_at_once_in_one_line(tmp_path: Path) -> None:

@@ -12,8 +12,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kernels.open import open_optimizers
-from kernels.optimizer import OptimizerRunner, Update
 from paramserver import Optimizer
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, reach
@@ -22,7 +20,9 @@ from paramserver.cluster.chain import CONFIRMED_FOR
 from paramserver.errors import NonFinite, Quarantined, Unreachable
 from paramserver.peer.peer import Peer
 from paramserver.wire.messages.replication import Forward
-from tests.support.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
+from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.optimizer import OptimizerRunner, Update
+from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 
 PLAIN = Optimizer(name="momentum", momentum=0.0, learning_rate=1.0)
 SIZE = 50_000
@@ -74,7 +74,7 @@ async def test_all_shards_are_replaced_while_pushes_go_on_and_each_counts_once()
     async with (
         cluster(replicas=2) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=20.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=20.0
         ) as client,
     ):
         shards = [await start_shard(running, f"shard-{at}") for at in range(SHARDS)]
@@ -101,7 +101,7 @@ async def test_a_table_that_an_error_has_stopped_can_still_be_pulled(
     async with (
         cluster(shards=2, replicas=2) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=4.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=4.0
         ) as client,
     ):
         table = await client.create_table("t", np.zeros(SIZE, np.float32), optimizer=PLAIN)
@@ -117,7 +117,7 @@ async def test_a_table_that_is_stopped_keeps_no_other_from_its_copies() -> None:
     async with (
         cluster(replicas=2) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=4.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=4.0
         ) as client,
         AsyncExitStack() as others,
     ):
@@ -126,13 +126,15 @@ async def test_a_table_that_is_stopped_keeps_no_other_from_its_copies() -> None:
             others.push_async_callback(shard.aclose)
         table = await client.create_table("good", np.zeros(SIZE, np.float32), optimizer=PLAIN)
         spoilt = await client.create_table(
-            "bad", np.zeros(SIZE, np.float32), optimizer=PLAIN, parts=2
+            "bad", np.zeros(SIZE, np.float32), optimizer=PLAIN, microbatches=2
         )
         huge = np.full(SIZE, 3e38, np.float32)
-        parts = (spoilt.push_part(huge, clock=0, part=part) for part in range(2))
+        microbatches = (
+            spoilt.push_microbatch(huge, step=0, microbatch=microbatch) for microbatch in range(2)
+        )
         assert any(
             isinstance(one, NonFinite)
-            for one in await asyncio.gather(*parts, return_exceptions=True)
+            for one in await asyncio.gather(*microbatches, return_exceptions=True)
         )
         await shards.pop().aclose()
         view = running.host.view
@@ -151,7 +153,7 @@ async def test_a_link_between_two_shards_that_is_cut_stops_no_pushes() -> None:
     async with (
         cluster(shards=3, replicas=2) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=8.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=8.0
         ) as client,
     ):
         table = await client.create_table("t", np.zeros(SIZE, np.float32), optimizer=PLAIN)

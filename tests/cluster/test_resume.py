@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from nodes.driver.resume import read
-from nodes.reports.result import Result
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import FOLDER, Checkpoint, load
 from paramserver.client.capture import CaptureClient, TableState
-from tests.support.cluster import cluster, plan_of, recipe_of, train
+from paramserver.training.result import Result
+from tests.harness.cluster import cluster, plan_of, recipe_of, train
 
 PERSISTENT: dict[str, Any] = {
     "model": {"layers": [{"units": 12, "activation": "sigmoid"}, {"units": 8}, {}]},
@@ -63,8 +63,12 @@ async def some_checkpoints(recipe: Any, output: Path) -> tuple[Result, Floats, l
             id="adam",
             marks=pytest.mark.long,
         ),
-        pytest.param({"mode": "delta", "train__period": 3}, id="delta", marks=pytest.mark.long),
-        pytest.param({"mode": "average", "train__period": 3}, id="average", marks=pytest.mark.long),
+        pytest.param(
+            {"mode": "delta", "train__local_steps": 3}, id="delta", marks=pytest.mark.long
+        ),
+        pytest.param(
+            {"mode": "average", "train__local_steps": 3}, id="average", marks=pytest.mark.long
+        ),
         pytest.param(PERSISTENT, id="pretraining"),
     ],
 )
@@ -72,11 +76,13 @@ async def test_a_resumed_bsp_run_ends_with_the_same_bits(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:
     often = {"every": 0.001, "keep": 100}
-    recipe = recipe_of(**{"train__epochs": 3, "train__parts": 2, "checkpoint": often, **changes})
+    recipe = recipe_of(
+        **{"train__epochs": 3, "train__microbatches": 2, "checkpoint": often, **changes}
+    )
     whole, weights, made = await some_checkpoints(recipe, tmp_path / "1")
-    midway = [one for one in made if 0 < one.clock < whole.steps]
+    midway = [one for one in made if 0 < one.step < whole.steps]
     assert midway
-    assert made[-1].clock == whole.steps
+    assert made[-1].step == whole.steps
     for number, (one, shards, workers) in enumerate(
         [(midway[0], 1, 3), (midway[-1], 3, 1), (made[-1], 1, 1)]
     ):
@@ -100,7 +106,12 @@ async def test_a_resumed_bsp_run_ends_with_the_same_bits(
         pytest.param({"consistency": "asp"}, id="asp", marks=pytest.mark.long),
         pytest.param({"consistency": "ssp"}, id="ssp"),
         pytest.param(
-            {"consistency": "asp", "mode": "delta", "train__period": 2, "train__batch_size": 32},
+            {
+                "consistency": "asp",
+                "mode": "delta",
+                "train__local_steps": 2,
+                "train__batch_size": 32,
+            },
             id="asp-delta",
         ),
     ],
@@ -116,11 +127,9 @@ async def test_a_resumed_asp_run_counts_every_example_once(
     )
     whole, _, made = await some_checkpoints(recipe, tmp_path / "1")
     assert whole.examples == 4 * 1438
-    midway = [one for one in made if 0 < one.clock < whole.steps]
+    midway = [one for one in made if 0 < one.step < whole.steps]
     assert midway
-    for number, one in enumerate(
-        {midway[0].clock: midway[0], midway[-1].clock: midway[-1]}.values()
-    ):
+    for number, one in enumerate({midway[0].step: midway[0], midway[-1].step: midway[-1]}.values()):
         result, _ = await go_on(recipe, one, tmp_path / f"again{number}", shards=1, workers=3)
         assert (result.status, result.epochs) == ("done", 4)
         assert result.examples == whole.examples
@@ -130,9 +139,9 @@ async def test_a_resumed_asp_run_counts_every_example_once(
 
 
 async def test_a_finished_run_goes_on_for_more_epochs(tmp_path: Path) -> None:
-    short = recipe_of(train__epochs=1, train__parts=2)
+    short = recipe_of(train__epochs=1, train__microbatches=2)
     done, _, made = await some_checkpoints(short, tmp_path / "1")
-    longer = recipe_of(train__epochs=2, train__parts=2)
+    longer = recipe_of(train__epochs=2, train__microbatches=2)
     straight, expected = await train(longer, tmp_path / "2", shards=1, workers=1, device="auto")
     result, weights = await go_on(longer, made[-1], tmp_path / "3", shards=1, workers=2)
     assert result.epochs == 2
@@ -143,9 +152,9 @@ async def test_a_finished_run_goes_on_for_more_epochs(tmp_path: Path) -> None:
 async def test_an_attempt_that_died_in_the_cluster_before_its_first_checkpoint_is_set_aside(
     tmp_path: Path,
 ) -> None:
-    recipe = recipe_of(train__epochs=2, train__parts=2)
+    recipe = recipe_of(train__epochs=2, train__microbatches=2)
     whole, weights, made = await some_checkpoints(recipe, tmp_path / "1")
-    longer = recipe_of(train__epochs=4, train__parts=2)
+    longer = recipe_of(train__epochs=4, train__microbatches=2)
     _, expected = await train(longer, tmp_path / "2", shards=1, workers=1, device="auto")
     plan = plan_of(longer)
     resume = read(made[-1], plan, tmp_path / "3")
@@ -157,7 +166,7 @@ async def test_an_attempt_that_died_in_the_cluster_before_its_first_checkpoint_i
         await host.coordinator.records.put_config(dead.name, dead.model_dump(mode="json"))
         assert await host.view.changes.until(lambda: host.view.map.run is not None, 5.0)
         client = CaptureClient(
-            host.links, host.maps, dead.table_name, dead.attempt, host.me, deadline=5.0
+            host.links, host.maps, dead.table_name, dead.attempt, host.me, timeout=5.0
         )
         other = TableState.empty(dead.table.size, dead.table.optimizer.name)
         for array in other.arrays:
@@ -173,11 +182,11 @@ async def test_an_attempt_that_died_in_the_cluster_before_its_first_checkpoint_i
 
 async def test_a_run_may_go_on_with_another_minibatch_and_rate(tmp_path: Path) -> None:
     often = {"every": 0.001, "keep": 100}
-    recipe = recipe_of(train__epochs=4, train__parts=2, checkpoint=often)
+    recipe = recipe_of(train__epochs=4, train__microbatches=2, checkpoint=often)
     whole, _, made = await some_checkpoints(recipe, tmp_path / "1")
-    midway = next(one for one in made if 0 < one.clock < whole.steps)
+    midway = next(one for one in made if 0 < one.step < whole.steps)
     other = recipe_of(
-        train__epochs=4, train__parts=2, train__batch_size=32, train__learning_rate=0.01
+        train__epochs=4, train__microbatches=2, train__batch_size=32, train__learning_rate=0.01
     )
     seen = set()
     for number, (shards, workers) in enumerate([(1, 1), (2, 3)]):

@@ -10,12 +10,12 @@ import pytest
 
 from nodes.driver.resume import recipe_of as resumed_recipe
 from nodes.driver.session import TrainingSession, recording
-from nodes.reports.progress import Progress
-from nodes.reports.result import Result
 from paramserver.base.wording import said_through
 from paramserver.checkpoint.files import load_latest
 from paramserver.errors import NotReady
-from tests.support.cluster import SECRET, cluster, recipe_of, train
+from paramserver.training.events.progress import Progress
+from paramserver.training.result import Result
+from tests.harness.cluster import SECRET, cluster, recipe_of, train
 
 
 def content(folder: Path) -> dict[str, bytes]:
@@ -53,7 +53,7 @@ async def test_a_resume_that_cannot_begin_names_what_lacks_and_changes_nothing(
     async with cluster(workers=1) as running:
         address = running.host.address
         with said_through(said.append), pytest.raises(NotReady) as caught:
-            await resume(folder, address, *sets, "cluster.lost_after=0.6")
+            await resume(folder, address, *sets, "cluster.recovery_timeout=0.6")
     options = ["--join", address, "--set", f"cluster.secret_file={secret}"]
     for text in (str(caught.value), next(line for line in said if "waiting" in line)):
         assert f"cluster local at {address} lacks a shard" in text

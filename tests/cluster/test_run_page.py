@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from nodes.driver.driver import Driver
-from nodes.reports.result import Result
-from nodes.reports.run_page import RunPage
 from nodes.worker.role import WorkerRole
 from paramserver.base.identity import new_identity
 from paramserver.errors import TryAgain
 from paramserver.peer.peer import Peer
-from tests.support.cluster import SECRET, cluster, plan_of, recipe_of, until
+from paramserver.training.events.run_page import RunPage
+from paramserver.training.result import Result
+from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
 
 
 async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:

@@ -11,19 +11,19 @@ from typing import Any
 
 import numpy as np
 import pytest
-from faults.proxy import Proxy
 
 from nodes.errors import DataError
-from nodes.worker.compute import Compute, Floats
+from nodes.worker.compute import Floats
 from nodes.worker.role import WorkerRole
-from nodes.worker.step import StepResult
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, reach
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
-from tests.support.cluster import SECRET, cluster, plan_of, recipe_of, until
-from tests.support.computes import Poisoned
+from paramserver.training.task import Compute, StepResult
+from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
+from tests.harness.computes import Poisoned
+from tests.harness.faults.proxy import Proxy
 
 
 async def test_a_cluster_works_on_one_run_after_the_other(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ async def test_a_run_whose_driver_died_makes_way_for_the_next(tmp_path: Path) ->
     async with cluster(both=2) as running:
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=2, min_workers=2, min_shards=2)
-        config = PeerConfig(cluster=ClusterConfig(deadline=4.0))
+        config = PeerConfig(cluster=ClusterConfig(timeout=4.0))
         driver = Peer(
             config, new_identity("driver"), SECRET, join=running.host.address, candidate=False
         )
@@ -118,13 +118,13 @@ async def test_a_run_whose_driver_died_in_mid_run_is_withdrawn_after_a_while() -
     async with cluster(both=2) as running:
         plan = plan_of(recipe_of(train__epochs=100_000))
         spec = plan.spec(workers=2, min_workers=2, min_shards=2)
-        config = PeerConfig(cluster=ClusterConfig(deadline=4.0))
+        config = PeerConfig(cluster=ClusterConfig(timeout=4.0))
         driver = Peer(
             config, new_identity("driver"), SECRET, join=running.host.address, candidate=False
         )
         view = running.host.view
         async with driver.running():
-            orphan = spec.model_copy(update={"driver": tuple(driver.me), "lost_after": 0.5})
+            orphan = spec.model_copy(update={"driver": tuple(driver.me), "recovery_timeout": 0.5})
             await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
             assert await view.changes.until(lambda: view.map.run is not None, 5.0)
         assert await view.changes.until(lambda: view.map.run is None, 10.0)
@@ -204,7 +204,7 @@ async def test_a_run_that_the_map_has_no_room_for_fails_and_says_so(
     async with (
         cluster(both=1) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=5.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=5.0
         ) as client,
     ):
         names = (f"{number:020}" for number in range(limit))

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kernels.optimizer import OptimizerRunner, Update
 from paramserver.base.arrays import Floats
 from paramserver.client.connect import Client, connect
 from paramserver.client.table import TableClient
@@ -35,13 +34,14 @@ from paramserver.wire.messages.cluster import CreateTable
 from paramserver.wire.messages.shard import (
     Capture,
     Evict,
-    Initialise,
+    Initialize,
     Pull,
     Push,
-    PushPart,
+    PushMicrobatch,
     Restore,
 )
-from tests.support.cluster import SECRET, cluster
+from paramserver_kernels.optimizer import OptimizerRunner, Update
+from tests.harness.cluster import SECRET, cluster
 
 SIZE = 3000
 ONE = np.ones(SIZE, np.float32)
@@ -65,13 +65,13 @@ class Bench:
             self.shard.address,
             message,
             [array.data.cast("B") for array in body],
-            deadline=4.0,
+            timeout=4.0,
             attempt=(entry.attempt if entry is not None else 0) + later,
         )
 
     def slices(self, name: str = "t", *more: int) -> list[Any]:
-        epochs = self.shard.view.map.tables[name].epochs
-        return [(index, epoch, *more) for index, epoch in enumerate(epochs)]
+        chain_versions = self.shard.view.map.tables[name].chain_versions
+        return [(index, chain_version, *more) for index, chain_version in enumerate(chain_versions)]
 
     def push(self, **changes: Any) -> Push:
         plain = Push("t", "w", 5, 0, 0, 1.0, self.slices("t", 0))
@@ -89,7 +89,7 @@ async def bench(tmp_path: Any) -> AsyncIterator[Bench]:
     secret.chmod(0o600)
     async with cluster(shards=1) as running:
         (shard,) = running.peers
-        async with connect(shard.address, secret_file=secret, deadline=4.0) as client:
+        async with connect(shard.address, secret_file=secret, timeout=4.0) as client:
             yield Bench(shard, client)
 
 
@@ -181,10 +181,10 @@ async def test_requests_that_fail_leave_nothing_behind(bench: Bench) -> None:
         (bench.push(worker="w" * 1000), ONE),
         (bench.push(), ONE[:-1]),
         (bench.push(), np.inf * ONE),
-        (PushPart("t", "w", 5, 0, 0, 1, slices), ONE),
-        (PushPart("t", "w", 5, 0, -1, 1, slices), ONE),
-        (PushPart("t", "w", 5, 0, 0, -1, slices), ONE),
-        (Initialise("t", [slices[0]] * len(slices)), ONE),
+        (PushMicrobatch("t", "w", 5, 0, 0, 1, slices), ONE),
+        (PushMicrobatch("t", "w", 5, 0, -1, 1, slices), ONE),
+        (PushMicrobatch("t", "w", 5, 0, 0, -1, slices), ONE),
+        (Initialize("t", [slices[0]] * len(slices)), ONE),
         (Pull("t", [slices[0]] * 2, None), ONE[:0]),
         (Pull("t", slices, 3), ONE[:0]),
         (Capture("t", slices, 3), ONE[:0]),
@@ -218,7 +218,7 @@ async def test_a_shard_that_lacks_memory_for_a_while_is_asked_again(
     result = await table.push(ONE)
     assert (left, result.duplicate, result.slices) == ([0], False, len(bench.slices()))
     assert (await table.pull() == -1).all()
-    left[0], bench.client._deadline = -1, 0.3
+    left[0], bench.client._timeout = -1, 0.3
     with pytest.raises(OutOfMemory, match="no memory for .* more bytes: start another shard"):
         await bench.client.create_table("more", ONE)
 
@@ -245,7 +245,7 @@ async def test_two_handles_of_one_table_push_on_their_own(bench: Bench) -> None:
 async def test_a_late_retry_of_a_forgotten_client_is_refused_and_a_slow_client_is_not(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ledger, "MOST_WORKERS", 2)
+    monkeypatch.setattr(ledger, "MAX_WORKERS", 2)
     slow, idle = await bench.table(), await bench.client.open_table("t")
     await slow.push(ONE)
     await bench.send(bench.push(), ONE)
@@ -260,11 +260,11 @@ async def test_a_late_retry_of_a_forgotten_client_is_refused_and_a_slow_client_i
     assert len(bench.shard.store.table("t").ledger._windows) == 2
 
 
-async def test_a_push_that_is_lost_after_its_client_was_forgotten_is_not_repeated(
+async def test_a_push_that_is_recovery_timeout_its_client_was_forgotten_is_not_repeated(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody can tell then whether it was applied: its caller is told so."""
-    monkeypatch.setattr(ledger, "MOST_WORKERS", 1)
+    monkeypatch.setattr(ledger, "MAX_WORKERS", 1)
     table = await bench.table()
     await table.push(ONE)
     await (await bench.client.open_table("t")).push(ONE)

@@ -13,19 +13,19 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kernels.open import open_engine
 from nodes.driver.driver import Driver
 from nodes.driver.solving.checks import check_solver
 from nodes.driver.solving.state import SolverState
 from nodes.models.file import BEST_FILE
 from nodes.recipe.keys import Recipe
-from nodes.worker.compute import Compute, ModelCompute
-from nodes.worker.step import StepResult
+from nodes.worker.compute import ModelCompute
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import load
 from paramserver.errors import ConfigurationError
+from paramserver.training.task import Compute, StepResult
+from paramserver_kernels.open import open_engine
 from tests.cluster.test_resume import go_on
-from tests.support.cluster import (
+from tests.harness.cluster import (
     cluster,
     final_weights,
     make_folder,
@@ -35,7 +35,7 @@ from tests.support.cluster import (
     until,
 )
 
-SOLVER = {"epochs": 12, "parts": 3, "solver": "lbfgs", "l2": 0.1}
+SOLVER = {"epochs": 12, "microbatches": 3, "solver": "lbfgs", "l2": 0.1}
 
 
 async def solve(folder: Path, workers: int, shards: int, **changes: object) -> tuple[float, Floats]:
@@ -60,7 +60,7 @@ async def test_a_solver_gives_the_same_bits_on_any_workers(tmp_path: Path, solve
 
 async def test_a_solver_goes_from_minibatch_to_minibatch(tmp_path: Path) -> None:
     recipe = recipe_of(
-        model={"layers": [{"units": 10}]}, train={**SOLVER, "batch_size": 500, "period": 4}
+        model={"layers": [{"units": 10}]}, train={**SOLVER, "batch_size": 500, "local_steps": 4}
     )
     result, _ = await train(recipe, tmp_path, shards=2, workers=2, device="auto")
     assert result.objective is not None
@@ -68,7 +68,9 @@ async def test_a_solver_goes_from_minibatch_to_minibatch(tmp_path: Path) -> None
     assert (result.steps, result.epochs) == (3 * 12, 12), "some minibatches are smaller by one"
 
 
-@pytest.mark.parametrize("minibatches", [{"batch_size": 1438}, {"batch_size": 500, "period": 7}])
+@pytest.mark.parametrize(
+    "minibatches", [{"batch_size": 1438}, {"batch_size": 500, "local_steps": 7}]
+)
 async def test_a_run_that_was_stopped_goes_on_to_the_same_bits(
     tmp_path: Path, minibatches: dict[str, int]
 ) -> None:
@@ -103,7 +105,7 @@ async def test_a_run_that_was_stopped_goes_on_to_the_same_bits(
     assert again.validation["best"]["loss"] == whole.validation["best"]["loss"]
 
 
-@pytest.mark.parametrize("minibatches", [{}, {"batch_size": 800, "period": 6}])
+@pytest.mark.parametrize("minibatches", [{}, {"batch_size": 800, "local_steps": 6}])
 async def test_a_run_that_is_done_only_tests_its_weights_again(
     tmp_path: Path, minibatches: dict[str, int]
 ) -> None:
@@ -114,7 +116,9 @@ async def test_a_run_that_is_done_only_tests_its_weights_again(
     again, weights = await go_on(
         recipe, load(Path(whole.checkpoint)), tmp_path / "2", shards=1, workers=1
     )
-    assert time.monotonic() - began < recipe.cluster.lost_after, "the solver's end is waited for"
+    assert time.monotonic() - began < recipe.cluster.recovery_timeout, (
+        "the solver's end is waited for"
+    )
     assert (again.steps, again.objective) == (whole.steps, whole.objective)
     assert (again.loss, again.stopped_because) == (whole.loss, whole.stopped_because)
     assert (weights == expected).all()
@@ -128,7 +132,7 @@ async def test_a_run_that_is_done_only_tests_its_weights_again(
         (
             {"train__epochs": 7, "early_stopping__patience": 1},
             {"train__epochs": 14, "early_stopping__patience": 1},
-            {"batch_size": 500, "period": 7},
+            {"batch_size": 500, "local_steps": 7},
         ),
         (
             {"train__epochs": 500, "early_stopping__seconds": 0.05},
@@ -174,7 +178,7 @@ async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
     recipe = recipe_of(
         model={"layers": [{"units": 10}]},
         train={**SOLVER, "epochs": 1000},
-        cluster={"deadline": 4.0, "lost_after": 60.0 if stopped else 4.0},
+        cluster={"timeout": 4.0, "recovery_timeout": 60.0 if stopped else 4.0},
     )
     plan = plan_of(recipe)
     steps = 0
@@ -202,8 +206,8 @@ async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
     assert state.values["point"]["objective"] == result.objective
     compute = ModelCompute(open_engine("numpy"), plan.model, plan.dataset, seed=1, largest=1438)
     found = compute.gradient(weights, 0, 0, 1438, np.empty_like(weights)).loss_sum
-    penalised = weights[: 64 * 10].astype(float)
-    assert result.objective == pytest.approx(found + 0.05 * penalised @ penalised, rel=1e-5)
+    penalized = weights[: 64 * 10].astype(float)
+    assert result.objective == pytest.approx(found + 0.05 * penalized @ penalized, rel=1e-5)
     assert result.loss == pytest.approx(found / 1438, rel=1e-5)
 
 
@@ -261,8 +265,8 @@ async def test_a_solver_over_all_data_is_validated_at_its_end(tmp_path: Path) ->
     [
         ({"train__epochs": 1}, "train.epochs: the first pass of a solver only measures"),
         (
-            {"train__batch_size": 500, "train__period": 1},
-            "train.period: the first pass of a solver only measures",
+            {"train__batch_size": 500, "train__local_steps": 1},
+            "train.local_steps: the first pass of a solver only measures",
         ),
         (
             {"early_stopping": {"patience": 2}, "data__validation": 0.2},
@@ -300,7 +304,7 @@ async def test_a_solver_stops_when_validation_gets_no_better(tmp_path: Path) -> 
         model={"layers": [{"units": 10}]},
         data__validation=0.2,
         early_stopping={"patience": 2},
-        train={"solver": "lbfgs", "batch_size": 300, "period": 8, "epochs": 200},
+        train={"solver": "lbfgs", "batch_size": 300, "local_steps": 8, "epochs": 200},
     )
     result, _ = await train(recipe, tmp_path, shards=2, workers=2)
     assert result.status == "done"
@@ -322,7 +326,7 @@ async def test_a_trial_that_overflows_is_no_fault(tmp_path: Path) -> None:
 
 
 class Overflowing:
-    """Finds no finite loss in the second clock."""
+    """Finds no finite loss in the second step."""
 
     def __init__(self, compute: Compute) -> None:
         self._compute = compute
@@ -331,6 +335,6 @@ class Overflowing:
         return getattr(self._compute, name)
 
     def gradient(self, *where: Any) -> StepResult:
-        """Compute as the other does, but for one clock."""
+        """Compute as the other does, but for one step."""
         found = self._compute.gradient(*where)
-        return replace(found, loss_sum=math.inf, finite=False) if where[-1].clock == 1 else found
+        return replace(found, loss_sum=math.inf, finite=False) if where[-1].step == 1 else found

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.worker.compute import Compute
+from paramserver.training.task import Compute
 from paramserver.wire.messages.shard import Pull
-from tests.support.cluster import cluster, plan_of, recipe_of, train
-from tests.support.computes import Poisoned, Wrapped
+from tests.harness.cluster import cluster, plan_of, recipe_of, train
+from tests.harness.computes import Poisoned, Wrapped
 
 PATIENCE = 0.5
 """Seconds after which a slowed worker goes on: the others may have run out of work."""

@@ -13,7 +13,7 @@ from nodes.driver.driver import Driver
 from paramserver.checkpoint.files import load_latest
 from paramserver.errors import TryAgain
 from paramserver.wire.messages.scheduler import Follow, Heartbeat, Report, StopRun
-from tests.support.cluster import cluster, plan_of, recipe_of, train_alone
+from tests.harness.cluster import cluster, plan_of, recipe_of, train_alone
 
 
 async def lose(_: Any) -> None:
@@ -22,11 +22,11 @@ async def lose(_: Any) -> None:
 
 
 async def test_a_step_that_the_shards_have_and_no_worker_reported_is_saved(tmp_path: Path) -> None:
-    recipe = recipe_of(train__epochs=10_000, cluster__deadline=1.0)
+    recipe = recipe_of(train__epochs=10_000, cluster__timeout=1.0)
     plan = plan_of(recipe)
     drivers: list[Driver] = []
 
-    async with cluster(shards=1, workers=1, deadline=1.0) as running:
+    async with cluster(shards=1, workers=1, timeout=1.0) as running:
         handlers = running.peers[0].requests.handlers
 
         def note(state: dict[str, Any]) -> None:
@@ -44,11 +44,11 @@ async def test_a_step_that_the_shards_have_and_no_worker_reported_is_saved(tmp_p
     assert np.allclose(weights, alone, atol=1e-5)
 
 
-async def test_a_run_out_of_reach_ends_a_deadline_after_it_was_to_stop(tmp_path: Path) -> None:
-    plan = plan_of(recipe_of(train__epochs=10_000, cluster__deadline=1.0))
+async def test_a_run_out_of_reach_ends_a_timeout_after_it_was_to_stop(tmp_path: Path) -> None:
+    plan = plan_of(recipe_of(train__epochs=10_000, cluster__timeout=1.0))
     drivers: list[Driver] = []
 
-    async with cluster(shards=1, workers=1, deadline=1.0) as running:
+    async with cluster(shards=1, workers=1, timeout=1.0) as running:
         handlers = running.peers[0].requests.handlers
 
         def note(state: dict[str, Any]) -> None:
@@ -57,7 +57,7 @@ async def test_a_run_out_of_reach_ends_a_deadline_after_it_was_to_stop(tmp_path:
                 drivers[0].stop("enough")
 
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-        assert spec.lost_after == 60
+        assert spec.recovery_timeout == 60
         with pytest.raises(TryAgain, match="a peer that it needs did not answer within 1 s"):
             async with asyncio.timeout(20):
                 await running.train(plan, spec, tmp_path, note, drivers.append)
@@ -67,14 +67,14 @@ async def test_a_run_out_of_reach_ends_a_deadline_after_it_was_to_stop(tmp_path:
 async def test_a_run_that_lacks_a_shard_and_the_coordinator_ends(
     tmp_path: Path, stopped: bool
 ) -> None:
-    patience = {"deadline": 1.0, "lost_after": 60.0 if stopped else 0.3}
+    patience = {"timeout": 1.0, "recovery_timeout": 60.0 if stopped else 0.3}
     plan = plan_of(recipe_of(train__epochs=10_000, cluster=patience))
     spec = plan.spec(workers=1, min_workers=1, min_shards=2)
     steps = asyncio.Event()
     drivers: list[Driver] = []
 
     async with (
-        cluster(shards=2, workers=1, deadline=1.0) as running,
+        cluster(shards=2, workers=1, timeout=1.0) as running,
         running.another_driver() as driven,
     ):
         training = asyncio.create_task(

@@ -19,7 +19,7 @@ from paramserver.errors import NodeExists, NoNode
 from paramserver.peer.peer import Peer
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
-from tests.support.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
+from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 
 BASE = "/local/1"
 JUNK = (b"", b"\xff\xfe", b"[1, 2]", b'{"value": 1}', b"{" * 10_000, b"x" * LARGEST_VALUE)
@@ -110,7 +110,7 @@ async def test_training_goes_on_while_the_map_is_spoilt(
         def with_value(value: object) -> bytes:
             return json.dumps({**document, "value": value}).encode()
 
-        gone = {"name": "r", "attempt": 1, "chain": [9], "epoch": 1}
+        gone = {"name": "r", "attempt": 1, "chain": [9], "chain_version": 1}
         for data, why in [
             (b"", "no JSON: Expecting value"),
             (b"[1]", "no JSON object"),

@@ -12,9 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from faults.proxy import Proxy
 
-from kernels.open import open_optimizers
 from paramserver import Optimizer
 from paramserver.base.identity import new_identity
 from paramserver.client.capture import CaptureClient
@@ -24,7 +22,9 @@ from paramserver.errors import RequestFailed, UnknownTable
 from paramserver.peer.peer import Peer
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.cluster import CreateTable
-from tests.support.cluster import SECRET, cluster
+from paramserver_kernels.open import open_optimizers
+from tests.harness.cluster import SECRET, cluster
+from tests.harness.faults.proxy import Proxy
 
 ADD = Optimizer(learning_rate=1.0)
 """With learning rate 1 a push takes the gradient from the weights."""
@@ -57,7 +57,7 @@ class Whole(Client):
     async def open(self, name: str) -> CaptureClient:
         entry = await self._find(name)
         return CaptureClient(
-            self._links, self._maps, name, entry.attempt, self._me, deadline=self._deadline
+            self._links, self._maps, name, entry.attempt, self._me, timeout=self._timeout
         )
 
     async def create_empty(self, name: str) -> None:
@@ -67,13 +67,13 @@ class Whole(Client):
 
 def shard(**keys: Any) -> Peer:
     """Return a peer that hosts the coordinator, leads, and holds slices."""
-    config = PeerConfig(cluster=ClusterConfig(deadline=4.0, **keys))
+    config = PeerConfig(cluster=ClusterConfig(timeout=4.0, **keys))
     engine = partial(open_optimizers, "numpy")
     return Peer(config, new_identity("shard"), SECRET, shard=True, open_optimizers=engine)
 
 
 @contextlib.asynccontextmanager
-async def away(deadline: float) -> AsyncIterator[tuple[Whole, Way]]:
+async def away(timeout: float) -> AsyncIterator[tuple[Whole, Way]]:
     """Run a shard that can be reached on one way only, and a client there."""
     async with shard(advertise=ADVERTISED).running() as peer:
         port = peer.address.rpartition(":")[2]
@@ -81,7 +81,7 @@ async def away(deadline: float) -> AsyncIterator[tuple[Whole, Way]]:
         address = await way.start()
         try:
             async with reach(
-                Whole, [address], cluster="local", secret=SECRET, deadline=deadline
+                Whole, [address], cluster="local", secret=SECRET, timeout=timeout
             ) as client:
                 yield client, way
         finally:
@@ -100,9 +100,9 @@ async def calls_of(client: Whole) -> dict[str, Callable[[], Awaitable[Any]]]:
     return {
         "push": lambda: table.push(ONES),
         "pull": table.pull,
-        "initialise": lambda: empty.initialise(ONES),
+        "initialize": lambda: empty.initialize(ONES),
         "capture": lambda: whole.capture(None, patience=5.0),
-        "restore": lambda: copy.restore(state, patience=client._deadline),
+        "restore": lambda: copy.restore(state, patience=client._timeout),
         "tables": client.tables,
         "open_table": lambda: client.open_table("t"),
         "create_table": lambda: client.create_table("new", ONES),
@@ -153,7 +153,7 @@ async def test_a_client_outlives_the_peer_that_it_first_connected_to() -> None:
     async with cluster(shards=2) as running:
         way = Proxy(running.host.address)
         addresses = [await way.start()]
-        async with reach(Client, addresses, cluster="local", secret=SECRET, deadline=5.0) as client:
+        async with reach(Client, addresses, cluster="local", secret=SECRET, timeout=5.0) as client:
             table = await client.create_table("t", ONES, optimizer=ADD)
             await way.close()
             await table.push(ONES)
@@ -168,10 +168,10 @@ async def test_a_dropped_table_frees_its_memory_and_is_unknown_to_all() -> None:
     async with (
         cluster(shards=2) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=5.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=5.0
         ) as client,
         reach(
-            Client, [running.peers[1].address], cluster="local", secret=SECRET, deadline=5.0
+            Client, [running.peers[1].address], cluster="local", secret=SECRET, timeout=5.0
         ) as other,
     ):
         mine = await client.create_table("t", ONES, optimizer=ADD)
@@ -203,7 +203,7 @@ async def test_a_dropped_table_frees_its_memory_and_is_unknown_to_all() -> None:
 async def test_a_client_goes_on_with_a_server_that_was_started_anew() -> None:
     async with shard().running() as first:
         port = int(first.address.rpartition(":")[2])
-        clients = reach(Client, [first.address], cluster="local", secret=SECRET, deadline=5.0)
+        clients = reach(Client, [first.address], cluster="local", secret=SECRET, timeout=5.0)
         client = await clients.__aenter__()
         table = await client.create_table("t", ONES, optimizer=ADD)
     async with shard(port=port).running():

@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from nodes.models.file import BEST_FILE, validation_of
-from tests.support.cluster import recipe_of, train
+from tests.harness.cluster import recipe_of, train
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
@@ -41,7 +41,7 @@ async def test_validation_is_the_same_on_any_workers_and_the_best_weights_are_ke
     for number, (shards, workers) in enumerate([(1, 1), (2, 3)]):
         recipe = recipe_of(
             train__epochs=6,
-            train__parts=3,
+            train__microbatches=3,
             train__learning_rate=0.5,
             data__validation=0.3,
             early_stopping={"metric": "accuracy"},

@@ -25,7 +25,7 @@ from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.messages.vectors import Compute
 from paramserver.wire.registry import encode
 from tests.cluster.test_replication import is_whole, start_shard
-from tests.support.cluster import SECRET, cluster, until
+from tests.harness.cluster import SECRET, cluster, until
 
 SIZE = 50_000
 PLAIN = Optimizer(name="sgd", learning_rate=1.0)
@@ -42,7 +42,7 @@ async def test_a_program_computes_with_vectors_that_stay_on_the_shards(
     async with (
         cluster(shards=2, replicas=2) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=10.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=10.0
         ) as client,
     ):
         table = await client.create_table("t", a, optimizer=PLAIN)
@@ -73,7 +73,7 @@ async def test_the_program_that_opens_vectors_last_has_them() -> None:
     async with (
         cluster(shards=1) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=10.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=10.0
         ) as client,
     ):
         table = await client.create_table("t", np.ones(SIZE, np.float32))
@@ -89,7 +89,7 @@ async def test_vectors_outlive_the_death_of_shards_and_each_request_counts_once(
     async with (
         cluster(replicas=2) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=20.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=20.0
         ) as client,
     ):
         shards = [await start_shard(running, f"shard-{at}") for at in range(3)]
@@ -139,7 +139,7 @@ async def test_an_operation_takes_some_hundred_bytes_whatever_the_size(
     async with (
         cluster(shards=1) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=20.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=20.0
         ) as client,
     ):
         for megabytes in (1, 100):
@@ -186,14 +186,14 @@ def quadratic_slope(x: Doubles) -> Doubles:
         (quadratic, quadratic_slope, ConjugateGradient(20), 20),
     ],
 )
-async def test_the_minimiser_is_that_of_scipy(
+async def test_the_minimizer_is_that_of_scipy(
     function: Callable[[Doubles], float], slope: Any, method: Method, size: int
 ) -> None:
     wanted = minimize(function, np.zeros(size), jac=slope, method="L-BFGS-B", tol=1e-14).x
     async with (
         cluster(shards=2, replicas=2) as running,
         reach(
-            Client, [running.host.address], cluster="local", secret=SECRET, deadline=10.0
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=10.0
         ) as client,
     ):
         table = await client.create_table("t", np.zeros(size, np.float32))

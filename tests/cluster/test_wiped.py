@@ -9,15 +9,15 @@ from pathlib import Path
 
 import numpy as np
 
-from kernels.open import open_optimizers
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, reach
 from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.coordination.store.interface import ANY, CoordinationStore, Delete
 from paramserver.peer.peer import Peer
+from paramserver_kernels.open import open_optimizers
 from tests.cluster.test_strange_documents import BASE, Training, meeting, stranger, value_of
-from tests.support.cluster import SECRET, cluster, until
+from tests.harness.cluster import SECRET, cluster, until
 
 __all__ = ["meeting"]
 
@@ -38,7 +38,7 @@ async def test_a_run_goes_on_and_tables_can_be_made_after_the_coordinator_was_wi
         await training.goes_on()
         known = running.host.view.map
         address = running.peers[0].address
-        async with reach(Client, [address], cluster="local", secret=SECRET, deadline=8.0) as client:
+        async with reach(Client, [address], cluster="local", secret=SECRET, timeout=8.0) as client:
             await wipe(store)
             table = await client.create_table("made-then", TWO)
             assert (await table.pull() == 2).all()
@@ -70,7 +70,7 @@ async def test_a_newcomer_that_leads_learns_the_map_before_it_writes_one() -> No
     async with cluster(shards=1) as running, stranger(running.host) as store:
         (shard,) = running.peers
         async with reach(
-            Client, [shard.address], cluster="local", secret=SECRET, deadline=8.0
+            Client, [shard.address], cluster="local", secret=SECRET, timeout=8.0
         ) as client:
             first = await client.create_table("first", TWO)
             await until(lambda: running.host.view.map == shard.view.map)
@@ -84,7 +84,7 @@ async def test_a_newcomer_that_leads_learns_the_map_before_it_writes_one() -> No
 async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follows_it_again() -> (
     None
 ):
-    config = PeerConfig(cluster=ClusterConfig(deadline=4.0))
+    config = PeerConfig(cluster=ClusterConfig(timeout=4.0))
     engine = partial(open_optimizers, "numpy")
     host = Peer(config, new_identity("host"), SECRET, shard=True, open_optimizers=engine)
     async with host.running():
@@ -101,7 +101,7 @@ async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follow
         member.view.offer(ClusterMap(serial=later))
         async with (
             member.running(),
-            reach(Client, [host.address], cluster="local", secret=SECRET, deadline=8.0) as client,
+            reach(Client, [host.address], cluster="local", secret=SECRET, timeout=8.0) as client,
         ):
             await until(lambda: host.view.map.serial >= later)
             table = await client.create_table("t", np.zeros(10_000, np.float32))
@@ -113,14 +113,14 @@ async def test_tables_outlive_a_restart_of_the_peer_that_hosts_the_coordinator()
     engine = partial(open_optimizers, "numpy")
 
     def peer(name: str, port: int = 0, join: str | None = None) -> Peer:
-        config = PeerConfig(cluster=ClusterConfig(deadline=4.0, port=port))
+        config = PeerConfig(cluster=ClusterConfig(timeout=4.0, port=port))
         shard = join is not None
         return Peer(
             config, new_identity(name), SECRET, shard=shard, join=join, open_optimizers=engine
         )
 
     def client(host: Peer) -> contextlib.AbstractAsyncContextManager[Client]:
-        return reach(Client, [host.address], cluster="local", secret=SECRET, deadline=8.0)
+        return reach(Client, [host.address], cluster="local", secret=SECRET, timeout=8.0)
 
     async with contextlib.AsyncExitStack() as members:
         async with peer("host").running() as host:

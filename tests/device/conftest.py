@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from kernels.device.choice import choose
-from kernels.device.discovery import devices
-from kernels.open import Engine, open_engine
-from kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.open import Engine, open_engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
 
 # A part of what a device's description says of its software, to test no others.
 ONLY = os.environ.get("TEST_DEVICES", "")

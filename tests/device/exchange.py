@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from kernels.open import Array, Engine
+from paramserver_kernels.open import Array, Engine
 
 
 def put(engine: Engine, host: np.ndarray) -> Array:
@@ -22,7 +22,7 @@ def get(engine: Engine, array: Array) -> np.ndarray:
 
 
 def batch_sums(engine: Engine, shape: tuple[int, ...]) -> Array:
-    """Return the scratch of a batch normalisation of x with this shape."""
+    """Return the scratch of a batch normalization of x with this shape."""
     return engine.empty((2, *shape[:2]) if math.prod(shape[2:]) > 1 else (0,))
 
 

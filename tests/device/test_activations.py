@@ -3,11 +3,11 @@ import math
 import numpy as np
 import pytest
 
-from kernels.engine.activations import ACTIVATIONS
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.ops import activations
-from kernels.ops.activations import activate, activate_gradient, gelu, gelu_gradient
+from paramserver_kernels.engine.activations import ACTIVATIONS
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops import activations
+from paramserver_kernels.ops.activations import activate, activate_gradient, gelu, gelu_gradient
 from tests.device.exchange import get, normal, put
 from tests.device.gradients import assert_gradient
 

@@ -3,10 +3,10 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from kernels.errors import KernelError
-from kernels.open import Array, Engine
-from kernels.ops.attention import attention, attention_gradient, attention_kept
-from kernels.reference.float64 import Float64Engine, plain
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.ops.attention import attention, attention_gradient, attention_kept
+from paramserver_kernels.reference.float64 import Float64Engine, plain
 from tests.device.exchange import get, normal, put
 from tests.device.gradients import assert_gradient
 

@@ -5,16 +5,16 @@ import itertools
 import numpy as np
 import pytest
 
-from kernels.open import Engine
-from kernels.ops.boltzmann import binarise, pseudo_likelihood
-from kernels.ops.random import stream
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops.boltzmann import binarize, pseudo_likelihood
+from paramserver_kernels.ops.random import stream
 from tests.device.exchange import get, normal, put
 
 
 def test_elements_become_bits(engine: Engine) -> None:
     values = np.array([0, 1e-7, 0.5, 0.5000001, 1, 3, -2, np.nan, np.inf], np.float32)
     array = put(engine, values)
-    binarise(engine, array, array)
+    binarize(engine, array, array)
     np.testing.assert_array_equal(get(engine, array), [0, 0, 0, 1, 1, 1, 0, np.nan, np.nan])
 
 

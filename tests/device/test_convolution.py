@@ -1,12 +1,12 @@
 import numpy as np
 import pytest
 
-from kernels.engine.epilogue import Epilogue
-from kernels.engine.window import Window
-from kernels.errors import DeviceError, KernelError
-from kernels.open import Engine
-from kernels.opencl.engine import OpenCLEngine
-from kernels.reference import products as reference
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.window import Window
+from paramserver_kernels.errors import DeviceError, KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.reference import products as reference
 from tests.device.exchange import get, normal, put
 
 Shape = tuple[int, int, int, int]

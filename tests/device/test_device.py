@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from kernels.device import device as opened
-from kernels.engine.epilogue import Epilogue
-from kernels.engine.interface import Array
-from kernels.opencl.engine import OpenCLEngine
-from kernels.ops import vectors
+from paramserver_kernels.device import device as opened
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.ops import vectors
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def test_an_idle_device_does_small_work_inline_and_large_work_by_threads(
     inline: OpenCLEngine,
 ) -> None:
     device = inline.device
-    few, many = 1000.0, 10 * opened.LONGEST_INLINE
+    few, many = 1000.0, 10 * opened.MAX_INLINE
     assert device.is_small(few)
     assert not device.is_small(many)
     assert device.queue_for(True) is device.inline
@@ -43,12 +43,12 @@ def test_an_idle_device_does_small_work_inline_and_large_work_by_threads(
 def test_more_kernels_are_small_with_more_work(inline: OpenCLEngine) -> None:
     device = inline.device
     units = device.info.compute_units
-    worth = opened.WAKING / (1 - 1 / units) if units > 1 else opened.LONGEST_INLINE
+    worth = opened.WAKING / (1 - 1 / units) if units > 1 else opened.MAX_INLINE
     assert device.is_small(0.9 * worth)
     if units > 1:
         assert not device.is_small(1.1 * worth)
         assert device.is_small(1.9 * worth, kernels=2)
-    assert not device.is_small(1.1 * opened.LONGEST_INLINE, kernels=1000)
+    assert not device.is_small(1.1 * opened.MAX_INLINE, kernels=1000)
 
 
 def test_what_goes_to_both_is_done_in_order(inline: OpenCLEngine) -> None:

@@ -1,9 +1,9 @@
 import numpy as np
 import pytest
 
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.ops.embedding import (
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops.embedding import (
     embedding,
     embedding_gradient,
     embedding_gradient_reference,

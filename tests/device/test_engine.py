@@ -6,12 +6,12 @@ import numpy as np
 import pyopencl as cl
 import pytest
 
-from kernels.engine.epilogue import Epilogue
-from kernels.engine.optimizer import OptimizerSpec
-from kernels.errors import DeviceError, KernelError
-from kernels.open import Array, Engine
-from kernels.opencl.engine import OpenCLEngine
-from kernels.ops import losses, random, reductions, vectors
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.optimizer import OptimizerSpec
+from paramserver_kernels.errors import DeviceError, KernelError
+from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.ops import losses, random, reductions, vectors
 from tests.device.exchange import get, normal, put
 
 
@@ -116,8 +116,8 @@ def test_waits_are_counted(engine: Engine) -> None:
 
 
 def test_arrays_of_another_engine_are_refused(opencl: OpenCLEngine) -> None:
-    from kernels.device.discovery import numpy_device
-    from kernels.reference.engine import NumpyEngine
+    from paramserver_kernels.device.discovery import numpy_device
+    from paramserver_kernels.reference.engine import NumpyEngine
 
     other = NumpyEngine(numpy_device())
     mine, foreign = opencl.empty((2, 2)), other.empty((2, 2))

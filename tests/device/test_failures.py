@@ -4,11 +4,11 @@ import numpy as np
 import pyopencl as cl
 import pytest
 
-from kernels.engine.device_info import POCL
-from kernels.errors import DeviceError
-from kernels.open import Engine, open_engine
-from kernels.opencl.engine import OpenCLEngine
-from kernels.ops.vectors import fill
+from paramserver_kernels.engine.device_info import POCL
+from paramserver_kernels.errors import DeviceError
+from paramserver_kernels.open import Engine, open_engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.ops.vectors import fill
 from tests.device.exchange import get
 
 MEBIBYTE = 1 << 20

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from kernels.errors import DeviceError, KernelError
-from kernels.open import Array, Engine
-from kernels.opencl.engine import OpenCLEngine
-from kernels.ops import vectors
+from paramserver_kernels.errors import DeviceError, KernelError
+from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.ops import vectors
 from tests.device.exchange import get, normal
 
 

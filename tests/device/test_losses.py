@@ -5,9 +5,9 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.ops import losses
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops import losses
 from tests.device.exchange import get, normal, put
 
 NAMES = [

@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
 
-from kernels.errors import KernelError
-from kernels.open import Array, Engine
-from kernels.ops.lstm import LstmWeights, lstm, lstm_gradient, lstm_kept, lstm_scratch
-from kernels.reference.float64 import Float64Engine, plain
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.ops.lstm import LstmWeights, lstm, lstm_gradient, lstm_kept, lstm_scratch
+from paramserver_kernels.reference.float64 import Float64Engine, plain
 from tests.device.exchange import get, normal, put
 from tests.device.gradients import assert_gradient
 

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.ops.max_norm import max_norm, max_norm_gradient
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops.max_norm import max_norm, max_norm_gradient
 from tests.device.exchange import get, normal, put
 
 

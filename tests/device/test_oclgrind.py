@@ -2,9 +2,9 @@
 
 import pytest
 
-from kernels.device.choice import choose
-from kernels.device.device import OpenDevice
-from kernels.device.discovery import devices
+from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.device import OpenDevice
+from paramserver_kernels.device.discovery import devices
 
 FAULTY = """
 __kernel void past_the_end(__global float *a) { a[get_global_id(0)] = 1; }

@@ -6,11 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kernels.device.discovery import devices
-from kernels.engine.window import Window
-from kernels.open import Array, Engine
-from kernels.opencl.engine import OpenCLEngine
-from kernels.ops import (
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.engine.window import Window
+from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.ops import (
     activations,
     attention,
     batch_norm,
@@ -68,7 +68,7 @@ def run_rows(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     return found
 
 
-def run_normalise(engine: Engine, make: Callable[..., Array]) -> list[Array]:
+def run_normalize(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     found = []
     for shape in (SHAPE, PLANES):
         x, channels = put(engine, normal(1, *shape)), shape[1]
@@ -165,7 +165,7 @@ def run_lstm(engine: Engine, make: Callable[..., Array]) -> list[Array]:
 @pytest.mark.parametrize(
     "family",
     [
-        *(run_losses, run_rows, run_normalise, run_random, run_reductions, run_sequences),
+        *(run_losses, run_rows, run_normalize, run_random, run_reductions, run_sequences),
         *(pytest.param(family, marks=pytest.mark.heavy) for family in (run_images, run_lstm)),
     ],
 )

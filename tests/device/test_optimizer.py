@@ -1,13 +1,19 @@
 import numpy as np
 import pytest
 
-from kernels import optimizer as optimizers
-from kernels.engine.magnitude import BOUND
-from kernels.errors import KernelError, NotFinite
-from kernels.open import Engine
-from kernels.opencl.engine import OpenCLEngine
-from kernels.optimizer import OPTIMIZERS, OptimizerRunner, OptimizerSpec, Update, state_count
-from kernels.reference.optimizer import ReferenceOptimizer
+from paramserver_kernels import optimizer as optimizers
+from paramserver_kernels.engine.magnitude import BOUND
+from paramserver_kernels.errors import KernelError, NotFinite
+from paramserver_kernels.open import Engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.optimizer import (
+    OPTIMIZERS,
+    OptimizerRunner,
+    OptimizerSpec,
+    Update,
+    state_count,
+)
+from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 from tests.device.exchange import normal
 
 RATE, SCALE = 0.05, 0.25

@@ -3,11 +3,11 @@ from functools import partial
 import numpy as np
 import pytest
 
-from kernels.engine.activations import activation
-from kernels.engine.window import Window
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.ops.pooling import (
+from paramserver_kernels.engine.activations import activation
+from paramserver_kernels.engine.window import Window
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops.pooling import (
     Pooling,
     max_pool_gradient_reference,
     max_pool_reference,

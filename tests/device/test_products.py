@@ -3,12 +3,12 @@ import itertools
 import numpy as np
 import pytest
 
-from kernels.engine.activations import ACTIVATIONS
-from kernels.engine.epilogue import Epilogue
-from kernels.errors import KernelError
-from kernels.open import Engine, Form
-from kernels.opencl.engine import OpenCLEngine
-from kernels.reference import products as reference
+from paramserver_kernels.engine.activations import ACTIVATIONS
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine, Form
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.reference import products as reference
 from tests.device.exchange import get, normal, put
 
 FORMS: tuple[Form, ...] = ("nn", "tn", "nt")

@@ -6,8 +6,8 @@ from pathlib import Path
 import pyopencl as cl
 import pytest
 
-from kernels.device import programs
-from kernels.device.discovery import found_devices
+from paramserver_kernels.device import programs
+from paramserver_kernels.device.discovery import found_devices
 from tests.device.conftest import FOUND
 
 TEXT = "__kernel void nothing(__global float *x) { x[0] = 0; }"

@@ -7,11 +7,11 @@ from functools import partial
 import numpy as np
 import pytest
 
-from kernels.engine.philox import philox4x32
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.ops import random
-from kernels.reference.float64 import Float64Engine
+from paramserver_kernels.engine.philox import philox4x32
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops import random
+from paramserver_kernels.reference.float64 import Float64Engine
 from tests.device.exchange import get, normal, put
 
 SEED = 0xFEDCBA9876543210

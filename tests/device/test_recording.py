@@ -5,11 +5,11 @@ import gc
 import numpy as np
 import pytest
 
-from kernels.engine.epilogue import Epilogue
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.ops import reductions, vectors
-from kernels.reference import products as reference
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops import reductions, vectors
+from paramserver_kernels.reference import products as reference
 from tests.device.exchange import get, normal, put
 
 

@@ -1,11 +1,11 @@
 import numpy as np
 import pytest
 
-from kernels.device.discovery import numpy_device
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.ops import reductions
-from kernels.reference.engine import NumpyEngine
+from paramserver_kernels.device.discovery import numpy_device
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops import reductions
+from paramserver_kernels.reference.engine import NumpyEngine
 from tests.device.exchange import get, normal, put
 
 

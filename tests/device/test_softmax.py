@@ -1,9 +1,9 @@
 import numpy as np
 import pytest
 
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.ops.activations import softmax, softmax_reference
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.ops.activations import softmax, softmax_reference
 from tests.device.exchange import get, normal, put
 
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kernels.device.device import OpenDevice
-from kernels.engine.epilogue import Epilogue
-from kernels.open import Form
-from kernels.opencl import tuning
-from kernels.opencl.engine import OpenCLEngine
-from kernels.opencl.gemm import Gemm
-from kernels.opencl.tiling import CLASSES, Choice
+from paramserver_kernels.device.device import OpenDevice
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.open import Form
+from paramserver_kernels.opencl import tuning
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.opencl.gemm import Gemm
+from paramserver_kernels.opencl.tiling import CLASSES, Choice
 from tests.device.exchange import get, normal, put
 
 pytestmark = pytest.mark.heavy

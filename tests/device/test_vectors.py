@@ -4,14 +4,14 @@ import numpy as np
 import pyopencl as cl
 import pytest
 
-from kernels.device.discovery import numpy_device
-from kernels.engine.optimizer import OPTIMIZERS, OptimizerSpec, Update, state_count
-from kernels.errors import KernelError
-from kernels.open import Engine
-from kernels.opencl.engine import OpenCLEngine
-from kernels.ops import reductions, vectors
-from kernels.reference.engine import NumpyEngine
-from kernels.reference.optimizer import ReferenceOptimizer
+from paramserver_kernels.device.discovery import numpy_device
+from paramserver_kernels.engine.optimizer import OPTIMIZERS, OptimizerSpec, Update, state_count
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.ops import reductions, vectors
+from paramserver_kernels.reference.engine import NumpyEngine
+from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 from tests.device.exchange import get, normal, put
 
 SIZES = [1, 17, 255, 4097, 70001]

@@ -6,11 +6,11 @@ from typing import Any, get_args
 import numpy as np
 import pytest
 
-from kernels.errors import KernelError
-from kernels.open import Array, Engine
-from kernels.ops import vectors, vertices
-from kernels.ops.vertices import Combination
-from kernels.reference.float64 import Float64Engine, plain
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.ops import vectors, vertices
+from paramserver_kernels.ops.vertices import Combination
+from paramserver_kernels.reference.float64 import Float64Engine, plain
 from tests.device.exchange import get, normal, put
 from tests.device.gradients import assert_gradient
 

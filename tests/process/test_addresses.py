@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process import Running, run
+from tests.harness.process import Running, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

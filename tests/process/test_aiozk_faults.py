@@ -8,10 +8,10 @@ from pathlib import Path
 from subprocess import run
 
 import pytest
-from faults.clients import SessionClient
-from faults.scenarios import SCENARIOS, Stage, play
 
-from tests.support.process import ROOT, environment
+from tests.harness.faults.clients import SessionClient
+from tests.harness.faults.scenarios import SCENARIOS, Stage, play
+from tests.harness.process import ROOT, environment
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda one: one.__name__)
@@ -25,7 +25,7 @@ async def test_the_session_stands_it(
 def test_the_script_tells_what_becomes_of_both(tmp_path: Path) -> None:
     path = f"{ROOT}:{ROOT / 'scripts'}"
     done = run(
-        [sys.executable, "-m", "faults", "failed-transaction"],
+        [sys.executable, "-m", "tests.harness.faults", "failed-transaction"],
         cwd=tmp_path,
         env=environment(PYTHONPATH=path),
         capture_output=True,

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 import xxhash
 
-from kernels.device.discovery import devices
-from tests.support.process import ROOT, Running, run
+from paramserver_kernels.device.discovery import devices
+from tests.harness.process import ROOT, Running, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -175,7 +175,7 @@ def test_nobody_at_the_address_is_said_so(tmp_path: Path) -> None:
         nobody.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{nobody.getsockname()[1]}"
         line = fails(
-            *(3, "start", "--join", address, "--device", "numpy", "--set", "cluster.deadline=2"),
+            *(3, "start", "--join", address, "--device", "numpy", "--set", "cluster.timeout=2"),
             cwd=tmp_path,
         )
     assert address in line

@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 
 import pytest
+
 from benchmarks.harness.busy import at_rest
 from benchmarks.harness.choosing import counts
 from benchmarks.harness.comparing import compare
@@ -21,9 +22,8 @@ from benchmarks.harness.printing import Sheet
 from benchmarks.harness.processes import side
 from benchmarks.harness.rows import Case, Ready, Taken, compared
 from benchmarks.harness.suite import Settings
-
 from paramserver.errors import NotReady, ParamserverError
-from tests.support.process import ROOT, Running, environment, run
+from tests.harness.process import ROOT, Running, environment, run
 
 SCRIPTS = ROOT / "scripts"
 FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}

@@ -15,10 +15,10 @@ import pytest
 from nodes.models.file import unpack
 from nodes.recipe.loading import load_recipe
 from paramserver.checkpoint.files import load_latest
-from tests.support.cluster import train_alone
-from tests.support.process import UNHURRIED, Running, gone, run
+from tests.harness.cluster import train_alone
+from tests.harness.process import UNHURRIED, Running, gone, run
 
-DIGITS = ["train", "digits", "--json", "--set", "train.parts=4"]
+DIGITS = ["train", "digits", "--json", "--set", "train.microbatches=4"]
 TOPOLOGIES = (
     ["--peers", "1"],
     ["--peers", "3"],
@@ -74,7 +74,7 @@ def test_a_run_killed_and_resumed_elsewhere_ends_with_the_same_bits(
 
 
 @pytest.mark.long
-@pytest.mark.deadline(900)
+@pytest.mark.timeout(900)
 def test_twenty_kills_at_random_moments(tmp_path: Path, seed: int) -> None:
     survive(tmp_path, seed, kills=20, epochs=300, longest=1.0)
 

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from kernels.device import trial
-from kernels.device.choice import choose
-from kernels.device.discovery import devices
-from kernels.device.target_cpu import LEVELS, own_level
-from kernels.engine.device_info import POCL, DeviceInfo
-from kernels.errors import DeviceError
-from tests.support.process import run
+from paramserver_kernels.device import trial
+from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.device.target_cpu import LEVELS, own_level
+from paramserver_kernels.engine.device_info import POCL, DeviceInfo
+from paramserver_kernels.errors import DeviceError
+from tests.harness.process import run
 
-UNKNOWN_CPU = str(Path(__file__).parents[1] / "support" / "unknown_cpu")
+UNKNOWN_CPU = str(Path(__file__).parents[1] / "harness" / "unknown_cpu")
 PIP_POCL = next((info for info in devices() if "PoCL 3.0-rc2" in info.software), None)
 OWN = own_level()
 
@@ -71,9 +71,9 @@ def test_no_device_is_one_line_and_code_3(tmp_path: Path) -> None:
 
 TRY = """
 import sys
-from kernels.device.choice import choose
-from kernels.device.discovery import devices
-from kernels.device.trial import compute
+from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.device.trial import compute
 info = next(one for one in devices(sys.argv[1]) if "PoCL 3.0-rc2" in one.software)
 print(info.target, compute(info))
 """
@@ -167,7 +167,7 @@ def test_a_driver_that_ends_every_search_for_devices_ends_no_run_without_a_word(
     trial.check_drivers(pytest.fail)  # costs nothing any more
 
 
-def test_a_driver_that_hangs_is_ended_at_the_deadline(
+def test_a_driver_that_hangs_is_ended_at_the_timeout(
     cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trial, "WITHIN", 8.0)

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from kernels.device.discovery import devices, pip_has_no_cpu_device
 from paramserver.doctor.checks import devices as examining
 from paramserver.doctor.checks import network
 from paramserver.doctor.findings import Findings
 from paramserver.doctor.trial_process import started
 from paramserver.errors import NotReady
-from tests.support.process import ROOT, Running, gone, run
+from paramserver_kernels.device.discovery import devices, pip_has_no_cpu_device
+from tests.harness.process import ROOT, Running, gone, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -160,7 +160,7 @@ async def test_a_child_that_does_not_leave_is_killed(
 ) -> None:
     text = "import threading\nprint('{}', flush=True)\nthreading.Event().wait()\n"
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "stays", text))
-    async with started("stays", deadline=10.0) as trial:
+    async with started("stays", timeout=10.0) as trial:
         assert await trial.receive() == {}
         pid = trial.pid
     assert gone([pid], 0.0) == []

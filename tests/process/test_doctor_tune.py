@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kernels.device.discovery import numpy_device
 from paramserver.doctor.checks import tune
-from tests.support.process import ROOT, run
+from paramserver_kernels.device.discovery import numpy_device
+from tests.harness.process import ROOT, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

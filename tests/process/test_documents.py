@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from zookeeper_server.server import LocalEnsemble
 
-from tests.support.process import ROOT, Running, environment, run
+from tests.harness.process import ROOT, Running, environment, run
+from tests.harness.zookeeper.server import LocalEnsemble
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -112,7 +112,7 @@ def test_a_service_starts_as_the_document_says(tmp_path: Path) -> None:
         words = line.replace("%l-%i", "b-1").replace("/etc/paramserver/peer.toml", "own.toml")
         own = tmp_path / "own.toml"
         own.write_text('[cluster]\nname = "lab"\n[cluster.zookeeper]\naddress = "127.0.0.1:1"\n')
-        quick = ("--set", "cluster.deadline=0.5", "--set", "device.select=numpy")
+        quick = ("--set", "cluster.timeout=0.5", "--set", "device.select=numpy")
         done = run(module, *words.split(), *quick, cwd=tmp_path)
         assert done.returncode == 3, role
         assert "ZooKeeper 127.0.0.1:1" in done.stderr

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.process import ROOT, run
+from tests.harness.process import ROOT, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 def chaos(*arguments: str, folder: Path) -> list[dict[str, Any]]:
     """Have a trial in which every promise holds; return what it prints."""
     done = run(
-        "faults.chaos",
+        "tests.harness.faults.chaos",
         *arguments,
         "--json",
         cwd=folder,
@@ -32,9 +32,9 @@ def chaos(*arguments: str, folder: Path) -> list[dict[str, Any]]:
     ("fault", "pushes", "times"),
     [
         ("kill", 2_000, 5),
-        pytest.param("kill", 20_000, 20, marks=[pytest.mark.long, pytest.mark.deadline(900)]),
-        pytest.param("freeze", 2_000, 10, marks=[pytest.mark.long, pytest.mark.deadline(300)]),
-        pytest.param("cut", 2_000, 10, marks=[pytest.mark.long, pytest.mark.deadline(300)]),
+        pytest.param("kill", 20_000, 20, marks=[pytest.mark.long, pytest.mark.timeout(900)]),
+        pytest.param("freeze", 2_000, 10, marks=[pytest.mark.long, pytest.mark.timeout(300)]),
+        pytest.param("cut", 2_000, 10, marks=[pytest.mark.long, pytest.mark.timeout(300)]),
     ],
 )
 def test_no_push_is_lost_or_counts_twice(
@@ -50,14 +50,14 @@ def test_no_push_is_lost_or_counts_twice(
 
 
 @pytest.mark.long
-@pytest.mark.deadline(300)
+@pytest.mark.timeout(300)
 def test_pushes_go_on_soon_after_a_primary_died_or_froze(tmp_path: Path, seed: int) -> None:
     found = chaos("recovery", "--times", "3", "--seed", str(seed), folder=tmp_path)
     assert [one["times"] for one in found] == [3] * 4
 
 
 @pytest.mark.long
-@pytest.mark.deadline(300)
+@pytest.mark.timeout(300)
 def test_deaths_leave_nothing_behind_in_those_who_live(tmp_path: Path, seed: int) -> None:
     (found,) = chaos("soak", "--seconds", "90", "--seed", str(seed), folder=tmp_path)
     assert found["kills"] > 10

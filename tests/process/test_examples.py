@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process import ROOT, environment, run
-from tests.support.shard_thread import shard_thread
+from tests.harness.process import ROOT, environment, run
+from tests.harness.shard_thread import shard_thread
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 EXAMPLES = ROOT / "examples"
 
 
-def test_a_program_minimises_by_a_method_of_its_own(tmp_path: Path) -> None:
+def test_a_program_minimizes_by_a_method_of_its_own(tmp_path: Path) -> None:
     with shard_thread() as shard:
         done = subprocess.run(
             [sys.executable, EXAMPLES / "own_solver.py", shard.address],

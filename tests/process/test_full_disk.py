@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.disk import fill, small_disk
-from tests.support.process import ROOT, UNHURRIED, Running, environment
+from tests.harness.disk import fill, small_disk
+from tests.harness.process import ROOT, UNHURRIED, Running, environment
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -19,14 +19,14 @@ LOOP = """
 import os, random, signal, sys
 from pathlib import Path
 from paramserver.errors import NotReady
-from tests.support.disk import fill
-from tests.unit.checkpoint.test_files import clock_at, save
+from tests.harness.disk import fill
+from tests.unit.checkpoint.test_files import step_at, save
 
 parent, rounds, chance = Path(sys.argv[1]) / "checkpoints", int(sys.argv[2]), random.Random(sys.argv[3])
 STEPS = ("open", "os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.listdir")
 
 save(parent, 1, keep=1)
-clock, killed, full = 1, 0, 0
+step, killed, full = 1, 0, 0
 for number in range(rounds):
     kills = number % 2 == 1
     filler = fill(parent.parent, leave=400_000 if kills else chance.randrange(50_000))
@@ -43,19 +43,19 @@ for number in range(rounds):
         if kills:
             sys.addaudithook(hook)
         try:
-            save(parent, clock + 1, keep=1)
+            save(parent, step + 1, keep=1)
         except NotReady:
             os._exit(3)
         os._exit(0)
     _, status = os.waitpid(child, 0)
     killed += os.WIFSIGNALED(status)
     full += os.waitstatus_to_exitcode(status) == 3
-    found = clock_at(parent)
-    assert found in ((clock + 1,) if status == 0 else (clock, clock + 1)), (number, clock, found)
+    found = step_at(parent)
+    assert found in ((step + 1,) if status == 0 else (step, step + 1)), (number, step, found)
     filler.unlink()
-    clock = found + 1
-    save(parent, clock, keep=1)
-    assert clock_at(parent) == clock
+    step = found + 1
+    save(parent, step, keep=1)
+    assert step_at(parent) == step
 print(killed, full)
 """
 

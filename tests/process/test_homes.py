@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from kernels.device.discovery import devices
-from tests.support.process import environment
-from tests.support.stranger import FIRST, Stranger, stranger, unknown
+from paramserver_kernels.device.discovery import devices
+from tests.harness.process import environment
+from tests.harness.stranger import FIRST, Stranger, stranger, unknown
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -106,7 +106,9 @@ def machine() -> Iterator[Machine]:
 @pytest.mark.long
 def test_a_user_without_an_entry_has_a_device_and_trains(machine: Machine) -> None:
     user = stranger()
-    found = machine.run(user, READ_ONLY, "kernels.device")  # it builds a kernel of its own
+    found = machine.run(
+        user, READ_ONLY, "paramserver_kernels.device"
+    )  # it builds a kernel of its own
     assert found.returncode == 0, found.stderr
     machine.check_trained(machine.train(user, READ_ONLY, "--device=numpy"), user)
     assert {path.name for path in machine.temporary.iterdir()} == {f"paramserver-{user.uid}"}

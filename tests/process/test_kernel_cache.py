@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from kernels.device.discovery import devices
-from kernels.engine.device_info import POCL
-from tests.support.process import run
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.engine.device_info import POCL
+from tests.harness.process import run
 
 LD = """#!/bin/sh
 echo "$PPID" >>"$LINKED"

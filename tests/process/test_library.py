@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.support.process import Running, environment, gone
+from tests.harness.process import Running, environment, gone
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process import run
+from tests.harness.process import run
 
 COSINE = 'train.learning_rate={kind="cosine", start=0.0003, steps=235}'
 AGED = ["--set", COSINE, "--set", "train.warmup=20"]
-"""Added differences that are a few updates old need a lower rate than a mean of all parts does."""
+"""Added differences that are a few updates old need a lower rate than a mean of all microbatches does."""
 ADAGRAD = [
     *("--set", "train.optimizer=adagrad"),
     *("--set", "train.learning_rate=0.02"),
@@ -34,7 +34,7 @@ def test_mnist_is_learnt_with_a_tenth_of_the_pushes(
 ) -> None:
     reached = []
     for seed in (0, 1, 2):
-        told = [f"mode={mode}", "train.period=10", f"seed={seed}"]
+        told = [f"mode={mode}", "train.local_steps=10", f"seed={seed}"]
         sets = [word for one in told for word in ("--set", one)]
         done = run(
             *("nodes", "train", "mnist", "--json", "--epochs", "5"),

@@ -15,7 +15,7 @@ from sklearn.datasets import load_digits
 
 import nodes
 from nodes.models.file import write_model
-from tests.support.process import environment, run
+from tests.harness.process import environment, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process import Running
+from tests.harness.process import Running
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -17,7 +17,7 @@ TIME = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 
 
 def test_a_peer_tells_what_happens_and_ends_with_its_cluster(tmp_path: Path) -> None:
-    quick = ("--set", "cluster.lost_after=3", "--set", "device.select=numpy")
+    quick = ("--set", "cluster.recovery_timeout=3", "--set", "device.select=numpy")
     with Running("paramserver", "start", "--embedded", *quick, cwd=tmp_path) as host:
         host.wait_until(lambda: "serves at" in host.said)
         named = re.search(
@@ -53,7 +53,7 @@ def test_a_peer_tells_what_happens_and_ends_with_its_cluster(tmp_path: Path) -> 
 
 
 def test_a_peer_says_that_it_waits_for_the_coordinator(tmp_path: Path) -> None:
-    join = ("--join", "127.0.0.1:1", "--set", "cluster.deadline=1", "--roles", "none")
+    join = ("--join", "127.0.0.1:1", "--set", "cluster.timeout=1", "--roles", "none")
     with Running("paramserver", "start", *join, cwd=tmp_path) as peer:
         assert peer.process.wait(20) == 3
         first, last = peer.said.splitlines()

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.support.process import run
+from tests.harness.process import run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

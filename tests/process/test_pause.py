@@ -6,18 +6,18 @@ import time
 from pathlib import Path
 
 import pytest
-from faults.pause import PausedRun, What
 
 from nodes.models.file import unpack
 from nodes.recipe.loading import load_recipe
 from paramserver.checkpoint.files import load_latest
-from tests.support.cluster import train_alone
-from tests.support.process import RESTING, run
+from tests.harness.cluster import train_alone
+from tests.harness.faults.pause import PausedRun, What
+from tests.harness.process import RESTING, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
-DEADLINE = 1.0
-LOST_AFTER = 7.0
+TIMEOUT = 1.0
+RECOVERY_TIMEOUT = 7.0
 EPOCHS = 10_000
 """More than a test lets the run do."""
 SOON = 5.0
@@ -27,11 +27,13 @@ SOON = 5.0
 def freeze_and_thaw(
     folder: Path, what: What, consistency: str, seconds: float, zookeeper: str | None = None
 ) -> None:
-    """Freeze a part of a run for so long; see that all workers come back, and that nothing is lost."""
+    """Freeze a microbatch of a run for so long; see that all workers come back, and that nothing is lost."""
     # Only the time in which others could have come back counts against a run.
-    patience = ("--set", f"cluster.lost_after={LOST_AFTER}") if what == "everything" else ()
+    patience = (
+        ("--set", f"cluster.recovery_timeout={RECOVERY_TIMEOUT}") if what == "everything" else ()
+    )
     with PausedRun(
-        folder, consistency, zookeeper, epochs=EPOCHS, deadline=DEADLINE, options=patience
+        folder, consistency, zookeeper, epochs=EPOCHS, timeout=TIMEOUT, options=patience
     ) as paused:
         paused.freeze(what)
         time.sleep(seconds)  # how long they are frozen is what is tried
@@ -57,26 +59,26 @@ def test_everybody_is_back_soon_after_the_thaw(
     monkeypatch.setenv("PYTHONPATH", RESTING)
     if consistency != "bsp":  # whose weights are compared
         monkeypatch.setenv("PARAMSERVER_DEVICE__SELECT", "numpy")
-    freeze_and_thaw(tmp_path, what, consistency, 2 * DEADLINE)
+    freeze_and_thaw(tmp_path, what, consistency, 2 * TIMEOUT)
 
 
 EVERY = [
     pytest.param(what, consistency, seconds, marks=pytest.mark.long)
     for what in ("everything", "scheduler", "worker")
     for consistency in ("bsp", "ssp", "asp")
-    for seconds in (0.5 * DEADLINE, 8 * DEADLINE)
+    for seconds in (0.5 * TIMEOUT, 8 * TIMEOUT)
 ]
 
 
 @pytest.mark.parametrize(("what", "consistency", "seconds"), EVERY)
-def test_any_part_may_freeze_for_any_time(
+def test_any_microbatch_may_freeze_for_any_time(
     tmp_path: Path, what: What, consistency: str, seconds: float
 ) -> None:
     freeze_and_thaw(tmp_path, what, consistency, seconds)
 
 
 @pytest.mark.parametrize(("what", "consistency", "seconds"), EVERY)
-def test_any_part_may_freeze_for_any_time_while_sessions_end_at_a_zookeeper(
+def test_any_microbatch_may_freeze_for_any_time_while_sessions_end_at_a_zookeeper(
     tmp_path: Path, zookeeper: str, what: What, consistency: str, seconds: float
 ) -> None:
     freeze_and_thaw(tmp_path, what, consistency, seconds, f"{zookeeper}/{tmp_path.name}")
@@ -84,7 +86,7 @@ def test_any_part_may_freeze_for_any_time_while_sessions_end_at_a_zookeeper(
 
 @pytest.mark.long
 def test_a_run_without_workers_is_saved_when_it_is_told_to_end(tmp_path: Path) -> None:
-    with PausedRun(tmp_path, "bsp", epochs=EPOCHS, deadline=DEADLINE) as paused:
+    with PausedRun(tmp_path, "bsp", epochs=EPOCHS, timeout=TIMEOUT) as paused:
         paused.freeze("workers")
         paused.wait_until(lambda: paused.said.count("lost worker-") == 2)
         asked = run("paramserver", "checkpoint", cwd=tmp_path)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process import UNHURRIED, Running, environment, gone
+from tests.harness.process import UNHURRIED, Running, environment, gone
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -170,7 +170,7 @@ ENDLESS = ("nodes", "train", "digits", "--epochs", "100000", "--output", "out")
 
 
 def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
-    arguments = [*ENDLESS, "--shards", "1", "--workers", "2", "--set", "cluster.deadline=5"]
+    arguments = [*ENDLESS, "--shards", "1", "--workers", "2", "--set", "cluster.timeout=5"]
     with InTerminal(*arguments, cwd=tmp_path, columns=120) as running:
         running.wait_until(lambda: re.search(r"rate 0.0\d  2 workers", running.said) is not None)
         running.wait_until(lambda: "\nepoch 1/100000  step 45  loss " in running.said)

@@ -8,12 +8,12 @@ import signal
 from pathlib import Path
 
 import pytest
-from faults.training import Training, play
 
-from tests.support.process import UNHURRIED, Running, run
+from tests.harness.faults.training import Training, play
+from tests.harness.process import UNHURRIED, Running, run
 
 EPOCHS = 6
-TRAIN = ("train", "digits", "--json", "--epochs", str(EPOCHS), "--set", "train.parts=4")
+TRAIN = ("train", "digits", "--json", "--epochs", str(EPOCHS), "--set", "train.microbatches=4")
 
 
 def digest(folder: Path) -> str:
@@ -50,7 +50,7 @@ def test_a_peer_that_is_killed_is_replaced(tmp_path: Path, undisturbed: str) -> 
 @pytest.mark.parametrize("victim", ["peer-0", pytest.param("peer-1", marks=pytest.mark.long)])
 def test_the_others_go_on_at_once_when_a_peer_is_killed(tmp_path: Path, victim: str) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
-    unhurried = ("--set", "cluster.deadline=60")  # a request may wait for a quarter of that
+    unhurried = ("--set", "cluster.timeout=60")  # a request may wait for a quarter of that
     with Running("nodes", *arguments, *unhurried, cwd=tmp_path) as running:
         running.wait_until(lambda: "training on 2 workers" in running.said)
         running.wait_until(lambda: "  step " in running.said)
@@ -98,7 +98,7 @@ def test_the_next_attempt_begins_without_a_peer_that_was_told_to_leave(tmp_path:
 
 
 @pytest.mark.long
-@pytest.mark.deadline(600)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
 async def test_peers_that_are_killed_every_few_seconds(
     tmp_path: Path, consistency: str, seed: int

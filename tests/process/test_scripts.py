@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from kernels.device.cache import wanted_folder
+from paramserver_kernels.device.cache import wanted_folder
 
 SYSTEM_POCL = Path("/etc/OpenCL/vendors/pocl.icd").exists()
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -45,7 +45,7 @@ case "$*" in
     cp "$TOOL" "${0%/*}/$program"
   done
   ;;
-*'-m kernels.device'*)
+*'-m paramserver_kernels.device'*)
   echo "tried" >>"$RECORD.devices"
   if [[ -n ${NO_DEVICE:-} ]] && ! grep -q pocl-opencl-icd "$RECORD"; then
     echo "no OpenCL device works: the compiler's words"
@@ -53,7 +53,7 @@ case "$*" in
   fi
   echo "0: a device"
   ;;
-*kernels.device*) ;;
+*paramserver_kernels.device*) ;;
 *'-m pytest'*) exec "$TOOL" "$@" ;;
 *) echo "unforeseen: $*" >&2; exit 99 ;;
 esac

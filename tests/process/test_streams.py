@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process import environment
+from tests.harness.process import environment
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

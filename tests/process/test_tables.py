@@ -11,7 +11,7 @@ import pytest
 
 import paramserver
 from paramserver import Optimizer
-from tests.support.process import Running, run
+from tests.harness.process import Running, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from tests.support.process import UNHURRIED, Running, gone, run
+from tests.harness.process import UNHURRIED, Running, gone, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -55,7 +55,16 @@ def test_bsp_gives_the_same_file_with_any_topology(tmp_path: Path) -> None:
         (["--peers", "1"], ["--peers", "3"], ["--shards", "2", "--workers", "2"])
     ):
         done = run(
-            *("nodes", "train", "digits", "--json", "--epochs", "2", "--set", "train.parts=4"),
+            *(
+                "nodes",
+                "train",
+                "digits",
+                "--json",
+                "--epochs",
+                "2",
+                "--set",
+                "train.microbatches=4",
+            ),
             *("--output", f"out{number}", *topology),
             cwd=tmp_path,
         )
@@ -73,7 +82,7 @@ def test_a_worker_that_dies_or_freezes_is_replaced_by_the_others(
 ) -> None:
     arguments = [
         *("train", "digits", "--json", "--shards", "1", "--workers", "3"),
-        *("--consistency", consistency, "--epochs", "15", "--set", "cluster.deadline=5"),
+        *("--consistency", consistency, "--epochs", "15", "--set", "cluster.timeout=5"),
     ]
     with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
         running.wait_until(lambda: "3 workers" in running.said)  # all have joined the run
@@ -150,7 +159,7 @@ def test_a_run_that_loses_a_peer_with_slices_says_which(tmp_path: Path) -> None:
         "--set",
         "cluster.replicas=1",
         "--set",
-        "cluster.deadline=5",
+        "cluster.timeout=5",
     )
     arguments = ["train", "digits", "--epochs", "10000", "--json", *never]
     with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:

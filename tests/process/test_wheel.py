@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process import ROOT
-from tests.support.wheels import Environment, build, call, wheel_of_others
+from tests.harness.process import ROOT
+from tests.harness.wheels import Environment, build, call, wheel_of_others
 
 pytestmark = [
     pytest.mark.usefixtures("no_orphans"),
@@ -62,7 +62,7 @@ def test_the_wheel_holds_the_packages_whole_and_nothing_else(wheel: Path) -> Non
     assert names - about == files_below("kernels", "paramserver", "nodes")
     assert {
         *(f"{package}/py.typed" for package in ("kernels", "paramserver", "nodes")),
-        "kernels/cl/gemm.cl",
+        "paramserver_kernels/cl/gemm.cl",
         "nodes/recipe/bundled/digits.toml",
         "nodes/data/bundled/digits.csv.gz",
         "nodes/data/bundled/iris.csv",
@@ -91,7 +91,9 @@ def test_the_sdist_builds_the_same_wheel_and_holds_what_a_packager_needs(
 
 def trained(environment: Environment, *command: str | Path, cwd: Path) -> None:
     """Train by a command of an environment; see that it is the wheel that did."""
-    code = "import kernels, nodes, paramserver as p; print(kernels, nodes, p, sep='\\n')"
+    code = (
+        "import paramserver_kernels, nodes, paramserver as p; print(kernels, nodes, p, sep='\\n')"
+    )
     found = call(environment.program("python"), "-P", "-c", code, cwd=cwd).stdout.splitlines()
     assert len(found) == 3
     assert all(str(environment.packages) in line for line in found)

@@ -14,18 +14,18 @@ from subprocess import CompletedProcess
 import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
-from zookeeper_server.server import LocalEnsemble
 
 from nodes.recipe.loading import load_recipe
-from tests.support.cluster import final_weights, train_alone
-from tests.support.process import ROOT, UNHURRIED, Running, run
-from tests.support.separate import DEVICE, SESSION, leader, members, peer, peers, status, train
+from tests.harness.cluster import final_weights, train_alone
+from tests.harness.process import ROOT, UNHURRIED, Running, run
+from tests.harness.separate import DEVICE, SESSION, leader, members, peer, peers, status, train
+from tests.harness.zookeeper.server import LocalEnsemble
 
 pytestmark = pytest.mark.usefixtures("zookeeper", "no_orphans")
 
 
 def trained_alone(epochs: int) -> bytes:
-    """Return the weights of digits after so many epochs of minibatches in two parts."""
+    """Return the weights of digits after so many epochs of minibatches in two microbatches."""
     return train_alone(load_recipe("digits", flags={"train.epochs": epochs}).config, 2).tobytes()
 
 
@@ -42,7 +42,7 @@ def is_whole(peer: Running) -> bool:
     [
         ("killed", SESSION + 1),
         pytest.param("frozen", SESSION + 1, marks=pytest.mark.long),
-        pytest.param("killed", 60.0, marks=[pytest.mark.long, pytest.mark.deadline(180)]),
+        pytest.param("killed", 60.0, marks=[pytest.mark.long, pytest.mark.timeout(180)]),
     ],
 )
 def test_training_goes_on_while_zookeeper_is_away(
@@ -91,7 +91,7 @@ def test_a_run_whose_slices_are_lost_ends_and_goes_on_from_its_checkpoint(
     tmp_path: Path, zookeeper: str
 ) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
-    length = ("--epochs", "12", "--set", "train.parts=2")
+    length = ("--epochs", "12", "--set", "train.microbatches=2")
     folder, often = tmp_path / "run", ("--set", "checkpoint.every=0.1")
     names = ("shard-1", "shard-2", "worker-1", "worker-2")
     one_copy = {**DEVICE, "PARAMSERVER_CLUSTER__REPLICAS": "1"}
@@ -119,7 +119,7 @@ def test_a_run_survives_all_its_shards(tmp_path: Path, zookeeper: str) -> None:
     # The first one leads the cluster and lends out the run's work. It is back before the next one dies.
     address = f"{zookeeper}/{tmp_path.name}"
     names = ("shard-1", "shard-2", "worker-1", "worker-2")
-    length = ("--epochs", "30", "--set", "train.parts=2", "--output", "out")
+    length = ("--epochs", "30", "--set", "train.microbatches=2", "--output", "out")
     with (
         contextlib.ExitStack() as stack,
         peers(tmp_path, address, *names, **DEVICE) as started,
@@ -211,7 +211,7 @@ def steps_of(training: Running) -> int:
 def test_without_zookeeper_it_is_one_line_with_the_address(
     tmp_path: Path, command: tuple[str, str]
 ) -> None:
-    arguments = ("--zookeeper", "127.0.0.1:1", "--set", "cluster.deadline=1")
+    arguments = ("--zookeeper", "127.0.0.1:1", "--set", "cluster.timeout=1")
     numpy = ("--set", "device.select=numpy")
     done = run(*command, *arguments, *numpy, cwd=tmp_path, seconds=20)
     assert done.returncode == 3
@@ -227,7 +227,7 @@ def secret(folder: Path, name: str) -> tuple[str, str]:
 
 def test_who_holds_another_secret_is_no_member(tmp_path: Path, zookeeper: str) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
-    there = ("--zookeeper", address, "--set", "cluster.deadline=10")
+    there = ("--zookeeper", address, "--set", "cluster.timeout=10")
     with peer(tmp_path, address, "shard", *secret(tmp_path, "right")) as shard:
         shard.wait_until(lambda: "serves at" in shard.said)
         flag, wrong = secret(tmp_path, "wrong")
@@ -292,14 +292,14 @@ def test_a_tree_that_somebody_deletes_ends_nobody(tmp_path: Path, zookeeper: str
 def test_the_server_for_trials_has_its_port_alone(tmp_path: Path, zookeeper: str) -> None:
     taken = zookeeper.rpartition(":")[2]
     path = f"{ROOT}:{ROOT / 'scripts'}"
-    done = run("zookeeper_server", "--port", taken, cwd=tmp_path, PYTHONPATH=path)
+    done = run("tests.harness.zookeeper", "--port", taken, cwd=tmp_path, PYTHONPATH=path)
     assert (done.returncode, done.stdout) == (3, "")
     assert done.stderr == f"zookeeper: port {taken} of 127.0.0.1: Address already in use\n"
 
 
 def test_the_server_for_trials_may_pause(tmp_path: Path) -> None:
     path = f"{ROOT}:{ROOT / 'scripts'}"
-    with Running("zookeeper_server", "--port", "0", cwd=tmp_path, PYTHONPATH=path) as trial:
+    with Running("tests.harness.zookeeper", "--port", "0", cwd=tmp_path, PYTHONPATH=path) as trial:
         trial.wait_until(lambda: "serving" in trial.said)
         (java,) = (
             Path(f"/proc/{trial.process.pid}/task/{trial.process.pid}/children").read_text().split()

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from faults.proxy import FaultProxy, Proxy
-from zookeeper_server.jars import NoZooKeeper
-from zookeeper_server.server import LocalEnsemble, ZooKeeperServer
 
-from tests.support.process import ROOT, environment
+from tests.harness.faults.proxy import FaultProxy, Proxy
+from tests.harness.process import ROOT, environment
+from tests.harness.zookeeper.jars import NoZooKeeper
+from tests.harness.zookeeper.server import LocalEnsemble, ZooKeeperServer
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -38,7 +38,7 @@ FAULTS = {
     "stop a candidate": 3,
     "freeze a server": 2,
     "kill a server": 1,
-    "part a server": 2,
+    "microbatch a server": 2,
     "heal": 4,
 }
 """How often each comes, in comparison."""
@@ -94,7 +94,9 @@ class Trouble:
         match kind:
             case "stop a candidate":
                 self._candidates[name].send_signal(signal.SIGSTOP)
-            case "freeze a server" | "kill a server" | "part a server" if self._unwell is None:
+            case "freeze a server" | "kill a server" | "microbatch a server" if (
+                self._unwell is None
+            ):
                 # One at a time: without a quorum there is nothing to elect anybody by.
                 place = self._chance.randrange(len(self._servers))
                 self._unwell = self._servers[place]
@@ -103,7 +105,7 @@ class Trouble:
                 elif kind == "kill a server":
                     self._unwell.kill()
                 else:
-                    self._part(place)
+                    self._microbatch(place)
             case "heal":
                 await self._heal()
 
@@ -113,8 +115,8 @@ class Trouble:
             way.cut(refuse=True)
         return any([await way.expire() for way in self._ways[name]])
 
-    def _part(self, place: int) -> None:
-        """Part a server from the others, while it goes on to answer clients for a while."""
+    def _microbatch(self, place: int) -> None:
+        """Microbatch a server from the others, while it goes on to answer clients for a while."""
         silent = self._chance.random() < 0.5
         for pair, ways in self._between.items():
             for way in ways if place in pair else ():
@@ -157,7 +159,7 @@ async def play(folder: Path, ensemble: LocalEnsemble, seconds: float, seed: int)
             ways[name] = [FaultProxy(server.address) for server in servers]
             address = ",".join([await way.start() for way in ways[name]])
             log, errors = folder / f"{name}.jsonl", folder / f"{name}.txt"
-            command = [sys.executable, "-m", "tests.support.candidate", address, name, str(log)]
+            command = [sys.executable, "-m", "tests.harness.candidate", address, name, str(log)]
             with errors.open("wb") as stderr:
                 candidates[name] = subprocess.Popen(  # noqa: ASYNC220
                     [*command, str(T)], cwd=ROOT, env=environment(), stderr=stderr
@@ -229,7 +231,7 @@ def judge(tries: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 @pytest.mark.long
-@pytest.mark.deadline(SECONDS + 120)
+@pytest.mark.timeout(SECONDS + 120)
 def test_leaders_write_in_order_through_faults(tmp_path: Path, seed: int) -> None:
     try:
         ensemble = LocalEnsemble(tmp_path / "zookeeper", 3, tick=200, apart=True)

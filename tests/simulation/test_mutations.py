@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from simulation.mutations import apply, copy_source, mutations
+
+from tests.harness.simulation.mutations import apply, copy_source, mutations
 
 
 @pytest.fixture(scope="module")

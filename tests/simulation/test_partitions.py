@@ -1,4 +1,4 @@
-"""Networks that break in part: who leads then, and whether the run goes on."""
+"""Networks that break in microbatch: who leads then, and whether the run goes on."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from paramserver.coordination.election import Election
 from paramserver.errors import Unavailable
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import TableSpec
-from tests.simulation.cluster import Cluster
-from tests.simulation.driving import RunDriver
-from tests.simulation.loop import SimulatedLoop
-from tests.simulation.network import Fabric
-from tests.simulation.trace import Trace
-from tests.simulation.world import unwind
+from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.driving import RunDriver
+from tests.harness.simulation.loop import SimulatedLoop
+from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.world import unwind
 
 BOTH, SHARD, WORKER = (True, True), (True, False), (False, True)
-LOST_AFTER = 10.0
+RECOVERY_TIMEOUT = 10.0
 
 
 class Outcome(NamedTuple):
@@ -59,15 +59,15 @@ def play(
         examples=64,
         epochs=100_000,
         batch_size=8,
-        lost_after=LOST_AFTER,
+        recovery_timeout=RECOVERY_TIMEOUT,
         min_shards=sum(shard for shard, _ in roles),
         min_workers=sum(worker for _, worker in roles),
     )
     cluster = Cluster(
         fabric,
         roles,
-        deadline=10.0,
-        lost_after=LOST_AFTER,
+        timeout=10.0,
+        recovery_timeout=RECOVERY_TIMEOUT,
         work=1.0,
         replicas=replicas,
         hosts=[host for host, _ in machines],
@@ -85,9 +85,9 @@ def play(
             await asyncio.sleep(0.1)
         fabric.silent |= {(f"peer-{a}", f"peer-{b}") for a, b in cuts}
         fabric.silent |= {(f"peer-{b}", f"peer-{a}") for a, b in cuts}
-        await asyncio.sleep(LOST_AFTER)
+        await asyncio.sleep(RECOVERY_TIMEOUT)
         before = driver.state["steps"]
-        await asyncio.sleep(2 * LOST_AFTER)
+        await asyncio.sleep(2 * RECOVERY_TIMEOUT)
         leading = cluster.leading()
         assert leading is not None
         address = json.loads(cluster.tree.get(leading[0])[0])["address"]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.world import simulate
+from tests.harness.simulation.world import simulate
 
 ROOT = Path(__file__).resolve().parents[2]
 TOGETHER = 10
@@ -35,7 +35,7 @@ def test_it_keeps_them_for_many_more_seeds(first: int) -> None:
 
 def test_a_seed_replays_exactly_whatever_the_order_of_hashes() -> None:
     code = (
-        "from tests.simulation.world import simulate\n"
+        "from tests.harness.simulation.world import simulate\n"
         "for seed in range(6): print(seed, simulate(seed).digest)"
     )
     traces = [

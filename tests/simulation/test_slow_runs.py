@@ -13,17 +13,17 @@ import pytest
 
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
-from tests.simulation.cluster import Cluster
-from tests.simulation.driving import Ending, RunDriver
-from tests.simulation.loop import SimulatedLoop
-from tests.simulation.network import Fabric
-from tests.simulation.trace import Trace
-from tests.simulation.world import unwind
+from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.driving import Ending, RunDriver
+from tests.harness.simulation.loop import SimulatedLoop
+from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.world import unwind
 
 T = TypeVar("T")
 
 SIZE = 64 * 128
-DEADLINE, LOST_AFTER = 10.0, 60.0
+TIMEOUT, RECOVERY_TIMEOUT = 10.0, 60.0
 EVERY = 5.0
 """Seconds between two checkpoints."""
 
@@ -56,8 +56,8 @@ def play(
         examples=64,
         epochs=epochs,
         batch_size=8,
-        deadline=DEADLINE,
-        lost_after=LOST_AFTER,
+        timeout=TIMEOUT,
+        recovery_timeout=RECOVERY_TIMEOUT,
         min_shards=sum(shard for shard, _ in machines),
         min_workers=sum(worker for _, worker in machines),
     )
@@ -66,8 +66,8 @@ def play(
     cluster = Cluster(
         fabric,
         machines,
-        deadline=DEADLINE,
-        lost_after=LOST_AFTER,
+        timeout=TIMEOUT,
+        recovery_timeout=RECOVERY_TIMEOUT,
         work=work,
         replicas=2,
         hosts="abc",
@@ -95,8 +95,8 @@ def test_a_run_has_checkpoints_however_long_its_steps_take(tmp_path: Path) -> No
             await asyncio.sleep(1)
 
     optimizer = Optimizer(learning_rate=1.0)
-    table = TableSpec(size=SIZE, consistency="bsp", parts=1, optimizer=optimizer)
-    play(tmp_path, eight_steps, table, work=LOST_AFTER)
+    table = TableSpec(size=SIZE, consistency="bsp", microbatches=1, optimizer=optimizer)
+    play(tmp_path, eight_steps, table, work=RECOVERY_TIMEOUT)
     assert [*tmp_path.iterdir()]
 
 
@@ -104,11 +104,11 @@ def test_weights_that_take_longer_than_a_request_are_kept_and_resumed(tmp_path: 
     """With Adam's state a checkpoint has three times the bytes of a pull."""
 
     async def end(_: Cluster, __: RunDriver, driving: asyncio.Task[Ending]) -> Ending:
-        async with asyncio.timeout(20 * LOST_AFTER):
+        async with asyncio.timeout(20 * RECOVERY_TIMEOUT):
             return await driving
 
     table = TableSpec(size=SIZE, optimizer=Optimizer(name="adam"))
-    bandwidth = SIZE * 4 / (0.5 * DEADLINE)
+    bandwidth = SIZE * 4 / (0.5 * TIMEOUT)
     first = play(tmp_path, end, table, epochs=10, bandwidth=bandwidth)
     assert first.state["epochs"] == 10
     assert [*tmp_path.iterdir()]
@@ -118,24 +118,24 @@ def test_weights_that_take_longer_than_a_request_are_kept_and_resumed(tmp_path: 
 
 def test_a_push_counts_though_its_copies_take_longer_than_a_request(tmp_path: Path) -> None:
     async def train(_: Cluster, driver: RunDriver, __: object) -> tuple[int, int]:
-        await asyncio.sleep(5 * LOST_AFTER)
+        await asyncio.sleep(5 * RECOVERY_TIMEOUT)
         assert driver.state is not None
         return driver.state["examples"], driver.state["repeated_examples"]
 
     table = TableSpec(size=SIZE, optimizer=Optimizer(name="adam"))
-    bandwidth = SIZE * 4 / (0.25 * DEADLINE)
+    bandwidth = SIZE * 4 / (0.25 * TIMEOUT)
     machines = [(True, True)] * 2
     examples, repeated = play(tmp_path, train, table, bandwidth=bandwidth, machines=machines)
     assert examples > 2 * repeated
 
 
-def test_a_worker_leaves_within_a_deadline_though_a_shard_is_out_of_reach(tmp_path: Path) -> None:
+def test_a_worker_leaves_within_a_timeout_though_a_shard_is_out_of_reach(tmp_path: Path) -> None:
     async def leave(cluster: Cluster, driver: RunDriver, _: object) -> float:
         while driver.state is None or not driver.state["steps"]:
             await asyncio.sleep(0.1)
         _, shard, worker = cluster.members
         cluster.fabric.silent |= {(shard.name, worker.name), (worker.name, shard.name)}
-        await asyncio.sleep(0.1 * DEADLINE)  # by then a push is under way
+        await asyncio.sleep(0.1 * TIMEOUT)  # by then a push is under way
         assert worker.peer is not None
         loop, context = asyncio.get_running_loop(), worker.process.context.copy()
         began = loop.time()
@@ -143,4 +143,4 @@ def test_a_worker_leaves_within_a_deadline_though_a_shard_is_out_of_reach(tmp_pa
         return loop.time() - began
 
     machines = [(True, False), (True, False), (False, True)]
-    assert play(tmp_path, leave, TableSpec(size=SIZE), machines=machines) < 1.5 * DEADLINE
+    assert play(tmp_path, leave, TableSpec(size=SIZE), machines=machines) < 1.5 * TIMEOUT

@@ -20,11 +20,11 @@ from paramserver.errors import (
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.connection import MOST_IN_FLIGHT
+from paramserver.transport.tcp.connection import MAX_IN_FLIGHT
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.frames import Flags, Limits
-from tests.support.wire import (
+from tests.harness.wire import (
     ME,
     SECRET,
     YOU,
@@ -59,7 +59,7 @@ async def test_bodies_of_any_size_come_back_as_they_were(checksum: bool) -> None
         for size in SIZES:
             body = noise(size)
             found = bytearray(size)
-            reply = await connection.request(Ask("x"), [body], deadline=5, into=[memoryview(found)])
+            reply = await connection.request(Ask("x"), [body], timeout=5, into=[memoryview(found)])
             assert reply == Told("x", size)
             assert found == body
 
@@ -72,7 +72,7 @@ async def test_a_unix_socket_serves_its_owner_alone_and_is_removed(tmp_path: Pat
         async with connected(server.address) as connection:
             found = bytearray(100_000)
             body = noise(100_000)
-            await connection.request(Ask("x"), [body], deadline=5, into=[memoryview(found)])
+            await connection.request(Ask("x"), [body], timeout=5, into=[memoryview(found)])
             assert found == body
     assert not path.exists()
 
@@ -93,7 +93,7 @@ async def test_bodies_are_cut_into_pieces_and_views_of_any_kind() -> None:
         await connection.request(
             Ask("x"),
             [whole[:10].data, b"", memoryview(whole[10:]).cast("B")],
-            deadline=5,
+            timeout=5,
             into=[into[0].data, into[1].data],
         )
     assert np.array_equal(into.ravel(), whole)
@@ -113,13 +113,13 @@ async def test_many_requests_share_a_connection() -> None:
         return Response(Told(request.message.word))
 
     async with serving(handler) as server, connected(server.address) as connection:
-        words = [str(number) for number in range(3 * MOST_IN_FLIGHT)]
+        words = [str(number) for number in range(3 * MAX_IN_FLIGHT)]
         replies = await asyncio.gather(
-            *(connection.request(Ask(word), deadline=5) for word in words)
+            *(connection.request(Ask(word), timeout=5) for word in words)
         )
         assert [reply.word for reply in replies] == words
         assert len(server.connections) == 1
-    assert most <= MOST_IN_FLIGHT
+    assert most <= MAX_IN_FLIGHT
 
 
 @both_loops
@@ -132,9 +132,9 @@ async def test_answers_before_the_answer_are_told() -> None:
 
     heard: list[Any] = []
     async with serving(handler) as server, connected(server.address) as connection:
-        reply = await connection.request(Ask("x"), deadline=5, on_interim=heard.append)
+        reply = await connection.request(Ask("x"), timeout=5, on_interim=heard.append)
         assert [one.word for one in [*heard, reply]] == ["one", "two", "three"]
-        await connection.request(Ask("x"), deadline=5)
+        await connection.request(Ask("x"), timeout=5)
 
 
 @both_loops
@@ -149,8 +149,8 @@ async def test_a_bug_of_the_requester_fails_its_request_alone() -> None:
 
     async with serving(handler) as server, connected(server.address) as connection:
         with pytest.raises(LookupError, match="mine"):
-            await connection.request(Ask("x"), deadline=5, on_interim=bug)
-        assert (await connection.request(Ask("x"), deadline=5)) == Told("x")
+            await connection.request(Ask("x"), timeout=5, on_interim=bug)
+        assert (await connection.request(Ask("x"), timeout=5)) == Told("x")
 
 
 # Errors
@@ -160,7 +160,7 @@ async def test_a_bug_of_the_requester_fails_its_request_alone() -> None:
 @both_loops
 async def test_an_error_is_raised_again_with_its_detail(late: bool) -> None:
     error = Moved(
-        "elsewhere", epoch=3, huge=2**80, words=["x"], self="a", long="x" * 5000, name=None
+        "elsewhere", chain_version=3, huge=2**80, words=["x"], self="a", long="x" * 5000, name=None
     )
 
     async def answer_late(request: Request) -> Response:
@@ -174,8 +174,8 @@ async def test_an_error_is_raised_again_with_its_detail(late: bool) -> None:
     async with serving(handler) as server, connected(server.address) as connection:
         for _ in range(2):
             with pytest.raises(Moved, match="elsewhere") as found:
-                await connection.request(Ask("x"), [bytes(100_000)], deadline=5)
-            assert found.value.detail == {"epoch": 3, "name": None}
+                await connection.request(Ask("x"), [bytes(100_000)], timeout=5)
+            assert found.value.detail == {"chain_version": 3, "name": None}
 
 
 @pytest.mark.parametrize("late", [False, True])
@@ -192,7 +192,7 @@ async def test_a_bug_in_a_handler_is_logged_and_told(
     handler = answer_late if late else answer
     async with serving(handler) as server, connected(server.address) as connection:
         with pytest.raises(ParamserverError, match="internal error while serving Ask"):
-            await connection.request(Ask("x"), [bytes(100_000)], deadline=5)
+            await connection.request(Ask("x"), [bytes(100_000)], timeout=5)
         assert not connection.closed
     assert "KeyError: 'bug'" in caplog.text
 
@@ -200,12 +200,12 @@ async def test_a_bug_in_a_handler_is_logged_and_told(
 @both_loops
 async def test_a_message_that_is_none_ends_its_request_and_nothing_else() -> None:
     async with serving(tell) as server, connected(server.address) as connection:
-        slow = asyncio.create_task(connection.request(Ask("x"), deadline=5))
+        slow = asyncio.create_task(connection.request(Ask("x"), timeout=5))
         connection._send(Unregistered(), 0, 500)
         with pytest.raises(KeyError):
-            await connection.request(object(), [bytes(100_000)], deadline=5)
+            await connection.request(object(), [bytes(100_000)], timeout=5)
         assert (await slow) == Told("x")
-        assert (await connection.request(Ask("y"), deadline=5)) == Told("y")
+        assert (await connection.request(Ask("y"), timeout=5)) == Told("y")
 
 
 @both_loops
@@ -224,10 +224,10 @@ async def test_what_is_too_large_is_refused_before_it_is_sent() -> None:
     ):
         for message, body in ((Ask("x"), [bytes(100_001)]), (Ask("x" * 1000), [])):
             with pytest.raises(TooLarge, match="the limits are 1000 \\+ 100000"):
-                await connection.request(message, body, deadline=5)
+                await connection.request(message, body, timeout=5)
         for word in ("meta", "body"):
             with pytest.raises(TooLarge):
-                await connection.request(Ask(word), deadline=5)
+                await connection.request(Ask(word), timeout=5)
         assert not connection.closed
     assert released == [1]
 
@@ -241,9 +241,9 @@ async def test_a_reply_of_another_length_ends_the_connection(room: int | None) -
         into = None if room is None else [memoryview(found)]
         text = f"the reply of shard-1 to Ask has 10 bytes, not {room or 0}"
         with pytest.raises(ConnectionLost, match=text):
-            await pool.request(server.address, Ask("x"), [b"\1" * 10], deadline=5, into=into)
+            await pool.request(server.address, Ask("x"), [b"\1" * 10], timeout=5, into=into)
         assert not any(found)
-        await pool.request(server.address, Ask("x"), [bytes(9)], deadline=5, into=[bytearray(9)])
+        await pool.request(server.address, Ask("x"), [bytes(9)], timeout=5, into=[bytearray(9)])
         await pool.close()
 
 
@@ -257,21 +257,21 @@ async def test_numbers_wrap_around_past_those_in_use_and_zero() -> None:
         return Response(Told(request.message.word))
 
     async with serving(handler) as server, connected(server.address) as connection:
-        waiting = asyncio.create_task(connection.request(Ask("wait"), deadline=5))
+        waiting = asyncio.create_task(connection.request(Ask("wait"), timeout=5))
         await until(lambda: connection._pending._number == 1)
         connection._pending._number = 2**32 - 2
         for word in "abc":
-            assert (await connection.request(Ask(word), deadline=5)).word == word
+            assert (await connection.request(Ask(word), timeout=5)).word == word
         assert connection._pending._number == 3
         release.set()
         assert (await waiting).word == "wait"
 
 
-# Deadlines and cancellation
+# Timeouts and cancellation
 
 
 @both_loops
-async def test_a_missed_deadline_names_the_peer() -> None:
+async def test_a_missed_timeout_names_the_peer() -> None:
     async def handler(request: Request) -> Response:
         if request.message.word == "never":
             await asyncio.Event().wait()
@@ -279,16 +279,16 @@ async def test_a_missed_deadline_names_the_peer() -> None:
 
     async with serving(handler) as server, connected(server.address) as connection:
         with pytest.raises(DeadlineExceeded) as found:
-            await connection.request(Ask("never"), deadline=0.05)
+            await connection.request(Ask("never"), timeout=0.05)
         text = str(found.value)
         assert text.startswith(f"no answer to Ask from shard-1 at {server.address} after 0.1 s")
-        assert text.endswith("check that peer, or raise cluster.deadline")
+        assert text.endswith("check that peer, or raise cluster.timeout")
         assert not connection.closed
-        assert (await connection.request(Ask("x"), deadline=5)) == Told("x")
+        assert (await connection.request(Ask("x"), timeout=5)) == Told("x")
         assert len(connection._pending) == 0
 
 
-@pytest.mark.parametrize("how", ["deadline", "cancel"])
+@pytest.mark.parametrize("how", ["timeout", "cancel"])
 @pytest.mark.parametrize("cut", [0, 100, 300_000])
 @both_loops
 async def test_views_are_not_written_after_a_request_gave_up(how: str, cut: int) -> None:
@@ -310,7 +310,7 @@ async def test_views_are_not_written_after_a_request_gave_up(how: str, cut: int)
         into = bytearray(size)
         asked = asyncio.create_task(
             connection.request(
-                Ask("x"), deadline=0.1 if how == "deadline" else 5, into=[memoryview(into)]
+                Ask("x"), timeout=0.1 if how == "timeout" else 5, into=[memoryview(into)]
             )
         )
         if how == "cancel":
@@ -321,7 +321,7 @@ async def test_views_are_not_written_after_a_request_gave_up(how: str, cut: int)
             await asked
         before = bytes(into)
         go_on.set()
-        assert (await connection.request(Ask("y"), deadline=5)) == Told("next")
+        assert (await connection.request(Ask("y"), timeout=5)) == Told("next")
         assert into == before
 
 
@@ -340,11 +340,11 @@ async def test_a_server_that_closes_cancels_what_is_under_way_and_fails_what_is_
     budget = ReceiveBudget()
     async with serving(handler, budget=budget) as server, connected(server.address) as connection:
         asked = [
-            asyncio.create_task(connection.request(Ask(word), [bytes(100_000)], deadline=5))
+            asyncio.create_task(connection.request(Ask(word), [bytes(100_000)], timeout=5))
             for word in "abc"
         ]
         await until(lambda: budget.held >= 300_000)
-        one_more = asyncio.create_task(connection.request(Ask("d"), deadline=5))
+        one_more = asyncio.create_task(connection.request(Ask("d"), timeout=5))
         await asyncio.sleep(0)
         await server.close(5.0)
         for task in [*asked, one_more]:
@@ -353,7 +353,7 @@ async def test_a_server_that_closes_cancels_what_is_under_way_and_fails_what_is_
         assert set(cancelled) >= set("abc")
         assert budget.held == 0
         with pytest.raises(ConnectionLost):
-            await connection.request(Ask("x"), deadline=5)
+            await connection.request(Ask("x"), timeout=5)
 
 
 @both_loops
@@ -369,7 +369,7 @@ async def test_closing_calls_the_close_callbacks() -> None:
     async with serving(handler) as server:
         async with connected(server.address) as connection:
             connection.add_close_callback(lambda: told.append("client"))
-            await connection.request(Ask("x"), deadline=5)
+            await connection.request(Ask("x"), timeout=5)
         connection.add_close_callback(lambda: told.append("late"))
         assert [one for one in told if one != "server"] == ["client", "late"]
         await until(lambda: "server" in told)
@@ -385,31 +385,31 @@ async def test_a_pool_shares_one_connection_and_makes_it_anew() -> None:
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
     async with serving(tell) as server:
         address = server.address
-        await asyncio.gather(*(pool.request(address, Ask("x"), deadline=5) for _ in range(20)))
+        await asyncio.gather(*(pool.request(address, Ask("x"), timeout=5) for _ in range(20)))
         assert len(server.connections) == 1
         for connection in server.connections:
             connection.abort()
         await until(lambda: repr(pool) == "<ConnectionPool to no address>")
-        assert (await pool.request(address, Ask("y"), deadline=5)) == Told("y")
+        assert (await pool.request(address, Ask("y"), timeout=5)) == Told("y")
         assert repr(pool) == f"<ConnectionPool to {address}>"
     with pytest.raises((ConnectionLost, Unreachable)):
-        await pool.request(address, Ask("x"), deadline=1)
+        await pool.request(address, Ask("x"), timeout=1)
     await pool.close()
     with pytest.raises(ConnectionLost, match="this peer is leaving"):
-        await pool.request(address, Ask("x"), deadline=1)
+        await pool.request(address, Ask("x"), timeout=1)
 
 
 @both_loops
-async def test_a_wait_for_anothers_connection_keeps_its_own_deadline() -> None:
+async def test_a_wait_for_anothers_connection_keeps_its_own_timeout() -> None:
     async def mute(raw: Raw) -> None:
         await raw.rest()
 
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
     async with raw_server(mute, shake=False) as address:
-        patient = asyncio.create_task(pool.request(address, Ask("x"), deadline=30))
+        patient = asyncio.create_task(pool.request(address, Ask("x"), timeout=30))
         await asyncio.sleep(0)
         with pytest.raises(Unreachable, match=r"no connection within 0\.1 s"):
-            await pool.request(address, Ask("y"), deadline=0.1)
+            await pool.request(address, Ask("y"), timeout=0.1)
         patient.cancel()
         with pytest.raises(asyncio.CancelledError):
             await patient
@@ -426,7 +426,7 @@ async def test_nobody_waits_for_a_connection_to_an_address_that_is_dropped() -> 
 
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
     async with raw_server(frozen, shake=False) as address:
-        asked = [asyncio.create_task(pool.request(address, Ask("x"), deadline=30)) for _ in "ab"]
+        asked = [asyncio.create_task(pool.request(address, Ask("x"), timeout=30)) for _ in "ab"]
         await reached.wait()
         await pool.drop(address)
         for one in asked:
@@ -439,7 +439,7 @@ async def test_nobody_waits_for_a_connection_to_an_address_that_is_dropped() -> 
 async def test_a_connection_made_while_leaving_does_not_stay() -> None:
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
     async with serving(tell) as server:
-        asked = asyncio.create_task(pool.request(server.address, Ask("x"), deadline=5))
+        asked = asyncio.create_task(pool.request(server.address, Ask("x"), timeout=5))
         await until(lambda: len(server.connections) == 1)
         await pool.close()
         with pytest.raises(ConnectionLost):
@@ -467,7 +467,7 @@ async def test_addresses_of_ip_6_are_written_with_brackets() -> None:
         async with serving(handler, host="::1") as server:
             assert server.address.startswith("[::1]:")
             async with connected(server.address) as connection:
-                await connection.request(Ask("x"), deadline=5)
+                await connection.request(Ask("x"), timeout=5)
             assert seen[0].startswith("[::1]:")
     except ParamserverError as error:
         pytest.skip(f"no IPv6 here: {error}")
@@ -492,7 +492,7 @@ async def test_bodies_wait_for_room_in_the_budget_in_their_order() -> None:
             await one.connection(server.address, 5)
             asked.append(
                 asyncio.create_task(
-                    one.request(server.address, Ask(word), [bytes(1 << 20)], deadline=5)
+                    one.request(server.address, Ask(word), [bytes(1 << 20)], timeout=5)
                 )
             )
             await until(lambda: len(order) == 1)
@@ -516,10 +516,10 @@ async def test_a_connection_that_ends_while_it_waits_for_room_leaves_the_queue()
         return tell(request)
 
     async with serving(handler, budget=budget) as server, connected(server.address) as holder:
-        first = asyncio.create_task(holder.request(Ask("a"), [bytes(1 << 20)], deadline=5))
+        first = asyncio.create_task(holder.request(Ask("a"), [bytes(1 << 20)], timeout=5))
         await until(lambda: budget.held > 0)
         async with connected(server.address) as other:
-            second = asyncio.create_task(other.request(Ask("b"), [bytes(9000)], deadline=5))
+            second = asyncio.create_task(other.request(Ask("b"), [bytes(9000)], timeout=5))
             await until(lambda: "1 waiting" in repr(budget))
             server.connections[-1].abort()
             with pytest.raises(ConnectionLost):

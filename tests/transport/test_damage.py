@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from faults.frame_proxy import Damage, FrameProxy, Part
 
 from paramserver.errors import ConnectionLost
 from paramserver.transport.pool import ConnectionPool
@@ -15,7 +14,8 @@ from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.registry import encode
-from tests.support.wire import SECRET, YOU, Ask, Told, both_loops, serving
+from tests.harness.faults.frame_proxy import Damage, FrameProxy, Part
+from tests.harness.wire import SECRET, YOU, Ask, Told, both_loops, serving
 
 BODY = bytes(range(100))
 PLAIN = Ask("x")
@@ -55,10 +55,10 @@ async def test_every_flipped_bit_is_a_lost_connection(part: Part, asks: Ask, hit
         for bit in range(0, size * 8, 3):
             way.damages.append(Damage(part, bit, reply=hit is not asks))
             with pytest.raises(ConnectionLost):
-                await pool.request(address, asks, [BODY], deadline=5, on_interim=heard.append)
+                await pool.request(address, asks, [BODY], timeout=5, on_interim=heard.append)
             assert not way.damages
         assert heard == []
-        reply = await pool.request(address, asks, [BODY], deadline=5)
+        reply = await pool.request(address, asks, [BODY], timeout=5)
         assert reply == Told(asks.word)
         assert all(one == asks for one in asked)
         await pool.close()

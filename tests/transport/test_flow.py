@@ -10,10 +10,10 @@ import pytest
 from paramserver.errors import ConnectionLost
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.connection import MOST_IN_FLIGHT, MOST_UNSENT
+from paramserver.transport.tcp.connection import MAX_IN_FLIGHT, MAX_UNSENT
 from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.messages.handshake import Failure
-from tests.support.wire import (
+from tests.harness.wire import (
     SECONDS,
     Ask,
     Told,
@@ -63,7 +63,7 @@ async def test_a_slow_reader_is_not_served_ahead() -> None:
             ahead = most
         await until(lambda: not server.connections)
         await until(lambda: held == 0)
-    assert ahead * len(body) <= MOST_UNSENT + 2 * len(body), f"{ahead} answers of 8 MiB held"
+    assert ahead * len(body) <= MAX_UNSENT + 2 * len(body), f"{ahead} answers of 8 MiB held"
 
 
 @both_loops
@@ -98,11 +98,11 @@ async def test_requests_under_way_are_bounded() -> None:
 
     async with serving(serve) as server, raw_client(server.address) as raw:
         raw.send(asks(1200))
-        await until(lambda: running >= MOST_IN_FLIGHT)
+        await until(lambda: running >= MAX_IN_FLIGHT)
         go.set()
         seen = {(await raw.read())[0].request for _ in range(1200)}
         assert seen == set(range(1, 1201))
-    assert most == MOST_IN_FLIGHT
+    assert most == MAX_IN_FLIGHT
 
 
 @pytest.mark.parametrize("sent", [Failure("Refused", "x", {}), Ask("x")], ids=["failure", "other"])
@@ -172,7 +172,7 @@ async def test_an_answer_while_another_body_is_still_leaving() -> None:
         connected(server.address) as connection,
     ):
         asked = [
-            asyncio.create_task(connection.request(Ask(word), body, deadline=SECONDS))
+            asyncio.create_task(connection.request(Ask(word), body, timeout=SECONDS))
             for word in "1234"
         ]
         await asked[0]
@@ -196,8 +196,8 @@ async def test_an_early_answer_while_another_body_is_stuck() -> None:
         serving(serve, budget=ReceiveBudget(32 * MIB)) as server,
         connected(server.address) as connection,
     ):
-        first = asyncio.create_task(connection.request(Ask("first"), body, deadline=SECONDS))
-        second = asyncio.create_task(connection.request(Ask("second"), body, deadline=SECONDS))
+        first = asyncio.create_task(connection.request(Ask("first"), body, timeout=SECONDS))
+        second = asyncio.create_task(connection.request(Ask("second"), body, timeout=SECONDS))
         assert (await first) == Told("first")
         assert not connection.closed
         kept[0].release()
@@ -219,7 +219,7 @@ async def test_closing_ends_requests_that_were_answered_in_part() -> None:
     heard: list[Any] = []
     async with serving(serve) as server, connected(server.address) as connection:
         asked = asyncio.create_task(
-            connection.request(Ask("x"), deadline=SECONDS, on_interim=heard.append)
+            connection.request(Ask("x"), timeout=SECONDS, on_interim=heard.append)
         )
         await until(lambda: heard == [Told("held")])
         async with asyncio.timeout(2.0):

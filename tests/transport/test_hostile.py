@@ -26,7 +26,7 @@ from paramserver.wire.frames import PROTOCOL, Flags, Header
 from paramserver.wire.handshake import ClientHandshake, Identity
 from paramserver.wire.messages.handshake import Failure, Hello, Pong, Proof, Welcome
 from paramserver.wire.registry import encode
-from tests.support.wire import (
+from tests.harness.wire import (
     SECRET,
     YOU,
     Ask,
@@ -56,7 +56,7 @@ def of_version(data: bytes, version: int) -> bytes:
 async def still_serves(server: Server) -> None:
     """Ask once as a peer does, and see that no other connection is left."""
     async with connected(server.address) as connection:
-        assert (await connection.request(Ask("x"), [b"abc"], deadline=5)) == Told("x", 3)
+        assert (await connection.request(Ask("x"), [b"abc"], timeout=5)) == Told("x", 3)
     await until(lambda: server.connections == [])
 
 
@@ -95,7 +95,7 @@ STRANGE = {
 @both_loops
 async def test_strangers_are_shown_the_door(name: str) -> None:
     budget = ReceiveBudget()
-    async with serving(tell, budget=budget, handshake_deadline=0.1) as server:
+    async with serving(tell, budget=budget, handshake_timeout=0.1) as server:
         async with raw_client(server.address, shake=False) as raw:
             raw.send(STRANGE[name])
             await raw.rest()
@@ -131,7 +131,7 @@ async def test_random_bytes_and_endings_leave_nothing_behind() -> None:
 
 @both_loops
 async def test_a_silent_client_is_dropped_and_told_why() -> None:
-    async with serving(tell, handshake_deadline=0.05) as server:
+    async with serving(tell, handshake_timeout=0.05) as server:
         async with raw_client(server.address, shake=False) as raw:
             header, message, _ = await raw.read()
             assert header.request == 0
@@ -141,15 +141,15 @@ async def test_a_silent_client_is_dropped_and_told_why() -> None:
 
 
 @both_loops
-async def test_a_connected_peer_outlives_the_deadline_of_the_handshake() -> None:
+async def test_a_connected_peer_outlives_the_timeout_of_the_handshake() -> None:
     async with (
-        serving(tell, handshake_deadline=0.05) as server,
+        serving(tell, handshake_timeout=0.05) as server,
         connected(server.address) as connection,
         raw_client(server.address) as raw,
     ):
         async with raw_client(server.address, shake=False) as mute:
             await mute.rest()
-        assert (await connection.request(Ask("x"), deadline=5)) == Told("x")
+        assert (await connection.request(Ask("x"), timeout=5)) == Told("x")
         raw.send(frame(Ask("x"), 1))
         assert (await raw.read())[1] == Told("x")
 
@@ -178,7 +178,7 @@ async def test_a_peer_that_breaks_the_protocol_is_told_and_left(name: str) -> No
             assert header.request == 0
             assert isinstance(message, Failure)
             assert await raw.rest() == b""
-        assert (await other.request(Ask("x"), deadline=5)) == Told("x")
+        assert (await other.request(Ask("x"), timeout=5)) == Told("x")
 
 
 @both_loops
@@ -212,7 +212,7 @@ async def test_another_secret_names_both_in_the_error_and_in_one_log(
     text = "worker-1 and shard-1 of cluster north hold different secrets: give both the same "
     async with serving(tell) as server:
         with pytest.raises(AuthenticationFailed, match=text):
-            await connect(server.address, YOU, b"another", deadline=5)
+            await connect(server.address, YOU, b"another", timeout=5)
         await still_serves(server)
     (there,) = (record.getMessage() for record in caplog.records)
     assert text in there
@@ -237,7 +237,7 @@ async def test_a_stranger_writes_one_plain_line_into_the_log(
 async def test_another_cluster_is_named() -> None:
     async with serving(tell) as server:
         with pytest.raises(AuthenticationFailed, match="'south', the server of 'north'"):
-            await connect(server.address, Identity("south", "a", 1), SECRET, deadline=5)
+            await connect(server.address, Identity("south", "a", 1), SECRET, timeout=5)
         await still_serves(server)
 
 
@@ -246,18 +246,18 @@ async def test_another_version_is_named_by_either_side() -> None:
     newer = of_version(frame(Welcome(5.0)), PROTOCOL + 1)
     async with raw_server(replies(lambda _: newer), shake=False) as address:
         with pytest.raises(VersionMismatch, match=f"{address}: .* speaks protocol {PROTOCOL + 1}"):
-            await connect(address, YOU, SECRET, deadline=5)
+            await connect(address, YOU, SECRET, timeout=5)
 
     theirs = f"this is {PROTOCOL - 1}"
     text = f"the other side speaks protocol {PROTOCOL}, {theirs}: install the same release on both"
     older = frame(Failure("VersionMismatch", text, {}))
     async with raw_server(replies(lambda _: older), shake=False) as address:
         with pytest.raises(VersionMismatch, match=f"cannot work with {address}: .* {theirs}"):
-            await connect(address, YOU, SECRET, deadline=5)
+            await connect(address, YOU, SECRET, timeout=5)
 
 
 @both_loops
-async def test_an_absent_peer_is_reported_within_the_deadline() -> None:
+async def test_an_absent_peer_is_reported_within_the_timeout() -> None:
     async def mute(raw: Raw) -> None:
         await raw.rest()
 
@@ -270,15 +270,15 @@ async def test_an_absent_peer_is_reported_within_the_deadline() -> None:
 
     async with raw_server(mute, shake=False) as address:
         with pytest.raises(Unreachable, match=f"reach {address}: no answer within 0.1 s"):
-            await connect(address, YOU, SECRET, deadline=0.1)
+            await connect(address, YOU, SECRET, timeout=0.1)
     with pytest.raises(Unreachable, match=f"cannot reach {address}: "):
-        await connect(address, YOU, SECRET, deadline=5)
+        await connect(address, YOU, SECRET, timeout=5)
     async with raw_server(gone, shake=False) as address:
         with pytest.raises(Unreachable, match=f"cannot reach {address}: .* in the handshake"):
-            await connect(address, YOU, SECRET, deadline=5)
+            await connect(address, YOU, SECRET, timeout=5)
     async with raw_server(banner, shake=False) as address:
         with pytest.raises(Unreachable, match="does not speak this protocol: .*SSH-2.0"):
-            await connect(address, YOU, SECRET, deadline=5)
+            await connect(address, YOU, SECRET, timeout=5)
 
 
 @pytest.mark.parametrize(
@@ -287,13 +287,13 @@ async def test_an_absent_peer_is_reported_within_the_deadline() -> None:
 @both_loops
 async def test_what_is_no_address_is_told(address: str) -> None:
     with pytest.raises(Unreachable):
-        await connect(address, YOU, SECRET, deadline=5)
+        await connect(address, YOU, SECRET, timeout=5)
 
 
 @both_loops
 async def test_no_socket_file_is_told() -> None:
     with pytest.raises(Unreachable, match="unix:/nowhere/peer.sock"):
-        await connect("unix:/nowhere/peer.sock", YOU, SECRET, deadline=5)
+        await connect("unix:/nowhere/peer.sock", YOU, SECRET, timeout=5)
 
 
 @both_loops
@@ -301,7 +301,7 @@ async def test_a_stranger_cannot_speak_for_the_cluster() -> None:
     lie = frame(Failure("Evicted", "you were dropped", {"self": 1, "text": 2}))
     async with raw_server(replies(lambda _: lie), shake=False) as address:
         with pytest.raises(Unreachable, match="refused: you were dropped"):
-            await connect(address, YOU, SECRET, deadline=5)
+            await connect(address, YOU, SECRET, timeout=5)
 
 
 @both_loops
@@ -314,7 +314,7 @@ async def test_cancelled_in_the_handshake_nothing_is_left() -> None:
         ended.set()
 
     async with raw_server(mute, shake=False) as address:
-        connecting = asyncio.create_task(connect(address, YOU, SECRET, deadline=5))
+        connecting = asyncio.create_task(connect(address, YOU, SECRET, timeout=5))
         await began.wait()
         connecting.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -341,9 +341,9 @@ async def test_replies_that_nobody_waits_for_do_no_harm() -> None:
         )
 
     async with raw_server(replies(stray, failure)) as address, connected(address) as connection:
-        assert (await connection.request(Ask("x"), deadline=5)) == Told("good")
+        assert (await connection.request(Ask("x"), timeout=5)) == Told("good")
         with pytest.raises(Refused, match="no") as found:
-            await connection.request(Ask("x"), deadline=5)
+            await connection.request(Ask("x"), timeout=5)
         assert found.value.detail == {"x": 3}
 
 
@@ -375,7 +375,7 @@ async def test_a_reply_that_cannot_be_read_is_a_lost_connection(name: str) -> No
     async with raw_server(replies(FALSE_REPLIES[name])) as address, connected(address) as one:
         with pytest.raises(ConnectionLost, match="the connection to shard-1 at .* ended before"):
             await one.request(
-                Ask("x"), deadline=5, into=[memoryview(bytearray(4))], on_interim=heard.append
+                Ask("x"), timeout=5, into=[memoryview(bytearray(4))], on_interim=heard.append
             )
         assert one.closed
     assert heard == []
@@ -402,9 +402,9 @@ async def test_a_connection_that_ends_fails_its_requests_and_says_why(make: Any)
 
     async with raw_server(serve) as address, connected(address) as connection:
         with pytest.raises(ConnectionLost, match="the connection to shard-1 at .* ended before"):
-            await connection.request(Ask("x"), deadline=5, into=[memoryview(bytearray(4))])
+            await connection.request(Ask("x"), timeout=5, into=[memoryview(bytearray(4))])
         with pytest.raises(ConnectionLost):
-            await connection.request(Ask("x"), deadline=5)
+            await connection.request(Ask("x"), timeout=5)
 
 
 # Too many
@@ -419,18 +419,18 @@ async def test_when_it_is_full_strangers_go_first_and_newcomers_are_told() -> No
                 async with connected(server.address) as two:
                     assert "connections already: try again later" in (await stranger.read())[1].text
                     with pytest.raises(NotReady, match="shard-1 has 2 connections already"):
-                        await connect(server.address, YOU, SECRET, deadline=5)
+                        await connect(server.address, YOU, SECRET, timeout=5)
                     for connection in (one, two):
-                        await connection.request(Ask("x"), deadline=5)
+                        await connection.request(Ask("x"), timeout=5)
                 await until(lambda: len(server.connections) == 1)
                 async with connected(server.address) as three:
-                    await three.request(Ask("x"), deadline=5)
+                    await three.request(Ask("x"), timeout=5)
         await until(lambda: server.connections == [])
 
 
 @both_loops
 async def test_hundreds_of_strangers_cost_little() -> None:
-    async with serving(tell, handshake_deadline=5) as server:
+    async with serving(tell, handshake_timeout=5) as server:
         async with contextlib.AsyncExitStack() as stack:
             for _ in range(200):
                 await stack.enter_async_context(raw_client(server.address, shake=False))
@@ -438,7 +438,7 @@ async def test_hundreds_of_strangers_cost_little() -> None:
             held = sum(len(one._receiver._scratch) for one in server.connections)
             assert held <= 200 * 4096
             async with connected(server.address) as connection:
-                await connection.request(Ask("x"), deadline=5)
+                await connection.request(Ask("x"), timeout=5)
         await still_serves(server)
 
 
@@ -449,4 +449,4 @@ async def test_a_handler_may_close_the_connection_it_serves() -> None:
 
     async with serving(handler) as server, connected(server.address) as connection:
         with pytest.raises(ParamserverError):
-            await connection.request(Ask("x"), deadline=5)
+            await connection.request(Ask("x"), timeout=5)

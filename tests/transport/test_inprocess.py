@@ -11,7 +11,7 @@ from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded, Mov
 from paramserver.transport.inprocess import OwnChannel
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Handler, Request, Response
-from tests.support.wire import ME, Ask, Told, both_loops, echo, tell, until
+from tests.harness.wire import ME, Ask, Told, both_loops, echo, tell, until
 
 
 def channel_to(handler: Handler, total: int = 1 << 20) -> tuple[OwnChannel, ReceiveBudget]:
@@ -25,7 +25,7 @@ async def test_a_body_comes_back_whole_into_several_views() -> None:
     body = bytes(range(256)) * 40
     into = [bytearray(1), bytearray(10_000), bytearray(239)]
     views = [memoryview(one) for one in into]
-    told = await channel.request(Ask("x"), [body[:7], body[7:]], deadline=5, into=views)
+    told = await channel.request(Ask("x"), [body[:7], body[7:]], timeout=5, into=views)
     assert told == Told("x", len(body))
     assert b"".join(into) == body
     assert budget.held == 0
@@ -41,7 +41,7 @@ async def test_the_handler_keeps_its_copy_though_the_requester_changes_the_body(
 
     channel, budget = channel_to(keep)
     body = bytearray(b"abc")
-    await channel.request(Ask("x"), [body], deadline=5)
+    await channel.request(Ask("x"), [body], timeout=5)
     body[:] = b"xyz"
     view, sink = kept[0]
     assert bytes(view) == b"abc"
@@ -52,21 +52,21 @@ async def test_the_handler_keeps_its_copy_though_the_requester_changes_the_body(
 
 @both_loops
 async def test_errors_are_those_that_would_have_travelled() -> None:
-    error = Moved("elsewhere", epoch=3, words=["x"])
+    error = Moved("elsewhere", chain_version=3, words=["x"])
 
     def refuse(request: Request[Ask]) -> Response:
         raise error if request.message.word == "moved" else KeyError("bug")
 
     channel, _ = channel_to(refuse)
     with pytest.raises(Moved, match="elsewhere") as found:
-        await channel.request(Ask("moved"), deadline=5)
+        await channel.request(Ask("moved"), timeout=5)
     assert found.value is not error
-    assert found.value.detail == {"epoch": 3}
+    assert found.value.detail == {"chain_version": 3}
     with pytest.raises(ParamserverError, match="internal error while serving Ask"):
-        await channel.request(Ask("x"), deadline=5)
+        await channel.request(Ask("x"), timeout=5)
     answers, _ = channel_to(echo)
     with pytest.raises(BadMessage, match="another length"):
-        await answers.request(Ask("x"), [b"abc"], deadline=5, into=[memoryview(bytearray(2))])
+        await answers.request(Ask("x"), [b"abc"], timeout=5, into=[memoryview(bytearray(2))])
 
 
 @both_loops
@@ -78,7 +78,7 @@ async def test_an_interim_answer_comes_first() -> None:
 
     heard: list[object] = []
     channel, _ = channel_to(answer)
-    heard.append(await channel.request(Ask("x"), deadline=5, on_interim=heard.append))
+    heard.append(await channel.request(Ask("x"), timeout=5, on_interim=heard.append))
     assert heard == [Told("one"), Told("two")]
 
 
@@ -90,7 +90,7 @@ async def test_no_answer_in_time_is_said_and_frees_all_memory() -> None:
 
     channel, budget = channel_to(never)
     with pytest.raises(DeadlineExceeded, match="no answer to Ask within"):
-        await channel.request(Ask("x"), [b"abc"], deadline=0.01)
+        await channel.request(Ask("x"), [b"abc"], timeout=0.01)
     await channel.close()
     assert budget.held == 0
 
@@ -104,10 +104,10 @@ async def test_a_body_waits_until_there_is_room() -> None:
         return Response(Told("x"))
 
     channel, budget = channel_to(hold, total=1 << 16)
-    await channel.request(Ask("x"), [bytes(1 << 16)], deadline=5)
+    await channel.request(Ask("x"), [bytes(1 << 16)], timeout=5)
     with pytest.raises(DeadlineExceeded, match="no memory"):
-        await channel.request(Ask("x"), [bytes(1 << 16)], deadline=0.01)
-    second = asyncio.create_task(channel.request(Ask("x"), [bytes(1 << 16)], deadline=5))
+        await channel.request(Ask("x"), [bytes(1 << 16)], timeout=0.01)
+    second = asyncio.create_task(channel.request(Ask("x"), [bytes(1 << 16)], timeout=5))
     await until(lambda: len(sinks) == 1 and not second.done())
     sinks[0].release()
     assert await second == Told("x")
@@ -127,7 +127,7 @@ async def test_a_small_body_that_overtakes_larger_ones_lets_none_of_them_wait_fo
     sizes = (12 << 14, 12 << 14, 12 << 14, 2 << 14)
     async with asyncio.timeout(3.0), asyncio.TaskGroup() as group:
         for size in sizes:
-            group.create_task(channel.request(Ask("x"), [bytes(size)], deadline=60))
+            group.create_task(channel.request(Ask("x"), [bytes(size)], timeout=60))
         for served in range(len(sizes)):
             await until(lambda done=served: len(sinks) > done)  # type: ignore[misc]
             sinks[served].release()
@@ -143,7 +143,7 @@ async def test_its_end_fails_what_waits_and_is_told() -> None:
     ended: list[str] = []
     channel, _ = channel_to(never)
     channel.add_close_callback(lambda: ended.append("before"))
-    waiting = asyncio.create_task(channel.request(Ask("x"), deadline=5))
+    waiting = asyncio.create_task(channel.request(Ask("x"), timeout=5))
     await asyncio.sleep(0)
     await channel.close()
     channel.add_close_callback(lambda: ended.append("after"))
@@ -151,7 +151,7 @@ async def test_its_end_fails_what_waits_and_is_told() -> None:
     with pytest.raises(ConnectionLost, match="leaving"):
         await waiting
     with pytest.raises(ConnectionLost, match="leaving"):
-        await channel.request(Ask("x"), deadline=5)
+        await channel.request(Ask("x"), timeout=5)
 
 
 @both_loops
@@ -159,6 +159,6 @@ async def test_an_answer_that_is_there_at_once_costs_no_turn_of_the_loop() -> No
     channel, _ = channel_to(tell)
     turns: list[int] = []
     asyncio.get_running_loop().call_soon(turns.append, 1)
-    await channel.request(Ask("x"), deadline=5)
+    await channel.request(Ask("x"), timeout=5)
     assert turns == []
     await asyncio.sleep(0)

@@ -12,7 +12,7 @@ from paramserver.transport.tcp.liveness import (
     UNREAD_TICKS,
     Liveness,
     Step,
-    patience_for,
+    idle_timeout_for,
 )
 
 NOTHING, REST, PING, PONG = Step.NOTHING, Step.REST, Step.PING, Step.PONG
@@ -86,6 +86,6 @@ def test_a_side_that_takes_nothing_is_left_though_it_speaks() -> None:
     assert link.tick(heard=True, taken=False) is UNREAD
 
 
-@pytest.mark.parametrize(("deadline", "patience"), [(10.0, 5.0), (60.0, 30.0), (0.5, 1.0)])
-def test_half_of_the_deadline_is_left_for_another_attempt(deadline: float, patience: float) -> None:
-    assert patience_for(deadline) == patience
+@pytest.mark.parametrize(("timeout", "patience"), [(10.0, 5.0), (60.0, 30.0), (0.5, 1.0)])
+def test_half_of_the_timeout_is_left_for_another_attempt(timeout: float, patience: float) -> None:
+    assert idle_timeout_for(timeout) == patience

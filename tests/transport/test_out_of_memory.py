@@ -17,9 +17,9 @@ from paramserver.errors import ConnectionLost, OutOfMemory, ParamserverError
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.connection import MOST_IN_FLIGHT
+from paramserver.transport.tcp.connection import MAX_IN_FLIGHT
 from paramserver.transport.tcp.network import TcpNetwork
-from tests.support.wire import (
+from tests.harness.wire import (
     SECRET,
     YOU,
     Ask,
@@ -83,7 +83,7 @@ async def _fail_at_each_step(kind: str) -> None:
             async with connected(server.address) as connection:
                 sys.settrace(shortage)
                 try:
-                    await connection.request(Ask("x"), [bytes(SIZE)], deadline=5, into=into)
+                    await connection.request(Ask("x"), [bytes(SIZE)], timeout=5, into=into)
                 except (MemoryError, ConnectionLost):
                     pass
                 except ParamserverError as error:
@@ -113,24 +113,24 @@ async def test_one_request_more_than_fit_is_served_after_a_handler_that_fails(
             raise error
         return fail_later()
 
-    budget = ReceiveBudget(MOST_IN_FLIGHT * 4096)
+    budget = ReceiveBudget(MAX_IN_FLIGHT * 4096)
     async with serving(handler, budget=budget) as server:
         pool = ConnectionPool(TcpNetwork(YOU, SECRET))
         if when == "after the sender left":
             for _ in range(4):
                 async with raw_client(server.address) as raw:
-                    for number in range(1, MOST_IN_FLIGHT // 4 + 1):
+                    for number in range(1, MAX_IN_FLIGHT // 4 + 1):
                         raw.send(frame(Ask("bad"), number, body=bytes(4096)))
-                    await until(lambda: budget.held >= MOST_IN_FLIGHT // 4 * 4096)
+                    await until(lambda: budget.held >= MAX_IN_FLIGHT // 4 * 4096)
             gone.set()
         else:
             bad = [
-                pool.request(server.address, Ask("bad"), [bytes(4096)], deadline=5)
-                for _ in range(2 * MOST_IN_FLIGHT)
+                pool.request(server.address, Ask("bad"), [bytes(4096)], timeout=5)
+                for _ in range(2 * MAX_IN_FLIGHT)
             ]
             for outcome in await asyncio.gather(*bad, return_exceptions=True):
                 assert isinstance(outcome, OutOfMemory) == (error is MemoryError)
                 assert "while serving Ask" in str(outcome)
-        reply = await pool.request(server.address, Ask("good"), [bytes(4096)], deadline=5)
+        reply = await pool.request(server.address, Ask("good"), [bytes(4096)], timeout=5)
         assert reply == Told("good", 4096)
         await pool.close()

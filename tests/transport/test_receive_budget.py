@@ -12,10 +12,10 @@ import pytest
 from paramserver.errors import ConnectionLost, DeadlineExceeded
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.connection import MOST_UNSENT, Connection
+from paramserver.transport.tcp.connection import MAX_UNSENT, Connection
 from paramserver.transport.tcp.server import LOOK_EVERY
 from paramserver.wire.frames import Flags
-from tests.support.wire import (
+from tests.harness.wire import (
     SECONDS,
     Ask,
     Raw,
@@ -77,7 +77,7 @@ async def test_memory_that_is_not_read_is_not_free() -> None:
         raw.send(frame(Ask("x"), 1))
         await until(lambda: _waiting(reader) > 0)
         for _ in range(100):
-            await other.request(Ask("small"), deadline=5)
+            await other.request(Ask("small"), timeout=5)
         assert 0 < _waiting(reader) < LARGE
         reader.abort()
         assert sent == []
@@ -104,7 +104,7 @@ async def deaf_peer() -> AsyncIterator[tuple[str, asyncio.Event, list[bytes]]]:
             listen.set()
 
 
-@pytest.mark.parametrize("how", ["deadline", "cancel", "close", "abort"])
+@pytest.mark.parametrize("how", ["timeout", "cancel", "close", "abort"])
 @both_loops
 async def test_a_request_that_gave_up_sends_nothing_of_what_its_memory_holds_later(
     how: str,
@@ -112,9 +112,9 @@ async def test_a_request_that_gave_up_sends_nothing_of_what_its_memory_holds_lat
     body = bytearray(b"\1" * LARGE)
     async with deaf_peer() as (address, listen, heard), connected(address) as connection:
         asked = asyncio.create_task(
-            connection.request(Ask("x"), [body], deadline=0.2 if how == "deadline" else 5)
+            connection.request(Ask("x"), [body], timeout=0.2 if how == "timeout" else 5)
         )
-        other = asyncio.create_task(connection.request(Ask("y"), deadline=5))
+        other = asyncio.create_task(connection.request(Ask("y"), timeout=5))
         await until(lambda: len(connection._pending) == 2)
         closing = None
         if how == "cancel":
@@ -165,7 +165,7 @@ async def test_not_even_in_the_turn_of_the_loop_that_follows() -> None:
     done = asyncio.Event()
     async with raw_server(serve) as address, connected(address) as connection:
         with pytest.raises(DeadlineExceeded):
-            await connection.request(Ask("x"), [body], deadline=0.2)
+            await connection.request(Ask("x"), [body], timeout=0.2)
         body[:] = b"\2" * LARGE
         listen.set()
         assert empty.wait(SECONDS)
@@ -178,7 +178,7 @@ async def test_a_cancelled_request_whose_body_leaves_at_once_does_no_harm(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # "At once" on a busy machine.
-    monkeypatch.setattr("paramserver.transport.tcp.connection.FLUSH_DEADLINE", 5.0)
+    monkeypatch.setattr("paramserver.transport.tcp.connection.FLUSH_TIMEOUT", 5.0)
     forever = asyncio.Event()
 
     async def handler(request: Request) -> Response:
@@ -187,8 +187,8 @@ async def test_a_cancelled_request_whose_body_leaves_at_once_does_no_harm(
         return tell(request)
 
     async with serving(handler) as server, connected(server.address) as connection:
-        asked = asyncio.create_task(connection.request(Ask("never"), [bytes(LARGE)], deadline=5))
-        other = asyncio.create_task(connection.request(Ask("x"), deadline=5))
+        asked = asyncio.create_task(connection.request(Ask("never"), [bytes(LARGE)], timeout=5))
+        other = asyncio.create_task(connection.request(Ask("x"), timeout=5))
         await until(lambda: len(connection._pending) == 2)
         asked.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -218,11 +218,11 @@ async def test_a_slow_reader_holds_up_neither_memory_nor_others(word: str, count
         reader = server.connections[0]
         slow.send(b"".join(frame(Ask(word), number + 1) for number in range(count)))
         for _ in range(30):
-            await fast.request(Ask("push"), [piece], deadline=5)
+            await fast.request(Ask("push"), [piece], timeout=5)
             await slow.reader.read(1000)
-            assert _waiting(reader) <= MOST_UNSENT + (2 << 20)
+            assert _waiting(reader) <= MAX_UNSENT + (2 << 20)
         await until(lambda: not reader._reading)
-        assert _waiting(reader) > MOST_UNSENT
+        assert _waiting(reader) > MAX_UNSENT
         assert budget.held == 0
         reader.abort()
 
@@ -242,7 +242,7 @@ async def test_two_sides_with_much_to_say_do_not_wait_for_each_other() -> None:
     async with serving(handler) as server, connected(server.address) as connection:
         into = [memoryview(bytearray(len(body))) for _ in range(4)]
         await asyncio.gather(
-            *(connection.request(Ask("x"), [body], deadline=20, into=[view]) for view in into)
+            *(connection.request(Ask("x"), [body], timeout=20, into=[view]) for view in into)
         )
 
 
@@ -259,7 +259,7 @@ async def test_memory_comes_back_from_a_connection_that_ends_half_way() -> None:
                 await until(lambda: budget.held > 0)
             await until(lambda: budget.held == 0)
         async with connected(server.address) as connection:
-            await connection.request(Ask("x"), [bytes(1 << 20)], deadline=5)
+            await connection.request(Ask("x"), [bytes(1 << 20)], timeout=5)
 
 
 @both_loops
@@ -272,7 +272,7 @@ async def test_a_peer_that_stops_in_the_middle_of_a_frame_is_dropped() -> None:
             assert b"nothing came from " in await raw.rest()
             await until(lambda: budget.held == 0)
             # Who is silent between frames is left alone.
-            assert (await idle.request(Ask("x"), deadline=5)) == Told("x")
+            assert (await idle.request(Ask("x"), timeout=5)) == Told("x")
         async with raw_client(server.address) as raw:
             raw.send(frame(Ask("x"), 1)[:10])
             assert b"nothing came from " in await raw.rest()
@@ -300,7 +300,7 @@ async def test_a_server_that_stops_in_the_middle_of_a_reply_is_left() -> None:
 
     async with raw_server(replies(half)) as address, connected(address, patience=0.5) as connection:
         with pytest.raises(ConnectionLost, match=r"nothing came from .*, not even an answer"):
-            await connection.request(Ask("x"), deadline=5, into=[memoryview(bytearray(1000))])
+            await connection.request(Ask("x"), timeout=5, into=[memoryview(bytearray(1000))])
 
 
 # Bodies that stand still while others have no room
@@ -322,7 +322,7 @@ async def test_who_stops_in_a_body_makes_room_for_others_in_time(brings: bytes) 
             raw.send(frame(Ask("x"), 1, body=b"half", announce=size))
             stalled.append(raw)
         await until(lambda: budget.missing == 8 * size)
-        asked = asyncio.create_task(honest.request(Ask("x"), [bytes(size)], deadline=10))
+        asked = asyncio.create_task(honest.request(Ask("x"), [bytes(size)], timeout=10))
         while not asked.done():
             for raw in stalled:
                 if not raw.writer.is_closing():
@@ -346,7 +346,7 @@ async def test_no_more_are_cut_than_have_to_be_and_the_slow_are_spared() -> None
             raw.send(frame(Ask("x"), 1, body=b"half", announce=size))
             await until(lambda: budget.held == count * size)  # noqa: B023
             await asyncio.sleep(0.01)
-        asked = asyncio.create_task(honest.request(Ask("x"), [bytes(2 * size)], deadline=5))
+        asked = asyncio.create_task(honest.request(Ask("x"), [bytes(2 * size)], timeout=5))
         sent = 4
         while not asked.done():
             slow.send(bytes(size // 100))
@@ -372,7 +372,7 @@ async def test_a_peer_that_was_frozen_itself_cuts_nobody_when_it_wakes() -> None
     ):
         slow.send(frame(Ask("x"), 1, body=b"half", announce=size))
         await until(lambda: budget.held == size)
-        asked = asyncio.create_task(other.request(Ask("x"), [bytes(2 * size)], deadline=5))
+        asked = asyncio.create_task(other.request(Ask("x"), [bytes(2 * size)], timeout=5))
         await until(lambda: len(server._arriving) == 1)
         slow.send(bytes(size // 2))
         time.sleep(3 * LOOK_EVERY)  # noqa: ASYNC251

@@ -7,7 +7,7 @@ import pytest
 
 from paramserver.transport.receive_budget import (
     ALIGNMENT,
-    LONGEST_ARRIVAL,
+    MAX_ARRIVAL,
     SMALLEST,
     Arrival,
     ReceiveBudget,
@@ -227,7 +227,7 @@ def test_the_body_that_stood_still_for_longest_is_named_first() -> None:
 
 def test_a_slow_body_is_let_be_if_it_will_come() -> None:
     size = 10 * MIB
-    pace = size // int(LONGEST_ARRIVAL - 2)
+    pace = size // int(MAX_ARRIVAL - 2)
     before = {"slow": Arrival(1, size, 1.0)}
     assert slowest_first(before, {"slow": Arrival(1, size - pace, 2.0)}, 1.0) == []
     assert slowest_first(before, {"slow": Arrival(1, size - pace // 2, 2.0)}, 1.0) == ["slow"]

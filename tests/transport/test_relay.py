@@ -11,7 +11,7 @@ from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.dial import connect
 from paramserver.wire.frames import Flags
 from paramserver.wire.messages.handshake import Failure, Welcome
-from tests.support.wire import (
+from tests.harness.wire import (
     SECRET,
     YOU,
     Ask,
@@ -55,7 +55,7 @@ async def test_a_relay_cannot_ask_in_the_name_of_its_victim() -> None:
 
     async with serving(handler) as server, raw_server(relay, shake=False) as address:
         with pytest.raises(Unreachable):
-            await connect(address, YOU, SECRET, deadline=5)
+            await connect(address, YOU, SECRET, timeout=5)
     (answer,) = answers
     assert isinstance(answer, Failure)
     assert "was damaged on its way" in answer.text
@@ -77,7 +77,7 @@ async def test_a_relay_cannot_answer_its_victim() -> None:
         connected(address) as connection,
     ):
         with pytest.raises(ConnectionLost, match="was damaged on its way"):
-            await connection.request(Ask("x"), deadline=5)
+            await connection.request(Ask("x"), timeout=5)
 
 
 @both_loops
@@ -94,7 +94,7 @@ async def test_an_answer_that_began_before_its_request_is_not_taken() -> None:
 
     async with raw_server(serve) as address, connected(address) as connection:
         await until(lambda: connection._receiver.arriving is not None)
-        assert (await connection.request(Ask("x"), deadline=5)) == Told("true")
+        assert (await connection.request(Ask("x"), timeout=5)) == Told("true")
 
 
 @both_loops

@@ -13,7 +13,7 @@ from paramserver.errors import AuthenticationFailed
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp import same_host
 from paramserver.transport.tcp.network import TcpNetwork
-from tests.support.wire import YOU, Ask, Told, both_loops, connected, echo, serving
+from tests.harness.wire import YOU, Ask, Told, both_loops, connected, echo, serving
 
 STRANGER = """
 import os, socket, sys
@@ -34,10 +34,10 @@ def address_of(request: Request[Ask]) -> Response:
 async def test_a_process_of_this_machine_takes_the_unix_socket() -> None:
     async with serving(address_of) as server:
         async with connected(server.address) as connection:
-            assert not (await connection.request(Ask("x"), deadline=5)).word.startswith("unix:")
+            assert not (await connection.request(Ask("x"), timeout=5)).word.startswith("unix:")
         await server.announce(server.address)
         async with connected(server.address) as connection:
-            assert (await connection.request(Ask("x"), deadline=5)).word.startswith("unix:")
+            assert (await connection.request(Ask("x"), timeout=5)).word.startswith("unix:")
             assert connection.address == server.address, "errors name the address that is known"
     assert same_host.connect(server.address) is None, "the name went with its server"
 
@@ -49,7 +49,7 @@ async def test_large_bodies_travel_both_ways_over_it() -> None:
     async with serving(echo) as server:
         await server.announce(server.address)
         async with connected(server.address) as connection:
-            await connection.request(Ask("x"), [body], deadline=20, into=[memoryview(found)])
+            await connection.request(Ask("x"), [body], timeout=20, into=[memoryview(found)])
     assert found == body
 
 
@@ -67,7 +67,7 @@ async def test_a_name_that_is_taken_leaves_tcp() -> None:
         await one.announce("10.0.0.1:7000")
         await other.announce("10.0.0.1:7000")
         async with connected(other.address) as connection:
-            assert not (await connection.request(Ask("x"), deadline=5)).word.startswith("unix:")
+            assert not (await connection.request(Ask("x"), timeout=5)).word.startswith("unix:")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="NOT ROOT: no process of another user was tried")

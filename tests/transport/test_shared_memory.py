@@ -13,7 +13,7 @@ from paramserver.errors import BadMessage, ConnectionLost
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp import connection as connections
 from paramserver.transport.tcp.shared_memory import BLOCK, LASTING, MOST, Inbox, Outbox, SharedBody
-from tests.support.wire import Ask, Told, both_loops, connected, echo, serving
+from tests.harness.wire import Ask, Told, both_loops, connected, echo, serving
 
 LARGE = 100_000
 
@@ -112,7 +112,7 @@ async def test_large_bodies_of_a_unix_connection_lie_there_both_ways() -> None:
                 await connection.request(
                     Ask("x"),
                     [body],
-                    deadline=20,
+                    timeout=20,
                     into=[memoryview(found)[:7], memoryview(found)[7:]],
                 )
                 assert found == body
@@ -155,7 +155,7 @@ async def test_a_closed_connection_leaves_no_memory_and_no_descriptor() -> None:
                     body = bytearray(LARGE)
                     for _ in range(2):
                         await connection.request(
-                            Ask("x"), [body], deadline=9, into=[memoryview(body)]
+                            Ask("x"), [body], timeout=9, into=[memoryview(body)]
                         )
                     assert maps() == 4
         assert maps() == 0
@@ -176,9 +176,9 @@ async def test_what_finds_no_room_goes_through_the_socket(monkeypatch: pytest.Mo
     async with serving(keep) as server:
         await server.announce(server.address)
         async with connected(server.address) as connection:
-            await connection.request(Ask("x"), deadline=20)
+            await connection.request(Ask("x"), timeout=20)
             for number in range(3):
-                await connection.request(Ask("x"), [bytes([number]) * LARGE], deadline=20)
+                await connection.request(Ask("x"), [bytes([number]) * LARGE], timeout=20)
         names = [type(sink).__name__ for sink, _ in kept[1:]]
         assert names == ["SharedBody", "ReceiveBuffer", "ReceiveBuffer"]
         for number, (sink, body) in enumerate(kept[1:]):
@@ -192,4 +192,4 @@ async def test_a_place_without_memory_ends_the_connection() -> None:
         assert connection._sender is not None
         connection._sender.outbox = Outbox(1 << 20)
         with pytest.raises(ConnectionLost):
-            await connection.request(Ask("x"), [bytes(LARGE)], deadline=5)
+            await connection.request(Ask("x"), [bytes(LARGE)], timeout=5)

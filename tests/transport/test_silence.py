@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from faults.proxy import Proxy
 
 from paramserver.errors import ConnectionLost, Unreachable
 from paramserver.transport.pool import ConnectionPool
@@ -22,7 +21,8 @@ from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.frames import Flags
 from paramserver.wire.messages.handshake import Ping, Pong
-from tests.support.wire import (
+from tests.harness.faults.proxy import Proxy
+from tests.harness.wire import (
     ME,
     SECRET,
     YOU,
@@ -40,7 +40,7 @@ from tests.support.wire import (
 )
 
 PATIENCE = 0.5
-DEADLINE = 2 * PATIENCE
+TIMEOUT = 2 * PATIENCE
 """That of a cluster whose connections have this patience."""
 
 
@@ -70,7 +70,7 @@ async def pooled(patience: float = PATIENCE) -> AsyncIterator[ConnectionPool]:
 @pytest.mark.parametrize("size", [0, 1000, 32 << 20])
 @pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "answers lost"])
 @both_loops
-async def test_a_retry_takes_a_new_connection_within_the_deadline(
+async def test_a_retry_takes_a_new_connection_within_the_timeout(
     to_clients: bool, size: int
 ) -> None:
     async with (
@@ -78,13 +78,13 @@ async def test_a_retry_takes_a_new_connection_within_the_deadline(
         way_to(server.address) as (address, way),
         pooled() as pool,
     ):
-        await pool.request(address, Ask("x"), deadline=5)
+        await pool.request(address, Ask("x"), timeout=5)
         way.lose(to_clients=to_clients)
         begun = time.monotonic()
         with pytest.raises(ConnectionLost, match=r"answer: nothing came from .* for 0\.\d s"):
-            await pool.request(address, Ask("x"), [bytes(size)], deadline=DEADLINE)
-        assert time.monotonic() - begun < DEADLINE
-        reply = await pool.request(address, Ask("x"), [bytes(size)], deadline=5)
+            await pool.request(address, Ask("x"), [bytes(size)], timeout=TIMEOUT)
+        assert time.monotonic() - begun < TIMEOUT
+        reply = await pool.request(address, Ask("x"), [bytes(size)], timeout=5)
         assert reply == Told("x", size)
 
 
@@ -108,12 +108,12 @@ async def test_a_connection_that_dies_in_the_handshake_leaves_time_for_another()
         pooled() as pool,
     ):
         way.frozen = True
-        asked = asyncio.create_task(pool.request(address, Ask("x"), deadline=5))
+        asked = asyncio.create_task(pool.request(address, Ask("x"), timeout=5))
         with pytest.raises(Unreachable, match=r"did not finish the handshake in 0\.5 s"):
             await asked
         way.cut(refuse=False)
         way.frozen = False
-        assert (await pool.request(address, Ask("x"), deadline=DEADLINE)) == Told("x")
+        assert (await pool.request(address, Ask("x"), timeout=TIMEOUT)) == Told("x")
 
 
 @both_loops
@@ -122,12 +122,12 @@ async def test_a_mute_peer_behind_a_unix_socket_is_left_too(tmp_path: Path) -> N
         serving(tell, host=f"unix:{tmp_path / 'peer.sock'}", patience=PATIENCE) as server,
         connected(server.address, patience=PATIENCE) as connection,
     ):
-        await connection.request(Ask("x"), deadline=5)
+        await connection.request(Ask("x"), timeout=5)
         transport = server.connections[0]._transport
         assert transport is not None
         transport.pause_reading()
         with pytest.raises(ConnectionLost, match="nothing came from"):
-            await connection.request(Ask("x"), deadline=5)
+            await connection.request(Ask("x"), timeout=5)
 
 
 # Connections that are well
@@ -143,7 +143,7 @@ async def test_a_request_that_takes_long_keeps_its_connection() -> None:
         serving(slow, patience=PATIENCE) as server,
         connected(server.address, patience=PATIENCE) as connection,
     ):
-        assert (await connection.request(Ask("x"), deadline=5)) == Told("x")
+        assert (await connection.request(Ask("x"), timeout=5)) == Told("x")
 
 
 @both_loops
@@ -162,8 +162,8 @@ async def test_a_body_that_waits_for_room_keeps_its_connection() -> None:
         connected(server.address) as holder,
         connected(server.address, patience=PATIENCE) as connection,
     ):
-        await holder.request(Ask("hold"), [bytes(1 << 20)], deadline=5)
-        asked = asyncio.create_task(connection.request(Ask("x"), [bytes(1 << 20)], deadline=5))
+        await holder.request(Ask("hold"), [bytes(1 << 20)], timeout=5)
+        asked = asyncio.create_task(connection.request(Ask("x"), [bytes(1 << 20)], timeout=5))
         await until(lambda: budget.missing > 0)
         await asyncio.sleep(3 * PATIENCE)
         assert not asked.done()
@@ -197,7 +197,7 @@ async def test_a_slow_body_keeps_its_connection_either_way() -> None:
             heard.append((await raw.read(signs=True))[1])
         assert Pong() in heard
     async with raw_server(serve) as address, connected(address, patience=PATIENCE) as connection:
-        await connection.request(Ask("x"), deadline=5, into=[memoryview(bytearray(len(body)))])
+        await connection.request(Ask("x"), timeout=5, into=[memoryview(bytearray(len(body)))])
         await answered.wait()
 
 
@@ -208,7 +208,7 @@ async def test_who_was_frozen_blames_nobody_when_it_wakes() -> None:
         connected(server.address, patience=PATIENCE) as connection,
     ):
         for _ in range(3):
-            asked = asyncio.create_task(connection.request(Ask("x"), deadline=60))
+            asked = asyncio.create_task(connection.request(Ask("x"), timeout=60))
             await asyncio.sleep(PATIENCE / TICKS)
             time.sleep(2 * PATIENCE)  # noqa: ASYNC251
             assert (await asked) == Told("x")
@@ -246,7 +246,7 @@ async def test_closing_while_a_ping_is_under_way_leaves_nothing_behind() -> None
         await raw.rest()
 
     async with raw_server(serve) as address, connected(address, patience=PATIENCE) as connection:
-        asked = asyncio.create_task(connection.request(Ask("x"), deadline=5))
+        asked = asyncio.create_task(connection.request(Ask("x"), timeout=5))
         await pinged.wait()
         await connection.close()
         with pytest.raises(ConnectionLost):
@@ -286,11 +286,11 @@ async def test_a_program_that_was_busy_for_long_asks_over_a_new_connection() -> 
     with serving_elsewhere(patience) as (address, server):
         async with pooled(patience) as pool:
             for _ in range(3):
-                await pool.request(address, Ask("x"), deadline=5)
+                await pool.request(address, Ask("x"), timeout=5)
                 connection = await pool.connection(address, 5)
                 _compute_until(lambda: not server.connections)
                 assert not connection.closed
-                assert (await pool.request(address, Ask("y"), deadline=5)) == Told("y")
+                assert (await pool.request(address, Ask("y"), timeout=5)) == Told("y")
                 assert connection.closed
 
 

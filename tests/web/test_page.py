@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Locator, Page, expect
 
-from paramserver.status.server import MOST_VISITS, StatusServer
+from paramserver.status.server import MAX_VISITS, StatusServer
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -117,7 +117,7 @@ async def test_the_page_shows_the_run(visit: Visit) -> None:
     await visit.page.locator("#run-part summary").click()
     facts = await visit.numbers("run-facts")
     assert facts["Examples"] == ["180,736 of 300,000, 128 repeated"]
-    assert facts["Staleness"] == ["0.13 clocks in the mean, 3 at most"]
+    assert facts["Staleness"] == ["0.13 steps in the mean, 3 at most"]
     assert facts["Pushes"] == ["1,412, 3 duplicate, 0 refused"]
     assert await visit.rows("workers") == [
         ["peer-0", "PoCL, cpu-cascadelake", "90,368", "9,614", "working"],
@@ -352,7 +352,7 @@ async def test_a_page_whose_events_are_cut_asks_for_them_again(visit: Visit) -> 
     async with aiohttp.ClientSession(
         f"http://{visit.address}", connector=aiohttp.TCPConnector(limit=0)
     ) as client:
-        others = [await client.get("/events") for _ in range(MOST_VISITS)]
+        others = [await client.get("/events") for _ in range(MAX_VISITS)]
         visit.document["cluster"] = "changed"
         await visit.shows("#place", CHANGED)
         await visit.shows("#link", "live")

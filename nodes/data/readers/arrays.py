@@ -37,9 +37,9 @@ def write_arrays(data: InMemory, path: Path) -> dict[str, object]:
         if data.schema.positions > 1:
             raise DataError("data: a text is read from its file: give data.path, not the Dataset")
         arrays = _of_dataset(data)
-        keys["data.task"], keys["data.standardise"] = data.task, False
+        keys["data.task"], keys["data.standardize"] = data.task, False
         keys["data.pixels"] = arrays["x"].dtype == np.uint8
-        keys["data.standardise_target"] = False
+        keys["data.standardize_target"] = False
         if data.task == "classification":
             keys["data.classes"] = data.outputs
         if not len(data.test_x):

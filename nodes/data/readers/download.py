@@ -22,7 +22,7 @@ def retrieve(url: str, host: str, target: Path, patience: float) -> None:
     """Download ``url`` into the file ``target``; ``host`` names the server in errors.
 
     A failed download leaves part of the file there. The download has a thread and an event loop of
-    its own, because name resolution has no deadline.
+    its own, because name resolution has no timeout.
 
     Raises:
         DataError: the server cannot be reached, refuses, or sends no byte for ``patience`` seconds.

@@ -16,7 +16,7 @@ from nodes.data.class_codes import ClassCodes, key_of, number_classes
 from nodes.data.config import DataConfig
 from nodes.data.dataset import PIXEL, Dataset
 from nodes.data.readers.extras import need
-from nodes.data.readers.npz import MOST_LISTED, PARTS, TEST, TRAINING, VALIDATION
+from nodes.data.readers.npz import MAX_LISTED, PARTS, TEST, TRAINING, VALIDATION
 from nodes.data.schema import Schema
 from nodes.errors import DataError
 from paramserver.base.files import open_file
@@ -27,7 +27,7 @@ FORMATS = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM")
 _SUFFIX = re.compile(r"\.(jpe|jpe?g|jfif|png|bmp|gif|tiff?|webp|p[bgp]m)", re.IGNORECASE)
 GREYSCALE = ("1", "L", "LA", "La", "I;16", "I;16B", "I;16L", "I;16N")
 """Pillow's names of the modes without colours."""
-MOST_PIXELS = 1 << 27
+MAX_PIXELS = 1 << 27
 """Of one image: more than nearly all cameras have, and few enough to unpack."""
 LARGEST = 4 << 30
 """Bytes that all images of a folder may take."""
@@ -78,7 +78,7 @@ def load_images(config: DataConfig) -> Dataset:
         outputs=len(codes.names),
         shape=shape,
         pixels=True,
-        standardise=config.standardise,
+        standardize=config.standardize,
         split_seed=config.split_seed,
         class_names=codes.names,
         validation=rows.get(VALIDATION, config.validation),
@@ -124,10 +124,10 @@ def images_by_class(folder: Path) -> list[tuple[str, Path]]:
             f"{folder.name}/cat/1.jpg"
         )
     if others := sorted(set(files) - {file for _, file in found}):
-        names = ", ".join(str(file.relative_to(folder)) for file in others[:MOST_LISTED])
+        names = ", ".join(str(file.relative_to(folder)) for file in others[:MAX_LISTED])
         say(
             f"{folder}: {counted(len(others), 'file')} passed over, outside the classes' folders or no "
-            f"images by name: {names}{', …' if len(others) > MOST_LISTED else ''}"
+            f"images by name: {names}{', …' if len(others) > MAX_LISTED else ''}"
         )
     return found
 
@@ -230,10 +230,10 @@ def _read(file: Path, size: Size | None, mode: Mode | None) -> npt.NDArray[np.ui
         with open_file(file) as raw, warnings.catch_warnings():
             warnings.filterwarnings("ignore", module="PIL")  # its own words on what it makes good
             with pillow.open(raw, formats=FORMATS) as image:
-                if image.width * image.height > MOST_PIXELS:
+                if image.width * image.height > MAX_PIXELS:
                     raise DataError(
                         f"{file}: {image.width:,} by {image.height:,} pixels are more than "
-                        f"{MOST_PIXELS:,}: make it smaller"
+                        f"{MAX_PIXELS:,}: make it smaller"
                     )
                 if size is not None:
                     image.draft(None, (max(size), max(size)))  # a large JPEG is read in part

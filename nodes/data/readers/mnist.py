@@ -11,12 +11,12 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from kernels.device.cache import user_folder, wanted_folder
 from nodes.data.assemble import Rows, assemble
 from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
 from nodes.data.readers.idx import images_at, labels_beside, read_idx
 from nodes.errors import DataError
+from paramserver_kernels.device.cache import user_folder, wanted_folder
 
 MIRRORS = (
     "https://ossci-datasets.s3.amazonaws.com/mnist/",
@@ -66,7 +66,7 @@ def load_mnist(config: DataConfig) -> Dataset:
         outputs=CLASSES,
         shape=shape,
         pixels=config.pixels is not False,
-        standardise=config.standardise,
+        standardize=config.standardize,
         split_seed=config.split_seed,
         validation=_flat(validation) if validation is not None else config.validation,
     )

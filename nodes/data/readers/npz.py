@@ -21,7 +21,7 @@ from paramserver.base.wording import say
 
 TRAINING, TEST, VALIDATION = "", "_test", "_validation"
 """The parts of a data set, by what follows x and y in the roles of their arrays."""
-MOST_LISTED = 10
+MAX_LISTED = 10
 
 PARTS = {"train": TRAINING, "test": TEST} | dict.fromkeys(
     ("val", "valid", "validation"), VALIDATION
@@ -87,7 +87,7 @@ def load_npz(config: DataConfig) -> Dataset:
         outputs=len(names) or train.y.shape[1],
         shape=tuple(int(n) for n in x.values.shape[1:]) or (1,),
         pixels=pixels,
-        standardise=config.standardise,
+        standardize=config.standardize,
         split_seed=config.split_seed,
         class_names=() if names == tuple(map(str, range(len(names)))) else names,
         validation=rows.get(VALIDATION, config.validation),
@@ -143,7 +143,7 @@ def _read(path: Path, parts: Sequence[str], kinds: str) -> list[Named]:
     for role in (f"{kind}{part}" for kind in kinds):
         if role not in found:
             there = array_names(path)
-            listed = ", ".join(there[:MOST_LISTED]) + (", …" if len(there) > MOST_LISTED else "")
+            listed = ", ".join(there[:MAX_LISTED]) + (", …" if len(there) > MAX_LISTED else "")
             raise DataError(
                 f"{path}: no array {role!r} in it, but {listed or 'none'}: save features as x and "
                 "labels as y"

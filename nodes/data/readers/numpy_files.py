@@ -24,7 +24,7 @@ from nodes.data.readers.unpacking import most_unpacked
 from nodes.errors import DataError
 from paramserver.base.files import open_file, size_of
 
-LONGEST_HEADER = 1000
+MAX_HEADER = 1000
 """Characters; numpy writes fewer than 800 for numbers in as many dimensions as it can have."""
 
 _KINDS = {"O": "objects", "M": "dates", "m": "durations", "V": "records"}
@@ -107,7 +107,7 @@ def _array(what: str, file: IO[bytes], size: int) -> npt.NDArray[Any]:
         raise DataError(f"{what} is {list(shape)} of {dtype}, but not so long")
     file.seek(0)
     try:
-        array: npt.NDArray[Any] = npy.read_array(file, max_header_size=LONGEST_HEADER)
+        array: npt.NDArray[Any] = npy.read_array(file, max_header_size=MAX_HEADER)
     except MemoryError:
         raise DataError(f"{what} takes {size:,} bytes of memory, more than there is") from None
     except ValueError as error:
@@ -119,7 +119,7 @@ def _header(what: str, file: IO[bytes]) -> tuple[tuple[int, ...], np.dtype[Any]]
     try:
         if npy.read_magic(file) != (1, 0):  # later versions are for records, and longer
             raise ValueError
-        shape, _, dtype = npy.read_array_header_1_0(file, max_header_size=LONGEST_HEADER)
+        shape, _, dtype = npy.read_array_header_1_0(file, max_header_size=MAX_HEADER)
         if any(type(extent) is not int or extent < 0 for extent in shape):
             raise ValueError
     except _MALFORMED:

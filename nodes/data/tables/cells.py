@@ -12,7 +12,7 @@ EMPTY_WORDS = frozenset(
 TRUTH = {"true": 1.0, "false": 0.0}
 
 _MONTH = r"(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*\.?"
-_CLOCK = (
+_STEP = (
     r"\d{1,2}:\d{2}(?::\d{2}(?:[.,]\d+)?)?(?:\s?[ap]\.?m\.?)?(?:\s?(?:z|utc|gmt|[+-]\d{2}:?\d{2}))?"
 )
 _DAY = (
@@ -21,11 +21,11 @@ _DAY = (
     rf"|\d{{1,2}}(?:st|nd|rd|th)?[-\s]{_MONTH},?[-\s]\d{{2,4}}"  # 31 January 2024
     rf"|{_MONTH}\s\d{{1,2}}(?:st|nd|rd|th)?,?\s\d{{4}}"  # January 31, 2024
     r"|\d{8}t\d{4,6}z?"  # 20240131T2359
-    rf"|{_MONTH}\s+\d{{1,2}}\s{_CLOCK}\s\d{{4}}"  # Jan 31 23:59:00 2024
+    rf"|{_MONTH}\s+\d{{1,2}}\s{_STEP}\s\d{{4}}"  # Jan 31 23:59:00 2024
     rf"|{_MONTH}[-\s]\d{{4}}|\d{{4}}-\d{{2}}|\d{{4}}-w\d{{2}}(?:-\d)?"  # Jan 2024, 2024-01, 2024-W05
 )
 _WEEKDAY = r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,?\s)?"
-_DATE = re.compile(rf"{_WEEKDAY}(?:{_DAY})(?:(?:t|,?\s){_CLOCK})?|{_CLOCK}", re.IGNORECASE)
+_DATE = re.compile(rf"{_WEEKDAY}(?:{_DAY})(?:(?:t|,?\s){_STEP})?|{_STEP}", re.IGNORECASE)
 
 
 def number_of(text: str, decimal: str = ".") -> float | None:

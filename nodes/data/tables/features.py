@@ -19,7 +19,7 @@ from paramserver.base.arrays import Doubles
 from paramserver.base.wording import counted, say
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
-MOST_CATEGORIES = 1000
+MAX_CATEGORIES = 1000
 FEW = 20
 """So many different texts are categories even if each row has its own."""
 STRAY = 0.1
@@ -39,7 +39,7 @@ _WAYS = {
     "dates": "make numbers of dates, such as the days since the first",
     "numbers with signs": "write numbers without signs",
 }
-MOST_TOLD = 5
+MAX_TOLD = 5
 
 _SIGNS = re.compile(r"[$€£¥%,'\s]")
 
@@ -226,7 +226,7 @@ def kind_of(column: Texts) -> TextKind:
     if signed > FEW and 2 * signed > len(texts):
         return "numbers with signs"
     filled = len(column) - int(column.empty.sum())
-    if len(texts) > MOST_CATEGORIES or (len(texts) > FEW and 2 * len(texts) > filled):
+    if len(texts) > MAX_CATEGORIES or (len(texts) > FEW and 2 * len(texts) > filled):
         return "names"
     return "categories"
 
@@ -236,15 +236,15 @@ def _refusal(
 ) -> DataError:
     """Return the error for columns of which nothing can be learned; ``alone`` if there is no other."""
     held = []
-    for name, kind in list(useless.items())[:MOST_TOLD]:
+    for name, kind in list(useless.items())[:MAX_TOLD]:
         column = table.columns[name]
         says = _HELD[kind]
         if isinstance(column, Texts) and kind != "empty":
             texts = f"{len(column.texts):,} different texts in {len(column):,} rows"
             says = f"{says.format(texts)}, such as {column.texts[-1]!r}"
         held.append(f"{table.call(name)} {says}")
-    if len(useless) > MOST_TOLD:
-        held.append(f"and {len(useless) - MOST_TOLD} more")
+    if len(useless) > MAX_TOLD:
+        held.append(f"and {len(useless) - MAX_TOLD} more")
     ways = [way for kind, way in _WAYS.items() if kind in useless.values()]
     if alone:
         ways.append("add others, as there is none that can be learned from")

@@ -27,7 +27,7 @@ from nodes.data.tables.table import Column, Numbers, Table, Texts
 from nodes.errors import DataError
 from paramserver.base.wording import say
 
-MOST_TOLD = 10
+MAX_TOLD = 10
 FEWEST_COUNTED = 10
 
 Opener = Callable[[Path, Collection[str]], TableFile]
@@ -72,7 +72,7 @@ def load_tables(config: DataConfig, opened: Opener) -> Dataset:
         outputs=len(codes.names) if codes is not None else 1,
         shape=(train.x.shape[1],),
         pixels=config.pixels is True,
-        standardise=config.standardise,
+        standardize=config.standardize,
         split_seed=config.split_seed,
         fill=config.missing == "mean",
         class_names=codes.names if codes is not None else (),
@@ -135,8 +135,8 @@ def _tell(table: Table, names: Sequence[str], dropped: Sequence[str | int]) -> N
     texts = {name: table.columns[name] for name in names}
     told = [f"{name!r} ({len(one.texts)})" for name, one in texts.items() if isinstance(one, Texts)]
     if told:
-        more = f" and {len(told) - MOST_TOLD} more" if len(told) > MOST_TOLD else ""
-        say(f"{table.path}: texts are categories: {', '.join(told[:MOST_TOLD])}{more}")
+        more = f" and {len(told) - MAX_TOLD} more" if len(told) > MAX_TOLD else ""
+        say(f"{table.path}: texts are categories: {', '.join(told[:MAX_TOLD])}{more}")
     counting = [name for name in names if counts_rows(table.columns[name])]
     option = leave_out([*dropped, *map(table.key, counting)])
     for name in counting:

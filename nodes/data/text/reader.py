@@ -17,7 +17,7 @@ CONTEXT = 64
 """Characters of a window unless the recipe says how many."""
 ALL = 0x110000
 """The code points of Unicode."""
-MOST_KINDS = 1 << 16
+MAX_KINDS = 1 << 16
 
 
 def load_text(config: DataConfig) -> TextDataset:
@@ -113,8 +113,8 @@ def read_text(path: Path, encoding: str, names: str | None = None) -> tuple[str,
     if not pieces:
         raise DataError(f"{path}: is empty")
     kinds = np.flatnonzero(found)
-    if len(kinds) > MOST_KINDS:
-        raise DataError(f"{path}: has {len(kinds):,} different characters, over {MOST_KINDS:,}")
+    if len(kinds) > MAX_KINDS:
+        raise DataError(f"{path}: has {len(kinds):,} different characters, over {MAX_KINDS:,}")
     numbers = np.zeros(ALL, np.min_scalar_type(len(kinds) - 1))
     numbers[kinds] = np.arange(len(kinds))
     codes, start = np.empty(sum(map(len, pieces)), numbers.dtype), 0

@@ -7,8 +7,8 @@ import os
 import tempfile
 from pathlib import Path
 
-from kernels.device.cache import user_folder, wanted_folder
 from nodes.errors import DataError
+from paramserver_kernels.device.cache import user_folder, wanted_folder
 
 FOLDER, FILE = "tinyshakespeare", "input.txt"
 HOST = "raw.githubusercontent.com"

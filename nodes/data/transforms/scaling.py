@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.config import Standardise
+from nodes.data.config import Standardize
 from nodes.data.types import RawFeatures
 from paramserver.base.arrays import Doubles, Floats
 
@@ -48,23 +48,23 @@ class Transform:
         cls,
         x: RawFeatures,
         *,
-        standardise: Standardise = True,
+        standardize: Standardize = True,
         fill: bool = False,
         marks: npt.NDArray[np.bool_] | None = None,
     ) -> Transform:
         """Return the transform for the features of training rows.
 
-        ``standardise`` brings them to mean 0 and variance 1, or with "min_max" to 0..1; constant ones
+        ``standardize`` brings them to mean 0 and variance 1, or with "min_max" to 0..1; constant ones
         become 0. ``fill`` puts the mean in place of NaN. Features for which ``marks`` is True, such
         as those of categories, stay as they are.
         """
-        if not standardise and not fill:
+        if not standardize and not fill:
             return cls()
         mean, deviation, low, high, constant = _moments(x)
         filled = mean if fill else None
-        if not standardise:
+        if not standardize:
             return cls(fill=filled)
-        if standardise == "min_max":
+        if standardize == "min_max":
             mean, deviation = np.where(constant, mean, low), high - low
         plain = constant | (marks if marks is not None else False)
         factor = 1.0 / np.where(plain, 1.0, deviation)
@@ -73,12 +73,12 @@ class Transform:
     def filling(self) -> Transform:
         """Return the transform for rows whose cells may be empty though none was in training.
 
-        A standardised feature's mean takes their place; without one they stay as they are.
+        A standardized feature's mean takes their place; without one they stay as they are.
         """
         return replace(self, fill=self.mean) if self.fill is None else self
 
     def keeps(self, features: npt.NDArray[np.intp]) -> bool:
-        """Return True if the features of these indices are not standardised."""
+        """Return True if the features of these indices are not standardized."""
         if self.mean is None or self.factor is None:
             return True
         return bool((self.mean[features] == 0).all() and (self.factor[features] == 1).all())

@@ -25,7 +25,7 @@ def check_solver(recipe: Recipe, model: Model, dataset: Dataset) -> list[str]:
             "that draw random numbers do not give: leave them out, or train.solver"
         )
     whole = train.batch_size >= examples
-    key, passes = ("epochs", train.epochs) if whole else ("period", train.period)
+    key, passes = ("epochs", train.epochs) if whole else ("local_steps", train.local_steps)
     if passes < 2:
         raise ConfigurationError(
             f"train.{key}: the first pass of a solver only measures the loss: set 2 or more"

@@ -1,4 +1,4 @@
-"""What a solver minimises in a run: workers compute it, each time in one clock."""
+"""What a solver minimizes in a run: workers compute it, each time in one step."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from paramserver.client.retry import SCHEDULER_AWAY, until_answered
 from paramserver.client.vectors import GRADIENT, WEIGHTS, TableVectors
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import OVERFLOWED, RunSpec
-from paramserver.wire.messages.scheduler import AwaitClock, Solved
-from paramserver.wire.registry import Asks
+from paramserver.wire.messages.scheduler import AwaitStep, Solved
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
-PENALISED = "penalised"
+PENALISED = "penalized"
 """The vector that is 1 where the penalty counts, and 0 elsewhere."""
 PATIENCE = 2
-"""The solver waits this many times ``lost_after`` for an answer: the run ends before, and says why."""
+"""The solver waits this many times ``recovery_timeout`` for an answer: the run ends before, and says why."""
 
 
 class Stopped(Exception):
@@ -35,25 +35,25 @@ class Stopped(Exception):
 class RunObjective:
     """The loss over a run's examples, and ``l2`` / 2 times the squared norm of its weights.
 
-    Biases are free of the penalty. The sums are computed by workers, in parts of a clock; ``clock`` is
+    Biases are free of the penalty. The sums are computed by workers, in microbatches of a step; ``step`` is
     the run's present one. The last sum was over so many ``examples``.
     """
 
     def __init__(
-        self, spec: RunSpec, peer: Peer, vectors: TableVectors, l2: float, clock: int
+        self, spec: RunSpec, peer: Peer, vectors: TableVectors, l2: float, step: int
     ) -> None:
         self._spec = spec
         self._peer = peer
         self._vectors = vectors
         self._l2 = l2
-        self._clock = clock
+        self._step = step
         self.examples = 0
         self._first: float | None = None
         self._moves = False
         self._stopped: Stopped | None = None
 
     def __repr__(self) -> str:
-        return f"<RunObjective of {self._spec.name} at clock {self._clock}>"
+        return f"<RunObjective of {self._spec.name} at step {self._step}>"
 
     def move_on(self) -> None:
         """Go on to the next minibatch with the next point."""
@@ -77,7 +77,7 @@ class RunObjective:
         if self._stopped is not None:
             raise self._stopped
         if self._first is None:
-            await self.begin_clock(point)
+            await self.begin_step(point)
             loss = await self._loss()
         else:
             loss, self._first = self._first, None
@@ -101,22 +101,22 @@ class RunObjective:
 
     async def _loss(self) -> float:
         """Return the sum of the losses over all examples, once the workers have it."""
-        while (found := await self._ask(AwaitClock(self._spec.name, self._clock))).examples is None:
+        while (found := await self._ask(AwaitStep(self._spec.name, self._step))).examples is None:
             pass
-        self._clock += 1
+        self._step += 1
         if found.stops:
             self._stopped = Stopped(over=not found.examples)
             raise self._stopped
         self.examples = found.examples
         return found.loss if found.loss < OVERFLOWED else math.inf
 
-    async def begin_clock(self, point: str, *, over: bool = False) -> None:
-        """Make a vector the weights of the next clock, and have the run go on, or end."""
+    async def begin_step(self, point: str, *, over: bool = False) -> None:
+        """Make a vector the weights of the next step, and have the run go on, or end."""
         await self._vectors.compute({WEIGHTS: {point: 1.0}})
         moves, self._moves = self._moves, False
-        await self._ask(Solved(self._spec.name, self._clock, moves, over))
+        await self._ask(Solved(self._spec.name, self._step, moves, over))
 
-    async def _ask(self, message: Asks[A]) -> A:
+    async def _ask(self, message: RequestMessage[A]) -> A:
         """Ask the run's scheduler, or the one after it.
 
         Raises:
@@ -125,8 +125,8 @@ class RunObjective:
 
         async def ask(left: float) -> A:
             address = self._peer.runs.address(self._spec.name)
-            deadline = min(left, self._spec.deadline)
-            return await self._peer.links.request(address, message, deadline=deadline)
+            timeout = min(left, self._spec.timeout)
+            return await self._peer.links.request(address, message, timeout=timeout)
 
-        until = asyncio.get_running_loop().time() + PATIENCE * self._spec.lost_after
+        until = asyncio.get_running_loop().time() + PATIENCE * self._spec.recovery_timeout
         return await until_answered(self._peer.maps, until, ask, SCHEDULER_AWAY)

@@ -1,4 +1,4 @@
-"""A run whose weights a solver makes: each of its passes over the data is a clock of the run."""
+"""A run whose weights a solver makes: each of its passes over the data is a step of the run."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def passes_of(spec: RunSpec) -> int:
 
 
 class Solving:
-    """Minimises the objective of a run; ``found`` says how low it is so far.
+    """Minimizes the objective of a run; ``found`` says how low it is so far.
 
     Checkpoints are taken between two of its steps, when nothing else changes. They have ``state``, from
     which the solver goes on as if it had never stopped. If the run ended in the middle of a pass, those
@@ -72,20 +72,20 @@ class Solving:
             spec.table_name,
             spec.attempt,
             self._peer.me,
-            deadline=PATIENCE * spec.lost_after,
+            timeout=PATIENCE * spec.recovery_timeout,
         )
         state = SolverState.read(resume.checkpoint.folder) if resume is not None else None
-        clock = int(resume.checkpoint.run["clock"]) if resume is not None else 0
+        step = int(resume.checkpoint.run["step"]) if resume is not None else 0
         async with table.vectors() as vectors:
             l2 = self._plan.recipe.train.l2
-            objective, over = RunObjective(spec, self._peer, vectors, l2, clock), False
+            objective, over = RunObjective(spec, self._peer, vectors, l2, step), False
             try:
                 await objective.begin(used=state is None or state.values is None)
             except Stopped as stopped:
                 over = stopped.over
                 if over and state is None:
                     return  # there may be no weights yet
-            await vectors.put(PENALISED, self._penalised())
+            await vectors.put(PENALISED, self._penalized())
             if state is not None:
                 self.found = state.found
                 for name, values in state.vectors.items():
@@ -103,12 +103,12 @@ class Solving:
                 self.found = self.found._replace(loss=loss)
             self.state = await self._keep(vectors)
             if not over:
-                await objective.begin_clock(self._lowest, over=True)
+                await objective.begin_step(self._lowest, over=True)
 
     async def _solve(
         self, objective: RunObjective, vectors: TableVectors, state: SolverState | None
     ) -> None:
-        """Minimise over one minibatch after the other, until the passes are used up.
+        """Minimize over one minibatch after the other, until the passes are used up.
 
         Raises:
             Stopped: the run stops.
@@ -120,19 +120,19 @@ class Solving:
                 solver = Solver.load(state.values, vectors, objective, self._method())
         whole = spec.batch_size >= spec.examples
         passes = passes_of(spec)
-        period = passes if whole else self._plan.recipe.train.period
+        local_steps = passes if whole else self._plan.recipe.train.local_steps
         while True:
             if solver is None:
                 prefix = f"{self._passes} "
                 solver = await Solver.start(
                     vectors, objective, self._method(), self._lowest, prefix
                 )
-            limits = Limits(passes=min(period, passes - self._passes))
-            await self._minimise(solver, limits, vectors)
+            limits = Limits(passes=min(local_steps, passes - self._passes))
+            await self._minimize(solver, limits, vectors)
             over = whole or self._passes + solver.passes >= passes
             if over:
                 self.found = self.found._replace(stopped_because=solver.stopped)
-            if whole or (over and solver.passes < period and solver.stopped is Stop.PASSES):
+            if whole or (over and solver.passes < local_steps and solver.stopped is Stop.PASSES):
                 return  # with more epochs it goes on with this minibatch
             self._passes += solver.passes
             self._last = None, ()
@@ -143,8 +143,8 @@ class Solving:
             await vectors.compute(dropped=[name for name in vectors.names if name not in needed])
             solver = None
 
-    async def _minimise(self, solver: Solver, limits: Limits, vectors: TableVectors) -> None:
-        """Minimise over one minibatch, and save what is asked for."""
+    async def _minimize(self, solver: Solver, limits: Limits, vectors: TableVectors) -> None:
+        """Minimize over one minibatch, and save what is asked for."""
         self._note(solver)
         async for _ in solver.run(limits):
             self._note(solver)
@@ -174,7 +174,7 @@ class Solving:
             case _:
                 return LineGradientDescent()
 
-    def _penalised(self) -> Floats:
+    def _penalized(self) -> Floats:
         """Return 1 for each weight, and 0 for biases and for what is no weight."""
         found = np.zeros(self._spec.table.size, np.float32)
         for start, stop in self._spans():

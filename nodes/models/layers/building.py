@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from kernels.ops.pooling import Pooling
-from kernels.ops.vertices import MOST, Combination
 from nodes.models.graph import DATA, INPUT, Place, Source
 from nodes.models.layer_config import LayerConfig, LayerType
 from nodes.models.layers.convolution import Conv2d
@@ -21,9 +19,11 @@ from nodes.models.layers.joining import (
     Transposed,
     UnitNorm,
 )
-from nodes.models.layers.normalisation import BatchNorm, LayerNorm
+from nodes.models.layers.normalization import BatchNorm, LayerNorm
 from nodes.models.layers.pooling import Pool2d
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
+from paramserver_kernels.ops.pooling import Pooling
+from paramserver_kernels.ops.vertices import MOST, Combination
 
 EPSILON = 1e-5
 DECAY = 0.9

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kernels.engine.epilogue import Epilogue
-from kernels.engine.interface import Array
-from kernels.engine.window import Window
 from nodes.models.layers.interface import Below, Layer, Shape, Visit, Weight
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.window import Window
 
 
 @dataclass(frozen=True)

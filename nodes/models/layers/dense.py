@@ -6,10 +6,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kernels.engine.epilogue import Epilogue
-from kernels.engine.interface import Array
-from kernels.ops.max_norm import max_norm, max_norm_gradient
 from nodes.models.layers.interface import Below, Layer, Shape, Visit, Weight, folded
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.ops.max_norm import max_norm, max_norm_gradient
 
 
 @dataclass(frozen=True)

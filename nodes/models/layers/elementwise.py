@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kernels.engine.interface import Array
-from kernels.ops.activations import activate, gelu, gelu_gradient
-from kernels.ops.random import dropout
-from kernels.ops.vectors import affine
 from nodes.models.layers.interface import Below, Layer, Shape, Visit
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.ops.activations import activate, gelu, gelu_gradient
+from paramserver_kernels.ops.random import dropout
+from paramserver_kernels.ops.vectors import affine
 
 
 @dataclass(frozen=True)

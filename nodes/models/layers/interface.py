@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.interface import Array, Engine
 
 Shape = tuple[int, ...]
 
@@ -50,7 +50,7 @@ class Visit:
     """What a layer is given for a minibatch: arrays of float32 [rows, ...] on one engine.
 
     ``kept`` stays from the forward to the backward pass, ``scratch`` within one of them. ``stream`` and
-    ``purpose`` name the random numbers: see `kernels.ops.random`. ``training`` is False where the
+    ``purpose`` name the random numbers: see `paramserver_kernels.ops.random`. ``training`` is False where the
     running statistics count, and nothing is dropped.
     """
 

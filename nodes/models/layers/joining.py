@@ -6,9 +6,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kernels.engine.interface import Array
-from kernels.ops.vectors import fill
-from kernels.ops.vertices import (
+from nodes.models.layers.interface import Below, Layer, Shape, Visit, folded
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.ops.vectors import fill
+from paramserver_kernels.ops.vertices import (
     Combination,
     combine,
     combine_gradient,
@@ -19,7 +20,6 @@ from kernels.ops.vertices import (
     unit_rows,
     unit_rows_gradient,
 )
-from nodes.models.layers.interface import Below, Layer, Shape, Visit, folded
 
 
 @dataclass(frozen=True)

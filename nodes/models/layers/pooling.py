@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kernels.engine.interface import Array
-from kernels.engine.window import Window
-from kernels.ops.pooling import Pooling, pool, pool_gradient
 from nodes.models.layers.interface import Below, Layer, Shape, Visit
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.window import Window
+from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
 
 
 @dataclass(frozen=True)

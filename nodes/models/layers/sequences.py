@@ -6,13 +6,13 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kernels.engine.interface import Array
-from kernels.ops.attention import attention, attention_gradient, attention_kept
-from kernels.ops.embedding import embedding, embedding_gradient
-from kernels.ops.lstm import LstmWeights, lstm, lstm_gradient, lstm_kept, lstm_scratch
-from kernels.ops.reductions import column_sum
-from kernels.ops.vectors import add_row, affine, fill
 from nodes.models.layers.interface import Below, Layer, Shape, Visit, Weight, folded
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.ops.attention import attention, attention_gradient, attention_kept
+from paramserver_kernels.ops.embedding import embedding, embedding_gradient
+from paramserver_kernels.ops.lstm import LstmWeights, lstm, lstm_gradient, lstm_kept, lstm_scratch
+from paramserver_kernels.ops.reductions import column_sum
+from paramserver_kernels.ops.vectors import add_row, affine, fill
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from paramserver.coordination.store.service import StoreService
 from paramserver.coordination.store.session import SessionStore
 from paramserver.coordination.store.tree import TICK, Tree
 from paramserver.errors import DeadlineExceeded
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
@@ -23,15 +23,15 @@ class LocalLink:
     def __init__(self, service: StoreService) -> None:
         self._service = service
 
-    async def request(self, message: Asks[A], *, deadline: float) -> A:
-        """Answer a message within ``deadline`` seconds."""
+    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+        """Answer a message within ``timeout`` seconds."""
         try:
-            async with asyncio.timeout(deadline):
+            async with asyncio.timeout(timeout):
                 return await self._service.answer(message)
         except TimeoutError:
             raise DeadlineExceeded(
                 f"no answer from the embedded coordinator to {type(message).__name__} "
-                f"within {deadline:g} s"
+                f"within {timeout:g} s"
             ) from None
 
     async def close(self) -> None:

@@ -85,10 +85,10 @@ class EnsembleDialer:
         raise Unreachable(f"ZooKeeper does not answer ({why})")
 
     async def _connect(
-        self, host: str, port: int, deadline: float
+        self, host: str, port: int, timeout: float
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        async with asyncio.timeout(deadline):
-            connected = await connect_to(host, port, deadline=deadline)
+        async with asyncio.timeout(timeout):
+            connected = await connect_to(host, port, timeout=timeout)
             name = host if self._tls is not None else None
             return await asyncio.open_connection(
                 sock=connected, ssl=self._tls, server_hostname=name
@@ -116,11 +116,11 @@ class EnsembleDialer:
 async def open_zookeeper(
     cluster: ClusterConfig,
     *,
-    deadline: float,
+    timeout: float,
     make: bool = True,
     clock: Clock = time.monotonic,
 ) -> CoordinationStore:
-    """Open a session with the ensemble of ``cluster.zookeeper``, within ``deadline`` seconds.
+    """Open a session with the ensemble of ``cluster.zookeeper``, within ``timeout`` seconds.
 
     If ``make``, the path of the address is made in case it is missing.
 
@@ -129,12 +129,12 @@ async def open_zookeeper(
         AuthenticationFailed: the ensemble does not take the credentials.
         ConfigurationError: a file of credentials or certificates is missing or unfit.
     """
-    given, timeout = cluster.zookeeper, cluster.session_timeout
+    given = cluster.zookeeper
     assert given.address is not None
     address = parse_address(given.address)
     ensemble = EnsembleDialer(
         address,
-        session_timeout=timeout,
+        session_timeout=cluster.session_timeout,
         credentials=_credentials(given.auth_file) if given.auth_file is not None else None,
         tls=_tls(given) if given.tls else None,
         make=make,
@@ -143,11 +143,11 @@ async def open_zookeeper(
     store = SessionStore(
         ensemble.dial,
         f"ZooKeeper {address}",
-        session_timeout=timeout,
+        session_timeout=cluster.session_timeout,
         clock=clock,
         single=False,
     )
-    await store.open(deadline)
+    await store.open(timeout)
     return store
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
@@ -13,8 +13,8 @@ A = TypeVar("A")
 class Link(Protocol):
     """A way to the host, until it breaks."""
 
-    async def request(self, message: Asks[A], *, deadline: float) -> A:
-        """Send a message once and return the answer, within ``deadline`` seconds.
+    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+        """Send a message once and return the answer, within ``timeout`` seconds.
 
         Raises:
             Unreachable: it was not sent.

@@ -18,7 +18,7 @@ from paramserver.coordination.store.interface import (
     Stat,
 )
 from paramserver.errors import BadMessage
-from paramserver.wire.registry import Asks, message
+from paramserver.wire.registry import RequestMessage, message
 
 
 class Caller(NamedTuple):
@@ -49,7 +49,7 @@ class SessionOpened:
 
 
 @message(32)
-class OpenSession(Asks[SessionOpened]):
+class OpenSession(RequestMessage[SessionOpened]):
     """Open a session, or take up ``session`` again if that is not 0."""
 
     session: int
@@ -62,14 +62,14 @@ class Done:
 
 
 @message(34)
-class CloseSession(Asks[Done]):
+class CloseSession(RequestMessage[Done]):
     """End the caller's session."""
 
     caller: Caller
 
 
 @message(35)
-class StayAlive(Asks[Done]):
+class StayAlive(RequestMessage[Done]):
     """Prove that the caller is alive."""
 
     caller: Caller
@@ -84,7 +84,7 @@ class NodeIs:
 
 
 @message(37)
-class GetNode(Asks[NodeIs]):
+class GetNode(RequestMessage[NodeIs]):
     """Ask for a node's data and stat."""
 
     caller: Caller
@@ -99,7 +99,7 @@ class ChildrenAre:
 
 
 @message(39)
-class ListChildren(Asks[ChildrenAre]):
+class ListChildren(RequestMessage[ChildrenAre]):
     """Ask for the names below a node."""
 
     caller: Caller
@@ -114,7 +114,7 @@ class Transacted:
 
 
 @message(41)
-class Transact(Asks[Transacted]):
+class Transact(RequestMessage[Transacted]):
     """Carry out all of these operations or none."""
 
     caller: Caller
@@ -122,7 +122,7 @@ class Transact(Asks[Transacted]):
 
 
 @message(43)
-class ArmWatch(Asks[Done]):
+class ArmWatch(RequestMessage[Done]):
     """Tell the caller once when something changes at ``path``."""
 
     caller: Caller
@@ -138,7 +138,7 @@ class EventsAre:
 
 
 @message(44)
-class AwaitEvents(Asks[EventsAre]):
+class AwaitEvents(RequestMessage[EventsAre]):
     """Ask for events numbered beyond ``after``, for ``wait`` seconds at most."""
 
     caller: Caller
@@ -147,7 +147,7 @@ class AwaitEvents(Asks[EventsAre]):
 
 
 @message(46)
-class SyncTree(Asks[Done]):
+class SyncTree(RequestMessage[Done]):
     """Ask for an answer once the caller can read every write finished before, of any session."""
 
     caller: Caller

@@ -19,10 +19,10 @@ from paramserver.base.timing import (
     ATTACH_SHARE,
     ENSEMBLE_RENEWAL_SHARE,
     HURRY_SHARE,
-    LONGEST_BACKOFF,
+    MAX_BACKOFF,
+    MIN_ATTACH,
+    MIN_BACKOFF,
     RENEWAL_SHARE,
-    SHORTEST_ATTACH,
-    SHORTEST_BACKOFF,
     STORE_PAUSE,
 )
 from paramserver.base.waiting import first_error
@@ -47,7 +47,7 @@ from paramserver.errors import (
     Unavailable,
     Unreachable,
 )
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 log = logging.getLogger(__name__)
 
@@ -94,20 +94,20 @@ class SessionKeeper:
 
     # Life
 
-    async def open(self, deadline: float) -> None:
-        """Reach the host and open a session, within ``deadline`` seconds; then keep it.
+    async def open(self, timeout: float) -> None:
+        """Reach the host and open a session, within ``timeout`` seconds; then keep it.
 
         Raises:
             Unavailable: it could not be reached; the text names it.
             NotReady: it refuses us.
         """
-        end = self.session.clock() + deadline
+        end = self.session.clock() + timeout
         attempt = 0
         why: ParamserverError | None = None
         while True:
             left = end - self.session.clock()
             # Not all the time for one host: it may be frozen, and another well.
-            share = max(ATTACH_SHARE * self.session.timeout, SHORTEST_ATTACH)
+            share = max(ATTACH_SHARE * self.session.timeout, MIN_ATTACH)
             try:
                 link = await self._attach(max(min(left, share), 0.001))
                 break
@@ -116,11 +116,11 @@ class SessionKeeper:
                     why = error
                 pause = backoff(attempt)
                 if not attempt:
-                    say(f"waiting for the coordinator at {self.host}, {deadline:g} s at most")
+                    say(f"waiting for the coordinator at {self.host}, {timeout:g} s at most")
                 attempt += 1
                 if self.session.clock() + pause >= end:
                     raise Unavailable(
-                        f"cannot reach the coordinator at {self.host} after {deadline:g} s: {why}"
+                        f"cannot reach the coordinator at {self.host} after {timeout:g} s: {why}"
                     ) from why
                 await asyncio.sleep(pause)
         self.start(link)
@@ -142,7 +142,7 @@ class SessionKeeper:
         self.session.move(SessionState.CLOSED)
         if link is not None:
             with contextlib.suppress(ParamserverError):
-                await link.request(CloseSession(caller=self._caller), deadline=CLOSING)
+                await link.request(CloseSession(caller=self._caller), timeout=CLOSING)
         self._link = None
         if self._living is not None:
             self._living.cancel()
@@ -158,12 +158,10 @@ class SessionKeeper:
             lag, timeout = self.session.lag, self.session.timeout
             # The host has not missed the session yet: be back before it does.
             hurry = lag is not None and lag < timeout
-            pause = backoff(attempt, HURRY_SHARE * timeout if hurry else LONGEST_BACKOFF)
+            pause = backoff(attempt, HURRY_SHARE * timeout if hurry else MAX_BACKOFF)
             try:
                 if link is None:
-                    link = await self._attach(
-                        max(ATTACH_SHARE * self.session.timeout, SHORTEST_BACKOFF)
-                    )
+                    link = await self._attach(max(ATTACH_SHARE * self.session.timeout, MIN_BACKOFF))
                 attempt, pause = 0, backoff(0)
                 await self._serve(link)
             except SessionExpired as error:
@@ -198,7 +196,7 @@ class SessionKeeper:
                     session=0 if session.state is SessionState.EXPIRED else session.id,
                     timeout=session.timeout,
                 ),
-                deadline=max(end - sent, 0.001),
+                timeout=max(end - sent, 0.001),
             )
         except SessionExpired:
             self._expire()
@@ -239,7 +237,7 @@ class SessionKeeper:
         while True:
             sent = session.clock()
             await link.request(
-                StayAlive(caller=self._caller), deadline=RENEWAL_SHARE * session.timeout
+                StayAlive(caller=self._caller), timeout=RENEWAL_SHARE * session.timeout
             )
             session.acknowledge(self._caller.session, sent)
             pause = session.timeout * (RENEWAL_SHARE if session.single else ENSEMBLE_RENEWAL_SHARE)
@@ -250,7 +248,7 @@ class SessionKeeper:
             wait = self.session.timeout
             answer = await link.request(
                 AwaitEvents(caller=self._caller, after=self._seen, wait=wait),
-                deadline=wait + self.session.timeout,
+                timeout=wait + self.session.timeout,
             )
             for number, path, kind in answer.events:
                 self._seen = max(self._seen, number)
@@ -262,7 +260,7 @@ class SessionKeeper:
 
     async def ask(
         self,
-        make: Callable[[Caller], Asks[A]],
+        make: Callable[[Caller], RequestMessage[A]],
         *,
         writes: bool,
         proves: bool | None = None,
@@ -285,7 +283,7 @@ class SessionKeeper:
             raise Unavailable(f"the coordinator at {self.host} cannot be reached now")
         sent = session.clock()
         try:
-            answer = await link.request(make(caller), deadline=ANSWER_SHARE * session.timeout)
+            answer = await link.request(make(caller), timeout=ANSWER_SHARE * session.timeout)
         except Unreachable as error:
             self._break(link, error)
             raise Unavailable(
@@ -342,10 +340,10 @@ class SessionKeeper:
             self.session.move(SessionState.EXPIRED)
 
 
-def backoff(attempt: int, longest: float = LONGEST_BACKOFF) -> float:
+def backoff(attempt: int, longest: float = MAX_BACKOFF) -> float:
     """Return a pause in seconds: full jitter under a ceiling that doubles up to 2 s or less.
 
     Source: Brooker 2015, "Exponential Backoff and Jitter", AWS Architecture Blog.
     """
-    ceiling = min(SHORTEST_BACKOFF * 2 ** min(attempt, 10), LONGEST_BACKOFF, longest)
-    return random.uniform(0, max(ceiling, SHORTEST_BACKOFF))
+    ceiling = min(MIN_BACKOFF * 2 ** min(attempt, 10), MAX_BACKOFF, longest)
+    return random.uniform(0, max(ceiling, MIN_BACKOFF))

@@ -11,7 +11,7 @@ from paramserver.coordination.store.link import Dial, Link
 from paramserver.coordination.store.session import SessionStore
 from paramserver.errors import Unreachable
 from paramserver.transport.network import Channel, Network
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
@@ -23,11 +23,11 @@ class RemoteLink:
         self._channel = channel
         self._address = address
 
-    async def request(self, message: Asks[A], *, deadline: float) -> A:
-        """Send a message once and return the answer, within ``deadline`` seconds."""
+    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+        """Send a message once and return the answer, within ``timeout`` seconds."""
         if self._channel.closed:
             raise Unreachable(f"the connection to {self._address} has ended")
-        return await self._channel.request(message, deadline=deadline)
+        return await self._channel.request(message, timeout=timeout)
 
     async def close(self) -> None:
         """Close the connection."""
@@ -48,10 +48,10 @@ async def open_remote(
     network: Network,
     *,
     session_timeout: float,
-    deadline: float,
+    timeout: float,
     clock: Clock = time.monotonic,
 ) -> CoordinationStore:
-    """Open a session with the coordinator at ``address`` (host:port), within ``deadline`` seconds.
+    """Open a session with the coordinator at ``address`` (host:port), within ``timeout`` seconds.
 
     Raises:
         Unavailable: it could not be reached.
@@ -60,5 +60,5 @@ async def open_remote(
     store = SessionStore(
         dial(address, network), address, session_timeout=session_timeout, clock=clock
     )
-    await store.open(deadline)
+    await store.open(timeout)
     return store

@@ -30,14 +30,14 @@ from paramserver.coordination.store.messages import (
 from paramserver.coordination.store.tree import Tree
 from paramserver.errors import BadMessage, Unavailable, Unsupported
 from paramserver.transport.requests import Handler, Request, Response
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
-LONGEST_WAIT = 30.0
+MAX_WAIT = 30.0
 """The most seconds a user may wait for events in one request."""
 
-MOST_EVENTS = 500
+MAX_EVENTS = 500
 """The most events in one answer."""
 
 
@@ -77,7 +77,7 @@ class StoreService:
     def _handle_now(self, request: Request[object]) -> Response:
         return Response(self._answers[type(request.message)](request.message))
 
-    async def answer(self, message: Asks[A]) -> A:
+    async def answer(self, message: RequestMessage[A]) -> A:
         """Answer a message with a message.
 
         Raises:
@@ -144,8 +144,8 @@ class StoreService:
         def due() -> bool:
             return not tree.attached(session, attachment) or bool(tree.events(session, ask.after))
 
-        await tree.changes(session).until(due, min(ask.wait, LONGEST_WAIT))
+        await tree.changes(session).until(due, min(ask.wait, MAX_WAIT))
         events = tree.events(session, ask.after)
         if not tree.attached(session, attachment):
             raise Unavailable("the session went on over another connection")
-        return EventsAre(events=events[:MOST_EVENTS])
+        return EventsAre(events=events[:MAX_EVENTS])

@@ -66,14 +66,14 @@ class SessionStore:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} at {self.host}: {self.session}>"
 
-    async def open(self, deadline: float) -> None:
-        """Reach the host and open a session, within ``deadline`` seconds.
+    async def open(self, timeout: float) -> None:
+        """Reach the host and open a session, within ``timeout`` seconds.
 
         Raises:
             Unavailable: it could not be reached; the text names it.
             NotReady: it refuses us.
         """
-        await self._keeper.open(deadline)
+        await self._keeper.open(timeout)
 
     async def close(self) -> None:
         """End the session, so that its ephemeral nodes go at once; takes a second at most."""

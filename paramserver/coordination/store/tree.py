@@ -44,13 +44,13 @@ TICK = 0.2
 STALL = 2 * TICK
 """Seconds between two looks at the clock from which on the tree counts as stalled."""
 
-SHORTEST_TIMEOUT, LONGEST_TIMEOUT = 0.5, 120.0
-MOST_NODES = 100_000
-MOST_BYTES = 256 * 1024 * 1024
-MOST_SESSIONS = 10_000
-MOST_WATCHES = 20_000
-MOST_OPS = 1_000
-LONGEST_PATH = 1_024
+MIN_TIMEOUT, MAX_TIMEOUT = 0.5, 120.0
+MAX_NODES = 100_000
+MAX_BYTES = 256 * 1024 * 1024
+MAX_SESSIONS = 10_000
+MAX_WATCHES = 20_000
+MAX_OPS = 1_000
+MAX_PATH = 1_024
 
 
 @dataclass(slots=True)
@@ -118,9 +118,9 @@ class Tree:
             Unavailable: there are too many sessions.
         """
         self._look(now)
-        if len(self._sessions) >= MOST_SESSIONS or not session or session in self._sessions:
+        if len(self._sessions) >= MAX_SESSIONS or not session or session in self._sessions:
             raise Unavailable(f"the coordinator has {len(self._sessions)} sessions: try later")
-        timeout = min(max(timeout, SHORTEST_TIMEOUT), LONGEST_TIMEOUT)
+        timeout = min(max(timeout, MIN_TIMEOUT), MAX_TIMEOUT)
         self._sessions[session] = _TreeSession(timeout, now + timeout, attachment=1)
         return 1, timeout
 
@@ -226,9 +226,9 @@ class Tree:
         """
         _parent_of(path)
         found = self._sessions[session]
-        if len(found.watches) >= MOST_WATCHES:
+        if len(found.watches) >= MAX_WATCHES:
             raise Unavailable(
-                f"the session has {len(found.watches)} watches; the limit is {MOST_WATCHES}"
+                f"the session has {len(found.watches)} watches; the limit is {MAX_WATCHES}"
             )
         found.watches.add((path, kind))
         self._watchers.setdefault((path, kind), {})[session] = None
@@ -252,8 +252,8 @@ class Tree:
             NoNode, NodeExists, BadVersion, NotEmpty, ValueTooLarge, Unavailable: the first op that
                 failed; ``detail["op"]`` is its index.
         """
-        if len(ops) > MOST_OPS:
-            raise ValueTooLarge(f"a multi of {len(ops)} operations; the limit is {MOST_OPS}")
+        if len(ops) > MAX_OPS:
+            raise ValueTooLarge(f"a multi of {len(ops)} operations; the limit is {MAX_OPS}")
         undo: list[Callable[[], None]] = []
         results: list[OpResult] = []
         fire: list[Callable[[], None]] = []
@@ -315,7 +315,7 @@ class Tree:
             path = f"{path}{number:0{SEQUENCE_DIGITS}d}"
         if path in self._nodes:
             raise NodeExists(f"{path} exists")
-        if len(self._nodes) >= MOST_NODES or self._bytes + len(op.data) > MOST_BYTES:
+        if len(self._nodes) >= MAX_NODES or self._bytes + len(op.data) > MAX_BYTES:
             raise Unavailable(f"the coordinator is full: {len(self._nodes)} nodes, {self._bytes} B")
         if op.sequential:
             parent.numbered = number + 1
@@ -328,7 +328,7 @@ class Tree:
     def _set(self, path: str, node: _Node, data: bytes, undo: list[Callable[[], None]]) -> None:
         check_size(path, data)
         grown = len(data) - len(node.data)
-        if self._bytes + grown > MOST_BYTES:
+        if self._bytes + grown > MAX_BYTES:
             raise Unavailable(f"the coordinator is full: {self._bytes} bytes")
         before = node.data, node.mzxid, node.version
 
@@ -395,7 +395,7 @@ def _parent_of(path: str) -> str:
     """Check ``path``, and return the path above it."""
     parts = path.split("/")
     if (
-        len(path) > LONGEST_PATH
+        len(path) > MAX_PATH
         or "\0" in path
         or parts[0]
         or (path != "/" and any(part in ("", ".", "..") for part in parts[1:]))

@@ -56,13 +56,13 @@ from paramserver.errors import (
     SessionExpired,
     Unsupported,
 )
-from paramserver.wire.registry import Asks
+from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
 OTHERS_FAILED = (0, -2)
 """ZooKeeper's answer to the operations of a multi in which another one failed."""
-MOST_EVENTS = 65536
+MAX_EVENTS = 65536
 CHANGES = 0b11110
 """The permissions to write, create, delete and administer."""
 DIGESTS = ("sha1", "sha256", "sha384", "sha512", "sha3_256", "sha3_384", "sha3_512")
@@ -138,8 +138,8 @@ class ZooKeeperLink:
 
     # The link
 
-    async def request(self, message: Asks[A], *, deadline: float) -> A:
-        """Send a message once and return the answer, within ``deadline`` seconds.
+    async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
+        """Send a message once and return the answer, within ``timeout`` seconds.
 
         Raises:
             Unreachable: it was not sent.
@@ -148,7 +148,7 @@ class ZooKeeperLink:
             AuthenticationFailed: it does not take the credentials.
         """
         try:
-            async with asyncio.timeout(deadline):
+            async with asyncio.timeout(timeout):
                 return cast(A, await self._answer(message))
         except DAMAGED as error:
             self._connection.end(f"a damaged answer: {error}")
@@ -158,7 +158,7 @@ class ZooKeeperLink:
         except TimeoutError:
             raise DeadlineExceeded(
                 f"no answer from ZooKeeper at {self._host} to {type(message).__name__} within "
-                f"{deadline:g} s"
+                f"{timeout:g} s"
             ) from None
 
     async def close(self) -> None:
@@ -393,8 +393,8 @@ class ZooKeeperLink:
         for kind in kinds:
             self._record.events += 1
             self._events.append(Fired(self._record.events, self._own(event.path), kind))
-        if len(self._events) > MOST_EVENTS:
-            raise EOFError(f"more than {MOST_EVENTS} events were not taken")
+        if len(self._events) > MAX_EVENTS:
+            raise EOFError(f"more than {MAX_EVENTS} events were not taken")
         self._changes.notify()
 
 

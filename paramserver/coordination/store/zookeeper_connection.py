@@ -1,7 +1,7 @@
 """One connection to one ZooKeeper server: frames, requests by number, and its error codes.
 
 aiozk 0.32.0 makes and reads the records; its connection and session are not used. They notice a
-closed socket only when the session runs out, read a frozen server's greeting without a deadline,
+closed socket only when the session runs out, read a frozen server's greeting without a timeout,
 retry writes blindly and report no expiry (`scripts/aiozk-faults` shows it).
 """
 
@@ -34,7 +34,7 @@ SIZE = struct.Struct("!i")
 HEADER = struct.Struct("!iqi")  # xid, zxid, error
 LARGEST_FRAME = 16 << 20
 """The most bytes of one answer; ZooKeeper's own limit is 1 MiB unless it is told otherwise."""
-LONGEST_CLOSE = 0.5
+MAX_CLOSE = 0.5
 
 ERRORS: dict[int, type[StoreError]] = {
     -101: NoNode,
@@ -232,7 +232,7 @@ class ZooKeeperConnection:
             self._reading.cancel()
             await asyncio.gather(self._reading, return_exceptions=True)
         try:
-            async with asyncio.timeout(LONGEST_CLOSE):
+            async with asyncio.timeout(MAX_CLOSE):
                 await self._writer.wait_closed()
         except (OSError, TimeoutError):
             self._writer.transport.abort()  # bytes that the server does not take are dropped

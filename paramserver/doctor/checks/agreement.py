@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from kernels.device.discovery import numpy_device
-from kernels.engine.interface import Array, Engine, Form
-from kernels.ops import losses, random, reductions
-from kernels.reference.engine import NumpyEngine
+from paramserver_kernels.device.discovery import numpy_device
+from paramserver_kernels.engine.interface import Array, Engine, Form
+from paramserver_kernels.ops import losses, random, reductions
+from paramserver_kernels.reference.engine import NumpyEngine
 
 TOLERANCE = 1e-4
 """The largest difference allowed, relative to the largest number of numpy's result."""

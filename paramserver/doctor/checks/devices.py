@@ -6,13 +6,13 @@ import os
 from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 
-from kernels.device.discovery import INSTALL_HINT, pip_has_no_cpu_device
-from kernels.device.trial import WITHIN, faulty_driver_hint
-from kernels.engine.device_info import DeviceInfo
-from kernels.measure import Measurement
 from paramserver.doctor.findings import Findings
 from paramserver.doctor.trial_process import started
 from paramserver.errors import NotReady
+from paramserver_kernels.device.discovery import INSTALL_HINT, pip_has_no_cpu_device
+from paramserver_kernels.device.trial import WITHIN, faulty_driver_hint
+from paramserver_kernels.engine.device_info import DeviceInfo
+from paramserver_kernels.measure import Measurement
 
 TRIAL = "paramserver.doctor.device_trial"
 FIND_WITHIN = 10.0
@@ -28,7 +28,7 @@ async def find_devices() -> list[DeviceInfo]:
     Raises:
         NotReady: a driver crashed or hung.
     """
-    async with started(TRIAL, deadline=FIND_WITHIN) as trial:
+    async with started(TRIAL, timeout=FIND_WITHIN) as trial:
         told = await trial.receive()
         if "error" in told:
             raise NotReady(told["error"])
@@ -82,7 +82,7 @@ def no_device_hint() -> str:
 async def _say_choice(findings: Findings) -> None:
     """Report which of several devices a run takes by default."""
     try:
-        async with started(TRIAL, "auto", "choose", deadline=TRY_WITHIN) as trial:
+        async with started(TRIAL, "auto", "choose", timeout=TRY_WITHIN) as trial:
             told = await trial.receive()
     except NotReady as error:
         told = {"error": str(error)}
@@ -100,7 +100,7 @@ async def _try(findings: Findings, select: str, name: str) -> list[str]:
     """
     figures: list[Measurement] = []
     try:
-        async with started(TRIAL, select, deadline=TRY_WITHIN) as trial:
+        async with started(TRIAL, select, timeout=TRY_WITHIN) as trial:
             told = await trial.receive()
             if "device" in told:
                 info = DeviceInfo(**told["device"])

@@ -50,7 +50,7 @@ class Times:
 
 
 class PlainSocket:
-    """The socket to compare with: blocking calls, with a deadline of the operating system."""
+    """The socket to compare with: blocking calls, with a timeout of the operating system."""
 
     def __init__(self, port: int) -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), ANSWER_WITHIN)
@@ -93,11 +93,11 @@ async def served_round(connection: Connection, memory: bytearray, times: Times) 
     question = bytes(SMALL)
     for _ in range(TRIPS):
         start = time.perf_counter()
-        await connection.request(Ask(size=SMALL), [question], into=[small], deadline=ANSWER_WITHIN)
+        await connection.request(Ask(size=SMALL), [question], into=[small], timeout=ANSWER_WITHIN)
         times.trips.append(time.perf_counter() - start)
     for _ in range(REPLIES):
         start = time.perf_counter()
-        await connection.request(Ask(size=LARGE), into=[large], deadline=ANSWER_WITHIN)
+        await connection.request(Ask(size=LARGE), into=[large], timeout=ANSWER_WITHIN)
         times.replies.append(time.perf_counter() - start)
 
 
@@ -110,8 +110,8 @@ async def measure_pair() -> tuple[Times, Times]:
     """
     async with (
         asyncio.timeout(WITHIN),
-        started(PAIR, "served", deadline=WITHIN) as served,
-        started(PAIR, "raw", deadline=WITHIN) as plain,
+        started(PAIR, "served", timeout=WITHIN) as served,
+        started(PAIR, "raw", timeout=WITHIN) as plain,
     ):
         return await _take_turns(served, plain)
 
@@ -121,7 +121,7 @@ async def _take_turns(served: TrialProcess, plain: TrialProcess) -> tuple[Times,
     raw = PlainSocket((await plain.receive())["port"])
     ours, others = Times(), Times()
     try:
-        connection = await connect(address, IDENTITY, b"", deadline=ANSWER_WITHIN)
+        connection = await connect(address, IDENTITY, b"", timeout=ANSWER_WITHIN)
         try:
             memory = bytearray(LARGE)
             # In the first round the kernel backs the memory with pages, so it does not count.
@@ -141,7 +141,7 @@ async def examine_pair(findings: Findings) -> None:
     """Report the times of both, and their ratios, of which larger ones are better."""
     try:
         ours, raw = await measure_pair()
-    except (TimeoutError, BlockingIOError):  # BlockingIOError: the raw socket's deadline
+    except (TimeoutError, BlockingIOError):  # BlockingIOError: the raw socket's timeout
         findings.fault(f"a pair of processes was not measured within {WITHIN:g} s")
         return
     except (ParamserverError, OSError) as error:

@@ -7,8 +7,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from kernels.device.discovery import pip_has_no_cpu_device
 from paramserver.doctor.findings import Findings
+from paramserver_kernels.device.discovery import pip_has_no_cpu_device
 
 QUERY_WITHIN = 5.0
 

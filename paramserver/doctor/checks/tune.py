@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from kernels.engine.device_info import DeviceInfo
 from paramserver.doctor.checks.devices import TRIAL, find_devices, no_device_hint
 from paramserver.doctor.findings import Findings
 from paramserver.doctor.trial_process import LONGEST, started
 from paramserver.errors import NotReady
+from paramserver_kernels.engine.device_info import DeviceInfo
 
 
 async def tune_devices(device: str | None, say: Callable[[str], None]) -> int:
@@ -35,7 +35,7 @@ async def _tune(findings: Findings, select: str) -> None:
     rows: list[list[str]] = []
     ratios: list[float] = []
     try:
-        async with started(TRIAL, select, "tune", deadline=LONGEST) as trial:
+        async with started(TRIAL, select, "tune", timeout=LONGEST) as trial:
             told = await trial.receive()
             if "device" in told:
                 findings.ok(str(DeviceInfo(**told["device"])))

@@ -6,9 +6,9 @@ import platform
 import sys
 from importlib.metadata import PackageNotFoundError, version
 
-from kernels.device.target_cpu import own_level
 from paramserver import __version__
 from paramserver.doctor.findings import Findings
+from paramserver_kernels.device.target_cpu import own_level
 
 PYTHON = (3, 11)
 """The oldest Python that this package runs on."""

@@ -9,11 +9,11 @@ from paramserver.wire.messages.scheduler import (
     Admit,
     AskCheckpoint,
     CheckpointMade,
-    GoOn,
     Heartbeat,
     Kept,
     Leave,
     Report,
+    ResumeRun,
     SetBatchSize,
     Solved,
     StopRun,
@@ -78,9 +78,9 @@ class Counted:
 
 @message(182)
 class PrimaryLost:
-    """The primary of some slices died; by chain epoch ``epoch`` others serve them."""
+    """The primary of some slices died; by chain version ``chain_version`` others serve them."""
 
-    epoch: int
+    chain_version: int
 
 
 Event = (
@@ -99,7 +99,7 @@ Event = (
     | Kept
     | StopRun
     | TakeSnapshot
-    | GoOn
+    | ResumeRun
     | AskCheckpoint
     | CheckpointMade
     | SetBatchSize

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, assert_never
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import NotReady, ParamserverError, Refused, UserError
-from paramserver.scheduler import lending, snapshot
+from paramserver.scheduler import assignment, snapshot
 from paramserver.scheduler.commands.events import (
     Counted,
     Departed,
@@ -22,16 +22,16 @@ from paramserver.scheduler.state import Tally, Worker
 from paramserver.scheduler.workers import LEFT
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.scheduler import (
+    Ack,
     Admit,
     AskCheckpoint,
     Asked,
     CheckpointMade,
-    GoOn,
     Heartbeat,
     Kept,
     Leave,
-    Noted,
     Report,
+    ResumeRun,
     SetBatchSize,
     SnapshotAt,
     Solved,
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from paramserver.scheduler.run import Run
 
 
-def take(run: Run, event: Event, now: float) -> Noted | Asked | SnapshotAt | None:
+def take(run: Run, event: Event, now: float) -> Ack | Asked | SnapshotAt | None:
     """Let a run take an event; return the answer for its sender, None if there is nothing to say.
 
     Raises:
@@ -53,7 +53,7 @@ def take(run: Run, event: Event, now: float) -> Noted | Asked | SnapshotAt | Non
         case Report():
             return _report(run, event, now)
         case Admit():
-            _admit(run, PeerId(event.worker, event.incarnation), event.clock, now)
+            _admit(run, PeerId(event.worker, event.incarnation), event.step, now)
         case Heartbeat():
             run.workers.hear(PeerId(event.worker, event.incarnation), now)
         case Tick():
@@ -75,20 +75,20 @@ def take(run: Run, event: Event, now: float) -> Noted | Asked | SnapshotAt | Non
         case Counted():
             run.evaluations.take(event.lease, event.counts)
         case PrimaryLost():
-            run.clock.primary_lost(event.epoch)
+            run.step.primary_lost(event.chain_version)
             run.turn()
         case Kept():
             run.kept(event.number, now)
         case Solved():
-            run.solved(event.clock, now, moves=event.moves, over=event.over)
+            run.solved(event.step, now, moves=event.moves, over=event.over)
         case StopRun():
             run.stop(event.reason, now)
         case Stalled():
             run.statistics.count_stall(event.seconds)
         case TakeSnapshot():
             return _take_snapshot(run, event, now)
-        case GoOn():
-            if run.phase is Phase.INITIALISE:
+        case ResumeRun():
+            if run.phase is Phase.INITIALIZE:
                 snapshot.restore(run, event.state, event.updates, now)
         case AskCheckpoint():
             run.serial += 1
@@ -108,7 +108,7 @@ def take(run: Run, event: Event, now: float) -> Noted | Asked | SnapshotAt | Non
 # Workers
 
 
-def _report(run: Run, report: Report, now: float) -> Noted | None:
+def _report(run: Run, report: Report, now: float) -> Ack | None:
     """Record a worker's report, and let it wait if it wants work; a worker not known yet joins.
 
     Raises:
@@ -125,11 +125,11 @@ def _report(run: Run, report: Report, now: float) -> Noted | None:
         worker.reports = report.number
         _record(run, worker, report, now)
     if not report.wants:
-        return Noted(recalled=bool(report.ranges) and worker.lease is None)
+        return Ack(recalled=bool(report.ranges) and worker.lease is None)
     workers.refuse_dropped(who)
     run.idle[who] = None
     if not run.turned:  # else all idle workers get work once the event is handled
-        lending.lend(run, (who,), now)
+        assignment.lend(run, (who,), now)
     return None
 
 
@@ -144,8 +144,8 @@ def _join(run: Run, who: PeerId, report: Report, now: float) -> Worker:
     run.serial += 1
     if report.kind:
         run.kinds.add(report.kind)
-    clock, spent = run.clock.number if run.in_bsp else run.leases.bound.floor, run.seconds(now)
-    worker = run.workers.add(who, report.device, report.kind, now, clock=clock, trained=spent)
+    step, spent = run.step.number if run.in_bsp else run.leases.bound.floor, run.seconds(now)
+    worker = run.workers.add(who, report.device, report.kind, now, step=step, trained=spent)
     if run.spec.data_fingerprint not in ("", report.data) and report.unable is None:
         reason = (
             f"it has other data than the run's (fingerprint {report.data}, not "
@@ -158,19 +158,19 @@ def _join(run: Run, who: PeerId, report: Report, now: float) -> Worker:
 
 def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     """Record what is new in a worker's report."""
-    if report.initialised or report.parts or report.ranges or report.evaluated:
-        pushes = len(report.parts) or sum(-(-one[2] // run.stride) for one in report.ranges)
-        lending.note_brought(run, worker, pushes, now)
+    if report.initialized or report.microbatches or report.ranges or report.evaluated:
+        pushes = len(report.microbatches) or sum(-(-one[2] // run.stride) for one in report.ranges)
+        assignment.note_brought(run, worker, pushes, now)
     worker.trouble = report.trouble
     run.statistics.count_reported(report.pushes, report.versions, report.repeated)
     worker.pushes += report.repeated > 0  # it was given up, and had a number as the others
-    if report.initialised:
-        run.initialised(now)
-    for clock, part, examples, loss, correct in report.parts:
-        if report.epoch >= run.clock.kept_since:
-            run.part_done(worker, clock, part, Tally(examples, loss, correct), now)
+    if report.initialized:
+        run.initialized(now)
+    for step, microbatch, examples, loss, correct in report.microbatches:
+        if report.chain_version >= run.step.kept_since:
+            run.microbatch_done(worker, step, microbatch, Tally(examples, loss, correct), now)
     if report.ranges:
-        run.leases.bound.epoch = max(run.leases.bound.epoch, report.epoch)
+        run.leases.bound.chain_version = max(run.leases.bound.chain_version, report.chain_version)
     for lease, reached, examples, loss, correct in report.ranges:
         run.range_done(worker, lease, reached, Tally(examples, loss, correct), now)
     for lease, examples, loss, correct in report.evaluated:
@@ -191,19 +191,19 @@ def _unable(run: Run, who: PeerId, reason: str, now: float) -> None:
         run.fail(error, UserError.exit_code, now)
 
 
-def _admit(run: Run, who: PeerId, clock: int, now: float) -> None:
+def _admit(run: Run, who: PeerId, step: int, now: float) -> None:
     """Let a worker pull for an iteration of ssp, or wait until it may.
 
     Raises:
         Evicted: this incarnation was dropped.
     """
     run.workers.hear(who, now)
-    if run.leases.bound.admits(clock):
-        lending.let_pull(run, who, clock, now)
+    if run.leases.bound.admits(step):
+        assignment.let_pull(run, who, step, now)
         return
-    run.leases.bound.wait(who, clock)
+    run.leases.bound.wait(who, step)
     worker = run.workers.active.get(who)
-    if worker is not None and clock <= worker.clock:  # else it asks ahead, and has work to bring
+    if worker is not None and step <= worker.step:  # else it asks ahead, and has work to bring
         worker.owes_since = None
 
 
@@ -211,38 +211,40 @@ def _admit(run: Run, who: PeerId, clock: int, now: float) -> None:
 
 
 def _take_snapshot(run: Run, ask: TakeSnapshot, now: float) -> SnapshotAt:
-    """Return the run's state, or in bsp the clock at whose beginning it will be taken.
+    """Return the run's state, or in bsp the step at whose beginning it will be taken.
 
     Raises:
         NotReady: the run has not begun to train.
     """
-    if run.phase is Phase.INITIALISE:
+    if run.phase is Phase.INITIALIZE:
         raise NotReady(f"run {run.spec.name} has not begun to train")
-    if run.phase is Phase.TRAIN and run.final_clock is not None and run.workers.active:
-        return SnapshotAt(clock=run.request_snapshot(ask.ahead), state=None)
-    if ask.closed is not None and ask.closed == run.final_clock:
-        run.close_clock(now)
+    if run.phase is Phase.TRAIN and run.final_step is not None and run.workers.active:
+        return SnapshotAt(step=run.request_snapshot(ask.ahead), state=None)
+    if ask.closed is not None and ask.closed == run.final_step:
+        run.close_step(now)
     state = snapshot.take(run, now)
-    return SnapshotAt(clock=run.final_clock, state=state, epoch=run.leases.bound.epoch)
+    return SnapshotAt(
+        step=run.final_step, state=state, chain_version=run.leases.bound.chain_version
+    )
 
 
 def _set_batch_size(run: Run, size: int, now: float) -> None:
-    """Change the minibatch from the next clock (bsp) or lease on.
+    """Change the minibatch from the next step (bsp) or lease on.
 
     Raises:
         NotReady: the run does not train now.
         Refused: it is no minibatch of this run.
     """
-    if run.phase is Phase.INITIALISE or run.finished:
+    if run.phase is Phase.INITIALIZE or run.finished:
         raise NotReady(f"run {run.spec.name} does not train now")
     if run.statistics.pretrained is not None:
         raise NotReady("the minibatch stays while layers are pretrained")
     if run.spec.solves:
         raise Refused("the minibatch stays in a run with train.solver, which compares its passes")
-    least, most = run.spec.table.parts, run.spec.examples
+    least, most = run.spec.table.microbatches, run.spec.examples
     if not least <= size <= most:
         raise Refused(
-            f"batch size {size}: must be {least} (train.parts) to {most} (the training examples)"
+            f"batch size {size}: must be {least} (train.microbatches) to {most} (the training examples)"
         )
     run.batch_size = size
     run.serial += 1

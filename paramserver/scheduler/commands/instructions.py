@@ -6,13 +6,13 @@ from typing import NamedTuple
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted, ParamserverError
-from paramserver.wire.messages.scheduler import Asked, Noted, SnapshotAt, Work
+from paramserver.wire.messages.scheduler import Ack, Asked, SnapshotAt, Work
 
 
 class Answer(NamedTuple):
     """Answer the event's sender."""
 
-    message: Noted | Asked | SnapshotAt
+    message: Ack | Asked | SnapshotAt
 
 
 class Refuse(NamedTuple):
@@ -29,14 +29,14 @@ class Assign(NamedTuple):
 
 
 class LetPull(NamedTuple):
-    """Let a worker of ssp pull for the iteration that it asked for; ``least`` is the least clock.
+    """Let a worker of ssp pull for the iteration that it asked for; ``least`` is the least step.
 
-    It has to know the chains of ``epoch`` first.
+    It has to know the chains of ``chain_version`` first.
     """
 
     worker: PeerId
     least: int
-    epoch: int
+    chain_version: int
 
 
 class Drop(NamedTuple):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from paramserver.cluster.chain import Batch, Position, Replica, Standing
+from paramserver.cluster.chain import Batch, Position, Replica, ReplicaRole
 from paramserver.errors import BadMessage
 from paramserver.scheduler.commands.events import Event
 from paramserver.scheduler.commands.history import Command
@@ -54,7 +54,7 @@ class ChainedRun:
         before = self.replica.position.standing
         self.replica.move(position)
         standing = self.replica.position.standing
-        if standing is not Standing.PRIMARY:
+        if standing is not ReplicaRole.PRIMARY:
             self._waiting.clear()
         elif before is not standing:
             self._began = now - self._last

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LOOK_AGAIN, PROBE_DEADLINE
+from paramserver.base.timing import LOOK_AGAIN, PROBE_TIMEOUT
 from paramserver.cluster.broken_links import BrokenLinks
 from paramserver.cluster.chain import Filling, Position
 from paramserver.cluster.map import ClusterMap, Member, RunEntry
@@ -38,7 +38,7 @@ class SchedulerHost:
     """Takes part in the run that the map names: as its scheduler, or with a copy of its state.
 
     ``handlers`` are the peer's, by message; the scheduler's are among them while it serves. Waits
-    look again every ``deadline`` seconds; ``clock`` returns monotonic seconds.
+    look again every ``timeout`` seconds; ``clock`` returns monotonic seconds.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class SchedulerHost:
         config: Config,
         broken: BrokenLinks,
         *,
-        deadline: float,
+        timeout: float,
         clock: Clock = time.monotonic,
     ) -> None:
         self._me = me
@@ -60,7 +60,7 @@ class SchedulerHost:
         self._handlers = handlers
         self._config = config
         self._broken = broken
-        self._deadline = deadline
+        self._timeout = timeout
         self._member: RunMember | None = None
         self._service: SchedulerService | None = None
         self._serving: tuple[str, int] | None = None
@@ -121,7 +121,7 @@ class SchedulerHost:
             async with asyncio.TaskGroup() as group:
                 group.create_task(member.pass_on())
                 takes_over = not member.is_primary
-                while not await member.changes.until(lambda: member.is_primary, self._deadline):
+                while not await member.changes.until(lambda: member.is_primary, self._timeout):
                     pass
                 await self._serve(member, takes_over=takes_over)
         finally:
@@ -156,7 +156,7 @@ class SchedulerHost:
             return None
         replica = self._member.chained.replica if self._member is not None else None
         whole = replica is not None and replica.position == position and replica.has_filled
-        return Filling(position.successor, position.epoch, None, whole)
+        return Filling(position.successor, position.chain_version, None, whole)
 
     def is_primary(self, placed: ClusterMap) -> bool:
         """Return True if a map makes this peer the run's scheduler."""
@@ -166,7 +166,7 @@ class SchedulerHost:
     async def spec(self, run: RunEntry) -> RunSpec | None:
         """Return the specification of the run that the map names.
 
-        Asks until the coordinator answers. None if it knows nothing of the run, if it knows another
+        RequestMessage until the coordinator answers. None if it knows nothing of the run, if it knows another
         attempt of it, or if the map names another run meanwhile: this one's table is about to go.
         """
         said = ""
@@ -200,7 +200,7 @@ class SchedulerHost:
             run = self._view.map.run
             return run is not None and (run.name, run.attempt) != other_than
 
-        while not await self._view.changes.until(there, self._deadline):
+        while not await self._view.changes.until(there, self._timeout):
             pass
         run = self._view.map.run
         assert run is not None
@@ -213,7 +213,7 @@ class SchedulerHost:
             run = self._view.map.run
             return run is None or (run.name, run.attempt) != (name, attempt)
 
-        while not await self._view.changes.until(gone, self._deadline):
+        while not await self._view.changes.until(gone, self._timeout):
             pass
 
     def address(self, name: str) -> str:
@@ -238,7 +238,7 @@ class SchedulerHost:
             return None
         try:
             answer = await self._links.request(
-                self.address(run.name), Follow(run=run.name, after=-1), deadline=PROBE_DEADLINE
+                self.address(run.name), Follow(run=run.name, after=-1), timeout=PROBE_TIMEOUT
             )
             return read_as(DescribedRun, answer.state).model_dump()
         except ParamserverError as error:

@@ -15,7 +15,6 @@ from paramserver.base.histogram import Histogram
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
-from paramserver.scheduler.clock import BspClock, ClockParts
 from paramserver.scheduler.early_stopping import EarlyStopping
 from paramserver.scheduler.evaluation import Evaluation, Evaluations
 from paramserver.scheduler.leases import Leases
@@ -34,27 +33,38 @@ from paramserver.scheduler.state import (
     Worker,
 )
 from paramserver.scheduler.statistics import Statistics
+from paramserver.scheduler.step import BspStep, StepMicrobatches
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.spec.table import Frozen
-from paramserver.wire.messages.scheduler import Parts, PartSpan
+from paramserver.wire.messages.scheduler import Microbatches, MicrobatchSpan
 
 VERSION = 3
 """Grows when an attribute of a run's state changes its name or its meaning."""
 
 _PARTS = (
-    *(Workers, Journal, Statistics, BspClock, Leases, StalenessBound, Evaluations, EarlyStopping),
+    *(Workers, Journal, Statistics, BspStep, Leases, StalenessBound, Evaluations, EarlyStopping),
 )
 """What every run makes for itself: its parts know each other, so their state is replaced in place."""
 
 _RECORDS = {
     cls.__name__: cls
     for cls in (
-        *(Checkpoints, ClockParts, Curve, CurvePoint, Epoch, Evaluation, Histogram, Lease, Span),
-        *(Parts, Speculation, Tally, Worker),
+        *(
+            Checkpoints,
+            StepMicrobatches,
+            Curve,
+            CurvePoint,
+            Epoch,
+            Evaluation,
+            Histogram,
+            Lease,
+            Span,
+        ),
+        *(Microbatches, Speculation, Tally, Worker),
     )
 }
-_TUPLES = {cls.__name__: cls for cls in (EpochEnd, PartSpan, PeerId)}
+_TUPLES = {cls.__name__: cls for cls in (EpochEnd, MicrobatchSpan, PeerId)}
 _COLLECTIONS = {cls.__name__: cls for cls in (list, set, tuple)}
 _MAPS: dict[str, Callable[..., object]] = {
     "Counter": Counter,

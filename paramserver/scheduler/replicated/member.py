@@ -6,10 +6,10 @@ import asyncio
 import logging
 
 from paramserver.base.clock import Clock
-from paramserver.base.timing import SHORTEST_PAUSE, WAIT_SHARE
+from paramserver.base.timing import MIN_PAUSE, WAIT_SHARE
 from paramserver.base.waiting import Changed, end
 from paramserver.cluster.broken_links import BrokenLinks, Feed
-from paramserver.cluster.chain import Batch, Position, Standing
+from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import Moved, NotReady, ParamserverError, UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.history import Command
@@ -55,7 +55,7 @@ class RunMember:
     @property
     def is_primary(self) -> bool:
         """True if this peer is the run's scheduler."""
-        return self.chained.replica.position.standing is Standing.PRIMARY
+        return self.chained.replica.position.standing is ReplicaRole.PRIMARY
 
     @property
     def handlers(self) -> dict[type, Handler]:
@@ -64,7 +64,7 @@ class RunMember:
 
     def follow(self, position: Position) -> None:
         """Take this peer's position by a newer map."""
-        if position.epoch > self.chained.replica.position.epoch:
+        if position.chain_version > self.chained.replica.position.chain_version:
             self.chained.move(position, self._clock())
             if self._delivery is not None:
                 self._delivery.cancel()
@@ -90,7 +90,7 @@ class RunMember:
                     self.changes.notify()
                 else:
                     replica.failed(batch)
-                    await asyncio.sleep(SHORTEST_PAUSE)
+                    await asyncio.sleep(MIN_PAUSE)
 
     def _body_of(self, batch: Batch[Command]) -> bytes:
         """Return a batch's commands, or the image of the run after the last one."""
@@ -106,9 +106,9 @@ class RunMember:
         try:
             await self._links.request(
                 self._view.address(successor),
-                ForwardCommands(spec.name, batch.epoch, batch.after, batch.number),
+                ForwardCommands(spec.name, batch.chain_version, batch.after, batch.number),
                 [body],
-                deadline=spec.deadline,
+                timeout=spec.timeout,
                 attempt=spec.attempt,
             )
         except ParamserverError as error:
@@ -128,16 +128,19 @@ class RunMember:
                 f"run {ask.run} is at attempt {spec.attempt}, not {request.attempt}",
                 attempt=spec.attempt,
             )
-        wait = WAIT_SHARE * spec.deadline
-        await self.changes.until(lambda: replica.position.epoch >= ask.epoch, wait)
+        wait = WAIT_SHARE * spec.timeout
+        await self.changes.until(lambda: replica.position.chain_version >= ask.chain_version, wait)
         brought = unpack(request.body, longest=len(request.body))
         image = brought if ask.after is None else None
         changes = () if ask.after is None else tuple(map(Command.decode, brought))
-        turn = self.chained.take(Batch(ask.epoch, 0, ask.after, ask.number, changes), image)
+        turn = self.chained.take(Batch(ask.chain_version, 0, ask.after, ask.number, changes), image)
 
         def is_answered() -> bool:
-            if replica.position.epoch != ask.epoch:
-                raise Moved(f"the chain of run {ask.run} has changed", epoch=replica.position.epoch)
+            if replica.position.chain_version != ask.chain_version:
+                raise Moved(
+                    f"the chain of run {ask.run} has changed",
+                    chain_version=replica.position.chain_version,
+                )
             return replica.has_answered(turn)
 
         if not await self.changes.until(is_answered, wait):

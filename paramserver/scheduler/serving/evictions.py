@@ -75,7 +75,7 @@ class Evictions:
                 answer = await self._links.request(
                     address,
                     message,
-                    deadline=EVICTION_SHARE * spec.deadline,
+                    timeout=EVICTION_SHARE * spec.timeout,
                     attempt=spec.attempt,
                 )
                 highest = max(highest, answer.highest)

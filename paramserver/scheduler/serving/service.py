@@ -12,7 +12,7 @@ from typing import TypeVar, get_args
 from paramserver.base.clock import AwakeClock, Clock
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import (
-    CHECKS_PER_DEADLINE,
+    CHECKS_PER_TIMEOUT,
     PROBE_EVERY,
     STALL_CHECKS,
     WAIT_SHARE,
@@ -60,23 +60,23 @@ from paramserver.transport.requests import (
 from paramserver.wire.messages.cluster import Probe
 from paramserver.wire.messages.run_document import RunDocument
 from paramserver.wire.messages.scheduler import (
+    Ack,
     Admit,
     Admitted,
     AskCheckpoint,
     AskMeasured,
-    AwaitClock,
     AwaitSnapshot,
+    AwaitStep,
     CheckpointMade,
     Drive,
     Evaluated,
     Follow,
-    GoOn,
     Heartbeat,
     Kept,
     Leave,
     Measured,
-    Noted,
     Report,
+    ResumeRun,
     RunStatus,
     SetBatchSize,
     SnapshotAt,
@@ -91,7 +91,14 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 
 Order = (
-    StopRun | TakeSnapshot | GoOn | Kept | AskCheckpoint | CheckpointMade | SetBatchSize | Solved
+    StopRun
+    | TakeSnapshot
+    | ResumeRun
+    | Kept
+    | AskCheckpoint
+    | CheckpointMade
+    | SetBatchSize
+    | Solved
 )
 """What the driver and operators send, and the run handles as it is."""
 
@@ -119,7 +126,7 @@ class SchedulerService:
         self._senders: dict[int, Callable[[Reply], None]] = {}
         self._settled = Changed()
         self._clock = clock
-        self._check = spec.deadline / CHECKS_PER_DEADLINE
+        self._check = spec.timeout / CHECKS_PER_TIMEOUT
         self._awake = AwakeClock(clock(), STALL_CHECKS * self._check)
         self._idle = Waiting[Work]()
         self._pulling = Waiting[Admitted]()
@@ -128,7 +135,7 @@ class SchedulerService:
         self._evictions = Evictions(chained, links, view, self.handle, self._check)
         self._links = links
         self._view = view
-        self._wait = WAIT_SHARE * spec.deadline
+        self._wait = WAIT_SHARE * spec.timeout
         self._watched: set[tuple[Asker, PeerId]] = set()
         self._primaries = self._primaries_in(view.map)
 
@@ -190,13 +197,13 @@ class SchedulerService:
 
     def _obey(self, instructions: list[Instruction], command: int) -> Reply:
         """Follow what the run says to a command; return the reply to the sender of its event."""
-        reply: Reply = Noted()
+        reply: Reply = Ack()
         for instruction in instructions:
             match instruction:
                 case Assign():
                     self._idle.answer(instruction.worker, instruction.work, command)
                 case LetPull():
-                    admitted = Admitted(True, instruction.least, instruction.epoch)
+                    admitted = Admitted(True, instruction.least, instruction.chain_version)
                     self._pulling.answer(instruction.worker, admitted, command)
                 case Answer():
                     reply = instruction.message
@@ -284,7 +291,7 @@ class SchedulerService:
     async def _look_for(self, peer: Member) -> None:
         """Note if a worker's peer does not answer."""
         try:
-            answer = await self._links.request(peer.address, Probe(), deadline=PROBE_EVERY)
+            answer = await self._links.request(peer.address, Probe(), timeout=PROBE_EVERY)
         except ParamserverError as error:
             log.debug("%s does not answer: %s", peer.id, error)
         else:
@@ -295,7 +302,7 @@ class SchedulerService:
     def _primary_lost(self, placed: ClusterMap) -> None:
         """Have work done again that may have died with a primary of the run's slices."""
         if (entry := placed.tables.get(self.spec.table_name)) is not None:
-            self.handle(PrimaryLost(entry.epoch))
+            self.handle(PrimaryLost(entry.chain_version))
 
     def _primaries_in(self, placed: ClusterMap) -> list[PeerId]:
         """Return the peer that serves each slice of the run; there are none without a table."""
@@ -358,7 +365,7 @@ class SchedulerService:
         if not report.wants:
             return await response_of(self._answer(report))
         work = await self._wait_for(self._idle, report)
-        return Response(work or Noted())
+        return Response(work or Ack())
 
     @handles(Admit)
     async def _admit(self, request: Request[Admit]) -> Response:
@@ -389,22 +396,22 @@ class SchedulerService:
 
     @handles(AwaitSnapshot)
     async def _await_snapshot(self, request: Request[AwaitSnapshot]) -> Response:
-        clock = request.message.clock
+        step = request.message.step
         self._check_run(request.message.run)
-        await self._snapshots.until(lambda: self.run.snapshot_at(clock) is not None, self._wait)
+        await self._snapshots.until(lambda: self.run.snapshot_at(step) is not None, self._wait)
         await self._settle()
-        return Response(self.run.snapshot_at(clock) or SnapshotAt(clock=clock, state=None))
+        return Response(self.run.snapshot_at(step) or SnapshotAt(step=step, state=None))
 
-    @handles(AwaitClock)
-    async def _await_clock(self, request: Request[AwaitClock]) -> Response:
-        clock = request.message.clock
+    @handles(AwaitStep)
+    async def _await_step(self, request: Request[AwaitStep]) -> Response:
+        step = request.message.step
         self._check_run(request.message.run)
         await self._followers.until(
-            lambda: self.run.finished or self.run.clock.number > clock, self._wait
+            lambda: self.run.finished or self.run.step.number > step, self._wait
         )
         await self._settle()
         over = self.run.finished
-        examples, loss = self.run.clock.found(clock) or (0 if over else None, 0.0)
+        examples, loss = self.run.step.found(step) or (0 if over else None, 0.0)
         return Response(Evaluated(examples, loss, over or self.run.stopped_because is not None))
 
     @handles(AskMeasured)

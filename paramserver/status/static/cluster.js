@@ -42,7 +42,7 @@ function renderTables(status) {
       ["Size", ([, one]) => bytes(one.size), true],
       ["Copies", ([, one]) => `${count(one.copies)} of ${count(one.copies_wanted)}`, true],
       ["Slices here", ([, one]) => `${count(one.held)} of ${count(one.slices)}`, true],
-      ["Clock", ([, one]) => count(one.clock), true],
+      ["Step", ([, one]) => count(one.step), true],
       ["Applied", ([, one]) => count(one.applied), true],
       ["Repeated", ([, one]) => count(one.repeated), true],
       ["Refused", ([, one]) => count(one.refused), true],

@@ -9,7 +9,7 @@ const LEFT = 46;
 const RIGHT = 8;
 const TOP = 8;
 const BOTTOM = 24;
-const MOST_DOTS = 24;
+const MAX_DOTS = 24;
 
 function shape(name, attributes, text = "") {
   const made = document.createElementNS("http://www.w3.org/2000/svg", name);
@@ -89,7 +89,7 @@ export function draw(figure, { title, curves, format, tick, floor = Infinity, ce
       const points = piece.map((point) => `${toX(point.x)},${toY(point.y)}`).join(" ");
       parts.push(shape("polyline", { class: line.name, points }));
       if (line.name !== "validation" && piece.length > 1) continue;
-      const dots = piece.length <= MOST_DOTS ? piece : piece.slice(-1);
+      const dots = piece.length <= MAX_DOTS ? piece : piece.slice(-1);
       for (const point of dots) parts.push(shape("circle", { class: line.name, cx: toX(point.x), cy: toY(point.y), r: 2.5 }));
     }
   }

@@ -7,7 +7,7 @@ import { list, map, text } from "/static/text.js";
 
 const VERSION = 2;
 const STALE = 2500; // ms without a document until the page polls
-const POLL_DEADLINE = 2000;
+const POLL_TIMEOUT = 2000;
 const LISTEN_AGAIN = 15000;
 
 function renderHead(status) {
@@ -89,7 +89,7 @@ async function ask() {
 
 async function fetched() {
   try {
-    const answer = await fetch("/status", { signal: AbortSignal.timeout(POLL_DEADLINE), cache: "no-store" });
+    const answer = await fetch("/status", { signal: AbortSignal.timeout(POLL_TIMEOUT), cache: "no-store" });
     return answer.ok ? await answer.json() : null;
   } catch {
     return null;

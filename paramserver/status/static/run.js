@@ -8,7 +8,7 @@ import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean,
 const SILENT = 3; // seconds without a word after which a worker's silence is shown
 
 const WORDS = {
-  initialise: "starting",
+  initialize: "starting",
   train: "training",
   validate: "validating",
   evaluate: "testing",
@@ -208,7 +208,7 @@ function renderFacts(run) {
     ["Examples", `${count(run.examples)} of ${count(run.examples_wanted)}${repeated}`],
     ["Minibatch", `${count(run.batch_size)} examples`],
     ["Consistency", text(run.consistency)],
-    ["Staleness", isNumber(staleness.mean) ? `${mean(staleness.mean)} clocks in the mean, ${count(staleness.max)} at most` : DASH],
+    ["Staleness", isNumber(staleness.mean) ? `${mean(staleness.mean)} steps in the mean, ${count(staleness.max)} at most` : DASH],
     ["Pushes", `${count(pushes.applied)}, ${count(pushes.duplicate)} duplicate, ${count(pushes.refused)} refused`],
     ["Attempt", count(run.attempt)],
     ["Last checkpoint", text(saved.error ?? saved.folder)],

@@ -32,7 +32,7 @@ from paramserver.transport.requests import (
     refusal_of,
 )
 from paramserver.transport.tcp.frame_stream import FrameStream
-from paramserver.transport.tcp.liveness import LONG_REST, REST, patience_for
+from paramserver.transport.tcp.liveness import LONG_REST, REST, idle_timeout_for
 from paramserver.transport.tcp.pending import PendingRequest, PendingRequests, RequesterMemory
 from paramserver.transport.tcp.same_host import is_of_same_user, process_of
 from paramserver.transport.tcp.shared_memory import HAS_MEMORY, PLACE_SIZE, Inbox, Outbox, Place
@@ -41,17 +41,17 @@ from paramserver.wire.frames import Flags, Header, Limits, Seal
 from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake
 from paramserver.wire.messages.handshake import Failure, MemoryOpened, OfferMemory, Ping, Pong
 from paramserver.wire.receiver import BodySink, Frame
-from paramserver.wire.registry import Asks, decode
+from paramserver.wire.registry import RequestMessage, decode
 
 A = TypeVar("A")
 
-MOST_UNSENT = 64 << 20
+MAX_UNSENT = 64 << 20
 """The most bytes of answers that may be unsent before no further request is taken."""
-MOST_IN_FLIGHT = 256
+MAX_IN_FLIGHT = 256
 """The most requests of the other side that may be under way at once."""
-HANDSHAKE_DEADLINE = 5.0
-PATIENCE = patience_for(10.0)
-FLUSH_DEADLINE = 0.25
+HANDSHAKE_TIMEOUT = 5.0
+PATIENCE = idle_timeout_for(10.0)
+FLUSH_TIMEOUT = 0.25
 """The most seconds that the body of a cancelled request may take to leave."""
 TRANSPORT_KINDS = 16
 """Messages of lower kinds are the transport's own."""
@@ -66,7 +66,7 @@ class Connection(FrameStream):
     """One end of a connection.
 
     ``handler`` answers the requests of the other end, and ``budget`` bounds their bodies. Without them
-    the other end may make none. It has ``handshake_deadline`` seconds to prove that it holds the
+    the other end may make none. It has ``handshake_timeout`` seconds to prove that it holds the
     secret.
     """
 
@@ -78,12 +78,12 @@ class Connection(FrameStream):
         *,
         handler: Handler | None = None,
         budget: ReceiveBudget | None = None,
-        handshake_deadline: float = HANDSHAKE_DEADLINE,
+        handshake_timeout: float = HANDSHAKE_TIMEOUT,
     ) -> None:
         super().__init__(limits, checksum)
         self._handshake = handshake
         self.connects = isinstance(handshake, ClientHandshake)
-        self._handshake_deadline = handshake_deadline
+        self._handshake_timeout = handshake_timeout
         self._pending = PendingRequests(self._loop, self._late)
         self._incoming: IncomingRequests | None = None
         self._share: ReceiveShare | None = None
@@ -111,7 +111,7 @@ class Connection(FrameStream):
         if self.closed:
             self._leave()
             return
-        self._call_later(self._handshake_deadline, self._handshake_late)
+        self._call_later(self._handshake_timeout, self._handshake_late)
         if isinstance(self._handshake, ClientHandshake):
             self._send(self._handshake.hello, _NONE, 0)
 
@@ -143,7 +143,7 @@ class Connection(FrameStream):
     def _handshake_late(self) -> None:
         self.refuse(
             Unreachable(
-                f"{self.address} did not finish the handshake in {self._handshake_deadline:g} s"
+                f"{self.address} did not finish the handshake in {self._handshake_timeout:g} s"
             )
         )
 
@@ -264,7 +264,7 @@ class Connection(FrameStream):
         """
         if self.closed or self._incoming is None or self._sender is None:
             return not self.closed
-        return len(self._incoming) < MOST_IN_FLIGHT and self._sender.waiting <= MOST_UNSENT
+        return len(self._incoming) < MAX_IN_FLIGHT and self._sender.waiting <= MAX_UNSENT
 
     def _is_answering(self) -> bool:
         return self._incoming is not None and len(self._incoming) > 0
@@ -289,21 +289,21 @@ class Connection(FrameStream):
 
     async def request(
         self,
-        message: Asks[A],
+        message: RequestMessage[A],
         body: Sequence[Buffer] = (),
         *,
-        deadline: float,
+        timeout: float,
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_interim: Callable[[object], None] | None = None,
     ) -> A:
-        """Send a request, and return its answer; wait for ``deadline`` seconds at most.
+        """Send a request, and return its answer; wait for ``timeout`` seconds at most.
 
         The body must stay unchanged until the answer. If the reply has a body, it fills the views of
         ``into`` one after another, which hold just as many bytes.
 
         When this returns or raises, the memory of ``body`` and ``into`` is the caller's again: it is
-        neither read nor written any more. So a request that ends early (its deadline passed, it was
+        neither read nor written any more. So a request that ends early (its timeout passed, it was
         cancelled) while its body is only partly written ends the whole connection, since the rest of
         the frame cannot be taken back. A cancelled request waits a quarter of a second for the rest to
         leave first.
@@ -320,7 +320,7 @@ class Connection(FrameStream):
         if self._rests:
             self._stir()
         views = None if into is None else [*map(flat, into)]
-        number, future = self._pending.add(type(message), deadline, views, on_interim)
+        number, future = self._pending.add(type(message), timeout, views, on_interim)
         unsent: list[Sequence[Buffer]] = []
         try:
             if body:
@@ -329,7 +329,7 @@ class Connection(FrameStream):
             answer = await future
         except asyncio.CancelledError:
             if unsent and self._sender is not None and not self.closed:
-                await self._sender.flush(FLUSH_DEADLINE)
+                await self._sender.flush(FLUSH_TIMEOUT)
             raise
         finally:
             self._pending.remove(number)
@@ -348,8 +348,8 @@ class Connection(FrameStream):
         silent = self._loop.time() - self.last_heard
         return DeadlineExceeded(
             f"no answer to {pending.name} from {self.remote.name} at {self.address} after "
-            f"{pending.deadline:.1f} s, last heard {silent:.1f} s ago: check that peer, or raise "
-            "cluster.deadline"
+            f"{pending.timeout:.1f} s, last heard {silent:.1f} s ago: check that peer, or raise "
+            "cluster.timeout"
         )
 
     # The end

@@ -7,7 +7,7 @@ import asyncio
 from paramserver.base.hosts import connect_to
 from paramserver.errors import ConnectionLost, ProtocolError, Unreachable, VersionMismatch
 from paramserver.transport.tcp import same_host
-from paramserver.transport.tcp.connection import HANDSHAKE_DEADLINE, PATIENCE, Connection
+from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, PATIENCE, Connection
 from paramserver.wire.frames import Limits
 from paramserver.wire.handshake import ClientHandshake, Identity
 
@@ -17,12 +17,12 @@ async def connect(
     identity: Identity,
     secret: bytes,
     *,
-    deadline: float,
+    timeout: float,
     patience: float = PATIENCE,
     limits: Limits | None = None,
     checksum: bool | None = None,
 ) -> Connection:
-    """Connect to ``address`` (host:port, or unix:/path) and shake hands within ``deadline`` seconds.
+    """Connect to ``address`` (host:port, or unix:/path) and shake hands within ``timeout`` seconds.
 
     ``patience`` is the seconds of silence after which the connection is given up. ``checksum`` says if
     bodies carry a checksum: by default between hosts only.
@@ -39,19 +39,19 @@ async def connect(
             ClientHandshake(identity, secret, patience),
             limits if limits is not None else Limits(),
             checksum,
-            handshake_deadline=min(patience, HANDSHAKE_DEADLINE),
+            handshake_timeout=min(patience, HANDSHAKE_TIMEOUT),
         )
 
     connection: Connection | None = None
     try:
-        async with asyncio.timeout(deadline):
+        async with asyncio.timeout(timeout):
             if address.startswith("unix:"):
                 _, connection = await loop.create_unix_connection(make, address[5:])
             elif (near := same_host.connect(address)) is not None:
                 _, connection = await loop.create_unix_connection(make, sock=near)
             else:
                 host, _, port = address.rpartition(":")
-                far = await connect_to(host.strip("[]"), int(port), deadline=deadline)
+                far = await connect_to(host.strip("[]"), int(port), timeout=timeout)
                 _, connection = await loop.create_connection(make, sock=far)
             connection.address = address
             await asyncio.shield(connection.opened)
@@ -59,7 +59,7 @@ async def connect(
         if connection is not None:
             connection.abort()
         raise Unreachable(
-            f"cannot reach {address}: no answer within {deadline:.1f} s; check that the peer runs "
+            f"cannot reach {address}: no answer within {timeout:.1f} s; check that the peer runs "
             "there and that no firewall is between"
         ) from None
     except OSError as error:

@@ -36,7 +36,7 @@ from paramserver.wire.receiver import BodySink, Frame, Receiver
 
 log = logging.getLogger(__name__)
 
-CLOSING_DEADLINE = 0.5
+CLOSING_TIMEOUT = 0.5
 """The most seconds that bytes written before the close may take to leave."""
 
 _NONE = int(Flags.NONE)
@@ -263,7 +263,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self._abandon(None)
         if self._transport is not None and not self.ended.done():
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(2 * CLOSING_DEADLINE):
+                async with asyncio.timeout(2 * CLOSING_TIMEOUT):
                     await asyncio.shield(self.ended)
 
     def _end_with(self, error: ParamserverError) -> None:
@@ -291,7 +291,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         if self._transport is None or self._transport.is_closing():
             return
         self._transport.close()
-        self._call_later(CLOSING_DEADLINE, self.abort)
+        self._call_later(CLOSING_TIMEOUT, self.abort)
 
     def _stop(self, why: Exception | None) -> None:
         """Stop sending and receiving; fail everything that waits for this stream."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from paramserver.base.timing import LINK_SHARE, SHORTEST_PATIENCE
+from paramserver.base.timing import LINK_SHARE, MIN_IDLE_TIMEOUT
 
 TICKS = 5
 """Ticks within the patience: one that was begun, one of silence, and those that an answer may take."""
@@ -28,9 +28,9 @@ UNREAD_TICKS = 30
 """Ticks for which the other side may take none of the bytes that wait for it."""
 
 
-def patience_for(deadline: float) -> float:
-    """Return the patience, in seconds, with connections whose requests have ``deadline``."""
-    return max(LINK_SHARE * deadline, SHORTEST_PATIENCE)
+def idle_timeout_for(timeout: float) -> float:
+    """Return the patience, in seconds, with connections whose requests have ``timeout``."""
+    return max(LINK_SHARE * timeout, MIN_IDLE_TIMEOUT)
 
 
 class Step(Enum):

@@ -24,10 +24,10 @@ class TcpNetwork:
     def __repr__(self) -> str:
         return f"<TcpNetwork of {self._identity.name}>"
 
-    async def connect(self, address: str, deadline: float) -> Connection:
+    async def connect(self, address: str, timeout: float) -> Connection:
         """Connect; see `paramserver.transport.tcp.dial.connect`."""
         return await connect(
-            address, self._identity, self._secret, deadline=deadline, patience=self._patience
+            address, self._identity, self._secret, timeout=timeout, patience=self._patience
         )
 
     async def listen(

@@ -1,4 +1,4 @@
-"""The requests that one side of a connection made: their numbers, replies and deadlines."""
+"""The requests that one side of a connection made: their numbers, replies and timeouts."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class PendingRequest:
     on_interim: Callable[[object], None] | None
     name: str
     answers: Answers
-    deadline: float
+    timeout: float
     until: float
 
     def fail(self, error: ParamserverError) -> None:
@@ -49,9 +49,9 @@ class PendingRequest:
 
 
 class PendingRequests:
-    """Requests by number. ``late`` makes the error of a request whose deadline has passed.
+    """Requests by number. ``late`` makes the error of a request whose timeout has passed.
 
-    One timer, set to the soonest deadline, serves them all: most are answered long before.
+    One timer, set to the soonest timeout, serves them all: most are answered long before.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class PendingRequests:
     def add(
         self,
         message: type,
-        deadline: float,
+        timeout: float,
         into: Sequence[memoryview] | None,
         on_interim: Callable[[object], None] | None,
     ) -> tuple[int, asyncio.Future[Any]]:
@@ -88,9 +88,9 @@ class PendingRequests:
             number = number % HIGHEST_NUMBER + 1
         self._number = number
         future: asyncio.Future[Any] = self._loop.create_future()
-        until = self._loop.time() + deadline
+        until = self._loop.time() + timeout
         self._pending[number] = PendingRequest(
-            future, into, on_interim, message.__name__, answers, deadline, until
+            future, into, on_interim, message.__name__, answers, timeout, until
         )
         if until < self._alarm_at:
             self._set_alarm(until)
@@ -155,7 +155,7 @@ class PendingRequests:
         self._alarm = self._loop.call_at(until, self._ring) if until < math.inf else None
 
     def _ring(self) -> None:
-        """Fail the requests whose deadline has passed; wake again at the next one."""
+        """Fail the requests whose timeout has passed; wake again at the next one."""
         # A timer may ring a tick of the clock early.
         due = max(self._loop.time(), self._alarm_at)
         soonest = math.inf

@@ -12,13 +12,13 @@ from paramserver.errors import AddressInUse, ConnectionLost, NotReady
 from paramserver.transport.receive_budget import Arrival, ReceiveBudget, slowest_first
 from paramserver.transport.requests import Handler
 from paramserver.transport.tcp import same_host
-from paramserver.transport.tcp.connection import HANDSHAKE_DEADLINE, PATIENCE, Connection
+from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, PATIENCE, Connection
 from paramserver.wire.frames import Limits
 from paramserver.wire.handshake import Identity, ServerHandshake
 
 log = logging.getLogger(__name__)
 
-MOST_CONNECTIONS = 1024
+MAX_CONNECTIONS = 1024
 """The most connections at once, those in the handshake included."""
 LOOK_EVERY = 0.5
 """Seconds between two looks for bodies that stand still while others wait for room."""
@@ -35,8 +35,8 @@ class Server:
         *,
         limits: Limits | None = None,
         budget: ReceiveBudget | None = None,
-        most_connections: int = MOST_CONNECTIONS,
-        handshake_deadline: float = HANDSHAKE_DEADLINE,
+        most_connections: int = MAX_CONNECTIONS,
+        handshake_timeout: float = HANDSHAKE_TIMEOUT,
         patience: float = PATIENCE,
     ) -> None:
         self._identity = identity
@@ -45,7 +45,7 @@ class Server:
         self._limits = limits if limits is not None else Limits()
         self._budget = budget if budget is not None else ReceiveBudget()
         self._most = most_connections
-        self._handshake_deadline = handshake_deadline
+        self._handshake_timeout = handshake_timeout
         self._patience = patience
         self._servers: list[asyncio.Server] = []
         self._timer: asyncio.TimerHandle | None = None
@@ -110,7 +110,7 @@ class Server:
             self._limits,
             handler=self._handler,
             budget=self._budget,
-            handshake_deadline=self._handshake_deadline,
+            handshake_timeout=self._handshake_timeout,
         )
         if len(self._connections) >= self._most:
             self._make_room(connection)
@@ -146,8 +146,8 @@ class Server:
                 )
             )
 
-    async def close(self, deadline: float) -> None:
-        """Stop listening and close every connection, within ``deadline`` seconds."""
+    async def close(self, timeout: float) -> None:
+        """Stop listening and close every connection, within ``timeout`` seconds."""
         if self._timer is not None:
             self._timer.cancel()
         for server in self._servers:
@@ -156,10 +156,10 @@ class Server:
             self._path.unlink(missing_ok=True)
         connections = self.connections
         try:
-            async with asyncio.timeout(deadline):
+            async with asyncio.timeout(timeout):
                 await asyncio.gather(*(one.close() for one in connections))
         except TimeoutError:
-            log.debug("%s did not close in %g s", self, deadline)
+            log.debug("%s did not close in %g s", self, timeout)
         finally:
             for connection in connections:
                 connection.abort()

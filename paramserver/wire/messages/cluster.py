@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from paramserver.wire.registry import Asks, message
+from paramserver.wire.registry import RequestMessage, message
 
 
 @message(129)
@@ -17,7 +17,7 @@ class MapIs:
 
 
 @message(128)
-class GetMap(Asks[MapIs]):
+class GetMap(RequestMessage[MapIs]):
     """Ask for the map: once its serial is beyond ``after``, but after ``wait`` seconds at most."""
 
     after: int
@@ -32,7 +32,7 @@ class TablesChanged:
 
 
 @message(130)
-class CreateTable(Asks[TablesChanged]):
+class CreateTable(RequestMessage[TablesChanged]):
     """Ask the leader for a table; any peer passes it on to the leader.
 
     If there is one of that name, it will do if ``exist_ok`` and if it is the same. ``creation`` is
@@ -54,12 +54,12 @@ class Alive:
 
 
 @message(132)
-class Probe(Asks[Alive]):
+class Probe(RequestMessage[Alive]):
     """Ask a peer for a sign of life."""
 
 
 @message(134)
-class DropTable(Asks[TablesChanged]):
+class DropTable(RequestMessage[TablesChanged]):
     """Ask the leader to drop a table; any peer passes it on to the leader.
 
     ``attempt`` is that of the table's entry in the map, so a repeat never drops a later table.

@@ -10,7 +10,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.wire.messages.shard import Count, Name
-from paramserver.wire.registry import Asks, message
+from paramserver.wire.registry import RequestMessage, message
 
 EVICTED = -1
 """The sequence of an entry that says that a worker was evicted."""
@@ -55,19 +55,19 @@ class SliceBatch(NamedTuple):
 
     A change of asp or ssp is a push, and has its entry in the ledger. An image brings all of the ledger
     in ``ledger``. The body has ``arrays`` arrays of the slice: the weights after ``n`` updates, at the
-    beginning of ``clock``; each optimizer state; and in bsp perhaps the weights of the clock before.
+    beginning of ``step``; each optimizer state; and in bsp perhaps the weights of the step before.
     Then follow vectors; if ``vectors`` is None they are as before.
     """
 
     slice: int
-    epoch: int
+    chain_version: int
     after: Count | None
     number: Count
     changes: list[LedgerEntry | None]
     ledger: list[LedgerEntry]
     arrays: Annotated[int, Field(ge=0, le=8)]
     n: Count
-    clock: Count
+    step: Count
     vectors: VectorsCopy | None
 
 
@@ -79,7 +79,7 @@ class Forwarded:
 
 
 @message(192)
-class Forward(Asks[Forwarded]):
+class Forward(RequestMessage[Forwarded]):
     """Pass changes on to the next member of a chain. Body: the arrays of each batch."""
 
     table: str
@@ -92,25 +92,25 @@ class CommandsHeld:
 
 
 @message(196)
-class ForwardCommands(Asks[CommandsHeld]):
+class ForwardCommands(RequestMessage[CommandsHeld]):
     """Pass commands of a run on to the next member of its chain.
 
     See `paramserver.cluster.chain.Batch`. Body: the commands, or an image if ``after`` is None.
     """
 
     run: str
-    epoch: int
+    chain_version: int
     after: Count | None
     number: Count
 
 
 @message(199)
 class PassedOver:
-    """Answer to `PassOver`: the chains have lost the member, or they have changed since."""
+    """Answer to `ReportUnreachable`: the chains have lost the member, or they have changed since."""
 
 
 @message(198)
-class PassOver(Asks[PassedOver]):
+class ReportUnreachable(RequestMessage[PassedOver]):
     """Tell the leader that the ``next`` member of some chains takes nothing, though it may live.
 
     These are the chains of ``tables``, or that of the run for None, in the map of ``serial``. If it
@@ -132,8 +132,8 @@ class Joined:
 
 
 @message(194)
-class Join(Asks[Joined]):
-    """Tell the leader that a newcomer was filled in all chains of ``epoch`` whose last member asks.
+class Join(RequestMessage[Joined]):
+    """Tell the leader that a newcomer was filled in all chains of ``chain_version`` whose last member asks.
 
     They are those of ``tables``, and that of the run for None.
     """
@@ -142,5 +142,5 @@ class Join(Asks[Joined]):
     last_incarnation: int
     newcomer: Name
     newcomer_incarnation: int
-    epoch: int
+    chain_version: int
     tables: list[str | None]

@@ -45,12 +45,12 @@ class EpochDocument(TypedDict):
 
 
 class StalenessDocument(TypedDict):
-    """Staleness in clocks, with the count of each value; ``versions_mean`` is in updates."""
+    """Staleness in steps, with the count of each value; ``versions_mean`` is in updates."""
 
     mean: float
     max: int
     versions_mean: float
-    clocks: dict[str, int]
+    steps: dict[str, int]
 
 
 class CurveDocument(TypedDict):
@@ -84,7 +84,7 @@ class WorkerDocument(TypedDict):
     incarnation: int
     device: str
     kind: str
-    clock: int
+    step: int
     examples: int
     samples_per_second: float
     heard_ago: float
@@ -103,8 +103,8 @@ class RunDocument(TypedDict):
     epochs: int
     epochs_wanted: int
     pretraining: str | None
-    clock: int
-    final_clock: int | None
+    step: int
+    final_step: int | None
     steps: int
     examples: int
     examples_wanted: int

@@ -8,11 +8,11 @@ from typing import Annotated, NamedTuple
 from pydantic import SkipValidation
 
 from paramserver.wire.messages.run_document import RunDocument, Validation
-from paramserver.wire.registry import Asks, message
+from paramserver.wire.registry import RequestMessage, message
 
 
 @message(98)
-class Noted:
+class Ack:
     """The report was noted; there is no work within the time a request may wait: ask again.
 
     ``recalled`` is True if the worker's lease was ended before its last example.
@@ -28,25 +28,25 @@ class MakeWeights:
     seed: int
 
 
-class PartSpan(NamedTuple):
-    """A part of a clock: positions ``[start, stop)`` of the epoch's permutation."""
+class MicrobatchSpan(NamedTuple):
+    """A microbatch of a step: positions ``[start, stop)`` of the epoch's permutation."""
 
-    part: int
+    microbatch: int
     start: int
     stop: int
 
 
 @message(100)
-class Parts:
-    """Work of bsp: compute parts of a clock from its weights.
+class Microbatches:
+    """Work of bsp: compute microbatches of a step from its weights.
 
-    ``examples`` are those of all parts of the clock. In local training each part takes so many
-    ``steps``: fewer in the last clock of an epoch, so that they are of the same size.
+    ``examples`` are those of all microbatches of the step. In local training each microbatch takes so many
+    ``steps``: fewer in the last step of an epoch, so that they are of the same size.
     """
 
-    clock: int
+    step: int
     epoch: int
-    parts: list[PartSpan]
+    microbatches: list[MicrobatchSpan]
     examples: int
     steps: int = 1
 
@@ -55,7 +55,7 @@ class Parts:
 class Range:
     """Work of ssp and asp: positions ``[start, stop)`` of the epoch's permutation.
 
-    ``clock`` is the worker's own clock as the scheduler counts it.
+    ``step`` is the worker's own step as the scheduler counts it.
     """
 
     lease: int
@@ -63,21 +63,21 @@ class Range:
     start: int
     stop: int
     batch_size: int
-    clock: int
+    step: int
 
 
 @message(102)
 class Evaluate:
     """Work: evaluate examples ``[start, stop)`` of a split ("validation" or "test").
 
-    In bsp the weights are those at the beginning of ``clock``, else the present ones, which stand
+    In bsp the weights are those at the beginning of ``step``, else the present ones, which stand
     still. All ranges of one pass, which has a ``number`` of its own, use the same weights.
     """
 
     lease: int
     start: int
     stop: int
-    clock: int | None
+    step: int | None
     split: str
     number: int
 
@@ -90,14 +90,14 @@ class Finished:
     error: str | None
 
 
-Work = MakeWeights | Parts | Range | Evaluate | Finished
+Work = MakeWeights | Microbatches | Range | Evaluate | Finished
 
 
-class PartDone(NamedTuple):
-    """What a worker found on a part of a clock (bsp); ``loss`` is a sum over the examples."""
+class MicrobatchDone(NamedTuple):
+    """What a worker found on a microbatch of a step (bsp); ``loss`` is a sum over the examples."""
 
-    clock: int
-    part: int
+    step: int
+    microbatch: int
     examples: int
     loss: float
     correct: int | float
@@ -138,7 +138,7 @@ class VersionStaleness(NamedTuple):
 
 
 @message(96)
-class Report(Asks[Noted | MakeWeights | Parts | Range | Evaluate | Finished]):
+class Report(RequestMessage[Ack | MakeWeights | Microbatches | Range | Evaluate | Finished]):
     """What a worker did since its last report; ``wants`` asks for work.
 
     An example with several answers is correct by the share of right ones. Reports of a worker are
@@ -148,8 +148,8 @@ class Report(Asks[Noted | MakeWeights | Parts | Range | Evaluate | Finished]):
     ``repeated`` counts examples that were computed anew though their push may have reached some
     primaries before it was given up. ``unable`` says why the worker cannot work on this run at all,
     ``poisoned`` why its last result was not finite, ``trouble`` why its last attempt at its work
-    failed, as when a shard does not answer. Devices of one ``kind`` compute the same bits. ``epoch`` is
-    the newest chain epoch of the table that the worker knew: before it pushed the first of ``parts``,
+    failed, as when a shard does not answer. Devices of one ``kind`` compute the same bits. ``chain_version`` is
+    the newest chain version of the table that the worker knew: before it pushed the first of ``microbatches``,
     or after the last of ``ranges`` was applied.
     """
 
@@ -160,8 +160,8 @@ class Report(Asks[Noted | MakeWeights | Parts | Range | Evaluate | Finished]):
     data: str
     wants: bool
     number: int
-    initialised: bool = False
-    parts: list[PartDone] = field(default_factory=list)
+    initialized: bool = False
+    microbatches: list[MicrobatchDone] = field(default_factory=list)
     ranges: list[RangeDone] = field(default_factory=list)
     evaluated: list[RangeEvaluated] = field(default_factory=list)
     pushes: PushCounts = PushCounts()
@@ -171,11 +171,11 @@ class Report(Asks[Noted | MakeWeights | Parts | Range | Evaluate | Finished]):
     unable: str | None = None
     trouble: str | None = None
     kind: str = ""
-    epoch: int = 0
+    chain_version: int = 0
 
 
 @message(97)
-class Heartbeat(Asks[Noted]):
+class Heartbeat(RequestMessage[Ack]):
     """A worker is alive, also while it computes."""
 
     run: str
@@ -185,24 +185,24 @@ class Heartbeat(Asks[Noted]):
 
 @message(105)
 class Admitted:
-    """Answer to `Admit`; ``least`` is the smallest active clock; not ``ready``: ask again.
+    """Answer to `Admit`; ``least`` is the smallest active step; not ``ready``: ask again.
 
-    The worker may pull once it knows a map in which the table has this chain epoch, or a newer one.
+    The worker may pull once it knows a map in which the table has this chain version, or a newer one.
     """
 
     ready: bool
     least: int
-    epoch: int = 0
+    chain_version: int = 0
 
 
 @message(104)
-class Admit(Asks[Admitted]):
-    """Ask if a worker may pull for iteration ``clock`` (ssp)."""
+class Admit(RequestMessage[Admitted]):
+    """Ask if a worker may pull for iteration ``step`` (ssp)."""
 
     run: str
     worker: str
     incarnation: int
-    clock: int
+    step: int
 
 
 @message(107)
@@ -214,7 +214,7 @@ class RunStatus:
 
 
 @message(106)
-class Follow(Asks[RunStatus]):
+class Follow(RequestMessage[RunStatus]):
     """Ask for a run's snapshot once its serial is beyond ``after`` (or the wait allowed is over)."""
 
     run: str
@@ -222,13 +222,13 @@ class Follow(Asks[RunStatus]):
 
 
 class Best(NamedTuple):
-    """Weights that a validation found best: those at the beginning of ``clock``, or the present ones.
+    """Weights that a validation found best: those at the beginning of ``step``, or the present ones.
 
     ``number`` is that of the validation's pass.
     """
 
     number: int
-    clock: int | None
+    step: int | None
     found: Validation
 
 
@@ -253,7 +253,7 @@ class Directive:
 
 
 @message(121)
-class Drive(Asks[Directive]):
+class Drive(RequestMessage[Directive]):
     """Ask for the directive of a run's driver once the run's serial is beyond ``after``."""
 
     run: str
@@ -261,7 +261,7 @@ class Drive(Asks[Directive]):
 
 
 @message(108)
-class StopRun(Asks[Noted]):
+class StopRun(RequestMessage[Ack]):
     """End a run in good order: no more work is leased, work under way is finished."""
 
     run: str
@@ -272,24 +272,24 @@ class StopRun(Asks[Noted]):
 class SnapshotAt:
     """Answer to `TakeSnapshot` and `AwaitSnapshot`: see `paramserver.scheduler.snapshot.take`.
 
-    The weights at the beginning of ``clock`` belong to the state. Outside bsp ``clock`` is None, and
-    the present weights do, of primaries under chain epoch ``epoch`` or a newer one. Without a
-    ``state`` the clock has not come yet: ask for it by `AwaitSnapshot`. ``over`` is True if it will
+    The weights at the beginning of ``step`` belong to the state. Outside bsp ``step`` is None, and
+    the present weights do, of primaries under chain version ``chain_version`` or a newer one. Without a
+    ``state`` the step has not come yet: ask for it by `AwaitSnapshot`. ``over`` is True if it will
     not, because training ended, the workers are gone, or it has passed.
     """
 
-    clock: int | None
+    step: int | None
     state: dict[str, object] | None
     over: bool = False
-    epoch: int = 0
+    chain_version: int = 0
 
 
 @message(124)
 class Evaluated:
-    """Answer to `AwaitClock`: the sums over a clock's examples; None: it has not closed yet.
+    """Answer to `AwaitStep`: the sums over a step's examples; None: it has not closed yet.
 
     If the run ``stops``, its driver has to end it with the best weights. A run that is over has none of
-    the examples of a clock that was open.
+    the examples of a step that was open.
     """
 
     examples: int | None
@@ -298,31 +298,31 @@ class Evaluated:
 
 
 @message(123)
-class AwaitClock(Asks[Evaluated]):
-    """Ask what workers found with the weights of ``clock``, once they all have (runs with a solver)."""
+class AwaitStep(RequestMessage[Evaluated]):
+    """Ask what workers found with the weights of ``step``, once they all have (runs with a solver)."""
 
     run: str
-    clock: int
+    step: int
 
 
 @message(125)
-class Solved(Asks[Noted]):
-    """The weights of ``clock`` are in place: train on with them, or end the run if it is ``over``.
+class Solved(RequestMessage[Ack]):
+    """The weights of ``step`` are in place: train on with them, or end the run if it is ``over``.
 
     The minibatch stays until the solver ``moves`` on to the next one.
     """
 
     run: str
-    clock: int
+    step: int
     moves: bool
     over: bool
 
 
 @message(109)
-class TakeSnapshot(Asks[SnapshotAt]):
-    """Ask for the run's state for a checkpoint: in bsp as of ``ahead`` clocks from now, else now.
+class TakeSnapshot(RequestMessage[SnapshotAt]):
+    """Ask for the run's state for a checkpoint: in bsp as of ``ahead`` steps from now, else now.
 
-    Without workers it is now in bsp too. ``closed`` names a clock that all shards have closed.
+    Without workers it is now in bsp too. ``closed`` names a step that all shards have closed.
     """
 
     run: str
@@ -331,15 +331,15 @@ class TakeSnapshot(Asks[SnapshotAt]):
 
 
 @message(111)
-class AwaitSnapshot(Asks[SnapshotAt]):
-    """Ask for the state as of ``clock``, once it has come."""
+class AwaitSnapshot(RequestMessage[SnapshotAt]):
+    """Ask for the state as of ``step``, once it has come."""
 
     run: str
-    clock: int
+    step: int
 
 
 @message(112)
-class GoOn(Asks[Noted]):
+class ResumeRun(RequestMessage[Ack]):
     """Let a resumed run begin: its weights are in place, ``updates`` of them; its state is this."""
 
     run: str
@@ -355,14 +355,14 @@ class Asked:
 
 
 @message(113)
-class AskCheckpoint(Asks[Asked]):
+class AskCheckpoint(RequestMessage[Asked]):
     """Ask the run's driver, through the scheduler, for a checkpoint."""
 
     run: str
 
 
 @message(115)
-class CheckpointMade(Asks[Noted]):
+class CheckpointMade(RequestMessage[Ack]):
     """Tell that checkpoint ``number`` was written to ``folder``, or why not."""
 
     run: str
@@ -372,15 +372,15 @@ class CheckpointMade(Asks[Noted]):
 
 
 @message(116)
-class SetBatchSize(Asks[Noted]):
-    """Change the minibatch of a run under way, from the next clock (bsp) or lease on."""
+class SetBatchSize(RequestMessage[Ack]):
+    """Change the minibatch of a run under way, from the next step (bsp) or lease on."""
 
     run: str
     batch_size: int
 
 
 @message(117)
-class Leave(Asks[Noted]):
+class Leave(RequestMessage[Ack]):
     """A worker leaves in good order: it has reported all it did, and takes no more work."""
 
     run: str
@@ -389,7 +389,7 @@ class Leave(Asks[Noted]):
 
 
 @message(118)
-class Kept(Asks[Noted]):
+class Kept(RequestMessage[Ack]):
     """The driver has kept the weights that validation pass ``number`` found best."""
 
     run: str
@@ -405,7 +405,7 @@ class Measured:
 
 
 @message(119)
-class AskMeasured(Asks[Measured]):
+class AskMeasured(RequestMessage[Measured]):
     """Ask what was measured on the range of test examples from ``start``, beginning at a byte of it."""
 
     run: str

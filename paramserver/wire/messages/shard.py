@@ -1,6 +1,6 @@
 """Messages between workers and shards: weights out, updates in. Kinds 64 to 95.
 
-Every message names each slice it touches, and the epoch of its chain; bodies are the slices'
+Every message names each slice it touches, and the chain version of its chain; bodies are the slices'
 float32 ranges one after another, in the order of ``slices``. What is out of range is refused when the
 message is read.
 """
@@ -12,37 +12,37 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from paramserver.wire.handshake import LONGEST_NAME
-from paramserver.wire.registry import Asks, message
+from paramserver.wire.handshake import MAX_NAME
+from paramserver.wire.registry import RequestMessage, message
 
 LARGEST_FLOAT32 = 3.4028234663852886e38
 
 Count = Annotated[int, Field(ge=0, le=1 << 53)]
-"""A number of updates, clocks or examples: float64 counts no further exactly."""
-Name = Annotated[str, Field(max_length=LONGEST_NAME)]
+"""A number of updates, steps or examples: float64 counts no further exactly."""
+Name = Annotated[str, Field(max_length=MAX_NAME)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-LARGEST_FLOAT32, le=LARGEST_FLOAT32)]
 
 
 class SliceRef(NamedTuple):
-    """A slice, and the epoch of its chain that the sender knows."""
+    """A slice, and the chain version of its chain that the sender knows."""
 
     slice: int
-    epoch: int
+    chain_version: int
 
 
 class SliceVersion(NamedTuple):
-    """The version of a slice's weights: after ``n`` updates, in bsp at the beginning of ``clock``."""
+    """The version of a slice's weights: after ``n`` updates, in bsp at the beginning of ``step``."""
 
-    epoch: int
+    chain_version: int
     n: int
-    clock: int
+    step: int
 
 
 class PushedSlice(NamedTuple):
     """A slice that an update is for; ``n`` is that of the version it was computed from."""
 
     slice: int
-    epoch: int
+    chain_version: int
     n: Count
 
 
@@ -50,18 +50,18 @@ class CapturedVersion(NamedTuple):
     """The version of a slice in a checkpoint."""
 
     n: Count
-    clock: Count
+    step: Count
 
 
 @message(65)
-class Initialised:
-    """Answer to `Initialise`: how many slices took the weights (others had some)."""
+class Initialized:
+    """Answer to `Initialize`: how many slices took the weights (others had some)."""
 
     taken: int
 
 
 @message(64)
-class Initialise(Asks[Initialised]):
+class Initialize(RequestMessage[Initialized]):
     """Set the first weights of slices. Body: weights."""
 
     table: str
@@ -80,23 +80,23 @@ class Pulled:
 
 
 @message(66)
-class Pull(Asks[Pulled]):
-    """Ask for the weights of slices; in bsp as at the beginning of ``clock``."""
+class Pull(RequestMessage[Pulled]):
+    """Ask for the weights of slices; in bsp as at the beginning of ``step``."""
 
     table: str
     slices: list[SliceRef]
-    clock: Count | None
+    step: Count | None
 
 
 @message(71)
 class Pushed:
-    """Answer to a push: it was applied, in bsp with its whole clock.
+    """Answer to a push: it was applied, in bsp with its whole step.
 
     ``committed`` is False if that had not happened within the time that a request may wait.
     ``repeats`` counts slices that had it already; ``staleness`` is the sum over slices of the
     updates applied since the version pulled, ``slices`` their count.
 
-    A part that asked for weights gets those of the next clock. ``versions`` are theirs then, and the
+    A microbatch that asked for weights gets those of the next step. ``versions`` are theirs then, and the
     body has them.
     """
 
@@ -108,7 +108,7 @@ class Pushed:
 
 
 @message(68)
-class Push(Asks[Pushed]):
+class Push(RequestMessage[Pushed]):
     """Push an update of ssp or asp: the id is (worker, incarnation, sequence). Body: gradient.
 
     Pushes of this worker are answered below ``acknowledged_below``. The shard multiplies the gradient
@@ -130,24 +130,24 @@ class Push(Asks[Pushed]):
 
 @message(70)
 class Held:
-    """Interim answer to `PushPart`: this primary holds the part, and its clock will close."""
+    """Interim answer to `PushMicrobatch`: this primary holds the microbatch, and its step will close."""
 
-    clock: int
-    part: int
+    step: int
+    microbatch: int
 
 
 @message(69, interim=(Held,))
-class PushPart(Asks[Pushed]):
-    """Push a part of a bsp clock: the id is (clock, part). Body: the sum over its examples.
+class PushMicrobatch(RequestMessage[Pushed]):
+    """Push a microbatch of a bsp step: the id is (step, microbatch). Body: the sum over its examples.
 
-    ``wants`` asks for the next clock's weights: a pull with the push.
+    ``wants`` asks for the next step's weights: a pull with the push.
     """
 
     table: str
     worker: Name
     incarnation: int
-    clock: Count
-    part: Count
+    step: Count
+    microbatch: Count
     examples: Count
     slices: list[SliceRef]
     wants: bool = False
@@ -161,7 +161,7 @@ class WasEvicted:
 
 
 @message(72)
-class Evict(Asks[WasEvicted]):
+class Evict(RequestMessage[WasEvicted]):
     """Refuse a worker's incarnation for good, on one table. Sent by the scheduler."""
 
     table: str
@@ -173,7 +173,7 @@ class Evict(Asks[WasEvicted]):
 class Captured:
     """Answer to `Capture`: each slice's version. Body: the weights of all slices, then each state.
 
-    ``ready`` is False if the clock had not begun within the time that a request may wait: ask again.
+    ``ready`` is False if the step had not begun within the time that a request may wait: ask again.
     """
 
     ready: bool
@@ -181,19 +181,19 @@ class Captured:
 
 
 @message(74)
-class Capture(Asks[Captured]):
+class Capture(RequestMessage[Captured]):
     """Ask for weights and optimizer state of slices, as of one moment.
 
-    In bsp that is the beginning of ``clock``, which must not have passed; else it is now.
+    In bsp that is the beginning of ``step``, which must not have passed; else it is now.
     """
 
     table: str
     slices: list[SliceRef]
-    clock: Count | None
+    step: Count | None
 
 
 @message(76)
-class Restore(Asks[Initialised]):
+class Restore(RequestMessage[Initialized]):
     """Set slices that have no weights yet to those of an earlier `Captured`. Body as there."""
 
     table: str

@@ -11,11 +11,11 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.wire.messages.shard import Count, SliceRef
-from paramserver.wire.registry import Asks, message
+from paramserver.wire.registry import RequestMessage, message
 
-MOST_TERMS = 1024
+MAX_TERMS = 1024
 """Terms of all vectors that one request makes."""
-MOST_DOTS = 4096
+MAX_DOTS = 4096
 
 Number = Annotated[int, Field(ge=0, le=1 << 53)]
 Coefficient = Annotated[float, Field(allow_inf_nan=False)]
@@ -33,7 +33,7 @@ class Made(NamedTuple):
     """A vector to make: the sum of its terms, zero without any."""
 
     vector: Number
-    terms: Annotated[list[Term], Field(max_length=MOST_TERMS)]
+    terms: Annotated[list[Term], Field(max_length=MAX_TERMS)]
 
 
 class Pair(NamedTuple):
@@ -51,7 +51,7 @@ class Computed:
 
 
 @message(80)
-class Compute(Asks[Computed]):
+class Compute(RequestMessage[Computed]):
     """Drop vectors, take the one in the body, make others in their order, and return dot products.
 
     The id is (owner, request): the incarnation of a program, and the number of its request from 1 on.
@@ -63,8 +63,8 @@ class Compute(Asks[Computed]):
     owner: int
     request: Count
     slices: list[SliceRef]
-    dropped: Annotated[list[Number], Field(max_length=MOST_TERMS)]
+    dropped: Annotated[list[Number], Field(max_length=MAX_TERMS)]
     given: Number | None
-    made: Annotated[list[Made], Field(max_length=MOST_TERMS)]
-    dots: Annotated[list[Pair], Field(max_length=MOST_DOTS)]
+    made: Annotated[list[Made], Field(max_length=MAX_TERMS)]
+    dots: Annotated[list[Pair], Field(max_length=MAX_DOTS)]
     wanted: Number | None

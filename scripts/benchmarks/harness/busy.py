@@ -19,7 +19,7 @@ LOOKS = 0.01
 QUIET_SHARE = 0.1
 QUIET_LOOKS = 3
 """Looks in a row; on a busy machine a process may wait for its core in one of them."""
-LONGEST_REST = 2.0
+MAX_REST = 2.0
 
 
 async def at_rest(pid: int) -> None:
@@ -29,7 +29,7 @@ async def at_rest(pid: int) -> None:
     is 0.1 s) and would take the cores from the other side.
     """
     loop = asyncio.get_running_loop()
-    end, before, quiet = loop.time() + LONGEST_REST, _spent(pid), 0
+    end, before, quiet = loop.time() + MAX_REST, _spent(pid), 0
     while loop.time() < end and quiet < QUIET_LOOKS:
         began = loop.time()
         await asyncio.sleep(LOOKS)

@@ -7,9 +7,9 @@ import json
 import sys
 
 from benchmarks.harness.conversation import Conversation
-from kernels.errors import KernelError
 from paramserver.base.loop import run_loop
 from paramserver.errors import NotReady, ParamserverError
+from paramserver_kernels.errors import KernelError
 
 
 async def take_part(conversation: Conversation, suite: str, name: str) -> None:

@@ -10,8 +10,8 @@ QUICK_TURN = 0.005
 """Seconds of one turn; a turn has one run at least."""
 
 BEYOND_CACHES = 64 << 20
-MOST_SETS = 16
-MOST_RUNS = 4000
+MAX_SETS = 16
+MAX_RUNS = 4000
 """The most runs that may be under way on a device at once."""
 
 
@@ -21,7 +21,7 @@ def sets_for(size: int) -> int:
     Together they exceed every cache, so that no run finds its inputs in a cache. There are 16 at most:
     a training step finds small inputs in a cache too.
     """
-    return min(max(-(-BEYOND_CACHES // size), 1), MOST_SETS)
+    return min(max(-(-BEYOND_CACHES // size), 1), MAX_SETS)
 
 
 class Loop:
@@ -53,7 +53,7 @@ class Loop:
         self._warm = 0.0
         self.seconds()  # every set once, to warm up
         turn = QUICK_TURN if quick else TURN
-        self._count = min(max(round(turn / self.seconds()), 1), MOST_RUNS)
+        self._count = min(max(round(turn / self.seconds()), 1), MAX_RUNS)
         self._warm = turn
 
     def seconds(self, *, wait_each: bool = False) -> float:

@@ -8,7 +8,6 @@ from functools import partial
 import numpy as np
 
 from benchmarks.harness.conversation import Conversation, Measured
-from kernels.open import open_optimizers
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, reach
 from paramserver.client.table import PulledTable, TableClient
@@ -16,8 +15,9 @@ from paramserver.config.sections import PeerConfig
 from paramserver.errors import DeadlineExceeded
 from paramserver.peer.peer import Peer
 from paramserver.spec.table import Optimizer
+from paramserver_kernels.open import open_optimizers
 
-DEADLINE = 10.0
+TIMEOUT = 10.0
 
 
 async def shard_side(conversation: Conversation) -> None:
@@ -29,12 +29,12 @@ async def shard_side(conversation: Conversation) -> None:
 
 
 async def create(client: Client, name: str, size: int, *, bsp: bool) -> TableClient:
-    """Create a table of ``size`` zeros, updated by sgd; in bsp a clock has two parts."""
+    """Create a table of ``size`` zeros, updated by sgd; in bsp a step has two microbatches."""
     return await client.create_table(
         name,
         np.zeros(size, np.float32),
         optimizer=Optimizer(name="sgd", learning_rate=((0, 1e-3),)),
-        parts=2 if bsp else None,
+        microbatches=2 if bsp else None,
         exist_ok=True,
     )
 
@@ -45,8 +45,8 @@ async def pull(table: TableClient, copy: PulledTable) -> None:
     Raises:
         DeadlineExceeded: it was not sent in time.
     """
-    if not await table.pull_into(copy, clock=None, deadline=DEADLINE):
-        raise DeadlineExceeded(f"table {table.name!r} was not sent within {DEADLINE:g} s")
+    if not await table.pull_into(copy, step=None, timeout=TIMEOUT):
+        raise DeadlineExceeded(f"table {table.name!r} was not sent within {TIMEOUT:g} s")
 
 
 def on_client(make: Callable[..., Measured]) -> Callable[[Conversation], Awaitable[None]]:
@@ -55,7 +55,7 @@ def on_client(make: Callable[..., Measured]) -> Callable[[Conversation], Awaitab
     async def answer(conversation: Conversation) -> None:
         settings, name = conversation.settings, PeerConfig().cluster.name
         async with reach(
-            Client, [settings["address"]], cluster=name, secret=b"", deadline=DEADLINE
+            Client, [settings["address"]], cluster=name, secret=b"", timeout=TIMEOUT
         ) as client:
             await conversation.answer("", make(client, quick=settings["quick"]))
 

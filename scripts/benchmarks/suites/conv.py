@@ -15,7 +15,7 @@ from benchmarks.harness.timing import Loop, Looped
 from benchmarks.suites import jax_side, numpy_side, torch_side
 from benchmarks.suites.engine_side import on_engine
 from benchmarks.suites.problems import Convolution, checksum
-from kernels.open import Array, Engine, Replay
+from paramserver_kernels.open import Array, Engine, Replay
 
 RIVALS = ("torch", "jax")
 """What `torch.compile` makes of one convolution is the same call."""

@@ -19,13 +19,13 @@ from benchmarks.harness.suite import Settings, Suite
 from benchmarks.suites.cluster import create, on_client
 from benchmarks.suites.networks import RATE
 from benchmarks.suites.running import BATCH, NETWORK, Command, find_data
-from kernels.open import open_optimizers
 from paramserver.base.arrays import aligned
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client
 from paramserver.client.table import TableClient
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
+from paramserver_kernels.open import open_optimizers
 
 TURNS = 5
 QUICK_TURNS = 2

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from benchmarks.harness.conversation import Conversation, Measured
-from kernels.open import open_engine
 from paramserver.base.wording import counted
+from paramserver_kernels.open import open_engine
 
 
 def on_engine(make: Callable[..., Measured]) -> Callable[[Conversation], Awaitable[None]]:

@@ -15,7 +15,6 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
-from faults.pause import children_of, peers_of
 
 from benchmarks.harness.environments import others
 from benchmarks.harness.frameworks import is_installed
@@ -42,6 +41,7 @@ from nodes.data import load_dataset
 from nodes.data.config import DataConfig
 from paramserver.base.wording import counted
 from paramserver.errors import NotReady
+from tests.harness.faults.pause import children_of, peers_of
 
 TURNS = 3
 EPOCHS = 8
@@ -54,7 +54,7 @@ LOOK_EVERY = 0.05
 CHECKPOINT_EVERY = 50
 """Steps of the other side, half a second. A checkpoint takes it some 5 ms, and a kill costs it half of
 these steps."""
-MOST_RESTARTS = 1000
+MAX_RESTARTS = 1000
 TORCHRUN = "torchrun"
 ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
@@ -204,7 +204,7 @@ class Ranks:
         with log.open("wb") as errors:
             process = await asyncio.create_subprocess_exec(
                 *command(self._cores, "torch.distributed.run"),
-                *("--standalone", f"--nproc-per-node={PEERS}", f"--max-restarts={MOST_RESTARTS}"),
+                *("--standalone", f"--nproc-per-node={PEERS}", f"--max-restarts={MAX_RESTARTS}"),
                 *("--module", torchrun_rank.__name__, json.dumps(self._told)),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE,

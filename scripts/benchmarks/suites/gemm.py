@@ -13,7 +13,7 @@ from benchmarks.harness.timing import Loop
 from benchmarks.suites import numpy_side
 from benchmarks.suites.engine_side import on_engine
 from benchmarks.suites.problems import checksum, factors
-from kernels.open import Array, Engine, Form, Replay
+from paramserver_kernels.open import Array, Engine, Form, Replay
 
 ROWS = (32, 128, 512)
 LAYERS = (

@@ -9,7 +9,7 @@ from nodes.models.graph import DATA
 from nodes.models.layers import Dense, Layer
 from nodes.models.layers.elementwise import Gelu
 from nodes.models.layers.joining import Combined, Subset
-from nodes.models.layers.normalisation import LayerNorm
+from nodes.models.layers.normalization import LayerNorm
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
 from paramserver.errors import ParamserverError
 

@@ -14,7 +14,7 @@ from benchmarks.harness.rows import Ready
 from benchmarks.harness.timing import Loop, Looped
 from benchmarks.suites.networks import AGREE_AFTER, RATE, minibatches, model_of, tensors_of
 from benchmarks.suites.problems import Convolution, checksum, factors
-from kernels.reference import products as reference
+from paramserver_kernels.reference import products as reference
 
 
 class Blas:

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from benchmarks.harness.timing import sets_for
-from kernels.engine.window import Window
+from paramserver_kernels.engine.window import Window
 
 Floats = npt.NDArray[np.float32]
 

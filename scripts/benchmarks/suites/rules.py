@@ -15,10 +15,10 @@ from benchmarks.harness.rows import Case, Ready
 from benchmarks.harness.suite import Settings, Suite
 from benchmarks.harness.timing import Loop, Looped, sets_for
 from benchmarks.suites.engine_side import on_engine
-from kernels.open import Engine
-from kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
-from kernels.reference.optimizer import ReferenceOptimizer
 from paramserver.base.arrays import aligned
+from paramserver_kernels.open import Engine
+from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
+from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 
 Floats = npt.NDArray[np.float32]
 

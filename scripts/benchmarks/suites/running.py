@@ -17,8 +17,8 @@ from benchmarks.harness.rows import Case, Ready
 from benchmarks.harness.suite import Settings
 from benchmarks.harness.tied import command
 from benchmarks.suites.networks import RATE
-from nodes.reports.event_log import EVENTS_FILE
 from paramserver.errors import NotReady
+from paramserver.training.events.event_log import EVENTS_FILE
 
 NETWORK = "784-512-512-10"
 FEATURES, CLASSES = 784, 10
@@ -31,7 +31,7 @@ RUN_WITHIN = 300.0
 FAREWELL = 5.0
 
 Event = dict[str, Any]
-"""A line of a run's event log; `nodes.reports.event_log` has its keys."""
+"""A line of a run's event log; `paramserver.training.events.event_log` has its keys."""
 Disturb = Callable[[int, Path], Coroutine[Any, Any, None]]
 """Disturbs a run, given the process that launched it and the run's folder."""
 

@@ -1,8 +1,8 @@
 """What the scheduler's decisions cost, by the number of workers.
 
-A row is the processor time of one worker's report, from the event to the instructions. In ``clock`` the
-report brings the worker's part of a clock of bsp, and the time has the worker's share of closing the
-clock, opening the next one and assigning its parts. In ``lease`` the report brings the one minibatch of
+A row is the processor time of one worker's report, from the event to the instructions. In ``step`` the
+report brings the worker's microbatch of a step of bsp, and the time has the worker's share of closing the
+step, opening the next one and assigning its microbatches. In ``lease`` the report brings the one minibatch of
 a lease of asp: the lease ends, and the worker gets the next one.
 """
 
@@ -19,12 +19,12 @@ from benchmarks.suites.start import Budget
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
-from paramserver.spec.run import MOST_EPOCHS, RunSpec
+from paramserver.spec.run import MAX_EPOCHS, RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import (
     MakeWeights,
-    PartDone,
-    Parts,
+    MicrobatchDone,
+    Microbatches,
     PushCounts,
     Range,
     RangeDone,
@@ -34,15 +34,15 @@ from paramserver.wire.messages.scheduler import (
 )
 
 BUDGET = 20e-6
-"""Seconds that a worker may cost in a clock (bsp), and a lease (asp)."""
+"""Seconds that a worker may cost in a step (bsp), and a lease (asp)."""
 WORKERS = 2, 32, 256, 1024
 BATCH = 16
-"""Examples of a worker's part, and of a lease."""
+"""Examples of a worker's microbatch, and of a lease."""
 EACH = 8
-"""Parts or leases of a worker in an epoch: with so few, a lease has one minibatch."""
+"""Microbatches or leases of a worker in an epoch: with so few, a lease has one minibatch."""
 REPORTS = 8192
 QUICK_REPORTS = 2048
-"""Reports of one turn: whole clocks, and whole epochs but for the most workers."""
+"""Reports of one turn: whole steps, and whole epochs but for the most workers."""
 
 
 class Scheduled:
@@ -60,13 +60,13 @@ class Scheduled:
     async def prepare(self, case: Case) -> Ready:
         """Play the workers, and warm up."""
         workers, bsp = case.given["workers"], case.given["bsp"]
-        table = TableSpec(size=1, consistency="bsp", parts=workers)
+        table = TableSpec(size=1, consistency="bsp", microbatches=workers)
         self._spec = RunSpec(
             name="run",
             table=table if bsp else TableSpec(size=1, consistency="asp"),
             examples=EACH * BATCH * workers,
             batch_size=BATCH * workers if bsp else BATCH,
-            epochs=MOST_EPOCHS,
+            epochs=MAX_EPOCHS,
         )
         reports = played(self._spec, workers, self._count)
         self._first, self._reports = reports[: -self._count], reports[-self._count :]
@@ -104,11 +104,14 @@ def played(spec: RunSpec, workers: int, count: int) -> list[Report]:
 
 def _report(who: PeerId, number: int, work: Work | None) -> Report:
     """Return a worker's report on all of its work, with the question for more."""
-    parts: list[PartDone] = []
+    microbatches: list[MicrobatchDone] = []
     ranges: list[RangeDone] = []
     pushes, versions = PushCounts(), VersionStaleness()
-    if isinstance(work, Parts):
-        parts = [PartDone(work.clock, part, b - a, 1.0, 1) for part, a, b in work.parts]
+    if isinstance(work, Microbatches):
+        microbatches = [
+            MicrobatchDone(work.step, microbatch, b - a, 1.0, 1)
+            for microbatch, a, b in work.microbatches
+        ]
     elif isinstance(work, Range):
         ranges = [RangeDone(work.lease, work.stop, work.stop - work.start, 1.0, 1)]
         pushes, versions = PushCounts(applied=1), VersionStaleness(slices=1)
@@ -120,8 +123,8 @@ def _report(who: PeerId, number: int, work: Work | None) -> Report:
         data="",
         wants=True,
         number=number,
-        initialised=isinstance(work, MakeWeights),
-        parts=parts,
+        initialized=isinstance(work, MakeWeights),
+        microbatches=microbatches,
         ranges=ranges,
         pushes=pushes,
         versions=versions,
@@ -129,10 +132,10 @@ def _report(who: PeerId, number: int, work: Work | None) -> Report:
 
 
 async def run(settings: Settings, sheet: Sheet) -> None:
-    """Measure a clock and a lease against the budget, for each number of workers."""
+    """Measure a step and a lease against the budget, for each number of workers."""
     cases = [
-        Case(f"{name}/{workers}", "µs", given={"workers": workers, "bsp": name == "clock"})
-        for name in ("clock", "lease")
+        Case(f"{name}/{workers}", "µs", given={"workers": workers, "bsp": name == "step"})
+        for name in ("step", "lease")
         for workers in WORKERS
     ]
     ours = Scheduled(quick=settings.quick)
@@ -141,7 +144,7 @@ async def run(settings: Settings, sheet: Sheet) -> None:
 
 SUITE = Suite(
     "scheduler",
-    "what one worker costs it in a clock of bsp, and one lease of asp, by the number of workers",
+    "what one worker costs it in a step of bsp, and one lease of asp, by the number of workers",
     ("processor time, without the network; each report brings work and asks for more",),
     run,
 )

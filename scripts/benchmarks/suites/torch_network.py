@@ -19,7 +19,7 @@ from nodes.models.layers.joining import (
     Transposed,
     UnitNorm,
 )
-from nodes.models.layers.normalisation import LayerNorm
+from nodes.models.layers.normalization import LayerNorm
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
 from paramserver.errors import ParamserverError
 

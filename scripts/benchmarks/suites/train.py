@@ -23,13 +23,13 @@ from benchmarks.harness.suite import Settings, Suite
 from benchmarks.suites.networks import RATE, model_of
 from benchmarks.suites.running import BATCH, NETWORK, PEERS, Command, find_data
 from benchmarks.suites.torch_network import network_of
-from kernels.open import open_engine
-from kernels.optimizer import OptimizerRunner, OptimizerSpec, Update
 from nodes.data import load_dataset, permutation
 from nodes.data.config import DataConfig
 from nodes.worker.learner import Learner
 from paramserver.base.arrays import aligned
 from paramserver.base.wording import counted
+from paramserver_kernels.open import open_engine
+from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update
 
 TURNS = 5
 QUICK_TURNS = 2

@@ -69,7 +69,7 @@ SUITE = Suite(
     "wire",
     "pushes and pulls between a worker and a shard, against a raw blocking socket",
     (
-        "pulled; held by the shard (bsp, two parts a clock, the second first); applied (asp, sgd)",
+        "pulled; held by the shard (bsp, two microbatches a step, the second first); applied (asp, sgd)",
         "one transfer after another between two processes; ours have a Unix socket and shared memory",
     ),
     run,
@@ -77,7 +77,7 @@ SUITE = Suite(
 
 
 def transfers_of(size: int, *, quick: bool) -> int:
-    """Return how many transfers make a turn; an even number, since a bsp clock takes two."""
+    """Return how many transfers make a turn; an even number, since a bsp step takes two."""
     return max((A_QUICK_TURN if quick else A_TURN) // size // 2 * 2, 2)
 
 
@@ -88,7 +88,7 @@ class Ours:
         self._client = client
         self._quick = quick
         self._made: dict[tuple[bool, int], TableClient] = {}
-        self._clocks: dict[int, int] = {}
+        self._steps: dict[int, int] = {}
 
     async def prepare(self, kind: str, size: int) -> Ready:
         """Create the table that is needed, and take a turn to make its memory real."""
@@ -109,7 +109,7 @@ class Ours:
         """Transfer, one after another."""
         count = transfers_of(self._size * 4, quick=self._quick)
         if self._kind == "held":
-            return {"seconds": sum([await self._clock() for _ in range(count // 2)]) / count}
+            return {"seconds": sum([await self._step() for _ in range(count // 2)]) / count}
         start = time.perf_counter()
         for _ in range(count):
             if self._kind == "pull":
@@ -118,22 +118,26 @@ class Ours:
                 await self._table.push(self._gradient, computed_from=self._copy, finite=True)
         return {"seconds": (time.perf_counter() - start) / count}
 
-    async def _clock(self) -> float:
-        """Push both parts of a clock, the second first; return the seconds until both were held.
+    async def _step(self) -> float:
+        """Push both microbatches of a step, the second first; return the seconds until both were held.
 
-        The part that comes first has to wait for the other. The clock's close is not timed.
+        The microbatch that comes first has to wait for the other. The step's close is not timed.
         """
-        clock = self._clocks.get(self._size, 0)
-        self._clocks[self._size] = clock + 1
+        step = self._steps.get(self._size, 0)
+        self._steps[self._size] = step + 1
         took = 0.0
         try:
             async with asyncio.TaskGroup() as group:
-                for part in (1, 0):
+                for microbatch in (1, 0):
                     held = asyncio.Event()
                     start = time.perf_counter()
                     group.create_task(
-                        self._table.send_part(
-                            self._gradient, clock=clock, part=part, examples=1, held=held.set
+                        self._table.send_microbatch(
+                            self._gradient,
+                            step=step,
+                            microbatch=microbatch,
+                            examples=1,
+                            held=held.set,
                         )
                     )
                     await held.wait()
@@ -144,7 +148,7 @@ class Ours:
 
 
 class RawSocket:
-    """Blocking calls on a plain socket; the parent's deadline holds for them."""
+    """Blocking calls on a plain socket; the parent's timeout holds for them."""
 
     def __init__(self, address: str, *, quick: bool) -> None:
         host, _, port = address.rpartition(":")

@@ -79,7 +79,7 @@ def port() -> Iterator[int]:
 
 @pytest.mark.usefixtures("resolver")
 async def test_a_silent_address_does_not_hide_the_next(port: int) -> None:
-    connected = await connect_to("two", port, deadline=5)
+    connected = await connect_to("two", port, timeout=5)
     assert connected.getpeername()[0] == HERE
     connected.close()
 
@@ -89,10 +89,10 @@ async def test_a_host_that_refuses_does_so() -> None:
     with socket.socket() as closed:
         closed.bind((HERE, 0))
         with pytest.raises(ConnectionRefusedError):
-            await connect_to("one", closed.getsockname()[1], deadline=5)
+            await connect_to("one", closed.getsockname()[1], timeout=5)
 
 
-async def test_the_deadline_includes_the_look_up(resolver: Resolver) -> None:
+async def test_the_timeout_includes_the_look_up(resolver: Resolver) -> None:
     with pytest.raises(TimeoutError):
-        await connect_to("silent", 1, deadline=0.05)
+        await connect_to("silent", 1, timeout=0.05)
     assert resolver.asked == ["silent"]

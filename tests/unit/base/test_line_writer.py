@@ -8,7 +8,7 @@ import time
 from types import FrameType
 from typing import Any
 
-from paramserver.base.line_writer import MOST_LINES, PATIENCE, LineWriter, said_aside
+from paramserver.base.line_writer import MAX_LINES, PATIENCE, LineWriter, said_aside
 from paramserver.base.wording import said_through, say
 
 
@@ -30,12 +30,12 @@ def test_a_stream_that_stands_still_holds_nobody_up() -> None:
 
     writer = LineWriter(write)
     began = time.monotonic()
-    for number in range(2 * MOST_LINES):
+    for number in range(2 * MAX_LINES):
         writer(str(number))
     assert time.monotonic() - began < PATIENCE
     moves.set()
     writer.close()
-    assert MOST_LINES <= len(written) <= MOST_LINES + 1, "those that found no room were dropped"
+    assert MAX_LINES <= len(written) <= MAX_LINES + 1, "those that found no room were dropped"
     assert written == sorted(written, key=int)
 
 

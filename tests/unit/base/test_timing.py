@@ -1,11 +1,11 @@
-"""The shares of deadlines fit into each other: who must hear in time does."""
+"""The shares of timeouts fit into each other: who must hear in time does."""
 
 from __future__ import annotations
 
 from paramserver.base.timing import (
     ATTACH_SHARE,
-    BEATS_PER_DEADLINE,
-    CHECKS_PER_DEADLINE,
+    BEATS_PER_TIMEOUT,
+    CHECKS_PER_TIMEOUT,
     ENSEMBLE_LEASE_SHARE,
     ENSEMBLE_RENEWAL_SHARE,
     GRACE_BEATS,
@@ -19,11 +19,11 @@ from paramserver.base.timing import (
     WAIT_SHARE,
 )
 
-BEAT = 1 / BEATS_PER_DEADLINE
+BEAT = 1 / BEATS_PER_TIMEOUT
 
 
-def test_the_work_of_a_silent_worker_is_lent_again_within_the_deadline() -> None:
-    assert SILENT_SHARE + 1 / CHECKS_PER_DEADLINE < 1
+def test_the_work_of_a_silent_worker_is_lent_again_within_the_timeout() -> None:
+    assert SILENT_SHARE + 1 / CHECKS_PER_TIMEOUT < 1
 
 
 def test_a_worker_may_miss_beats_and_wait_for_work_without_being_silent() -> None:

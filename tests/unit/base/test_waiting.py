@@ -45,7 +45,7 @@ async def test_waiters_look_in_the_order_in_which_they_came() -> None:
     assert order == list(range(100))
 
 
-async def test_a_wait_ends_at_its_deadline_and_leaves_no_waiter() -> None:
+async def test_a_wait_ends_at_its_timeout_and_leaves_no_waiter() -> None:
     changed = Changed()
     assert await changed.until(lambda: False, 0.001) is False
     assert repr(changed) == "<Changed, 0 waiters, 0 subscribers>"

@@ -6,12 +6,12 @@ import asyncio
 from pathlib import Path
 
 import pytest
+
 from benchmarks.harness import environments
 from benchmarks.harness.processes import begun, side
 from benchmarks.harness.suite import Settings
-
 from nodes.driver.local_peers import environment
-from tests.support.process import ROOT
+from tests.harness.process import ROOT
 
 HELD_BACK = {
     "OPENBLAS_CORETYPE": "Haswell",

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from benchmarks.harness.choosing import Way, counts, quickest
 from benchmarks.harness.comparing import compare
 from benchmarks.harness.frameworks import is_installed, load
@@ -17,7 +18,6 @@ from benchmarks.harness.machine import cpu_name
 from benchmarks.harness.printing import Sheet
 from benchmarks.harness.rivals import working
 from benchmarks.harness.rows import Case, Ready
-
 from paramserver.errors import NotReady, ParamserverError
 
 

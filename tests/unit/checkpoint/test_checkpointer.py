@@ -13,8 +13,8 @@ from paramserver.checkpoint.checkpointer import Checkpointer
 from paramserver.client.capture import TableState
 from paramserver.errors import NotReady
 from paramserver.wire.messages.scheduler import SnapshotAt
-from tests.support.runs import spec
-from tests.support.virtual_time import VirtualLoop, elapse, virtual_loop
+from tests.harness.runs import spec
+from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
 
 async def test_no_primary_that_was_deposed_before_the_state_is_asked_for_its_weights() -> None:
@@ -23,20 +23,20 @@ async def test_no_primary_that_was_deposed_before_the_state_is_asked_for_its_wei
 
     class Links:
         async def request(self, *_: Any, **__: Any) -> SnapshotAt:
-            return SnapshotAt(clock=None, state={}, epoch=7)
+            return SnapshotAt(step=None, state={}, chain_version=7)
 
     class Client:
-        async def until_epoch(self, epoch: int) -> None:
-            asked.append(epoch)
+        async def until_chain_version(self, chain_version: int) -> None:
+            asked.append(chain_version)
 
-        async def capture(self, clock: int | None, **_: Any) -> TableState:
+        async def capture(self, step: int | None, **_: Any) -> TableState:
             asked.append("capture")
             return TableState(np.zeros(10, np.float32), (), np.zeros((1, 2), np.int64))
 
     links: Any = Links()
     client: Any = Client()
     checkpointer = Checkpointer(
-        spec("asp", parts=1), links, client, str, Path(), lambda *_: None, keep=1
+        spec("asp", microbatches=1), links, client, str, Path(), lambda *_: None, keep=1
     )
     await checkpointer.take()
     assert asked == [7, "capture"]
@@ -46,7 +46,7 @@ async def take_a_snapshot_that_no_shard_begins() -> None:
     class Links:
         async def request(self, *_: Any, **__: Any) -> SnapshotAt:
             await elapse(1.0)
-            return SnapshotAt(clock=5, state={"clock": 5} if virtual_loop().time() > 3600 else None)
+            return SnapshotAt(step=5, state={"step": 5} if virtual_loop().time() > 3600 else None)
 
     class Client:
         async def capture(self, *_: Any, **__: Any) -> TableState:
@@ -57,12 +57,12 @@ async def take_a_snapshot_that_no_shard_begins() -> None:
     client: Any = Client()
     run = spec("bsp")
     checkpointer = Checkpointer(run, links, client, str, Path(), lambda *_: None, keep=1)
-    with pytest.raises(NotReady, match="did not begin clock 5"):
+    with pytest.raises(NotReady, match="did not begin step 5"):
         await checkpointer._take_at(5)
-    assert 3600 < virtual_loop().time() < 3600 + 3 * run.lost_after
+    assert 3600 < virtual_loop().time() < 3600 + 3 * run.recovery_timeout
 
 
-def test_a_snapshot_waits_for_a_slow_clock_and_not_for_one_that_never_begins() -> None:
-    """The primary may die with the parts of the last clock, when no worker is left to repeat them."""
+def test_a_snapshot_waits_for_a_slow_step_and_not_for_one_that_never_begins() -> None:
+    """The primary may die with the microbatches of the last step, when no worker is left to repeat them."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(take_a_snapshot_that_no_shard_begins())

@@ -33,7 +33,7 @@ from paramserver.scheduler.run import Run
 from paramserver.scheduler.snapshot import RunState
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
-from tests.support.process import ROOT
+from tests.harness.process import ROOT
 
 SIZE = 5000
 PHASES = [{"first": 3, "learning_rate": [[0, 0.1], [2, 0.2]], "momentum": [[0, 0.5], [2, 0.6]]}]
@@ -46,36 +46,36 @@ SPEC = RunSpec(
 )
 
 
-def state_of(clock: int) -> TableState:
+def state_of(step: int) -> TableState:
     state = TableState.empty(SIZE, "adam")
     for index, array in enumerate(state.arrays):
-        array[:] = clock * 10 + index
-    state.versions[:] = clock
+        array[:] = step * 10 + index
+    state.versions[:] = step
     return state
 
 
-def save(parent: Path, clock: int, keep: int = 3, attempt: int = 1) -> Path:
-    state = state_of(clock)
+def save(parent: Path, step: int, keep: int = 3, attempt: int = 1) -> Path:
+    state = state_of(step)
     spec = SPEC.model_copy(update={"attempt": attempt})
     scheduler = Run(spec, 0.0)
-    scheduler.clock.number = clock
+    scheduler.step.number = step
     run = snapshot.take(scheduler, 0.0)
     return write(
         parent, spec, run, state, lambda path: save_file({"w": state.weights}, path), keep=keep
     )
 
 
-def clock_at(parent: Path) -> int:
+def step_at(parent: Path) -> int:
     found = load_latest(parent, lambda _: None)
     for index, values in enumerate(found.states()):
-        assert (values == found.clock * 10 + index + 1).all()
-    return found.clock
+        assert (values == found.step * 10 + index + 1).all()
+    return found.step
 
 
 def test_what_was_written_is_read_and_the_last_few_are_kept(tmp_path: Path) -> None:
-    folders = [save(tmp_path, clock) for clock in (1, 2, 10, 9, 30)]
+    folders = [save(tmp_path, step) for step in (1, 2, 10, 9, 30)]
     found = load(folders[-1])
-    assert (found.clock, found.spec, found.versions.tolist()[0]) == (30, SPEC, [30, 30])
+    assert (found.step, found.spec, found.versions.tolist()[0]) == (30, SPEC, [30, 30])
     assert [values[0] for values in found.states()] == [301, 302]
     assert sorted(folder.name for folder in tmp_path.iterdir()) == sorted(
         folder.name for folder in (folders[2], folders[3], folders[4])
@@ -97,7 +97,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_it_is_taken(
         data[len(data) // 2] ^= 1
         path.write_bytes(data[:-7] if how == "cut" else data)
     said: list[str] = []
-    assert load_latest(tmp_path, said.append).clock == 1
+    assert load_latest(tmp_path, said.append).step == 1
     assert len(said) == 1
     assert str(bad) in said[0]
     assert name in said[0]
@@ -119,8 +119,8 @@ def test_a_folder_without_checkpoints_is_told_so(tmp_path: Path) -> None:
 def test_an_attempt_that_began_from_an_older_checkpoint_counts_as_the_newest(
     tmp_path: Path,
 ) -> None:
-    for clock in (100, 200, 300):
-        save(tmp_path, clock)
+    for step in (100, 200, 300):
+        save(tmp_path, step)
     first = load(tmp_path / "a-run-1-000000100")
     for expected in (2, 3):  # resumed from the same one twice
         attempt = next_attempt(tmp_path, first)
@@ -146,8 +146,8 @@ def nested(depth: int) -> Any:
 
 
 FORGED = [
-    *((key, GONE) for key in ("clock", "written", "spec", "run", "versions", "files")),
-    *((f"run.{key}", GONE) for key in ("clock", "consistency", "leases", "early_stopping")),
+    *((key, GONE) for key in ("step", "written", "spec", "run", "versions", "files")),
+    *((f"run.{key}", GONE) for key in ("step", "consistency", "leases", "early_stopping")),
     *(
         ("versions", value)
         for value in ([], [[2**70, 0]], [["1", 1]] * 5, [[1, -1]] * 5, [[1, 1]] * 5)
@@ -157,7 +157,7 @@ FORGED = [
     ("files.../state.safetensors", {"bytes": 1, "xxh3": ""}),
     ("files.state.safetensors", {"bytes": -1, "xxh3": ""}),
     ("files.state.safetensors", {"bytes": 1 << 50, "xxh3": ""}),
-    *(("clock", value) for value in (-1, "1", 1.5, True, None, 3, 2**70)),
+    *(("step", value) for value in (-1, "1", 1.5, True, None, 3, 2**70)),
     *(("written", value) for value in (None, "now", {})),
     *(("spec.attempt", value) for value in (-1, 2**40, "1", None)),
     *(("spec.name", value) for value in ("..", ".", "", "/etc", "../up", "a b", "a\n", 3)),
@@ -169,8 +169,8 @@ FORGED = [
     ("spec.recipe", nested(150)),
     ("spec.recipe", nested(400)),
     *(("run", value) for value in (3, [], {}, nested(400))),
-    *((f"run.{key}", -1) for key in ("clock", "position", "steps", "batch_size", "seconds")),
-    *((f"run.{key}", "1") for key in ("clock", "position", "steps", "batch_size", "seconds")),
+    *((f"run.{key}", -1) for key in ("step", "position", "steps", "batch_size", "seconds")),
+    *((f"run.{key}", "1") for key in ("step", "position", "steps", "batch_size", "seconds")),
     ("run.consistency", "asp"),
     ("run.position", 100),
     ("run.format", 99),
@@ -205,7 +205,7 @@ def test_a_forged_manifest_is_one_line_and_the_checkpoint_before_it_is_taken(
         del place[last]
     refused(folder, manifest)
     said: list[str] = []
-    assert load_latest(parent, said.append).clock == 1
+    assert load_latest(parent, said.append).step == 1
     assert len(said) == 1
 
 
@@ -238,7 +238,7 @@ def test_a_manifest_of_format_1_that_makes_no_sense_is_a_bad_checkpoint(
 ) -> None:
     (found,) = (ROOT / "tests/fixtures/v0.1/checkpoints").glob("*-000000048")
     folder = Path(shutil.copytree(found, tmp_path / found.name))
-    assert load(folder).clock == 48
+    assert load(folder).step == 48
     refused(folder, {**json.loads((folder / MANIFEST).read_text()), **change})
 
 
@@ -281,10 +281,10 @@ KILLING = """
 import os, signal
 from pathlib import Path
 import sys; sys.path.insert(0, sys.argv[2])
-from tests.unit.checkpoint.test_files import clock_at, save
+from tests.unit.checkpoint.test_files import step_at, save
 
-parent, clock, steps = Path(sys.argv[1]), 1, 0
-save(parent, clock)
+parent, step, steps = Path(sys.argv[1]), 1, 0
+save(parent, step)
 while True:
     child = os.fork()
     if child == 0:
@@ -295,16 +295,16 @@ while True:
                 if left[0] < 0:
                     os.kill(os.getpid(), signal.SIGKILL)
         sys.addaudithook(hook)
-        save(parent, clock + 1, keep=2)
+        save(parent, step + 1, keep=2)
         os._exit(0)
     _, status = os.waitpid(child, 0)
-    now = clock_at(parent)
-    assert now in (clock, clock + 1), (clock, now)
+    now = step_at(parent)
+    assert now in (step, step + 1), (step, now)
     if status == 0:
-        assert now == clock + 1
+        assert now == step + 1
         break
-    save(parent, clock + 2, keep=2)
-    clock = clock_at(parent)
+    save(parent, step + 2, keep=2)
+    step = step_at(parent)
     steps += 1
 print(steps)
 """
@@ -332,17 +332,17 @@ def test_a_full_disk_changes_nothing_and_training_can_be_saved_later(tmp_path: P
                 save(tmp_path, 2)
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
-        assert clock_at(tmp_path) == 1
+        assert step_at(tmp_path) == 1
         assert len(list(tmp_path.iterdir())) == 1
     save(tmp_path, 2)
-    assert clock_at(tmp_path) == 2
+    assert step_at(tmp_path) == 2
 
 
 def test_older_checkpoints_make_room_for_the_next(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for clock in (1, 2, 3):
-        save(tmp_path, clock)
+    for step in (1, 2, 3):
+        save(tmp_path, step)
     whole = shutil.disk_usage(tmp_path)
     real, fail = os.fsync, [2]
 
@@ -359,7 +359,7 @@ def test_older_checkpoints_make_room_for_the_next(
     fail[0] = 9
     with pytest.raises(NotReady, match="No space left"):
         save(tmp_path, 5)
-    assert clock_at(tmp_path) == 4, "the last one stays"
+    assert step_at(tmp_path) == 4, "the last one stays"
 
 
 def test_another_format_is_refused(tmp_path: Path) -> None:

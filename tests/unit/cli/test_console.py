@@ -94,7 +94,7 @@ def test_what_was_logged_comes_before_the_last_line(monkeypatch: pytest.MonkeyPa
     terminal = SlowForTheLog()
     monkeypatch.setattr(sys, "stderr", terminal)
     monkeypatch.setattr(logging.getLogger(), "handlers", [])
-    loggers = [logging.getLogger(name) for name in ("kernels", "nodes", "paramserver")]
+    loggers = [logging.getLogger(name) for name in ("paramserver_kernels", "nodes", "paramserver")]
     levels = [one.level for one in loggers]
 
     def app(**_: object) -> None:

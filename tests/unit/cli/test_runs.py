@@ -11,7 +11,7 @@ import pytest
 
 from nodes.cli.runs import runs
 from nodes.driver.folder import RUNS, RunFolder
-from nodes.reports.result import Result
+from paramserver.training.result import Result
 
 
 def write(folder: Path, age: int, result: str | None = None, events: str | None = None) -> None:

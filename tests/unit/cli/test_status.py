@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.cli.status import _lines
-from tests.support.run_states import state
+from tests.harness.run_states import state
 
 
 def peer(name: str, *roles: str, **more: Any) -> dict[str, Any]:
@@ -50,7 +50,7 @@ def test_a_page_on_loopback_is_for_its_own_machine() -> None:
 
 def test_a_run_that_does_not_train_says_what_it_does() -> None:
     for phase, says in [
-        ("initialise", "making the initial weights"),
+        ("initialize", "making the initial weights"),
         ("evaluate", "evaluating on the test data"),
         ("finished", "keeping the model"),
     ]:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from nodes.cli.train import _tell
-from nodes.reports.result import Result
+from paramserver.training.result import Result
 
 
 def test_a_summary_has_only_what_there_is(capsys: pytest.CaptureFixture[str]) -> None:

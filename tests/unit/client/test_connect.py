@@ -10,8 +10,8 @@ import pytest
 
 import paramserver
 from paramserver.errors import NonFinite, Unreachable, UserError
-from tests.support.handmade import handmade
-from tests.support.wire import ME, SECRET, both_loops
+from tests.harness.handmade import handmade
+from tests.harness.wire import ME, SECRET, both_loops
 
 ZEROS = np.zeros(3, np.float32)
 
@@ -31,7 +31,7 @@ async def test_what_cannot_be_a_table_is_one_line_and_nothing_is_sent(tmp_path: 
         ("t", "zeros", {}, "table 't' takes numbers, not str"),
         ("t", {"w": None}, {}, "table 't' takes numbers for 'w', not NoneType"),
         ("t", ZEROS, {"optimizer": "adam"}, "table 't': optimizer: "),
-        ("t", ZEROS, {"parts": 0}, "table 't': parts: "),
+        ("t", ZEROS, {"microbatches": 0}, "table 't': microbatches: "),
     ]
     async with (
         handmade(1) as (peer,),
@@ -52,13 +52,13 @@ async def test_what_cannot_be_a_connection_is_one_line(way: Any, tmp_path: Path)
     for address in ("nonsense", "", "127.0.0.1", "127.0.0.1:70000", "a:7000,", 7000, None):
         with pytest.raises(UserError, match="is no address: write host:port"):
             await entered(way(address))
-    for deadline in (0, -1, np.nan, np.inf, 1e300, "10", None):
-        with pytest.raises(UserError, match="a deadline is a positive number of seconds, .*, not"):
-            await entered(way("127.0.0.1:1", deadline=deadline))
+    for timeout in (0, -1, np.nan, np.inf, 1e300, "10", None):
+        with pytest.raises(UserError, match="a timeout is a positive number of seconds, .*, not"):
+            await entered(way("127.0.0.1:1", timeout=timeout))
     with pytest.raises(UserError, match="No such file"):
         await entered(way("127.0.0.1:1", secret_file=str(tmp_path / "missing")))
     with pytest.raises(Unreachable, match="cannot reach 127.0.0.1:1: "):
-        await entered(way("127.0.0.1:1", deadline=1.0))
+        await entered(way("127.0.0.1:1", timeout=1.0))
 
 
 async def entered(client: Any) -> None:

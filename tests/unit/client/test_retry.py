@@ -24,8 +24,8 @@ from paramserver.errors import (
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import Push, Pushed
-from tests.support.handmade import HandmadePeer, asking, handmade
-from tests.support.wire import both_loops
+from tests.harness.handmade import HandmadePeer, asking, handmade
+from tests.harness.wire import both_loops
 
 SIZE = 16 * 1024
 SLICES = 16
@@ -45,8 +45,8 @@ def taken(message: Push) -> Pushed:
     return Pushed(committed=True, repeats=0, staleness=0, slices=len(message.slices))
 
 
-def table(links: ConnectionPool, maps: RemoteMap, deadline: float) -> TableClient:
-    return TableClient(links, maps, "t", 1, ME, deadline=deadline)
+def table(links: ConnectionPool, maps: RemoteMap, timeout: float) -> TableClient:
+    return TableClient(links, maps, "t", 1, ME, timeout=timeout)
 
 
 @pytest.mark.parametrize("refusal", [Moved("it is elsewhere"), WrongAttempt("it is another")])
@@ -111,7 +111,7 @@ async def test_a_dropped_table_is_told_of_at_once() -> None:
 
 
 @both_loops
-async def test_a_peer_that_does_not_know_its_slices_is_named_at_the_deadline() -> None:
+async def test_a_peer_that_does_not_know_its_slices_is_named_at_the_timeout() -> None:
     async with handmade(1) as (peer,), asking(peer.address) as (links, maps):
         peer.map = placed(1, peer)
         await maps.refresh(2.0)
@@ -132,9 +132,9 @@ async def test_a_reader_waits_for_the_chains_that_it_is_told_of() -> None:
         peer.map = placed(1, peer)
         await maps.refresh(2.0)
         reader = table(links, maps, 0.3)
-        await reader.until_epoch(1)
+        await reader.until_chain_version(1)
         with pytest.raises(NotReady, match="other primaries"):
-            await reader.until_epoch(2)
+            await reader.until_chain_version(2)
         peer.map = placed(2, peer)
-        await reader.until_epoch(2)
-        assert reader.epoch == 2
+        await reader.until_chain_version(2)
+        assert reader.chain_version == 2

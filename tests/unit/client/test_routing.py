@@ -11,7 +11,7 @@ SIZE = 16 * 1024
 MEMBERS = tuple(Member(name=name, incarnation=1, address=f"{name}:7000") for name in "ab")
 
 
-def test_neighbours_at_one_peer_go_together_and_gaps_part_them() -> None:
+def test_neighbors_at_one_peer_go_together_and_gaps_microbatch_them() -> None:
     blocks = (Block(10, (0,), 1), Block(6, (1,), 1))
     entry = TableEntry(spec=TableSpec(size=SIZE), attempt=1, blocks=blocks)
     bounds = slice_bounds(SIZE)

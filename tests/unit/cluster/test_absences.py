@@ -11,7 +11,7 @@ from paramserver.cluster.view import View
 from tests.unit.cluster.test_decisions import RUN, member, present
 
 HERE = present(a="shard worker", b="shard worker")
-RUNS = {"r": RUN.model_copy(update={"lost_after": 60.0, "driver": ("driver", 1)})}
+RUNS = {"r": RUN.model_copy(update={"recovery_timeout": 60.0, "driver": ("driver", 1)})}
 WHOLE = View(HERE, ClusterMap().with_run(RUNS["r"], [member("a"), member("b")]), RUNS)
 ALONE = replace(WHOLE, present=present(a="shard worker"))
 B = ("b", member("b").incarnation)

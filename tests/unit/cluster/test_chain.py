@@ -5,18 +5,20 @@ from __future__ import annotations
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import CONFIRMED_FOR, Batch, Position, Replica, Standing
+from paramserver.cluster.chain import CONFIRMED_FOR, Batch, Position, Replica, ReplicaRole
 from paramserver.errors import Moved, NotReady, Refused
 
 A, B, C = (PeerId(name, 1) for name in "abc")
 
 
-def primary(epoch: int = 1, successor: PeerId | None = B, *, fills: bool = False) -> Replica[str]:
-    return Replica(Position(epoch, Standing.PRIMARY, successor, fills))
+def primary(
+    chain_version: int = 1, successor: PeerId | None = B, *, fills: bool = False
+) -> Replica[str]:
+    return Replica(Position(chain_version, ReplicaRole.PRIMARY, successor, fills))
 
 
-def backup(epoch: int = 1, successor: PeerId | None = None) -> Replica[str]:
-    return Replica(Position(epoch, Standing.BACKUP, successor))
+def backup(chain_version: int = 1, successor: PeerId | None = None) -> Replica[str]:
+    return Replica(Position(chain_version, ReplicaRole.BACKUP, successor))
 
 
 def sent(replica: Replica[str], now: float = 0.0) -> Batch[str]:
@@ -36,7 +38,7 @@ def test_changes_that_come_while_a_batch_is_under_way_leave_together() -> None:
     first.answered(one)
     assert first.settled == 1
     assert second.take(sent(first)) == ("y", "z")
-    assert "backup before none under chain epoch 1, 3 of 3 changes settled" in repr(second)
+    assert "backup before none under chain version 1, 3 of 3 changes settled" in repr(second)
 
 
 def test_a_change_is_settled_once_the_last_member_holds_it() -> None:
@@ -55,7 +57,7 @@ def test_a_change_is_settled_once_the_last_member_holds_it() -> None:
     assert first.settled == second.settled == third.settled == 1
 
 
-def test_the_chain_epoch_can_be_confirmed_without_the_changes_that_wait() -> None:
+def test_the_chain_chain_version_can_be_confirmed_without_the_changes_that_wait() -> None:
     first, second = primary(), backup()
     first.record("x")
     assert first.next_question(0.0) is None, "nothing was asked"
@@ -74,15 +76,15 @@ def test_the_next_member_goes_on_with_what_is_not_settled() -> None:
     second.take(Batch(1, 1, 0, 2, ("x", "y")))
     with pytest.raises(Moved, match="is not the primary"):
         second.record("z")
-    second.move(Position(2, Standing.PRIMARY, C))
+    second.move(Position(2, ReplicaRole.PRIMARY, C))
     assert (second.settled, second.record("z")) == (0, 3)
-    with pytest.raises(NotReady, match="has yet to learn of chain epoch 2"):
+    with pytest.raises(NotReady, match="has yet to learn of chain version 2"):
         third.take(batch := sent(second))
-    third.move(Position(2, Standing.BACKUP))
+    third.move(Position(2, ReplicaRole.BACKUP))
     assert third.take(batch) == ("x", "y", "z")
-    with pytest.raises(Moved, match="a batch of chain epoch 1 came to") as caught:
+    with pytest.raises(Moved, match="a batch of chain version 1 came to") as caught:
         third.take(Batch(1, 2, 2, 3, ("lost",)))
-    assert caught.value.detail["epoch"] == 2
+    assert caught.value.detail["chain_version"] == 2
 
 
 def test_a_repeat_brings_nothing_and_a_gap_is_refused() -> None:
@@ -97,16 +99,16 @@ def test_a_repeat_brings_nothing_and_a_gap_is_refused() -> None:
 
 
 def test_a_newcomer_is_waited_for_from_its_image_on_and_joins_once_it_lacks_nothing() -> None:
-    first, newcomer = primary(successor=None), Replica[str](Position(2, Standing.FILLING))
+    first, newcomer = primary(successor=None), Replica[str](Position(2, ReplicaRole.FILLING))
     first.record("x")
     assert first.settled == 1
-    first.move(Position(2, Standing.PRIMARY, B, fills=True))
+    first.move(Position(2, ReplicaRole.PRIMARY, B, fills=True))
     image = sent(first)
     assert (image.after, image.number, image.changes) == (None, 1, ())
     first.record("y")
     assert first.settled == 2, "the newcomer is not waited for yet"
     with pytest.raises(Refused, match="is not filled, so it cannot be the primary"):
-        newcomer.move(Position(3, Standing.PRIMARY))
+        newcomer.move(Position(3, ReplicaRole.PRIMARY))
     with pytest.raises(Refused, match="lacks changes"):
         newcomer.take(Batch(2, 1, 0, 1, ("x",)))
     assert newcomer.take(image) == ()
@@ -124,7 +126,7 @@ def test_a_newcomer_is_waited_for_from_its_image_on_and_joins_once_it_lacks_noth
 def test_the_answer_of_an_earlier_newcomer_says_nothing_of_the_next() -> None:
     first = primary(fills=True)
     image = sent(first)
-    first.move(Position(2, Standing.PRIMARY, C, fills=True))
+    first.move(Position(2, ReplicaRole.PRIMARY, C, fills=True))
     again = sent(first)
     first.answered(image)
     assert not first.has_filled
@@ -134,7 +136,7 @@ def test_the_answer_of_an_earlier_newcomer_says_nothing_of_the_next() -> None:
 
 def test_a_primary_shows_nothing_once_its_chain_is_silent() -> None:
     first = primary()
-    assert not first.may_show(0.0), "its chain has yet to confirm the chain epoch"
+    assert not first.may_show(0.0), "its chain has yet to confirm the chain version"
     first.ask()
     first.failed(sent(first, 0.0))
     batch = sent(first, 1.0)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import CONFIRMED_FOR, Batch, Position, Replica, Standing
+from paramserver.cluster.chain import CONFIRMED_FOR, Batch, Position, Replica, ReplicaRole
 from paramserver.errors import Moved, NotReady
 
 PICK, ODD = st.integers(0, 999), st.booleans()
@@ -20,9 +20,9 @@ PICK, ODD = st.integers(0, 999), st.booleans()
 
 @dataclass(frozen=True)
 class Map:
-    """The chain under one epoch, and the newcomer that is being filled."""
+    """The chain under one chain version, and the newcomer that is being filled."""
 
-    epoch: int
+    chain_version: int
     chain: tuple[PeerId, ...]
     filling: PeerId | None = None
 
@@ -35,10 +35,10 @@ class Map:
         at = members.index(who)
         following = members[at + 1] if at + 1 < len(members) else None
         if who == self.filling:
-            return Position(self.epoch, Standing.FILLING)
-        standing = Standing.BACKUP if at else Standing.PRIMARY
+            return Position(self.chain_version, ReplicaRole.FILLING)
+        standing = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
         fills = following is not None and following == self.filling
-        return Position(self.epoch, standing, following, fills)
+        return Position(self.chain_version, standing, following, fills)
 
 
 @dataclass(eq=False)
@@ -100,7 +100,7 @@ class Chains(RuleBasedStateMachine):
         """Tell clients and readers all that a primary may tell them."""
         for member in self.members.values():
             replica = member.replica
-            if replica.position.standing is not Standing.PRIMARY:
+            if replica.position.standing is not ReplicaRole.PRIMARY:
                 continue
             settled = member.log[: replica.settled]
             if replica.may_show(self.now):
@@ -149,7 +149,7 @@ class Chains(RuleBasedStateMachine):
         member = self.some(pick)
         for one in member.owed[:]:
             sender, batch, turn = one
-            if batch.epoch != member.replica.position.epoch:
+            if batch.chain_version != member.replica.position.chain_version:
                 member.owed.remove(one)
                 sender.replica.failed(batch)
             elif member.replica.has_answered(turn):
@@ -170,7 +170,7 @@ class Chains(RuleBasedStateMachine):
     # The leader
 
     def write(self, chain: tuple[PeerId, ...], filling: PeerId | None) -> None:
-        self.maps.append(Map(self.map.epoch + 1, chain, filling))
+        self.maps.append(Map(self.map.chain_version + 1, chain, filling))
 
     @rule(pick=PICK, odd=ODD)
     def remove(self, pick: int, odd: bool) -> None:
@@ -200,7 +200,7 @@ class Chains(RuleBasedStateMachine):
     def join(self, pick: int, odd: bool) -> None:
         """Take a report that a newcomer is filled."""
         replica, filling = self.some(pick).replica, self.map.filling
-        if replica.has_filled and replica.position.epoch == self.map.epoch:
+        if replica.has_filled and replica.position.chain_version == self.map.chain_version:
             assert filling == replica.position.successor is not None
             self.write((*self.map.chain, filling), None)
 
@@ -213,18 +213,18 @@ class Chains(RuleBasedStateMachine):
     def tell(self, who: PeerId, placed: Map) -> None:
         member = self.members.get(who)
         if who not in placed.members:
-            if member is not None and placed.epoch > member.replica.position.epoch:
+            if member is not None and placed.chain_version > member.replica.position.chain_version:
                 member.log, member.owed = [], []
                 del self.members[who]  # what it held is gone, as is the member
             return
         position = placed.position(who)
         if member is None:
-            if position.standing is Standing.FILLING:
+            if position.standing is ReplicaRole.FILLING:
                 self.members[who] = Member(Replica(position))
             return
-        if position.epoch > member.replica.position.epoch:
+        if position.chain_version > member.replica.position.chain_version:
             member.replica.move(position)
-            if position.standing is Standing.FILLING:
+            if position.standing is ReplicaRole.FILLING:
                 member.log = []
 
     # What must hold

@@ -8,8 +8,8 @@ import pytest
 
 from paramserver.cluster.map import ClusterMap
 from paramserver.errors import DeadlineExceeded, Unreachable
-from tests.support.handmade import asking, handmade
-from tests.support.wire import Raw, both_loops, raw_server
+from tests.harness.handmade import asking, handmade
+from tests.harness.wire import Raw, both_loops, raw_server
 
 
 async def say_nothing(raw: Raw) -> None:

@@ -73,7 +73,7 @@ def test_a_configuration_that_cannot_be_used_is_refused_with_a_reason(parsed: li
         "c": document("c", 0, "z", colour="red"),
         "d": document("b", 0, "z"),
         "e": Document(Unreadable("it is no JSON"), 0, "", 0),
-        "f": document("f", 0, "z", lost_after=math.inf),
+        "f": document("f", 0, "z", recovery_timeout=math.inf),
         "g": document("g", 0, "z", attempt=1 << 32),
     }
     for _ in range(3):
@@ -85,6 +85,6 @@ def test_a_configuration_that_cannot_be_used_is_refused_with_a_reason(parsed: li
         "a": "examples: must be positive, not -1",
         "d": "name: must be that of its node, not b",
         "e": "it is no JSON",
-        "f": "lost_after: must be a finite number, not inf",
+        "f": "recovery_timeout: must be a finite number, not inf",
         "g": "attempt: must be at most 1073741824, not 4294967296",
     }

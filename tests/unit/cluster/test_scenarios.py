@@ -101,7 +101,7 @@ def after(view: View, words: list[str]) -> View:
             for chain in view.map.chains:
                 if chain.filling is not None and chain.filling.name == newcomer:
                     who = here[last].member.id, chain.filling.id
-                    placed = join(placed, *who, chain.epoch, {chain.table})
+                    placed = join(placed, *who, chain.chain_version, {chain.table})
             return replace(view, map=placed)
         case _:
             raise ValueError(f"no event: {' '.join(words)}")

@@ -9,7 +9,7 @@ from paramserver.cluster.map_view import MapView
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
-from tests.support.coordination_clusters import Cluster, play_embedded
+from tests.harness.coordination_clusters import Cluster, play_embedded
 
 SHARDS = [Member(name="a", incarnation=1, address="a:1")]
 DECAYING = Optimizer(learning_rate={"kind": "exponential", "start": 0.1, "factor": 0.9})

@@ -69,7 +69,7 @@ def test_a_wrong_value_names_source_key_and_value() -> None:
     assert lines(environ={"PARAMSERVER_CLUSTER__PORT": "x"}) == [
         "PARAMSERVER_CLUSTER__PORT: must be a whole number, not 'x'"
     ]
-    assert lines(sets=["cluster.deadline=0"]) == ["--set cluster.deadline: must be positive, not 0"]
+    assert lines(sets=["cluster.timeout=0"]) == ["--set cluster.timeout: must be positive, not 0"]
     assert lines(flags={"cluster.port": 65536}) == [
         "command line: cluster.port: must be at most 65535, not 65536"
     ]
@@ -122,8 +122,8 @@ def test_a_wrong_key_is_one_line(layers: dict[str, Any], line: str) -> None:
 
 
 def test_a_fault_between_keys_names_the_key_and_who_gave_the_section() -> None:
-    assert lines(sets=["cluster.deadline=0.0001"]) == [
-        "--set cluster.deadline: must be at least 0.001, not 0.0001"
+    assert lines(sets=["cluster.timeout=0.0001"]) == [
+        "--set cluster.timeout: must be at least 0.001, not 0.0001"
     ]
     assert lines(environ={"PARAMSERVER_CLUSTER__SHARDS": "2"}) == [
         "PARAMSERVER_CLUSTER__SHARDS: is of no use without cluster.workers: give both"

@@ -27,10 +27,10 @@ def refused(section: type[Any], **values: object) -> str:
 def test_defaults_are_the_documented_ones() -> None:
     cluster, train = ClusterConfig(), TrainConfig()
     assert (cluster.peers, cluster.shards, cluster.workers) == (2, None, None)
-    assert (cluster.replicas, cluster.min_workers, cluster.deadline) == (2, 1, 10.0)
+    assert (cluster.replicas, cluster.min_workers, cluster.timeout) == (2, 1, 10.0)
     assert cluster.session_timeout == 4.0
-    assert (train.batch_size, train.epochs, train.period) == (128, 5, 1)
-    assert (train.optimizer, train.learning_rate, train.parts) == ("momentum", 0.1, None)
+    assert (train.batch_size, train.epochs, train.local_steps) == (128, 5, 1)
+    assert (train.optimizer, train.learning_rate, train.microbatches) == ("momentum", 0.1, None)
     assert DeviceConfig().select == "auto"
     assert StatusConfig().port == 0
 
@@ -54,19 +54,19 @@ def test_a_dumped_cluster_is_read_again(values: dict[str, int]) -> None:
     assert ClusterConfig.model_validate(cluster.model_dump(mode="json")) == cluster
 
 
-def test_deadline_and_session_follow_each_other_and_exclude_each_other_if_both_are_given() -> None:
-    for deadline in (1e-3, 0.5, 2.0):
-        assert ClusterConfig(deadline=deadline).session_timeout == pytest.approx(0.4 * deadline)
-    assert ClusterConfig(deadline=3).session_timeout == pytest.approx(1.2)
-    assert ClusterConfig(deadline=1000.0).session_timeout == 4.0
-    assert ClusterConfig(session_timeout=5.0).deadline == 10.0
-    assert ClusterConfig(session_timeout=25.0).deadline == 25.0
-    assert refused(ClusterConfig, deadline=2.0, session_timeout=3.0).startswith("session_timeout:")
+def test_timeout_and_session_follow_each_other_and_exclude_each_other_if_both_are_given() -> None:
+    for timeout in (1e-3, 0.5, 2.0):
+        assert ClusterConfig(timeout=timeout).session_timeout == pytest.approx(0.4 * timeout)
+    assert ClusterConfig(timeout=3).session_timeout == pytest.approx(1.2)
+    assert ClusterConfig(timeout=1000.0).session_timeout == 4.0
+    assert ClusterConfig(session_timeout=5.0).timeout == 10.0
+    assert ClusterConfig(session_timeout=25.0).timeout == 25.0
+    assert refused(ClusterConfig, timeout=2.0, session_timeout=3.0).startswith("session_timeout:")
 
 
-def test_parts_raise_the_minibatch_unless_it_is_given() -> None:
-    assert TrainConfig(parts=200).batch_size == 200
-    assert TrainConfig(parts=2).batch_size == 128
+def test_microbatches_raise_the_minibatch_unless_it_is_given() -> None:
+    assert TrainConfig(microbatches=200).batch_size == 200
+    assert TrainConfig(microbatches=2).batch_size == 128
 
 
 def test_a_certificate_is_for_tls() -> None:
@@ -109,19 +109,19 @@ def test_loopback_is_told_without_a_lookup(host: str, inside: bool) -> None:
         (TrainConfig, {"epochs": 0}),
         (TrainConfig, {"momentum": 1.0}),
         (TrainConfig, {"momentum": float("nan")}),
-        (TrainConfig, {"period": 0}),
+        (TrainConfig, {"local_steps": 0}),
         (TrainConfig, {"clip_norm": 0.0}),
         (TrainConfig, {"clip_value": -1.0}),
         (TrainConfig, {"weight_decay": -0.1}),
         (TrainConfig, {"warmup": -1}),
         (TrainConfig, {"warmup": 10**400}),
         (TrainConfig, {"learning_rate": 10**400}),
-        (TrainConfig, {"parts": 200, "batch_size": 100}),
+        (TrainConfig, {"microbatches": 200, "batch_size": 100}),
         (TrainConfig, {"optimizer": "adamax"}),
         (TrainConfig, {"epoch": 3}),
-        (ClusterConfig, {"deadline": 0}),
-        (ClusterConfig, {"deadline": 1e-5, "session_timeout": 1e-6}),
-        (ClusterConfig, {"deadline": float("inf")}),
+        (ClusterConfig, {"timeout": 0}),
+        (ClusterConfig, {"timeout": 1e-5, "session_timeout": 1e-6}),
+        (ClusterConfig, {"timeout": float("inf")}),
         (ClusterConfig, {"port": 70000}),
         (ClusterConfig, {"name": "a/b"}),
         (ClusterConfig, {"insecure": 1}),

@@ -10,8 +10,8 @@ from paramserver.base.waiting import Changed
 from paramserver.coordination.documents import ABSENT
 from paramserver.coordination.election import Term
 from paramserver.errors import BadVersion, Fenced, StoreError
-from tests.support.coordination_clusters import Cluster, Peer, T, play_embedded
-from tests.support.virtual_time import elapse, virtual_loop
+from tests.harness.coordination_clusters import Cluster, Peer, T, play_embedded
+from tests.harness.virtual_time import elapse, virtual_loop
 
 SECONDS = 40.0
 NAMES = "abcd"

@@ -17,8 +17,8 @@ from paramserver.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from tests.support.coordination_clusters import PLAYS, Cluster, Peer, T, play_embedded
-from tests.support.every_store import SLACK, on_every_store, within
+from tests.harness.coordination_clusters import PLAYS, Cluster, Peer, T, play_embedded
+from tests.harness.every_store import SLACK, on_every_store, within
 
 # Members
 

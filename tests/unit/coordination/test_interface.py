@@ -22,8 +22,8 @@ from paramserver.errors import (
     Unavailable,
     ValueTooLarge,
 )
-from tests.support.coordination_clusters import Cluster, T
-from tests.support.every_store import on_every_store, within
+from tests.harness.coordination_clusters import Cluster, T
+from tests.harness.every_store import on_every_store, within
 
 
 @on_every_store

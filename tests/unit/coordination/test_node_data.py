@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.coordination.node_data import MOST_NAMED, VERSION, NodeReader, encode
+from paramserver.coordination.node_data import MAX_NAMED, VERSION, NodeReader, encode
 from paramserver.coordination.store.interface import LARGEST_VALUE
 from paramserver.errors import Unreadable
 
@@ -77,5 +77,5 @@ def test_a_fault_is_logged_once_as_one_line_for_as_long_as_it_lasts(
 def test_of_many_faults_some_are_named_and_the_others_counted() -> None:
     reader = NodeReader()
     reader.report("/members", {f"/members/{i}": "junk" for i in range(10_000)})
-    assert len(reader.faults) == MOST_NAMED + 1
-    assert reader.faults["/members"] == f"{10_000 - MOST_NAMED} more nodes cannot be read"
+    assert len(reader.faults) == MAX_NAMED + 1
+    assert reader.faults["/members"] == f"{10_000 - MAX_NAMED} more nodes cannot be read"

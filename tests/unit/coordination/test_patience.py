@@ -10,7 +10,7 @@ from paramserver.base.timing import OPERATION_TIMEOUTS
 from paramserver.coordination.store.interface import SessionState, StoreSession
 from paramserver.coordination.watching import patiently
 from paramserver.errors import Unavailable
-from tests.support.virtual_time import VirtualLoop, virtual_loop
+from tests.harness.virtual_time import VirtualLoop, virtual_loop
 
 TIMEOUT = 4.0
 

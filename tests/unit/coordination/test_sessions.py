@@ -20,16 +20,16 @@ from paramserver.errors import AuthenticationFailed, Unavailable, Unreachable, U
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.handshake import Identity
-from tests.support.coordination_clusters import Cluster, Faults, T, play_embedded
-from tests.support.virtual_time import VirtualLoop
-from tests.support.wire import answering
+from tests.harness.coordination_clusters import Cluster, Faults, T, play_embedded
+from tests.harness.virtual_time import VirtualLoop
+from tests.harness.wire import answering
 
 SECRET = b"secret"
 ME = Identity("test", "peer", 1, "peer")
 
 
-async def open_at(address: str, secret: bytes = SECRET, deadline: float = 2.0) -> CoordinationStore:
-    return await open_remote(address, TcpNetwork(ME, secret), session_timeout=T, deadline=deadline)
+async def open_at(address: str, secret: bytes = SECRET, timeout: float = 2.0) -> CoordinationStore:
+    return await open_remote(address, TcpNetwork(ME, secret), session_timeout=T, timeout=timeout)
 
 
 async def serve(service: StoreService, stack: AsyncExitStack, port: int = 0) -> Server:
@@ -41,7 +41,7 @@ async def serve(service: StoreService, stack: AsyncExitStack, port: int = 0) -> 
 
 async def test_a_host_that_is_not_there_is_named() -> None:
     with pytest.raises(Unavailable, match=r"cannot reach the coordinator at 127\.0\.0\.1:1 "):
-        await open_at("127.0.0.1:1", deadline=0.2)
+        await open_at("127.0.0.1:1", timeout=0.2)
 
 
 async def test_a_wrong_secret_ends_the_opening_at_once() -> None:
@@ -49,7 +49,7 @@ async def test_a_wrong_secret_ends_the_opening_at_once() -> None:
         server = await serve(TreeHost().service, stack)
         began = time.monotonic()
         with pytest.raises(AuthenticationFailed):
-            await open_at(server.address, b"another", deadline=5.0)
+            await open_at(server.address, b"another", timeout=5.0)
         assert time.monotonic() - began < 2.0
 
 
@@ -135,7 +135,7 @@ def in_virtual_time(main: Coroutine[None, None, None]) -> None:
         runner.run(main)
 
 
-def test_an_opening_gives_up_at_its_deadline() -> None:
+def test_an_opening_gives_up_at_its_timeout() -> None:
     async def main() -> None:
         clock = asyncio.get_running_loop().time
         faults = Faults(TreeHost(clock).dial)

@@ -4,8 +4,8 @@ import asyncio
 import json
 
 from paramserver.coordination.store.interface import SEQUENCE_DIGITS
-from tests.support.coordination_clusters import Cluster, Peer, T
-from tests.support.every_store import on_every_store, within
+from tests.harness.coordination_clusters import Cluster, Peer, T
+from tests.harness.every_store import on_every_store, within
 
 MEMBERS, ELECTION = "/test/1/members", "/test/1/election"
 

@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.coordination.store.interface import LARGEST_VALUE, Check, Create, Delete, Op, Set
-from paramserver.coordination.store.tree import MOST_OPS, TICK, Tree
+from paramserver.coordination.store.tree import MAX_OPS, TICK, Tree
 from paramserver.errors import (
     BadVersion,
     NodeExists,
@@ -93,7 +93,7 @@ def test_a_multi_has_one_transaction_number_and_a_bounded_length(tree: Tree) -> 
     tree.multi(A, [Create("/a", b""), Create("/b", b"")])
     assert tree.get("/a")[1].czxid == tree.get("/b")[1].czxid
     with pytest.raises(ValueTooLarge):
-        tree.multi(A, [Check("/a", 0)] * (MOST_OPS + 1))
+        tree.multi(A, [Check("/a", 0)] * (MAX_OPS + 1))
 
 
 def test_sequential_nodes_are_numbered_in_ten_digits_and_never_again(tree: Tree) -> None:

@@ -17,7 +17,6 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
-from zookeeper_server.server import LocalEnsemble
 
 from paramserver.config.sections import ClusterConfig
 from paramserver.coordination.coordinator import Coordinator, MemberInfo
@@ -32,6 +31,7 @@ from paramserver.errors import (
     NodeExists,
     Unavailable,
 )
+from tests.harness.zookeeper.server import LocalEnsemble
 
 T = 1.0
 ME = MemberInfo(name="me", incarnation=7, address="me:1", roles=("shard",))
@@ -45,7 +45,7 @@ def config(address: str, **more: Any) -> ClusterConfig:
 
 @asynccontextmanager
 async def store(address: str, **more: Any) -> AsyncIterator[CoordinationStore]:
-    found = await open_zookeeper(config(address, **more), deadline=5.0)
+    found = await open_zookeeper(config(address, **more), timeout=5.0)
     try:
         yield found
     finally:
@@ -260,7 +260,7 @@ async def test_a_server_that_is_none_is_refused(answer: bytes) -> None:
     async with server:
         port = server.sockets[0].getsockname()[1]
         with pytest.raises(Unavailable, match=f"ZooKeeper 127.0.0.1:{port}"):
-            await open_zookeeper(config(f"127.0.0.1:{port}"), deadline=0.5)
+            await open_zookeeper(config(f"127.0.0.1:{port}"), timeout=0.5)
 
 
 @pytest.mark.parametrize(
@@ -274,9 +274,9 @@ async def test_a_file_of_credentials_that_is_none(
     file.write_text(content)
     file.chmod(mode)
     with pytest.raises(ConfigurationError, match=words):
-        await open_zookeeper(config("127.0.0.1:1", auth_file=str(file)), deadline=1.0)
+        await open_zookeeper(config("127.0.0.1:1", auth_file=str(file)), timeout=1.0)
     with pytest.raises(ConfigurationError, match="No such file"):
-        await open_zookeeper(config("127.0.0.1:1", auth_file="/nothing"), deadline=1.0)
+        await open_zookeeper(config("127.0.0.1:1", auth_file="/nothing"), timeout=1.0)
 
 
 async def test_certificates_that_are_none(tmp_path: Path) -> None:
@@ -284,7 +284,7 @@ async def test_certificates_that_are_none(tmp_path: Path) -> None:
     for path, words in (("/nothing", "No such file"), (str(tmp_path / "pipe"), "it is a pipe")):
         given = config("127.0.0.1:1", tls=True, ca_file=path)
         with pytest.raises(ConfigurationError, match=f"zookeeper.ca_file: {path}: {words}"):
-            await open_zookeeper(given, deadline=1.0)
+            await open_zookeeper(given, timeout=1.0)
 
 
 async def test_a_sealed_key_is_refused_and_no_password_asked_for(
@@ -296,7 +296,7 @@ async def test_a_sealed_key_is_refused_and_no_password_asked_for(
     await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True)
     given = config("127.0.0.1:1", tls=True, cert_file=str(certificate), key_file=str(sealed))
     with pytest.raises(ConfigurationError, match=r"cluster\.zookeeper: "):
-        await open_zookeeper(given, deadline=1.0)
+        await open_zookeeper(given, timeout=1.0)
 
 
 async def test_the_way_to_zookeeper_can_be_encrypted(
@@ -331,7 +331,7 @@ async def test_the_way_to_zookeeper_can_be_encrypted(
             await found.create("/a", b"sealed")
             assert (await found.get("/a"))[0] == b"sealed"
         with pytest.raises(Unavailable, match="certificate"):
-            await open_zookeeper(config(address, tls=True), deadline=1.0)
+            await open_zookeeper(config(address, tls=True), timeout=1.0)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

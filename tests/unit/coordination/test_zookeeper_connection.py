@@ -9,7 +9,7 @@ from aiozk import protocol
 
 from paramserver.coordination.store.zookeeper_connection import SessionRecord, ZooKeeperConnection
 from paramserver.errors import ConnectionLost
-from tests.support.wire import both_loops
+from tests.harness.wire import both_loops
 
 
 @both_loops

@@ -26,7 +26,7 @@ def test_digits_are_scikit_learns() -> None:
 
 
 def test_irises_are_scikit_learns() -> None:
-    data = load_dataset(DataConfig(source="iris", standardise=False))
+    data = load_dataset(DataConfig(source="iris", standardize=False))
     features, labels = load_iris(return_X_y=True)
     assert (len(data.train_x), len(data.test_x), data.outputs) == (120, 30, 3)
     assert data.class_names == ("setosa", "versicolor", "virginica")

@@ -28,7 +28,7 @@ def fault(folder: Path, text: str | bytes, **keys: object) -> str:
 
 
 def test_a_plain_file_with_the_label_last(tmp_path: Path) -> None:
-    data = load(tmp_path, PLAIN, standardise=False)
+    data = load(tmp_path, PLAIN, standardize=False)
     assert (data.name, data.task, data.outputs, data.features) == ("mine", "classification", 3, 2)
     assert (len(data.train_x), len(data.test_x)) == (24, 6)
     assert data.train_x.dtype == np.float32
@@ -38,7 +38,7 @@ def test_a_plain_file_with_the_label_last(tmp_path: Path) -> None:
 
 
 def test_a_header_and_a_label_by_name(tmp_path: Path) -> None:
-    data = load(tmp_path, "\ufeff" + NAMED, label="kind", standardise=False)
+    data = load(tmp_path, "\ufeff" + NAMED, label="kind", standardize=False)
     assert data.class_names == ("a", "b")
     assert data.features == 2
     np.testing.assert_array_equal(data.train_x[:, 0] % 2, data.train_y)
@@ -50,7 +50,7 @@ def test_a_label_by_index_and_a_header_found(tmp_path: Path, label: int) -> None
     assert len(data.train_x) + len(data.test_x) == 20
 
 
-def test_standardised_features_have_mean_0_and_variance_1(tmp_path: Path) -> None:
+def test_standardized_features_have_mean_0_and_variance_1(tmp_path: Path) -> None:
     data = load(tmp_path, PLAIN)
     np.testing.assert_allclose(data.train_x.mean(axis=0), 0, atol=1e-6)
     np.testing.assert_allclose(data.train_x.std(axis=0), 1, atol=1e-6)
@@ -70,7 +70,7 @@ def test_classes_are_numbered_in_order(tmp_path: Path) -> None:
 
 
 def test_a_regression(tmp_path: Path) -> None:
-    plain = {"standardise": False, "standardise_target": False}
+    plain = {"standardize": False, "standardize_target": False}
     data = load(tmp_path, PLAIN, task="regression", label=1, **plain)
     assert data.train_y.shape == (24, 1)
     assert data.train_y.dtype == np.float32
@@ -80,7 +80,7 @@ def test_a_regression(tmp_path: Path) -> None:
 def test_a_test_file_of_its_own(tmp_path: Path) -> None:
     other = tmp_path / "test.csv"
     other.write_text("1,2,2\n3,4,0\n")
-    data = load(tmp_path, PLAIN, test_path=other, standardise=False)
+    data = load(tmp_path, PLAIN, test_path=other, standardize=False)
     assert (len(data.train_x), len(data.test_x)) == (30, 2)
     assert data.test_y.tolist() == [2, 0]
     other.write_text("1,2,2\n3,4,5\n")
@@ -142,7 +142,7 @@ def test_each_fault_is_one_line(
 def test_a_line_without_an_end_is_not_read_to_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(text, "LONGEST_LINE", 1000)
+    monkeypatch.setattr(text, "MAX_LINE", 1000)
     assert len(load(tmp_path, PLAIN * 10).train_x) == 240
     with (tmp_path / "mine.csv").open("wb") as file:
         file.truncate(1 << 40)  # a terabyte of zeros that takes no space

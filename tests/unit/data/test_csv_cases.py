@@ -142,7 +142,7 @@ def test_an_index_column_is_told_and_can_be_dropped(
 def test_a_file_is_read_as_it_comes(
     tmp_path: Path, name: str, content: bytes, keys: dict[str, object]
 ) -> None:
-    data = load(tmp_path, content, name, standardise=False, test=0.0, **keys)
+    data = load(tmp_path, content, name, standardize=False, test=0.0, **keys)
     assert data.name == "mine"
     np.testing.assert_array_equal(data.train_x, NUMBERS.astype(np.float32))
     assert [data.class_names[code] for code in data.train_y[:3]] == list(COLOURS)
@@ -189,7 +189,7 @@ def test_decimal_commas_may_come_late(tmp_path: Path) -> None:
     rows = "".join(
         f"{i % 9};{'0' if i < 150 else f'{i % 7},2'};{'xy'[i % 2]}\n" for i in range(200)
     )
-    data = load(tmp_path, f"wind;rain;label\n{rows}", standardise=False, test=0.0)
+    data = load(tmp_path, f"wind;rain;label\n{rows}", standardize=False, test=0.0)
     np.testing.assert_allclose(data.train_x[[0, 149, 150, 199], 1], [0, 0, 3.2, 3.2])
 
 
@@ -197,7 +197,7 @@ def test_a_key_says_that_commas_before_three_digits_are_decimal_ones(tmp_path: P
     prices = "".join(f"1,{300 + i};{i % 5};{'xy'[i % 2]}\n" for i in range(ROWS))
     with pytest.raises(DataError, match="write numbers without signs"):
         load(tmp_path, f"price;size;label\n{prices}")
-    data = load(tmp_path, f"price;size;label\n{prices}", decimal=",", standardise=False, test=0.0)
+    data = load(tmp_path, f"price;size;label\n{prices}", decimal=",", standardize=False, test=0.0)
     np.testing.assert_allclose(data.train_x[:3, 0], [1.3, 1.301, 1.302], rtol=1e-6)
 
 

@@ -20,7 +20,7 @@ ROWS = "+1 1:0.5 3:2 # one\n\n# nothing\n-1 qid:7 2:1\n-1\n+1 3:-4e1 1:1\n"
 
 def load(path: Path, text: str | bytes = ROWS, **keys: object) -> Dataset:
     path.write_bytes(text.encode() if isinstance(text, str) else text)
-    keys = {"test": 0.0, "standardise": False, **keys}
+    keys = {"test": 0.0, "standardize": False, **keys}
     return load_dataset(DataConfig.model_validate({"path": path, **keys}))
 
 
@@ -40,7 +40,7 @@ def test_it_is_read_as_scikit_learn_does(tmp_path: Path, rng: np.random.Generato
         path = tmp_path / f"{zero_based}.data"
         dump_svmlight_file(x, rng.normal(size=40), str(path), zero_based=zero_based, comment="é")
         wanted, targets = load_svmlight_file(str(path))
-        keys = {"source": "libsvm", "task": "regression", "standardise_target": False}
+        keys = {"source": "libsvm", "task": "regression", "standardize_target": False}
         data = load(path, path.read_bytes(), **keys)
         assert (data.train_x == wanted.toarray().astype(np.float32)).all()
         assert (data.train_y[:, 0] == targets.astype(np.float32)).all()

@@ -37,7 +37,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_rows_are_split_by_class(path: Path) -> None:
-    data = load(path, {"x": X, "y": Y}, standardise=False)
+    data = load(path, {"x": X, "y": Y}, standardize=False)
     assert (len(data.train_x), len(data.test_x), data.outputs) == (16, 4, 4)
     np.testing.assert_array_equal(data.train_x[:, 0] // 3 % 4, data.train_y)
 

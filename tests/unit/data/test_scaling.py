@@ -17,7 +17,7 @@ def test_pixels_are_scaled_the_same_whatever_their_type(kind: type[np.generic]) 
     np.testing.assert_array_equal(found, PIXELS.astype(np.float32) * np.float32(1 / 255))
 
 
-def test_standardising_keeps_what_float32_cannot(rng: np.random.Generator) -> None:
+def test_standardizing_keeps_what_float32_cannot(rng: np.random.Generator) -> None:
     x = rng.normal(size=(100, 3)) + np.array([0, 1e9, 5])
     x[:, 2] = 5
     transform = Transform.fit(x)

@@ -37,7 +37,7 @@ def test_texts_are_categories_and_told(tmp_path: Path, capsys: pytest.CaptureFix
     data = load(tmp_path, PEOPLE, drop="name, joined", test=0.0)
     assert "texts are categories: 'sex' (2), 'member' (2), 'port' (3)" in capsys.readouterr().err
     assert data.features == 8
-    np.testing.assert_array_equal(data.train_x[0, [0, 1]], [0, 1])  # f, m: not standardised
+    np.testing.assert_array_equal(data.train_x[0, [0, 1]], [0, 1])  # f, m: not standardized
     np.testing.assert_array_equal(data.train_x[:, 5:].sum(axis=1), np.ones(60))
     assert data.schema.columns[0].categories == ("f", "m")
     assert data.train_x[:, 2].std() == pytest.approx(1, abs=1e-5)
@@ -45,7 +45,7 @@ def test_texts_are_categories_and_told(tmp_path: Path, capsys: pytest.CaptureFix
 
 def test_truth_is_a_number(tmp_path: Path) -> None:
     text = "a,b,label\n" + "TRUE,1,x\nfalse,2,y\n" * 9
-    data = load(tmp_path, text, standardise=False, test=0.0)
+    data = load(tmp_path, text, standardize=False, test=0.0)
     assert data.train_x[:2].tolist() == [[1, 1], [0, 2]]
 
 
@@ -123,7 +123,7 @@ def test_empty_cells(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
     found = fault(tmp_path, HOLES)
     assert "line 7: column 'a' is empty: fill it in, or train with data.missing" in found
     assert "line 2: column 'b' is empty, as in 3 of 30 rows" in fault(tmp_path, HOLES, drop="a")
-    data = load(tmp_path, HOLES, missing="mean", standardise=False, test=0.0)
+    data = load(tmp_path, HOLES, missing="mean", standardize=False, test=0.0)
     assert (
         "5 empty cells ('b' 3, 'a' 1, 'c' 1) count as their column's mean"
         in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""A regression's target: standardised to train on, and in its own units for people."""
+"""A regression's target: standardized to train on, and in its own units for people."""
 
 from pathlib import Path
 
@@ -24,8 +24,8 @@ def prices(folder: Path, **keys: object) -> Dataset:
     return load_dataset(DataConfig.model_validate(config))
 
 
-def test_targets_are_standardised_by_the_training_rows(tmp_path: Path) -> None:
-    data, plain = prices(tmp_path), prices(tmp_path, standardise_target=False)
+def test_targets_are_standardized_by_the_training_rows(tmp_path: Path) -> None:
+    data, plain = prices(tmp_path), prices(tmp_path, standardize_target=False)
     assert data.train_y[:, 0].mean() == pytest.approx(0, abs=1e-6)
     assert data.train_y[:, 0].std() == pytest.approx(1)
     assert not data.train_y[:, 1].any(), "a constant is exactly 0"
@@ -60,6 +60,6 @@ def test_a_scale_can_be_undone_at_any_size() -> None:
 
 def test_a_recipe_that_was_stored_before_there_was_a_scale_has_none() -> None:
     before = by_todays_names({"data": {"task": "regression"}})
-    assert before["data"] == {"task": "regression", "standardise_target": False}
-    kept = {"data": {"task": "regression", "standardise_target": True}}
+    assert before["data"] == {"task": "regression", "standardize_target": False}
+    kept = {"data": {"task": "regression", "standardize_target": True}}
     assert by_todays_names(kept) == kept

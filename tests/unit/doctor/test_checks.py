@@ -12,15 +12,15 @@ from typing import Any
 
 import pytest
 
-from kernels.device.discovery import numpy_device
-from kernels.engine.interface import Array
-from kernels.engine.operation import Operation
-from kernels.measure import Measurement
-from kernels.ops.reductions import COLUMN_SUM
-from kernels.reference.engine import NumpyEngine
 from paramserver.doctor.checks import devices, names, ports, system, versions
 from paramserver.doctor.checks.agreement import disagreements
 from paramserver.doctor.findings import Findings
+from paramserver_kernels.device.discovery import numpy_device
+from paramserver_kernels.engine.interface import Array
+from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.measure import Measurement
+from paramserver_kernels.ops.reductions import COLUMN_SUM
+from paramserver_kernels.reference.engine import NumpyEngine
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ from nodes.driver import attempts
 from nodes.driver.attempts import drive
 from nodes.driver.driver import Driver
 from nodes.driver.plan import Plan, Resume
-from nodes.reports.result import Result
 from paramserver.errors import SlicesLost
-from tests.support.cluster import plan_of, recipe_of
+from paramserver.training.result import Result
+from tests.harness.cluster import plan_of, recipe_of
 
 LOST = "lost peer-1 (2 of 5 slices)"
 

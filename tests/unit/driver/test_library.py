@@ -12,8 +12,8 @@ from nodes.driver.library import _as_document
 from nodes.driver.session import TrainingSession
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import load_recipe
-from nodes.reports.result import Result
 from paramserver.errors import ConfigurationError, UserError
+from paramserver.training.result import Result
 
 
 @pytest.mark.parametrize(
@@ -56,9 +56,9 @@ def test_a_recipe_in_the_folder_of_its_run_stays_as_a_person_wrote_it(tmp_path: 
 
 
 def test_an_override_of_a_recipe_meets_no_default_of_another_key() -> None:
-    recipe = load_recipe("digits", sets=["cluster.deadline=5"], environ={}).config
-    document = _as_document(recipe, {"cluster.deadline": 1})
-    loaded = load_recipe(document, flags={"cluster.deadline": 1}, environ={}).config
+    recipe = load_recipe("digits", sets=["cluster.timeout=5"], environ={}).config
+    document = _as_document(recipe, {"cluster.timeout": 1})
+    loaded = load_recipe(document, flags={"cluster.timeout": 1}, environ={}).config
     assert loaded.cluster.session_timeout == 0.4
 
 

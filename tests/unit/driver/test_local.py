@@ -6,12 +6,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kernels.device.discovery import devices, numpy_device
-from kernels.open import Engine, open_engine
-from kernels.ops import reductions, vectors
-from kernels.optimizer import OptimizerSpec, Update, state_count
-from kernels.reference.engine import HostArray, NumpyEngine
-from kernels.reference.optimizer import ReferenceOptimizer
 from nodes.data import Dataset, load_dataset, permutation
 from nodes.data.config import DataConfig
 from nodes.errors import ModelError
@@ -21,6 +15,12 @@ from nodes.worker.compute import ModelCompute
 from nodes.worker.learner import Learner
 from nodes.worker.step import NOWHERE, Clip, Local, Place
 from paramserver.base.spans import Span
+from paramserver_kernels.device.discovery import devices, numpy_device
+from paramserver_kernels.open import Engine, open_engine
+from paramserver_kernels.ops import reductions, vectors
+from paramserver_kernels.optimizer import OptimizerSpec, Update, state_count
+from paramserver_kernels.reference.engine import HostArray, NumpyEngine
+from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 
 RATE = 0.1
 SIZES = (32, 32, 17)
@@ -45,7 +45,7 @@ def model(digits: Dataset) -> Model:
 
 
 @pytest.fixture(scope="module")
-def normalised(digits: Dataset) -> Model:
+def normalized(digits: Dataset) -> Model:
     """A model with running moments, which are no weights."""
     layers = [
         {"units": 16, "activation": "identity"},
@@ -99,7 +99,7 @@ def by_hand(
 
 @pytest.mark.parametrize("name", ["sgd", "momentum", "adamw"])
 @pytest.mark.parametrize(
-    ("clip", "which"), [(Clip(), "model"), (Clip(value=0.02, norm=0.1), "normalised")]
+    ("clip", "which"), [(Clip(), "model"), (Clip(value=0.02, norm=0.1), "normalized")]
 )
 def test_local_steps_are_those_one_takes_by_hand(
     engine: Engine,
@@ -116,7 +116,7 @@ def test_local_steps_are_those_one_takes_by_hand(
     pulled, out = model.initial_weights(1), np.empty(model.size, np.float32)
     results = {}
     for key, average, weighted in (("w", True, False), ("d", False, False), ("n", False, True)):
-        local = Local(spec, period=3, average=average, weighted=weighted)
+        local = Local(spec, local_steps=3, average=average, weighted=weighted)
         learner = Learner(engine, model, 32, clip=clip, local=local)
         # Twice from the same weights: the optimizer's state begins at zero each time.
         for given in (pulled, None):
@@ -138,7 +138,7 @@ def test_local_steps_are_those_one_takes_by_hand(
 def test_accrued_gradients_are_the_sum_along_steps_of_one_s_own(
     engine: Engine, digits: Dataset, model: Model, clip: Clip
 ) -> None:
-    local = Local(OptimizerSpec("sgd"), period=3, accrues=True)
+    local = Local(OptimizerSpec("sgd"), local_steps=3, accrues=True)
     learner, plain = Learner(engine, model, 32, clip=clip, local=local), Learner(engine, model, 32)
     pairs, pulled = minibatches(digits), model.initial_weights(1)
     weights, sums, gradient = pulled.copy(), [], np.empty(model.size, np.float32)
@@ -198,7 +198,7 @@ def test_minibatches_that_do_not_fit_the_host_s_memory_give_the_same(
     digits: Dataset, model: Model, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = open_engine("auto")
-    local = Local(OptimizerSpec("momentum"), period=40)
+    local = Local(OptimizerSpec("momentum"), local_steps=40)
     pieces = [Span(at, at + 30) for at in range(0, 1200, 30)] + [Span(1200, 1200)]
     seen, waits = [], []
     monkeypatch.setattr(computes, "EVALUATE_ROWS", 20)
@@ -220,7 +220,7 @@ def test_weights_that_come_with_no_example_are_for_the_calls_that_follow(
     digits: Dataset, model: Model
 ) -> None:
     engine = NumpyEngine(numpy_device())
-    local = Local(OptimizerSpec("sgd"), period=2)
+    local = Local(OptimizerSpec("sgd"), local_steps=2)
     first, second = model.initial_weights(1), model.initial_weights(2)
     out, wanted = np.empty(model.size, np.float32), np.empty(model.size, np.float32)
     one = ModelCompute(engine, model, digits, seed=1, largest=32, local=local)

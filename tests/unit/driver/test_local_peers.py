@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from kernels.engine.device_info import DeviceInfo
 from nodes.driver import local_peers
 from nodes.driver.local_peers import most_peers, start_peers
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import UserError
 from paramserver.launch.children import Children, core_shares
+from paramserver_kernels.engine.device_info import DeviceInfo
 
 
 def test_a_machine_bears_so_many_peers_by_its_cores_and_its_memory() -> None:

@@ -5,7 +5,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kernels.open import open_engine
 from nodes.data import load_dataset, permutation
 from nodes.models import Model
 from nodes.recipe.keys import LARGEST_BATCH, Recipe
@@ -14,7 +13,8 @@ from nodes.worker.learner import Learner
 from paramserver.config.loading import show
 from paramserver.errors import ConfigurationError
 from paramserver.spec.run import RunSpec
-from tests.support.cluster import plan_of
+from paramserver_kernels.open import open_engine
+from tests.harness.cluster import plan_of
 
 OWN = """
 consistency = "ssp"
@@ -174,7 +174,7 @@ def test_a_solver_takes_all_the_data_unless_told_otherwise() -> None:
     assert (recipe.train.solver, recipe.train.epochs) == ("lbfgs", 500)
     assert recipe.train.batch_size == load("a9a").train.batch_size == LARGEST_BATCH
     cg = load("digits", sets=["mode=sandblaster", "train.solver=cg", "train.batch_size=500"])
-    assert (cg.train.solver, cg.train.batch_size, cg.train.period) == ("cg", 500, 20)
+    assert (cg.train.solver, cg.train.batch_size, cg.train.local_steps) == ("cg", 500, 20)
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_a_solver_takes_all_the_data_unless_told_otherwise() -> None:
         ),
         (
             ["mode=average", "consistency=ssp"],
-            '--set consistency: mode "average" needs "bsp", not "ssp": a mean takes every part',
+            '--set consistency: mode "average" needs "bsp", not "ssp": a mean takes every microbatch',
         ),
         (
             ["mode=iterative_reduce", "consistency=asp"],
@@ -206,8 +206,8 @@ def test_a_solver_takes_all_the_data_unless_told_otherwise() -> None:
             "leave it out",
         ),
         (
-            ["train.period=10"],
-            '--set train.period: over 1 needs the mode "delta", "average" or "downpour": "gradient" '
+            ["train.local_steps=10"],
+            '--set train.local_steps: over 1 needs the mode "delta", "average" or "downpour": "gradient" '
             "pushes after each step",
         ),
         (
@@ -223,7 +223,7 @@ def test_a_solver_takes_all_the_data_unless_told_otherwise() -> None:
             ["mode=downpour", "consistency=ssp"],
             '--set consistency: mode "downpour" needs "asp", not "ssp": set it so, or leave it out',
         ),
-        (["mode=delta", "train.period=0"], "--set train.period: must be positive, not 0"),
+        (["mode=delta", "train.local_steps=0"], "--set train.local_steps: must be positive, not 0"),
     ],
 )
 def test_pairs_that_do_not_fit_are_one_line(sets: list[str], line: str) -> None:
@@ -248,7 +248,7 @@ def test_whatever_one_key_is_set_to_a_fault_names_this_key() -> None:
 
 
 def test_a_mode_decides_which_rule_runs_where() -> None:
-    sets = ["train.period=10", "train.weight_decay=0.01", "train.parts=2"]
+    sets = ["train.local_steps=10", "train.weight_decay=0.01", "train.microbatches=2"]
     for mode in ("gradient", "delta", "average"):
         recipe = load("digits", sets=[f"mode={mode}", *(sets if mode != "gradient" else sets[1:])])
         spec = plan_of(recipe).spec(workers=2, min_workers=2, min_shards=1)
@@ -264,16 +264,16 @@ def test_a_mode_decides_which_rule_runs_where() -> None:
                 spec.table.optimizer.rate_at(9),
                 spec.table.optimizer.weight_decay,
             )
-            assert (added, spec.local, spec.period) == (("sgd", 1.0, 0.0), own, 10)
+            assert (added, spec.local, spec.local_steps) == (("sgd", 1.0, 0.0), own, 10)
         assert spec.table.combine == ("mean" if mode == "average" else "update")
 
 
 def test_downpour_has_the_optimizer_on_the_shards_and_two_periods() -> None:
     for own, every in ((["train.pull_every=30"], 30), ([], 10)):
-        sets = ["mode=downpour", "train.optimizer=adagrad", "train.period=10", *own]
+        sets = ["mode=downpour", "train.optimizer=adagrad", "train.local_steps=10", *own]
         recipe = load("digits", sets=sets)
         spec = plan_of(recipe).spec(workers=2, min_workers=2, min_shards=1)
-        assert (spec.mode, spec.period, spec.pull_every) == ("downpour", 10, every)
+        assert (spec.mode, spec.local_steps, spec.pull_every) == ("downpour", 10, every)
         assert (spec.table.optimizer, spec.local) == (recipe.train.make_optimizer(), None)
         assert spec.table.consistency == "asp"
 
@@ -285,8 +285,8 @@ def test_hogwild_is_a_word_for_gradient_and_asp(tmp_path: Path) -> None:
     assert (loaded.config.mode, loaded.config.consistency) == ("gradient", "asp")
     assert loaded.provenance["consistency"] == str(path)
     assert load("digits", sets=["mode=hogwild"]).consistency == "asp"
-    reduced = load("digits", sets=["mode=iterative_reduce", "train.period=5"])
-    assert (reduced.mode, reduced.consistency, reduced.train.period) == ("average", "bsp", 5)
+    reduced = load("digits", sets=["mode=iterative_reduce", "train.local_steps=5"])
+    assert (reduced.mode, reduced.consistency, reduced.train.local_steps) == ("average", "bsp", 5)
 
 
 def test_every_form_of_a_rate_is_shown_and_checked(tmp_path: Path) -> None:
@@ -354,7 +354,7 @@ def test_the_data_s_variable_is_the_root(tmp_path: Path) -> None:
 
 
 def trained(recipe: Recipe) -> float:
-    """Train as one process and one part do, with the optimizer in plain numpy; return the accuracy."""
+    """Train as one process and one microbatch do, with the optimizer in plain numpy; return the accuracy."""
     data = load_dataset(recipe.data)
     which = Model.for_dataset(recipe.model, data)
     learner = Learner(open_engine("numpy"), which, 512)

@@ -12,8 +12,8 @@ from nodes.driver.plan import Plan
 from nodes.driver.resume import changes, recipe_of
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import BadCheckpoint, ConfigurationError
-from tests.support.cluster import plan_of
-from tests.support.cluster import recipe_of as small
+from tests.harness.cluster import plan_of
+from tests.harness.cluster import recipe_of as small
 
 
 def stored(**changes: Any) -> Any:
@@ -35,14 +35,14 @@ def test_keys_that_are_new_since_then_have_their_defaults() -> None:
 def test_how_a_run_trains_on_may_change_and_is_said() -> None:
     sets = [
         *("train.batch_size=64", "train.learning_rate=0.5", "train.clip_norm=1", "staleness=2"),
-        *("checkpoint.every=5", "early_stopping.seconds=9", "cluster.deadline=5"),
+        *("checkpoint.every=5", "early_stopping.seconds=9", "cluster.timeout=5"),
     ]
     recipe = recipe_of(stored(), sets, {})
     assert (recipe.train.batch_size, recipe.train.learning_rate) == (64, 0.5)
     said = changes(stored(), recipe)
     for one in ("train.batch_size = 64 (was 32)", "staleness = 2 (was 4)", "checkpoint.every"):
         assert one in said
-    assert "deadline" not in said, "a place is no matter of training"
+    assert "timeout" not in said, "a place is no matter of training"
     assert changes(stored(), recipe_of(stored(), [], {})) == ""
 
 
@@ -65,7 +65,7 @@ def test_a_checkpoint_does_not_choose_what_is_sent_to_zookeeper() -> None:
 
 
 def test_what_the_checkpoint_rests_on_may_not_change() -> None:
-    for given in ("seed=5", "train.optimizer=adam", "train.parts=3", "data.test=0.3"):
+    for given in ("seed=5", "train.optimizer=adam", "train.microbatches=3", "data.test=0.3"):
         with pytest.raises(
             ConfigurationError, match=r"cannot change in a run that goes on \(it is"
         ):
@@ -75,16 +75,16 @@ def test_what_the_checkpoint_rests_on_may_not_change() -> None:
 
 
 def test_defaults_of_the_cluster_follow_what_is_given_now() -> None:
-    assert recipe_of(stored(), ["cluster.deadline=2.5"], {}).cluster.session_timeout == 1.0
-    assert recipe_of(stored(), ["cluster.session_timeout=20"], {}).cluster.deadline == 20
+    assert recipe_of(stored(), ["cluster.timeout=2.5"], {}).cluster.session_timeout == 1.0
+    assert recipe_of(stored(), ["cluster.session_timeout=20"], {}).cluster.timeout == 20
     dedicated = recipe_of(stored(), ["cluster.shards=1", "cluster.workers=3"], {}).cluster
     assert (dedicated.peers, dedicated.shard_count, dedicated.worker_count) == (None, 1, 3)
     given = stored()
-    given.spec.recipe["cluster"].update(deadline=5.0, session_timeout=3.0)
+    given.spec.recipe["cluster"].update(timeout=5.0, session_timeout=3.0)
     again = recipe_of(given, [], {}).cluster
-    assert (again.deadline, again.session_timeout) == (5.0, 3.0)
+    assert (again.timeout, again.session_timeout) == (5.0, 3.0)
     with pytest.raises(ConfigurationError, match="session_timeout: must not exceed"):
-        recipe_of(given, ["cluster.deadline=2"], {})
+        recipe_of(given, ["cluster.timeout=2"], {})
 
 
 @pytest.mark.parametrize("damage", [{}, {"train": 3}, {"cluster": []}, {"model": {"layers": []}}])
@@ -95,14 +95,16 @@ def test_a_damaged_recipe_is_one_line(damage: dict[str, Any]) -> None:
         recipe_of(checkpoint, [], {})
 
 
-def test_the_parts_of_a_clock_are_those_of_the_run_on_however_many_workers_it_goes_on() -> None:
+def test_the_microbatches_of_a_step_are_those_of_the_run_on_however_many_workers_it_goes_on() -> (
+    None
+):
     layers = [{"units": 8}, {"type": "batch_norm"}, {"units": 10}]
     plan = plan_of(small(model={"layers": layers}, train__batch_size=10))
     before = plan.spec(workers=2, min_workers=2, min_shards=1)
     checkpoint = SimpleNamespace(spec=before)
     resume: Any = SimpleNamespace(checkpoint=checkpoint, attempt=2, batch_size=10, changed=())
     after = replace(plan, resume=resume).spec(workers=6, min_workers=6, min_shards=1)
-    assert (after.table.parts, after.min_workers) == (2, 6)
+    assert (after.table.microbatches, after.min_workers) == (2, 6)
 
 
 def resumed_from(checkpoint: Path, attempt: int, *changed: str) -> Plan:

@@ -6,16 +6,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kernels.open import open_engine
 from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.errors import DataError
 from nodes.inference.tally import unpack
 from nodes.models import Model, ModelConfig
 from nodes.worker.compute import ModelCompute
+from paramserver_kernels.open import open_engine
 
 
-def rows_of(*parts: np.ndarray) -> list[tuple[float, ...]]:
-    return sorted(map(tuple, np.concatenate(parts).tolist()))
+def rows_of(*microbatches: np.ndarray) -> list[tuple[float, ...]]:
+    return sorted(map(tuple, np.concatenate(microbatches).tolist()))
 
 
 def test_a_share_of_the_training_rows_is_held_out_by_class() -> None:
@@ -44,7 +44,7 @@ def test_the_split_is_fixed_and_the_fingerprint_covers_it() -> None:
     assert len(prints) == 3
 
 
-def test_validation_rows_take_no_part_in_the_mean(tmp_path: Path) -> None:
+def test_validation_rows_take_no_microbatch_in_the_mean(tmp_path: Path) -> None:
     path = tmp_path / "mine.csv"
     path.write_text("".join(f"{row**2},{row % 2}\n" for row in range(40)))
     data = load_dataset(DataConfig(path=path, validation=0.5))
@@ -94,9 +94,11 @@ def test_a_worker_evaluates_the_split_it_is_asked_for() -> None:
     compute = compute_on(data)
     weights = compute.initial_weights(1)
     whole = compute.evaluate(weights, 0, 24, "validation")
-    parts = [compute.evaluate(None, *span, "validation") for span in ((0, 7), (7, 24))]
-    assert whole.loss_sum == pytest.approx(sum(part.loss_sum for part in parts), rel=1e-6)
-    assert whole.correct == sum(part.correct for part in parts)
+    microbatches = [compute.evaluate(None, *span, "validation") for span in ((0, 7), (7, 24))]
+    assert whole.loss_sum == pytest.approx(
+        sum(microbatch.loss_sum for microbatch in microbatches), rel=1e-6
+    )
+    assert whole.correct == sum(microbatch.correct for microbatch in microbatches)
     assert compute.evaluate(None, 0, 24).loss_sum != pytest.approx(whole.loss_sum)
     swapped = Dataset(
         data.name, data.schema, data.train_x, data.train_y, data.test_x, data.test_y,

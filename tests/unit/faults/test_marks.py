@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from faults.exactly_once.marks import PARTS, Marks
+
+from tests.harness.faults.exactly_once.marks import PARTS, Marks
 
 
 @pytest.mark.parametrize("pushes", [4, 13, 20_000])

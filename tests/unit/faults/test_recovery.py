@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from faults.recovery import Fault, Recovery, judge
+
+from tests.harness.faults.recovery import Fault, Recovery, judge
 
 
 @pytest.mark.parametrize(

@@ -161,9 +161,9 @@ def test_labels_are_found_by_name_too(tmp_path: Path, model: TrainedModel) -> No
 
 def test_empty_cells_take_the_mean_of_training(tmp_path: Path) -> None:
     holes = {**TABLE, "b": ["", *TABLE["b"][1:]], "size": ["", *TABLE["size"][1:]]}
-    for standardise in (True, False):
+    for standardize in (True, False):
         model = model_of(
-            tmp_path, text(holes), label="colour", missing="mean", standardise=standardise, test=0.0
+            tmp_path, text(holes), label="colour", missing="mean", standardize=standardize, test=0.0
         )
         mean = float(np.mean(TABLE["b"][1:]))
         given = {"a": 1.0, "b": mean, "size": "", "new": True}
@@ -198,7 +198,7 @@ def test_a_row_of_numbers_may_have_an_empty_cell(tmp_path: Path) -> None:
 
 
 def test_empty_cells_are_refused_by_a_model_that_knows_no_means(tmp_path: Path) -> None:
-    model = model_of(tmp_path, text(TABLE), label="colour", standardise=False)
+    model = model_of(tmp_path, text(TABLE), label="colour", standardize=False)
     with pytest.raises(DataError, match=r"new\.csv: line 2: column 'b' is empty"):
         predict(model, tmp_path, "a,b,size,new\n1,,M,True\n")
     with pytest.raises(DataError, match="column 'b' is empty"):

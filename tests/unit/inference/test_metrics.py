@@ -157,7 +157,7 @@ def test_every_split_of_the_rows_gives_the_same_bits(
 def test_more_outputs_than_are_kept_have_no_area(
     monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator
 ) -> None:
-    monkeypatch.setattr(tallies, "MOST_SCORES", 300)
+    monkeypatch.setattr(tallies, "MAX_SCORES", 300)
     schema = Schema("classification", (1,), 3)
     outputs, labels = rng.normal(size=(101, 3)), rng.integers(0, 3, 101).astype(np.int32)
     whole = measure(schema, outputs, labels)

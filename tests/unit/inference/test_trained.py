@@ -14,8 +14,6 @@ from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 
 import nodes
-from kernels.device.discovery import devices
-from kernels.open import open_engine
 from nodes.data import DataConfig, Dataset, Schema, load_dataset
 from nodes.data.readers.arrays import write_arrays
 from nodes.errors import DataError, ModelError
@@ -24,7 +22,9 @@ from nodes.models.file import write_model
 from nodes.models.forward import EngineForward
 from nodes.reports.evaluation import _own_data
 from nodes.worker.learner import Learner
-from tests.support.process import ROOT
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.open import open_engine
+from tests.harness.process import ROOT
 
 RECIPE = json.dumps({"data": {"source": "iris"}})
 
@@ -51,14 +51,14 @@ def written(folder: Path, schema: Schema, *activations: str) -> Path:
 
 
 @pytest.fixture
-def standardised(tmp_path: Path) -> Dataset:
+def standardized(tmp_path: Path) -> Dataset:
     path = tmp_path / "mine.csv"
     path.write_text(iris_text())
     return load_dataset(DataConfig(path=path, test=0.5))
 
 
-def test_a_model_predicts_what_training_computed(tmp_path: Path, standardised: Dataset) -> None:
-    path = written(tmp_path, standardised.schema, "relu", "tanh", "sigmoid")
+def test_a_model_predicts_what_training_computed(tmp_path: Path, standardized: Dataset) -> None:
+    path = written(tmp_path, standardized.schema, "relu", "tanh", "sigmoid")
     model = nodes.load(tmp_path)
     rows = [line.split(",") for line in iris_text().splitlines()]
     raw = np.array([row[:3] for row in rows], np.float64)
@@ -72,13 +72,13 @@ def test_a_model_predicts_what_training_computed(tmp_path: Path, standardised: D
     learner = Learner(open_engine("numpy"), model.model, 60)
     total = 0.0
     for x, y in (
-        (standardised.train_x, standardised.train_y),
-        (standardised.test_x, standardised.test_y),
+        (standardized.train_x, standardized.train_y),
+        (standardized.test_x, standardized.test_y),
     ):
         total += learner.evaluate(model.weights, x, y).loss_sum  # type: ignore[arg-type]
     picked = chances[np.arange(60), ["abc".index(name) for name in names]]
     assert -np.log(picked.astype(np.float64)).sum() == pytest.approx(total, rel=1e-5)
-    assert model.schema == standardised.schema
+    assert model.schema == standardized.schema
     assert repr(model) == f"<TrainedModel {path}: 3 features, 3 classes, 129 parameters>"
 
 
@@ -169,8 +169,8 @@ def test_numbers_may_come_as_objects(tmp_path: Path) -> None:
     np.testing.assert_array_equal(model.predict(rows), model.predict([[0.5, 1, 1], [2, 7, 0]]))
 
 
-def test_plain_safetensors_reads_all_that_it_takes(tmp_path: Path, standardised: Dataset) -> None:
-    path = written(tmp_path, standardised.schema, "relu")
+def test_plain_safetensors_reads_all_that_it_takes(tmp_path: Path, standardized: Dataset) -> None:
+    path = written(tmp_path, standardized.schema, "relu")
     with safe_open(path, "numpy") as file:
         facts = json.loads(file.metadata()["model"])
         t = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118

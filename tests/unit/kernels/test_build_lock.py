@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from kernels.device import build_lock
-from kernels.engine.device_info import DeviceInfo
-from kernels.errors import DeviceError
+from paramserver_kernels.device import build_lock
+from paramserver_kernels.engine.device_info import DeviceInfo
+from paramserver_kernels.errors import DeviceError
 
 CPU = DeviceInfo(0, "Some CPU", "A platform", "cpu", 4, 8 << 30, "1.0")
 
@@ -35,7 +35,7 @@ def test_a_builder_that_hangs_is_not_waited_for_forever(
 ) -> None:
     monkeypatch.setattr(build_lock, "cache_folder", lambda: tmp_path)
     with build_lock.building(CPU, ["text"]):
-        monkeypatch.setattr(build_lock, "BUILD_DEADLINE", 0.0)
+        monkeypatch.setattr(build_lock, "BUILD_TIMEOUT", 0.0)
         with (
             pytest.raises(DeviceError, match="another process"),
             build_lock.building(CPU, ["text"]),

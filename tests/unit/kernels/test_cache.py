@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from kernels.device import cache
-from kernels.device.cache import (
+from paramserver_kernels.device import cache
+from paramserver_kernels.device.cache import (
     GIVEN,
     cache_folder,
     user_folder,
     wanted_folder,
     writable_folder,
 )
-from kernels.errors import DeviceError, NoFolder
+from paramserver_kernels.errors import DeviceError, NoFolder
 
 NOWHERE = Path("/proc/nothing")
 """What not even root can make."""

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from kernels.device import choice
-from kernels.device.choice import choose
-from kernels.device.trial import Trial
-from kernels.engine.device_info import POCL, DeviceInfo
-from kernels.errors import DeviceError
-from kernels.open import open_engine
+from paramserver_kernels.device import choice
+from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.trial import Trial
+from paramserver_kernels.engine.device_info import POCL, DeviceInfo
+from paramserver_kernels.errors import DeviceError
+from paramserver_kernels.open import open_engine
 
 
 def info(

@@ -5,12 +5,12 @@ from importlib.resources import files
 
 import pytest
 
-SOURCES = sorted(path.name for path in (files("kernels") / "cl").iterdir())
+SOURCES = sorted(path.name for path in (files("paramserver_kernels") / "cl").iterdir())
 
 
 @pytest.mark.parametrize("name", SOURCES)
 def test_no_kernel_asks_for_double_precision(name: str) -> None:
-    text = (files("kernels") / "cl" / name).read_text(encoding="utf-8")
+    text = (files("paramserver_kernels") / "cl" / name).read_text(encoding="utf-8")
     code = re.sub(r"/\*.*?\*/|//[^\n]*", "", text, flags=re.DOTALL)
     assert not re.search(r"\bdouble", code)
     # Without its `f` a number is a double, and all that is computed with it.

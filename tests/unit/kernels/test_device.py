@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from kernels.device import device, discovery
-from kernels.device.memory import DeviceMemory
-from kernels.engine.device_info import NVIDIA, POCL, DeviceInfo
-from kernels.errors import DeviceError
+from paramserver_kernels.device import device, discovery
+from paramserver_kernels.device.memory import DeviceMemory
+from paramserver_kernels.engine.device_info import NVIDIA, POCL, DeviceInfo
+from paramserver_kernels.errors import DeviceError
 
 
 def test_a_missing_linker_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from kernels.engine.magnitude import (
+from paramserver_kernels.engine.magnitude import (
     BOUND,
     BOUND_BITS,
     INFINITY_BITS,

@@ -2,10 +2,10 @@
 
 import pytest
 
-from kernels.errors import KernelError
-from kernels.optimizer import OPTIMIZERS, OptimizerSpec, state_count
 from nodes.recipe.keys import TrainConfig
 from paramserver.spec.table import Optimizer, optimizer_spec
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.optimizer import OPTIMIZERS, OptimizerSpec, state_count
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)

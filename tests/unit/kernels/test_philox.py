@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from kernels.engine.philox import counters, philox4x32
+from paramserver_kernels.engine.philox import counters, philox4x32
 
 # Random123's kat_vectors: counter, key, output.
 KNOWN = [

@@ -5,10 +5,10 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from kernels.engine.activations import ACTIVATIONS
-from kernels.engine.epilogue import Epilogue
-from kernels.ops import losses
-from kernels.reference import products as reference
+from paramserver_kernels.engine.activations import ACTIVATIONS
+from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.ops import losses
+from paramserver_kernels.reference import products as reference
 
 STEP = 1e-5
 Loss = Callable[[np.ndarray], float]

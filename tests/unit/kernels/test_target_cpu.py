@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kernels.device import target_cpu
-from kernels.device.target_cpu import (
+from paramserver_kernels.device import target_cpu
+from paramserver_kernels.device.target_cpu import (
     AS_FOUND,
     LEVELS,
     cache_name,
@@ -14,7 +14,7 @@ from kernels.device.target_cpu import (
     environment,
     level_of,
 )
-from kernels.errors import DeviceError
+from paramserver_kernels.errors import DeviceError
 
 V2, V3, V4 = LEVELS.values()
 
@@ -108,8 +108,8 @@ def in_a_process(code: str, **variables: str) -> str:
 
 def test_a_process_has_one_target() -> None:
     code = (
-        "from kernels.device import target_cpu\n"
-        "from kernels.errors import DeviceError\n"
+        "from paramserver_kernels.device import target_cpu\n"
+        "from paramserver_kernels.errors import DeviceError\n"
         "print(target_cpu.start('x86-64-v2').name, target_cpu.start().name)\n"
         "try: target_cpu.start('x86-64-v3')\n"
         "except DeviceError as error: print(error)"
@@ -123,7 +123,7 @@ def test_a_process_has_one_target() -> None:
 def test_the_variable_of_pocl_counts_unless_the_configuration_says_more() -> None:
     code = (
         "import os\n"
-        "from kernels.device import target_cpu\n"
+        "from paramserver_kernels.device import target_cpu\n"
         "print(target_cpu.start({}).name, os.environ.get('POCL_LLVM_CPU_NAME'))"
     )
     assert in_a_process(code.format("")) == f"{target_cpu.own_level() or AS_FOUND} " + str(

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from kernels.device.thread_affinity import spreading
-from kernels.engine.device_info import POCL
+from paramserver_kernels.device.thread_affinity import spreading
+from paramserver_kernels.engine.device_info import POCL
 
 CORES = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
 

@@ -1,6 +1,14 @@
 import pytest
 
-from kernels.opencl.tiling import CLASSES, Choice, Tile, Tiling, best_tiling, shape_class, tilings
+from paramserver_kernels.opencl.tiling import (
+    CLASSES,
+    Choice,
+    Tile,
+    Tiling,
+    best_tiling,
+    shape_class,
+    tilings,
+)
 
 TILES = (Tile(6, 16, 128), Tile(8, 48, 288))
 SHAPES = [(1, 1), (32, 64), (33, 10), (512, 500), (2048, 2048), (5000, 3), (7, 20000)]

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.process import ROOT, Running, environment, gone
+from tests.harness.process import ROOT, Running, environment, gone
 
 CHILD = """
 import os, sys, time

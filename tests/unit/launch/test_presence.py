@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.errors import NotReady, UserError
 from paramserver.launch.presence import announced, the_run
-from tests.support.process import ROOT, Running
+from tests.harness.process import ROOT, Running
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.launch.children import Child, Children, Command
-from paramserver.launch.replacement import MOST_DEATHS, SHORT_LIFE, Replacer
+from paramserver.launch.replacement import MAX_DEATHS, SHORT_LIFE, Replacer
 
 
 class Process(subprocess.Popen[bytes]):
@@ -65,7 +65,7 @@ def test_a_child_that_dies_at_once_each_time_is_given_up() -> None:
         "peer-1 ended (1): starting it again in 3 s",
         "peer-1 ended (1), 5 times in a row: given up; see out/peer-1.log",
     ]
-    assert replacer.replaced == MOST_DEATHS - 1
+    assert replacer.replaced == MAX_DEATHS - 1
     assert [*replacer.gone] == ["peer-1"]
 
 

@@ -5,15 +5,15 @@ import math
 import numpy as np
 import pytest
 
-from kernels.device.discovery import devices
-from kernels.open import open_engine
-from kernels.opencl.engine import OpenCLEngine
 from nodes.models import Model, ModelConfig, execution
 from nodes.models.buffer_plan import Needed, lay_out
 from nodes.models.flow import rooms
 from nodes.models.forward import ROWS, HostForward
 from nodes.recipe.loading import load_recipe
 from nodes.worker.learner import Learner
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.open import open_engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
 
 CPU = [str(info.index) for info in devices() if info.type == "cpu"]
 

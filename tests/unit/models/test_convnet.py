@@ -7,14 +7,14 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from kernels.device.discovery import devices
-from kernels.open import Engine, open_engine
 from nodes.data import DataConfig, load_dataset
 from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
 from nodes.models.forward import EngineForward, HostForward
 from nodes.worker.learner import Learner
-from tests.support.float64_engine import exact_learner
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.open import Engine, open_engine
+from tests.harness.float64_engine import exact_learner
 
 LAYERS: list[dict[str, Any]] = [
     {"type": "conv2d", "filters": 3, "kernel_size": 3, "padding": 1, "activation": "tanh"},

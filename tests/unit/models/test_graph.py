@@ -6,12 +6,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from benchmarks.suites.torch_network import gradient_of, network_of
 from pydantic import ValidationError
 
 import nodes
-from kernels.device.discovery import devices
-from kernels.open import Engine, open_engine
+from benchmarks.suites.torch_network import gradient_of, network_of
 from nodes.data import Dataset, Schema
 from nodes.data.transforms.scaling import Transform
 from nodes.data.transforms.target import TargetScale
@@ -21,7 +19,9 @@ from nodes.models.forward import EngineForward, HostForward
 from nodes.models.layer_config import FIELDS
 from nodes.worker.learner import Learner
 from nodes.worker.step import Place
-from tests.support.float64_engine import exact_learner
+from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.open import Engine, open_engine
+from tests.harness.float64_engine import exact_learner
 
 ROWS = 3
 PLACE = Place(7, 2, 30)
@@ -369,7 +369,7 @@ def test_a_loss_for_probabilities_takes_targets_as_they_are(rng: np.random.Gener
     def data(schema: Schema, y: Any) -> Dataset:
         return Dataset("rows", schema, x, y, x[:0], y[:0], x[:0], y[:0])
 
-    with pytest.raises(ModelError, match=r"data\.standardise_target = false"):
+    with pytest.raises(ModelError, match=r"data\.standardize_target = false"):
         Model.for_dataset(config, data(schema, y[:, None]))
     plain = replace(schema, target=None)
     with pytest.raises(ModelError, match="from 0 to 1, but there is one of 2"):
@@ -384,11 +384,11 @@ def test_ids_are_whole_numbers_of_the_vocabulary(rng: np.random.Generator) -> No
     x, y = rng.integers(0, 6, (40, 3)).astype(np.float32), np.zeros(40, np.int32)
     x[0] = 5
     data = Dataset("rows", Schema("classification", (3,), 2), x, y, x[:0], y[:0], x[:0], y[:0])
-    with pytest.raises(ModelError, match=r"whole numbers from 0 to 4.*data\.standardise = false"):
+    with pytest.raises(ModelError, match=r"whole numbers from 0 to 4.*data\.standardize = false"):
         Model.for_dataset(config, data)
 
 
-def test_masks_and_ids_among_several_inputs_are_not_standardised(rng: np.random.Generator) -> None:
+def test_masks_and_ids_among_several_inputs_are_not_standardized(rng: np.random.Generator) -> None:
     x, y = rng.integers(0, 2, (40, 9)).astype(np.float32), np.zeros(40, np.int32)
     x[:, 3] = 1  # a step that every row has would be 0, and hidden
     layers = [
@@ -407,5 +407,5 @@ def test_masks_and_ids_among_several_inputs_are_not_standardised(rng: np.random.
         if says is None:
             Model.for_dataset(config, data)
             continue
-        with pytest.raises(ModelError, match=rf"{says}.* data\.standardise = false"):
+        with pytest.raises(ModelError, match=rf"{says}.* data\.standardize = false"):
             Model.for_dataset(config, data)

@@ -68,7 +68,7 @@ def test_the_loss_must_fit_the_task() -> None:
         {"layers": [{"units": 3, "activation": "softmax"}]},
         {"layers": [{"units": 3, "activation": "relu"}]},
         {"layers": [{"units": 3}], "loss": "poisson"},
-        {"layers": [{"units": 3}], "optimiser": "adam"},
+        {"layers": [{"units": 3}], "optimizer": "adam"},
     ],
 )
 def test_models_that_make_no_sense_are_refused(values: dict[str, object]) -> None:

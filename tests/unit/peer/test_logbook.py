@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from paramserver.coordination.members import MemberInfo
-from paramserver.peer.logbook import Logbook, Sight
-from tests.support.run_states import state
+from paramserver.training.events.peer_log import Logbook, ObservedState
+from tests.harness.run_states import state
 
 
 def members(*names: str, **more: Any) -> dict[str, MemberInfo]:
@@ -31,7 +31,7 @@ def test_a_name_that_says_no_role_gets_one() -> None:
         name: MemberInfo(name=name, incarnation=1, address="a:1", roles=roles)
         for name, roles in (("a", ()), ("b", ("worker",)), ("c", ("shard", "worker")), ("d", ()))
     }
-    assert book.look(Sight(here, True, None, None), 1.0) == [
+    assert book.look(ObservedState(here, True, None, None), 1.0) == [
         "in the cluster with worker b, peer c, spare d (4 peers)"
     ]
 
@@ -52,7 +52,9 @@ class Reader:
         for _ in range(seconds):
             self.now += 1.0
             placed = (self.run["run"], self.run["attempt"]) if self.run is not None else None
-            lines += self.book.look(Sight(self.here, self.connected, placed, self.run), self.now)
+            lines += self.book.look(
+                ObservedState(self.here, self.connected, placed, self.run), self.now
+            )
         return lines
 
 
@@ -109,7 +111,7 @@ def test_a_run_is_told_from_its_start_to_its_end() -> None:
     reader = Reader()
     reader.here = members("shard-0", "worker-0", "worker-1")
     reader.read()
-    reader.run = run(phase="initialise")
+    reader.run = run(phase="initialize")
     assert reader.read(5) == ["run digits-1 started"]
     reader.run = run(epoch_ends=[end(1)])
     assert reader.read(5) == ["epoch 1/6  step 1  loss 1.0000  1.0 s"]
@@ -140,10 +142,10 @@ def test_a_run_is_told_from_its_start_to_its_end() -> None:
 
 def test_a_run_that_ends_between_two_looks_is_told_with_its_last_epoch() -> None:
     book, here = Logbook("shard-0", "a:1", 4.0), members("shard-0")
-    book.look(Sight(here, True, ("digits-1", 1), run(epoch_ends=[end(1)])), 1.0)
+    book.look(ObservedState(here, True, ("digits-1", 1), run(epoch_ends=[end(1)])), 1.0)
     done = {"phase": "finished", "status": "done", "epochs": 2, "stopped_because": None}
     last = run(epoch_ends=[end(1), end(2)], **done)
-    assert book.look(Sight(here, True, None, last), 1.5) == [
+    assert book.look(ObservedState(here, True, None, last), 1.5) == [
         "epoch 2/6  step 2  loss 0.5000  2.0 s",
         "run digits-1 is done after 2 epochs, loss 0.5000",
     ]
@@ -153,10 +155,12 @@ def test_other_peers_know_when_a_run_starts_and_ends() -> None:
     book = Logbook("worker-0", "10.0.0.5:7000", 4.0)
     here, elsewhere = members("worker-0"), {"run": "digits-1", "at": "shard-0"}
     lines = [
-        *book.look(Sight(here, True, ("digits-1", 2), elsewhere), 1.0),
-        *book.look(Sight(here, True, ("digits-1", 2), elsewhere), 2.0),
-        *book.look(Sight(here, True, ("iris-2", 1), {"run": "iris-2", "at": "shard-0"}), 3.0),
-        *book.look(Sight(here, True, None, None), 4.0),
+        *book.look(ObservedState(here, True, ("digits-1", 2), elsewhere), 1.0),
+        *book.look(ObservedState(here, True, ("digits-1", 2), elsewhere), 2.0),
+        *book.look(
+            ObservedState(here, True, ("iris-2", 1), {"run": "iris-2", "at": "shard-0"}), 3.0
+        ),
+        *book.look(ObservedState(here, True, None, None), 4.0),
     ]
     assert lines == [
         "run digits-1 goes on",

@@ -9,20 +9,21 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from kernels.ops.random import stream, uniforms
-from kernels.reference.float64 import Float64Engine
 from nodes.data import load_dataset
 from nodes.data.config import DataConfig
 from nodes.models import ModelConfig
 from nodes.pretraining.config import PretrainConfig
 from nodes.pretraining.plan import Machine, Pretraining
-from nodes.pretraining.step import PURPOSE, Share
+from nodes.pretraining.step import PURPOSE
 from nodes.worker.learner import Learner
-from nodes.worker.step import Place, StepResult
+from nodes.worker.step import Place
+from paramserver.training.task import Share, StepResult
+from paramserver_kernels.ops.random import stream, uniforms
+from paramserver_kernels.reference.float64 import Float64Engine
 
 Doubles = npt.NDArray[np.float64]
 ROWS = 6
-PLACE = Place(3, 1, 12, Share(clock=5, part=1, parts=2, examples=10))
+PLACE = Place(3, 1, 12, Share(step=5, microbatch=1, microbatches=2, examples=10))
 
 
 def plan(**pretrain: Any) -> Pretraining:
@@ -102,7 +103,7 @@ def test_the_gradient_is_contrastive_divergence(
     if persistent:
         assert trial.machine.chains is not None
         held = trial.get(trial.machine.chains)
-        state, drawn = held[4:], stream(3, 5, 4)  # the second part's half of the chains
+        state, drawn = held[4:], stream(3, 5, 4)  # the second microbatch's half of the chains
     for turn in range(k):
         vk = bits(drawn, 1 + 2 * turn)(sigmoid(state @ w.T + c))
         hk = sigmoid(vk @ w + b)

@@ -18,7 +18,7 @@ from nodes.recipe.loading import load_recipe
 from paramserver.errors import ConfigurationError
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
-from tests.support.cluster import plan_of
+from tests.harness.cluster import plan_of
 
 
 @cache
@@ -41,7 +41,7 @@ def test_units_follow_from_data_and_activations() -> None:
         ("gaussian", "gaussian"),
     ]
     assert plan([{"units": 9}, {}], data("iris")).machines[0].visible == "gaussian"
-    unit = data("iris", standardise="min_max")
+    unit = data("iris", standardize="min_max")
     assert (unit.train_x.min(), unit.train_x.max()) == (0, 1)
     assert plan([{"units": 9}, {}], unit).machines[0].visible == "binary"
     coded = plan([{"units": 9}, {"units": 8}, {}], data(), method="autoencoder").machines
@@ -131,10 +131,12 @@ def test_faults_of_the_section_are_a_line_each(sets: list[str], line: str) -> No
     assert str(caught.value).startswith(line)
 
 
-def test_persistent_chains_need_clocks_with_enough_of_them() -> None:
+def test_persistent_chains_need_steps_with_enough_of_them() -> None:
     own = ["pretrain.method=rbm", "pretrain.persistent=true", "pretrain.chains=3"]
     with pytest.raises(ConfigurationError, match='needs the consistency "bsp"'):
         load_recipe("digits", sets=[*own, "consistency=asp"], environ={})
-    found = plan_of(load_recipe("digits", sets=[*own, "train.parts=4"], environ={}).config)
-    with pytest.raises(ConfigurationError, match="3 cannot be shared by the 4 parts of a clock"):
+    found = plan_of(load_recipe("digits", sets=[*own, "train.microbatches=4"], environ={}).config)
+    with pytest.raises(
+        ConfigurationError, match="3 cannot be shared by the 4 microbatches of a step"
+    ):
         found.spec(workers=1, min_workers=1, min_shards=1)

@@ -7,23 +7,23 @@ import pytest
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import Position, Standing
+from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.positions import positions_of
 from paramserver.errors import BadMessage, Evicted, Moved
 from paramserver.replication.chained_slice import ChainedSlice
 from paramserver.replication.copies import TableCopies
-from paramserver.replication.packing import MOST_ENTRIES, PackWork, Parcel, pack_backups
+from paramserver.replication.packing import MAX_ENTRIES, OutgoingBatch, PackWork, pack_backups
 from paramserver.shard.computing import ComputeWork
-from paramserver.shard.ledger import MOST_WORKERS, Ledger
-from paramserver.shard.memory import Spares
-from paramserver.shard.slice import PartSum, Slice
+from paramserver.shard.ledger import MAX_WORKERS, Ledger
+from paramserver.shard.memory import BufferPool
+from paramserver.shard.slice import MicrobatchSum, Slice
 from paramserver.shard.table import ShardTable
 from paramserver.spec.table import Optimizer
 from paramserver.wire.messages.replication import EVICTED, LedgerEntry, SliceBatch
 from paramserver.wire.messages.shard import SliceRef
 from paramserver.wire.messages.vectors import Compute, Made, Term
-from tests.support.shard import SIZE, A, Bench
+from tests.harness.shard import SIZE, A, Bench
 
 FIRST, SECOND = (Member(name=name, incarnation=1, address=f"{name}:1") for name in "ab")
 PLAIN = Optimizer(name="momentum", momentum=0.5, learning_rate=1.0)
@@ -32,9 +32,9 @@ PLAIN = Optimizer(name="momentum", momentum=0.5, learning_rate=1.0)
 class Peer:
     """One member of the chains of a table with three slices, which has its shard in a bench."""
 
-    def __init__(self, member: Member, clocks: int = 0) -> None:
+    def __init__(self, member: Member, steps: int = 0) -> None:
         self.member = member
-        self.bench = Bench(clocks, PLAIN)
+        self.bench = Bench(steps, PLAIN)
         self.table: ShardTable = self.bench.table
         self.copies: TableCopies | None = None
 
@@ -54,7 +54,7 @@ class Peer:
         self.copies.follow(positions, self.table)
         self.bench.slices = [*self.table.slices.values()]
 
-    def pack(self) -> list[Parcel]:
+    def pack(self) -> list[OutgoingBatch]:
         assert self.copies is not None
         slices = self.copies.slices.values()
         if all(one.served is None for one in slices):
@@ -63,7 +63,7 @@ class Peer:
         assert self.bench.run(work) == [None]
         return work.parcels
 
-    def take(self, parcels: list[Parcel]) -> None:
+    def take(self, parcels: list[OutgoingBatch]) -> None:
         assert self.copies is not None
         body = np.concatenate([np.empty(0, np.float32), *(a for one in parcels for a in one.body)])
         batches = [one.message for one in parcels]
@@ -78,7 +78,7 @@ def chains(*members: Member) -> ClusterMap:
     return placed.with_chains(lambda chain: chain._replace(members=members))
 
 
-def send(sender: Peer, receiver: Peer) -> list[Parcel]:
+def send(sender: Peer, receiver: Peer) -> list[OutgoingBatch]:
     parcels = sender.pack()
     receiver.take(parcels)
     for parcel in parcels:
@@ -130,11 +130,11 @@ def test_pushes_that_wait_travel_as_one_batch_and_an_eviction_without_weights() 
         second.bench.push(A, 5, 1.0)
 
 
-def test_a_newcomer_gets_an_image_with_the_weights_of_the_clock_before() -> None:
-    first, second = Peer(FIRST, clocks=1), Peer(SECOND, clocks=1)
+def test_a_newcomer_gets_an_image_with_the_weights_of_the_step_before() -> None:
+    first, second = Peer(FIRST, steps=1), Peer(SECOND, steps=1)
     first.follow(chains(FIRST))
-    for clock in range(2):
-        first.bench.finish(first.bench.stage(clock, 0, np.ones(SIZE, np.float32)))
+    for step in range(2):
+        first.bench.finish(first.bench.stage(step, 0, np.ones(SIZE, np.float32)))
     filling = chains(FIRST).with_chains(lambda chain: chain._replace(filling=SECOND))
     first.follow(filling)
     second.follow(filling)
@@ -146,13 +146,13 @@ def test_a_newcomer_gets_an_image_with_the_weights_of_the_clock_before() -> None
     second.follow(joined)
     second.follow(joined.with_chains(lambda chain: chain._replace(members=(SECOND,))))
     for held in second.bench.slices:
-        assert (held.clock, held.pin(2).array[0], held.pin(1).array[0]) == (2, -2.5, -1.0)
+        assert (held.step, held.pin(2).array[0], held.pin(1).array[0]) == (2, -2.5, -1.0)
 
 
 def test_images_with_long_ledgers_travel_in_several_messages() -> None:
     first, second, alone = Peer(FIRST), Peer(SECOND), chains(FIRST)
     first.follow(alone)
-    for number in range(MOST_WORKERS):
+    for number in range(MAX_WORKERS):
         first.bench.finish(first.bench.push(PeerId(f"program-{number}", 1), 0, 1.0))
     filling = alone.with_chains(lambda chain: chain._replace(filling=SECOND))
     first.follow(filling)
@@ -161,7 +161,7 @@ def test_images_with_long_ledgers_travel_in_several_messages() -> None:
     while parcels := send(first, second):
         sizes.append(len(parcels))
     assert sum(sizes) == len(first.bench.slices)
-    assert max(sizes) * MOST_WORKERS <= MOST_ENTRIES
+    assert max(sizes) * MAX_WORKERS <= MAX_ENTRIES
     joined = filling.with_chains(lambda chain: chain._replace(members=chain.all, filling=None))
     second.follow(joined)
     second.follow(joined.with_chains(lambda chain: chain._replace(members=(SECOND,))))
@@ -169,14 +169,14 @@ def test_images_with_long_ledgers_travel_in_several_messages() -> None:
 
 
 def test_a_backup_that_takes_over_writes_to_no_memory_that_may_be_on_its_way() -> None:
-    one = ChainedSlice(0, Position(1, Standing.BACKUP))
-    sent = [np.full(8, clock, np.float32) for clock in (1, 2)]
-    for clock, weights in enumerate(sent, 1):
-        batch = SliceBatch(0, 1, clock - 1, clock, [None], [], 1, clock, clock, None)
-        one.backup.take(batch, [None], [weights], 0, shared=clock == 1)
-    spares = Spares()
+    one = ChainedSlice(0, Position(1, ReplicaRole.BACKUP))
+    sent = [np.full(8, step, np.float32) for step in (1, 2)]
+    for step, weights in enumerate(sent, 1):
+        batch = SliceBatch(0, 1, step - 1, step, [None], [], 1, step, step, None)
+        one.backup.take(batch, [None], [weights], 0, shared=step == 1)
+    spares = BufferPool()
     spares.most = 4
-    held = Slice("t/0", 0, 8, 1, spares, PartSum(8, 1, weighted=False))
+    held = Slice("t/0", 0, 8, 1, spares, MicrobatchSum(8, 1, weighted=False))
     one.serve(held, Ledger())
     one.show()
     assert held.pin(1).array is sent[0]
@@ -189,12 +189,12 @@ def test_a_backup_that_takes_over_writes_to_no_memory_that_may_be_on_its_way() -
     assert not any(np.shares_memory(mine, theirs) for mine in used for theirs in sent)
 
 
-def test_what_is_shown_stays_though_clocks_close_before_others_have_them() -> None:
-    first, both = Peer(FIRST, clocks=1), chains(FIRST, SECOND)
+def test_what_is_shown_stays_though_steps_close_before_others_have_them() -> None:
+    first, both = Peer(FIRST, steps=1), chains(FIRST, SECOND)
     first.follow(both)
     before = shown(first.bench.slices).copy()
-    for clock in range(3):
-        first.bench.finish(first.bench.stage(clock, 0, np.ones(SIZE, np.float32)))
+    for step in range(3):
+        first.bench.finish(first.bench.stage(step, 0, np.ones(SIZE, np.float32)))
         assert (shown(first.bench.slices) == before).all()
 
 

@@ -7,9 +7,9 @@ import resource
 from pathlib import Path
 from typing import Any
 
-from nodes.reports.event_log import EventLog
-from nodes.reports.result import Result
-from tests.support.run_states import state
+from paramserver.training.events.event_log import EventLog
+from paramserver.training.result import Result
+from tests.harness.run_states import state
 
 
 class Clock:
@@ -41,7 +41,7 @@ def end(epoch: int, seconds: float) -> dict[str, Any]:
 def test_each_event_says_when_and_where_the_run_stood(tmp_path: Path) -> None:
     path, clock = tmp_path / "events.jsonl", Clock()
     with EventLog(path, clock=clock) as events:
-        events(state(phase="initialise", steps=0, seconds=0.0))
+        events(state(phase="initialize", steps=0, seconds=0.0))
         clock.now = 1001.0
         events(state(steps=10, seconds=0.5))
         events(state(steps=12, seconds=0.6))

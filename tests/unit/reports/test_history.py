@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from nodes.reports.event_log import EVENTS_FILE, EventLog
-from nodes.reports.history import History, earlier_epochs
 from nodes.reports.notebook import as_html, said_as_in_notebooks
-from nodes.reports.progress_lines import ProgressLines
-from nodes.reports.result import Result
 from paramserver.base.wording import say
 from paramserver.status.epochs import EpochLines, EpochResult
-from tests.support.run_states import state
+from paramserver.training.events.event_log import EVENTS_FILE, EventLog
+from paramserver.training.events.history import History, earlier_epochs
+from paramserver.training.events.progress_lines import ProgressLines
+from paramserver.training.result import Result
+from tests.harness.run_states import state
 
 
 def end(epoch: int, seconds: float, accuracy: float | None = 0.9) -> dict[str, Any]:

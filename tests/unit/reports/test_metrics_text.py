@@ -10,7 +10,7 @@ from nodes.data import Schema
 from nodes.inference.metrics import measure
 from nodes.reports.metrics_text import as_text
 from nodes.reports.notebook import as_html
-from nodes.reports.result import Result
+from paramserver.training.result import Result
 
 
 def classified(names: str, **keys: Any) -> dict[str, Any]:

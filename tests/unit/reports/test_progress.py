@@ -11,11 +11,11 @@ from collections.abc import Iterator
 import pytest
 from rich.console import Console
 
-from nodes.reports.progress_bar import TerminalProgress, _Content
-from nodes.reports.progress_lines import ProgressLines, RowsDone, Show, open_progress
-from nodes.reports.result import Result
 from paramserver.base.wording import hushed, said_through, say
-from tests.support.run_states import state
+from paramserver.training.events.progress_bar import TerminalProgress, _Content
+from paramserver.training.events.progress_lines import ProgressLines, RowsDone, Show, open_progress
+from paramserver.training.result import Result
+from tests.harness.run_states import state
 
 
 def test_a_long_epoch_gets_lines_too() -> None:

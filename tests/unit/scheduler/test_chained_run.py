@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import Position, Standing
+from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.errors import BadMessage, Moved
 from paramserver.scheduler.commands.events import Event, Tick
 from paramserver.scheduler.commands.instructions import Assign, Instruction
 from paramserver.scheduler.replicated.chained_run import ChainedRun
-from paramserver.wire.messages.scheduler import Parts, Work
-from tests.support.runs import A, B, report, spec
+from paramserver.wire.messages.scheduler import Microbatches, Work
+from tests.harness.runs import A, B, report, spec
 
-SPEC = spec("bsp", parts=2, deadline=10.0)
+SPEC = spec("bsp", microbatches=2, timeout=10.0)
 SECOND, THIRD = PeerId("second", 1), PeerId("third", 1)
 
 
@@ -22,10 +22,10 @@ def ignore() -> None:
 
 
 def primary(successor: PeerId | None = SECOND, *, fills: bool = False) -> ChainedRun:
-    return ChainedRun(SPEC, Position(1, Standing.PRIMARY, successor, fills), 1000.0, ignore)
+    return ChainedRun(SPEC, Position(1, ReplicaRole.PRIMARY, successor, fills), 1000.0, ignore)
 
 
-def backup(standing: Standing = Standing.BACKUP) -> ChainedRun:
+def backup(standing: ReplicaRole = ReplicaRole.BACKUP) -> ChainedRun:
     return ChainedRun(SPEC, Position(1, standing), 7.0, ignore)
 
 
@@ -50,7 +50,7 @@ def begin(member: ChainedRun, now: float) -> None:
     events: list[Event] = [
         report(A, wants=True),
         report(B, wants=True),
-        report(A, initialised=True, wants=True),
+        report(A, initialized=True, wants=True),
     ]
     for event in events:
         member.handle(event, now)
@@ -61,7 +61,7 @@ def test_what_a_run_says_waits_until_all_members_hold_the_command() -> None:
     begin(first, 1001.0)
     assert not said(first)
     pass_on(first, second)
-    assert isinstance(work_of(B, said(first)), Parts)
+    assert isinstance(work_of(B, said(first)), Microbatches)
     assert not said(first), "it is said once"
     assert not said(second), "a backup says nothing"
     with pytest.raises(Moved):
@@ -73,27 +73,27 @@ def test_the_next_scheduler_assigns_what_was_not_received_to_the_same_worker() -
     begin(first, 1001.0)
     pass_on(first, second)
     mine = work_of(A, said(first))
-    assert isinstance(mine, Parts)
-    (part, start, stop) = mine.parts[0]
-    done = report(A, parts=[(mine.clock, part, stop - start, 1.0, 1)], wants=True)
+    assert isinstance(mine, Microbatches)
+    (microbatch, start, stop) = mine.microbatches[0]
+    done = report(A, microbatches=[(mine.step, microbatch, stop - start, 1.0, 1)], wants=True)
     first.handle(done, 1002.0)
     pass_on(first, second)  # and the first one dies before it answers
 
-    second.move(Position(2, Standing.PRIMARY), 50.0)
+    second.move(Position(2, ReplicaRole.PRIMARY), 50.0)
     second.handle(done, 50.0)
     assert second.run.workers.active[A].examples == stop - start, "the report counts once"
     second.handle(report(B, wants=True, number=0), 50.0)
     theirs = work_of(B, said(second))
-    assert isinstance(theirs, Parts)
-    assert theirs.clock == mine.clock
-    assert theirs.parts != mine.parts
+    assert isinstance(theirs, Microbatches)
+    assert theirs.step == mine.step
+    assert theirs.microbatches != mine.microbatches
 
 
 def test_a_failover_counts_as_silence_of_no_worker() -> None:
     first, second = primary(), backup()
     begin(first, 1003.0)
     pass_on(first, second)
-    second.move(Position(2, Standing.PRIMARY), 500.0)
+    second.move(Position(2, ReplicaRole.PRIMARY), 500.0)
     assert second.time(500.0) == 3.0
     second.handle(Tick(), 501.0)
     assert [*second.run.workers.active] == [A, B]
@@ -102,7 +102,7 @@ def test_a_failover_counts_as_silence_of_no_worker() -> None:
 
 
 def test_a_newcomer_goes_on_from_an_image() -> None:
-    first, newcomer = primary(fills=True), backup(Standing.FILLING)
+    first, newcomer = primary(fills=True), backup(ReplicaRole.FILLING)
     begin(first, 1001.0)
     assert said(first), "the run does not wait for a newcomer that has no image yet"
     batch = first.replica.next_batch(0.0)
@@ -121,5 +121,5 @@ def test_a_newcomer_goes_on_from_an_image() -> None:
 def test_a_deposed_scheduler_says_nothing_more() -> None:
     first = primary()
     begin(first, 1001.0)
-    first.move(Position(2, Standing.FILLING), 1002.0)
+    first.move(Position(2, ReplicaRole.FILLING), 1002.0)
     assert not said(first)

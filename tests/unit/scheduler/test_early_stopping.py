@@ -16,7 +16,7 @@ from paramserver.scheduler.state import Tally
 from paramserver.spec.run import EarlyStoppingSpec, Phase, RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import Evaluate, Report
-from tests.support.runs import done, dropped, handled, work_for
+from tests.harness.runs import done, dropped, handled, work_for
 
 ME = PeerId("me", 1)
 
@@ -63,7 +63,7 @@ def tell(run: Run, now: float, **said: Any) -> None:
 
 
 def play(run: Run, loss: float, now: float) -> None:
-    """Do one piece of work of a bsp run with a single part."""
+    """Do one piece of work of a bsp run with a single microbatch."""
     work = work_for(run, ME, now)
     if isinstance(work, Evaluate):
         loss *= work.stop - work.start
@@ -133,7 +133,7 @@ def test_a_validation_or_test_loss_that_is_not_finite_fails_the_run(
     assert f"diverged: the {split} loss" in str(run.error)
 
 
-def test_a_driver_that_keeps_nothing_holds_the_run_for_a_deadline_only() -> None:
+def test_a_driver_that_keeps_nothing_holds_the_run_for_a_timeout_only() -> None:
     run = run_of()
     while run.evaluations.to_keep is None:
         play(run, 1.0, 0.0)
@@ -194,7 +194,7 @@ def losses_of(run: Run, losses: list[float]) -> Run:
     """Train one epoch after the other with these losses, until the run ends."""
     for epoch, loss in enumerate(losses, 1):
         while not run.finished and run.statistics.epochs_done < epoch:
-            play(run, 10 * loss, 0.0)  # the sum over a clock
+            play(run, 10 * loss, 0.0)  # the sum over a step
     while not run.finished and run.phase is not Phase.TRAIN:
         play(run, 1.0, 0.0)
     return run

@@ -10,7 +10,7 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.replicated.host import SchedulerHost
 from paramserver.status.epochs import EpochWatch
-from tests.support.run_states import state
+from tests.harness.run_states import state
 
 EPOCH = {"epoch": 1, "steps": 9, "loss": 0.5, "accuracy": None, "seconds": 1.0}
 TOLD = state(run="r", loss=0.5, error=None, stopped_because=None, epoch_ends=[EPOCH])
@@ -28,7 +28,7 @@ def host_that_hears(answer: dict[str, Any]) -> SchedulerHost:
     )
     links, view = (Links(), SimpleNamespace(map=placed))
     no: Any = None
-    return SchedulerHost(PeerId("me", 1), links, view, {}, no, no, deadline=1.0)  # type: ignore[arg-type]
+    return SchedulerHost(PeerId("me", 1), links, view, {}, no, no, timeout=1.0)  # type: ignore[arg-type]
 
 
 async def test_a_scheduler_of_an_earlier_release_is_understood() -> None:

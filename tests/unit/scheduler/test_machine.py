@@ -31,6 +31,7 @@ from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
 from paramserver.wire.codec import pack, unpack
 from paramserver.wire.messages.scheduler import (
+    Ack,
     Admit,
     Evaluate,
     Finished,
@@ -38,15 +39,14 @@ from paramserver.wire.messages.scheduler import (
     Kept,
     Leave,
     MakeWeights,
-    Noted,
-    Parts,
+    Microbatches,
     Range,
     Report,
     StopRun,
     TakeSnapshot,
     Work,
 )
-from tests.support.runs import spec
+from tests.harness.runs import spec
 
 EXAMPLES, VALIDATION, EPOCHS, STALENESS = 100, 1500, 2, 1
 names = st.sampled_from(["a", "b", "c", "d"])
@@ -66,7 +66,7 @@ class Member:
     asks: bool = False
     pulls: int | None = None
     may_pull: int = -1
-    clock: int = 0
+    step: int = 0
     reports: int = 0
 
 
@@ -87,12 +87,12 @@ class Cluster(RuleBasedStateMachine):
     def begin(self, consistency: str, validation: int) -> None:
         self.spec = spec(
             consistency,
-            parts=3 if consistency == "bsp" else 1,
+            microbatches=3 if consistency == "bsp" else 1,
             examples=EXAMPLES,
             validation_examples=validation,
             epochs=EPOCHS,
             staleness=STALENESS,
-            lost_after=1e9,
+            recovery_timeout=1e9,
         )
         self.run = Run(self.spec, 0.0)
 
@@ -100,9 +100,9 @@ class Cluster(RuleBasedStateMachine):
 
     def handle(self, event: Event) -> list[Instruction]:
         """Have the run handle an event, and let its workers follow what it says."""
-        clock = self.run.clock.number
+        step = self.run.step.number
         instructions = self.run.handle(event, self.now)
-        assert self.run.clock.number - clock in (0, 1), "each clock is closed once"
+        assert self.run.step.number - step in (0, 1), "each step is closed once"
         self.history.append((Command(self.run.commands, self.now, event), instructions))
         for one in instructions:
             if isinstance(one, Assign | LetPull | Drop):
@@ -113,7 +113,7 @@ class Cluster(RuleBasedStateMachine):
                     assert member.asks, f"{one} is for a worker that does not wait"
                     member.asks, member.work = False, one.work
                     if isinstance(one.work, Range):
-                        member.clock = one.work.clock
+                        member.step = one.work.step
                 elif isinstance(one, LetPull):
                     assert member.pulls is not None, f"{one} is for a worker that does not wait"
                     self.check_bound(member.pulls)
@@ -122,11 +122,11 @@ class Cluster(RuleBasedStateMachine):
                     del self.members[one.worker.name]
         return instructions
 
-    def check_bound(self, clock: int) -> None:
-        """A worker of ssp pulls for ``clock``: no worker with a lease is too far behind it."""
+    def check_bound(self, step: int) -> None:
+        """A worker of ssp pulls for ``step``: no worker with a lease is too far behind it."""
         active = self.run.workers.active.values()
-        clocks = [one.clock for one in active if one.lease is not None and not one.lease.evaluate]
-        assert clock - min(clocks, default=clock) <= STALENESS
+        steps = [one.step for one in active if one.lease is not None and not one.lease.evaluate]
+        assert step - min(steps, default=step) <= STALENESS
 
     def report(self, member: Member, *, wants: bool = True, **done: object) -> list[Instruction]:
         member.reports += 1
@@ -146,17 +146,19 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(name=names, all_of_it=st.booleans())
     def work(self, name: str, all_of_it: bool) -> None:
-        """A worker does what it has, or a part of it."""
+        """A worker does what it has, or a microbatch of it."""
         member = self.members.get(name)
         if member is None or member.asks or member.pulls is not None:
             return
         work = member.work
         if isinstance(work, MakeWeights):
-            self.report(member, initialised=True)
-        elif isinstance(work, Parts):
-            parts = work.parts if all_of_it else work.parts[:1]
-            done = [(work.clock, part, b - a, loss(a, b), 1) for part, a, b in parts]
-            self.report(member, parts=done)
+            self.report(member, initialized=True)
+        elif isinstance(work, Microbatches):
+            microbatches = work.microbatches if all_of_it else work.microbatches[:1]
+            done = [
+                (work.step, microbatch, b - a, loss(a, b), 1) for microbatch, a, b in microbatches
+            ]
+            self.report(member, microbatches=done)
         elif isinstance(work, Evaluate):
             size = work.stop - work.start
             self.report(member, evaluated=[(work.lease, size, loss(work.start, work.stop), 1)])
@@ -166,19 +168,19 @@ class Cluster(RuleBasedStateMachine):
             self.report(member)
 
     def do_minibatch(self, member: Member, work: Range) -> None:
-        if self.spec.table.consistency == "ssp" and member.may_pull < member.clock:
-            member.pulls = member.clock
-            ask = Admit("run", member.who.name, member.who.incarnation, member.clock)
+        if self.spec.table.consistency == "ssp" and member.may_pull < member.step:
+            member.pulls = member.step
+            ask = Admit("run", member.who.name, member.who.incarnation, member.step)
             self.handle(ask)
             return
         stop = min(work.start + work.batch_size, work.stop)
         done = [(work.lease, stop, stop - work.start, loss(work.start, stop), 1)]
-        member.clock += 1
+        member.step += 1
         if stop == work.stop:
             self.report(member, ranges=done)
             return
-        member.work = Range(work.lease, work.epoch, stop, work.stop, work.batch_size, member.clock)
-        if Answer(Noted(recalled=True)) in self.report(member, wants=False, ranges=done):
+        member.work = Range(work.lease, work.epoch, stop, work.stop, work.batch_size, member.step)
+        if Answer(Ack(recalled=True)) in self.report(member, wants=False, ranges=done):
             member.work = None
 
     @rule(name=names)
@@ -301,7 +303,10 @@ class Cluster(RuleBasedStateMachine):
 def told(instructions: list[Instruction]) -> list[object]:
     """Return instructions with errors as text, which can be compared."""
     return [
-        [repr(part) if isinstance(part, Exception) else part for part in one]
+        [
+            repr(microbatch) if isinstance(microbatch, Exception) else microbatch
+            for microbatch in one
+        ]
         if isinstance(one, Drop | Refuse)
         else one
         for one in instructions

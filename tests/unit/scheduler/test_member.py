@@ -12,7 +12,7 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.base.waiting import end
 from paramserver.cluster.broken_links import BrokenLinks
-from paramserver.cluster.chain import Position, Standing
+from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import UnknownTable, WrongAttempt
@@ -24,10 +24,10 @@ from paramserver.wire.codec import LONGEST
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.replication import ForwardCommands
 from paramserver.wire.messages.scheduler import AskCheckpoint
-from tests.support.runs import spec
+from tests.harness.runs import spec
 
 ME = Identity("cluster", "scheduler", 1)
-SPEC = spec(deadline=5.0)
+SPEC = spec(timeout=5.0)
 NAMES = ("first", "second", "third")
 
 
@@ -51,13 +51,13 @@ class Links:
         return await OwnChannel(ME, answer, ReceiveBudget()).request(message, body, **how)
 
 
-def position(epoch: int, *chain: str, me: str, fills: bool = False) -> Position:
+def position(chain_version: int, *chain: str, me: str, fills: bool = False) -> Position:
     at = chain.index(me)
     successor = PeerId(chain[at + 1], 1) if at + 1 < len(chain) else None
-    standing = Standing.BACKUP if at else Standing.PRIMARY
+    standing = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
     if fills and successor is None:
-        standing = Standing.FILLING
-    return Position(epoch, standing, successor, fills and at == len(chain) - 2, at)
+        standing = ReplicaRole.FILLING
+    return Position(chain_version, standing, successor, fills and at == len(chain) - 2, at)
 
 
 @asynccontextmanager
@@ -126,7 +126,7 @@ async def test_a_member_that_does_not_answer_is_passed_over_once_it_has_left_the
 
 async def test_commands_of_another_run_or_attempt_are_refused() -> None:
     async with chain("first", "second") as links:
-        how = {"deadline": 1.0, "attempt": SPEC.attempt}
+        how = {"timeout": 1.0, "attempt": SPEC.attempt}
         with pytest.raises(UnknownTable):
             await links.request("second:1", ForwardCommands("other", 1, 0, 0), **how)
         ask = ForwardCommands("run", 1, 0, 0)

@@ -13,7 +13,7 @@ from paramserver.scheduler.run import Run
 from paramserver.spec.run import PretrainedLayer
 from paramserver.status.epochs import EpochLines
 from paramserver.wire.messages.scheduler import Range
-from tests.support.runs import A, B, done, handled, report, spec, started, work_for
+from tests.harness.runs import A, B, done, handled, report, spec, started, work_for
 from tests.unit.scheduler.test_early_stopping import ME, play, run_of, tell
 
 LAYERS = (
@@ -26,12 +26,14 @@ def play_until(run: Run, epochs: int, loss: float, correct: float = 0) -> None:
     """Train until so many epochs are done, with this loss an example."""
     while run.statistics.epochs_done < epochs and not run.finished:
         work = work_for(run, ME, 0.0)
-        parts = getattr(work, "parts", None)
-        if parts is None:
+        microbatches = getattr(work, "microbatches", None)
+        if microbatches is None:
             play(run, loss, 0.0)
         else:
-            told = [(run.clock.number, p, b - a, loss * (b - a), correct) for p, a, b in parts]
-            tell(run, 0.0, parts=told)
+            told = [
+                (run.step.number, p, b - a, loss * (b - a), correct) for p, a, b in microbatches
+            ]
+            tell(run, 0.0, microbatches=told)
         if run.evaluations.to_keep is not None:
             run.kept(run.evaluations.to_keep, 0.0)
 
@@ -82,7 +84,7 @@ def test_epochs_count_in_their_order_though_a_slow_worker_keeps_an_earlier_one_o
     pretraining: tuple[PretrainedLayer, ...],
 ) -> None:
     values = {"examples": 64, "epochs": 3, "test_examples": 0, "pretraining": pretraining}
-    run = Run(spec("asp", parts=1, **values), 0.0)
+    run = Run(spec("asp", microbatches=1, **values), 0.0)
     started(run, A, B)
     slow = work_for(run, A, 0.0)
     seen = []

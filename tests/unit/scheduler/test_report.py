@@ -12,12 +12,12 @@ from paramserver.scheduler.workers import LEFT
 from paramserver.spec.run import Phase
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import SetBatchSize
-from tests.support.runs import A, B, handled, report, spec, started
-from tests.unit.scheduler.test_lending import bring
+from tests.harness.runs import A, B, handled, report, spec, started
+from tests.unit.scheduler.test_assignment import bring
 
 
 def test_a_worker_that_left_is_told_from_one_that_was_lost() -> None:
-    run = Run(spec(lost_after=60.0), 0.0)
+    run = Run(spec(recovery_timeout=60.0), 0.0)
     started(run, A, B)
     handled(run, report(PeerId("c", 1)), 1.0)
     run.drop(B, LEFT, 2.0)
@@ -56,7 +56,7 @@ def test_the_status_has_the_whole_course_of_a_run() -> None:
 
 
 def test_a_run_trains_on_while_its_solver_makes_weights_and_keeps_its_minibatch() -> None:
-    table = TableSpec(size=10, consistency="bsp", parts=4, combine="solver")
+    table = TableSpec(size=10, consistency="bsp", microbatches=4, combine="solver")
     run = Run(spec(table=table), 0.0)
     started(run, A)
     bring(run, A, 1.0)

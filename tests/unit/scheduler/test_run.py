@@ -13,23 +13,23 @@ from hypothesis import strategies as st
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted
 from paramserver.scheduler import snapshot
-from paramserver.scheduler.clock import BspClock
 from paramserver.scheduler.commands.events import PrimaryLost
 from paramserver.scheduler.commands.instructions import LetPull
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.snapshot import RunState
 from paramserver.scheduler.statistics import Statistics
+from paramserver.scheduler.step import BspStep
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.scheduler import (
     Admit,
     Finished,
     MakeWeights,
-    Parts,
+    Microbatches,
     Range,
     SnapshotAt,
 )
-from tests.support.runs import (
+from tests.harness.runs import (
     A,
     B,
     admitted,
@@ -54,64 +54,68 @@ def test_one_worker_makes_the_weights_and_another_does_when_it_dies() -> None:
     assert work_for(run, B, 0.0) == MakeWeights(0)
 
 
-def test_parts_of_a_clock_are_shared_and_a_lost_workers_are_done_by_others() -> None:
+def test_microbatches_of_a_step_are_shared_and_a_lost_workers_are_done_by_others() -> None:
     run = Run(spec(), 0.0)
     started(run, A, B)
     first = work_for(run, A, 0.0)
     second = work_for(run, B, 0.0)
-    assert first == Parts(clock=0, epoch=0, parts=[(0, 0, 4), (1, 4, 8)], examples=16)
-    assert second == Parts(clock=0, epoch=0, parts=[(2, 8, 12), (3, 12, 16)], examples=16)
-    handled(run, report(A, parts=[(0, 0, 4, 1.0, 1), (0, 1, 4, 1.0, 1)]), 0.0)
+    assert first == Microbatches(step=0, epoch=0, microbatches=[(0, 0, 4), (1, 4, 8)], examples=16)
+    assert second == Microbatches(
+        step=0, epoch=0, microbatches=[(2, 8, 12), (3, 12, 16)], examples=16
+    )
+    handled(run, report(A, microbatches=[(0, 0, 4, 1.0, 1), (0, 1, 4, 1.0, 1)]), 0.0)
     assert work_for(run, A, 0.0) is None
-    handled(run, report(B, parts=[(0, 2, 4, 1.0, 1)]), 0.0)
+    handled(run, report(B, microbatches=[(0, 2, 4, 1.0, 1)]), 0.0)
     run.drop(B, "gone", 0.0)
-    assert work_for(run, A, 0.0) == Parts(clock=0, epoch=0, parts=[(3, 12, 16)], examples=16)
-    handled(run, report(A, parts=[(0, 3, 4, 1.0, 1)]), 0.0)
-    assert run.clock.number == 1
+    assert work_for(run, A, 0.0) == Microbatches(
+        step=0, epoch=0, microbatches=[(3, 12, 16)], examples=16
+    )
+    handled(run, report(A, microbatches=[(0, 3, 4, 1.0, 1)]), 0.0)
+    assert run.step.number == 1
     assert run.statistics.examples == 16
     with pytest.raises(Evicted, match="gone"):
         handled(run, report(B), 0.0)
 
 
 def test_a_snapshot_is_not_awaited_once_a_later_request_took_its_place() -> None:
-    run = Run(spec(parts=1), 0.0)
+    run = Run(spec(microbatches=1), 0.0)
     started(run, A)
-    clock = run.request_snapshot(1)
+    step = run.request_snapshot(1)
     later = run.request_snapshot(2)
-    assert run.snapshot_at(clock) is None
+    assert run.snapshot_at(step) is None
     handled(run, report(A, **done(work_for(run, A, 0.0))), 0.0)
-    assert run.snapshot_at(clock) == SnapshotAt(clock=clock, state=None, over=True)
+    assert run.snapshot_at(step) == SnapshotAt(step=step, state=None, over=True)
     assert run.snapshot_at(later) is None
 
 
 def test_a_newcomer_takes_no_work_from_a_worker_that_has_too_little_for_two() -> None:
-    run = Run(spec(parts=1), 0.0)
+    run = Run(spec(microbatches=1), 0.0)
     started(run, B)
     work = work_for(run, B, 0.0)
-    assert isinstance(work, Parts)
+    assert isinstance(work, Microbatches)
     handled(run, report(A), 0.0)
     handled(run, report(B, **done(work)), 0.0)
     assert work_for(run, A, 0.0) is None
-    assert isinstance(work_for(run, B, 0.0), Parts)
+    assert isinstance(work_for(run, B, 0.0), Microbatches)
 
 
-def test_the_last_clock_of_an_epoch_has_fewer_local_steps_and_not_smaller_ones() -> None:
-    run = Run(spec(period=5, parts=2), 0.0)
+def test_the_last_step_of_an_epoch_has_fewer_local_steps_and_not_smaller_ones() -> None:
+    run = Run(spec(local_steps=5, microbatches=2), 0.0)
     started(run, A)
     seen = []
     for _ in range(4):
         work = work_for(run, A, 0.0)
-        assert isinstance(work, Parts)
+        assert isinstance(work, Microbatches)
         seen.append((work.examples, work.steps))
         handled(run, report(A, **done(work)), 0.0)
     assert seen == [(80, 5), (20, 2)] * 2
 
 
 def test_a_lease_is_lent_again_only_when_every_primary_refuses_its_worker() -> None:
-    run = Run(spec("asp", parts=1), 0.0)
+    run = Run(spec("asp", microbatches=1), 0.0)
     started(run, A, B)
     mine = work_for(run, A, 0.0)
-    assert mine == Range(lease=1, epoch=0, start=0, stop=16, batch_size=16, clock=0)
+    assert mine == Range(lease=1, epoch=0, start=0, stop=16, batch_size=16, step=0)
     run.drop(A, "gone", 0.0)
     assert run.leases.withheld == [A]
     other = work_for(run, B, 0.0)
@@ -126,7 +130,7 @@ def test_a_lease_is_lent_again_only_when_every_primary_refuses_its_worker() -> N
 
 
 def test_a_push_that_no_primary_took_is_not_counted_as_repeated() -> None:
-    run = Run(spec("asp", parts=1), 0.0)
+    run = Run(spec("asp", microbatches=1), 0.0)
     started(run, A, B)
     work_for(run, A, 0.0)
     run.drop(A, "gone", 0.0)
@@ -135,7 +139,7 @@ def test_a_push_that_no_primary_took_is_not_counted_as_repeated() -> None:
 
 
 def test_ssp_admits_within_the_bound_and_does_not_wait_for_workers_without_a_lease() -> None:
-    run = Run(spec("ssp", parts=1, staleness=2), 0.0)
+    run = Run(spec("ssp", microbatches=1, staleness=2), 0.0)
     started(run, A, B)
     fast = work_for(run, A, 0.0)
     slow = work_for(run, B, 0.0)
@@ -151,8 +155,8 @@ def test_ssp_admits_within_the_bound_and_does_not_wait_for_workers_without_a_lea
     assert run.statistics.staleness.max == 2
 
 
-def test_a_silent_worker_is_dropped_before_the_deadline_and_a_disconnected_one_sooner() -> None:
-    run = Run(spec(deadline=10.0), 0.0)
+def test_a_silent_worker_is_dropped_before_the_timeout_and_a_disconnected_one_sooner() -> None:
+    run = Run(spec(timeout=10.0), 0.0)
     started(run, A, B)
     run.workers.hear(A, 5.0)
     assert dropped(run, 8.0) == []
@@ -164,7 +168,7 @@ def test_a_silent_worker_is_dropped_before_the_deadline_and_a_disconnected_one_s
 
 
 def test_a_worker_heard_of_after_its_connection_broke_is_kept() -> None:
-    run = Run(spec(deadline=60.0), 0.0)
+    run = Run(spec(timeout=60.0), 0.0)
     started(run, A)
     run.workers.connection_lost(A, 1.0)
     run.workers.hear(A, 8.0)
@@ -172,7 +176,7 @@ def test_a_worker_heard_of_after_its_connection_broke_is_kept() -> None:
 
 
 def test_a_run_without_workers_fails_after_a_while() -> None:
-    run = Run(spec(lost_after=60.0), 0.0)
+    run = Run(spec(recovery_timeout=60.0), 0.0)
     assert dropped(run, 60.0) == []
     assert not run.finished
     dropped(run, 60.1)
@@ -225,7 +229,7 @@ def test_a_worker_with_other_data_is_dropped_and_without_another_the_run_fails()
 
 
 def test_a_report_sent_again_counts_once() -> None:
-    run = Run(spec("asp", parts=1), 0.0)
+    run = Run(spec("asp", microbatches=1), 0.0)
     started(run, A)
     work = work_for(run, A, 0.0)
     assert isinstance(work, Range)
@@ -240,7 +244,7 @@ def test_a_report_sent_again_counts_once() -> None:
 
 
 def test_a_stopped_run_finishes_what_is_under_way() -> None:
-    run = Run(spec("asp", parts=1), 0.0)
+    run = Run(spec("asp", microbatches=1), 0.0)
     started(run, A)
     work = work_for(run, A, 0.0)
     assert isinstance(work, Range)
@@ -258,13 +262,13 @@ def test_a_stopped_run_finishes_what_is_under_way() -> None:
     st.sampled_from([1, 3]),
 )
 def test_every_example_is_counted_once_whichever_workers_die(
-    seed: int, consistency: str, validation: int, period: int
+    seed: int, consistency: str, validation: int, local_steps: int
 ) -> None:
     """Workers join, work, repeat their reports and die, all of it resumes; the sums stay exact."""
     chance = random.Random(seed)
-    parts = 4 if consistency == "bsp" else 1
-    more = {"validation_examples": validation, "period": period}
-    run = Run(spec(consistency, parts=parts, **more), 0.0)
+    microbatches = 4 if consistency == "bsp" else 1
+    more = {"validation_examples": validation, "local_steps": local_steps}
+    run = Run(spec(consistency, microbatches=microbatches, **more), 0.0)
     alive: list[PeerId] = []
     held: dict[PeerId, Any] = {}
     trained: set[tuple[int, int]] = set()
@@ -300,9 +304,11 @@ def test_every_example_is_counted_once_whichever_workers_die(
         work = held.get(who) or work_for(run, who, 0.0)
         held.pop(who, None)
         said = done(work)
-        if isinstance(work, Parts):
-            some = chance.sample(work.parts, chance.randint(1, len(work.parts)))
-            said["parts"] = [(work.clock, part, b - a, 1.0, 1) for part, a, b in some]
+        if isinstance(work, Microbatches):
+            some = chance.sample(work.microbatches, chance.randint(1, len(work.microbatches)))
+            said["microbatches"] = [
+                (work.step, microbatch, b - a, 1.0, 1) for microbatch, a, b in some
+            ]
         elif isinstance(work, Range):
             stop = min(work.start + work.batch_size, work.stop)
             trained.update((work.epoch, position) for position in range(work.start, stop))
@@ -323,7 +329,7 @@ def test_every_example_is_counted_once_whichever_workers_die(
 
 
 def test_a_report_after_the_end_begins_no_validation() -> None:
-    run = Run(spec("asp", parts=1, examples=16, validation_examples=30), 0.0)
+    run = Run(spec("asp", microbatches=1, examples=16, validation_examples=30), 0.0)
     started(run, A)
     work = work_for(run, A, 0.0)
     run.fail("no shard is left", 1, 0.0)
@@ -340,34 +346,36 @@ def test_a_run_that_failed_while_it_stopped_stays_failed_when_its_workers_leave(
     assert (run.status, run.error) == ("failed", "no shard is left")
 
 
-def test_a_part_that_may_have_died_with_its_primary_before_its_report_is_done_again() -> None:
+def test_a_microbatch_that_may_have_died_with_its_primary_before_its_report_is_done_again() -> None:
     run = Run(spec(), 0.0)
     started(run, A)
     mine = work_for(run, A, 0.0)
-    assert isinstance(mine, Parts)
+    assert isinstance(mine, Microbatches)
     handled(run, PrimaryLost(7), 0.0)
-    parts = [(0, part, stop - start, 1.0, 1) for part, start, stop in mine.parts]
-    handled(run, report(A, parts=parts, epoch=6), 0.0)
+    microbatches = [
+        (0, microbatch, stop - start, 1.0, 1) for microbatch, start, stop in mine.microbatches
+    ]
+    handled(run, report(A, microbatches=microbatches, chain_version=6), 0.0)
     assert work_for(run, A, 0.0) == mine
-    handled(run, report(A, parts=parts, epoch=7), 0.0)
-    assert run.clock.number == 1
+    handled(run, report(A, microbatches=microbatches, chain_version=7), 0.0)
+    assert run.step.number == 1
 
 
 def test_ssp_admits_to_chains_that_have_all_pushes_which_count() -> None:
-    run = Run(spec("ssp", parts=1), 0.0)
+    run = Run(spec("ssp", microbatches=1), 0.0)
     started(run, A, B)
     lease = work_for(run, A, 0.0)
     assert isinstance(lease, Range)
-    handled(run, report(A, ranges=[(lease.lease, 16, 16, 1.0, 1)], epoch=7), 0.0)
-    handled(run, report(B, epoch=3), 0.0)
+    handled(run, report(A, ranges=[(lease.lease, 16, 16, 1.0, 1)], chain_version=7), 0.0)
+    handled(run, report(B, chain_version=3), 0.0)
     assert LetPull(B, 0, 7) in run.handle(Admit("run", *B, 0), 0.0)
 
 
 def test_an_epoch_ends_by_its_positions_also_without_results() -> None:
     made = spec()  # 100 examples in minibatches of 16
     statistics = Statistics(made, 0.0)
-    clock = BspClock(made, Workers(made, 0.0), statistics)
+    step = BspStep(made, Workers(made, 0.0), statistics)
     for _ in range(7):
-        clock.open(16)
-        clock.close(1.0)
-    assert (statistics.epochs_done, clock.epoch, clock.position) == (1, 1, 0)
+        step.open(16)
+        step.close(1.0)
+    assert (statistics.epochs_done, step.epoch, step.position) == (1, 1, 0)

@@ -43,19 +43,19 @@ from paramserver.wire.messages.scheduler import (
     Kept,
     Leave,
     MakeWeights,
-    Parts,
+    Microbatches,
     Range,
     Solved,
     StopRun,
     Work,
 )
-from tests.support import runs
-from tests.support.runs import done, report, spec
+from tests.harness import runs
+from tests.harness.runs import done, report, spec
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 8, "0797e45ca65e74df4b07081aa1bbeccf5edf6b8f58c81cd29cf75029da4b6d76"
+STATES = 9, "5ce28f52fb292d3f70cdf296551d76551fe035ffefd0ea6be49871e5cce0b914"
 """The protocol, and the SHA-256 of the states that scenarios lead to: a new one changes it, too."""
 
 
@@ -94,7 +94,7 @@ def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
             return Kept("run", run.evaluations.to_keep or 0)
         case ["the", "solver", *words]:
             over, moves = words == ["ends", "the", "run"], words == ["moves", "on"]
-            return Solved("run", run.clock.number, moves, over)
+            return Solved("run", run.step.number, moves, over)
         case ["the", "run", "is", "stopped"]:
             return StopRun("run", "Ctrl-C")
     name, did, *more = words
@@ -109,8 +109,8 @@ def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
             return report(who, wants=True, **done(held.pop(who, None)))
         case "fails:", _:
             return report(who, wants=True, trouble=" ".join(more))
-        case "pulls", ["for", clock]:
-            return Admit("run", *who, int(clock))
+        case "pulls", ["for", step]:
+            return Admit("run", *who, int(step))
         case "is", ["alive"]:
             return Heartbeat("run", *who)
         case "leaves", []:
@@ -131,7 +131,7 @@ def describe(instructions: Iterable[Instruction]) -> Iterable[str]:
             case Assign():
                 yield f"{one.worker.name} {_work(one.work)}"
             case LetPull():
-                yield f"{one.worker.name} may pull; the least clock is {one.least}"
+                yield f"{one.worker.name} may pull; the least step is {one.least}"
             case Drop():
                 yield f"drop {one.worker.name}: {one.refusal}"
             case Refuse():
@@ -144,13 +144,11 @@ def _work(work: Work) -> str:
     match work:
         case MakeWeights():
             return "makes the weights"
-        case Parts():
-            spans = ", ".join(f"{start}-{stop}" for _, start, stop in work.parts)
-            return f"trains {spans} in clock {work.clock}"
+        case Microbatches():
+            spans = ", ".join(f"{start}-{stop}" for _, start, stop in work.microbatches)
+            return f"trains {spans} in step {work.step}"
         case Range():
-            return (
-                f"trains {work.start}-{work.stop} of epoch {work.epoch} from clock {work.clock} on"
-            )
+            return f"trains {work.start}-{work.stop} of epoch {work.epoch} from step {work.step} on"
         case Evaluate():
             return f"evaluates {work.start}-{work.stop} of the {work.split} examples"
         case Finished():

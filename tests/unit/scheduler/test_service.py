@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.base.waiting import end
-from paramserver.cluster.chain import Position, Standing
+from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import Evicted, NotReady
@@ -25,9 +25,9 @@ from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.scheduler import Leave, Noted, Parts, Report
-from tests.support.runs import A, B, report, spec, started
-from tests.support.virtual_time import VirtualLoop, elapse, virtual_loop
+from paramserver.wire.messages.scheduler import Ack, Leave, Microbatches, Report
+from tests.harness.runs import A, B, report, spec, started
+from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
 ME = Identity("cluster", "scheduler", 1)
 D = 10.0
@@ -40,13 +40,13 @@ def scheduler(
     if placed is not None:
         view.offer(placed)
     clock = virtual_loop().time
-    chained = ChainedRun(run, Position(1, Standing.PRIMARY, successor), clock(), lambda: None)
+    chained = ChainedRun(run, Position(1, ReplicaRole.PRIMARY, successor), clock(), lambda: None)
     return SchedulerService(chained, links, view, clock=clock)
 
 
 async def freeze_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
     loop = virtual_loop()
-    service = scheduler(spec(deadline=D))
+    service = scheduler(spec(timeout=D))
     run = service.run
     started(run, A, B)
     for who in (A, B):
@@ -57,7 +57,7 @@ async def freeze_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
     await elapse(0.5)
     assert set(run.workers.active) == {A, B}, "it heard nobody because it was frozen itself"
     service.handle(report(A))
-    service.handle(report(B, parts=[(0, part, 4, 1.0, 1) for part in range(4)]))
+    service.handle(report(B, microbatches=[(0, microbatch, 4, 1.0, 1) for microbatch in range(4)]))
     assert run.statistics.longest_pause > 60.0, "the run paused all the same"
     await elapse(8.5)
     assert not run.workers.active, "a worker that is silent while the scheduler runs is dropped"
@@ -85,11 +85,11 @@ def channel_to(service: SchedulerService) -> OwnChannel:
 
 
 async def lose_a_worker_after_the_run(caplog: pytest.LogCaptureFixture) -> None:
-    service = scheduler(spec(deadline=D))
+    service = scheduler(spec(timeout=D))
     channel = channel_to(service)
     started(service.run, A, B)
     watching = asyncio.create_task(service.watch_workers())
-    await channel.request(report(A), deadline=D, attempt=1)
+    await channel.request(report(A), timeout=D, attempt=1)
     await end(watching)
     await elapse(60.0)
     await channel.close()
@@ -105,33 +105,33 @@ def test_a_worker_that_leaves_after_the_run_is_no_concern_of_its_scheduler(
 
 
 async def answer_workers_that_wait() -> None:
-    service = scheduler(spec(deadline=D))
+    service = scheduler(spec(timeout=D))
     channel = channel_to(service)
 
     def ask(who: PeerId, **done: Any) -> asyncio.Task[Any]:
         asked: Report = report(who, wants=True, **done)
-        return asyncio.create_task(channel.request(asked, deadline=D, attempt=1))
+        return asyncio.create_task(channel.request(asked, timeout=D, attempt=1))
 
     started(service.run, A, B)
     first, second = await ask(A), await ask(B)
-    assert isinstance(first, Parts)
-    assert isinstance(second, Parts)
-    done = [(0, part, 4, 1.0, 1) for part in (0, 1)]
-    waiting = ask(A, parts=done)
+    assert isinstance(first, Microbatches)
+    assert isinstance(second, Microbatches)
+    done = [(0, microbatch, 4, 1.0, 1) for microbatch in (0, 1)]
+    waiting = ask(A, microbatches=done)
     await elapse(D / 5)
-    assert not waiting.done(), "the others have yet to do their parts"
+    assert not waiting.done(), "the others have yet to do their microbatches"
     await elapse(D / 5)
-    assert await waiting == Noted(), "it asks again"
+    assert await waiting == Ack(), "it asks again"
     assert not service.run.idle
 
     before, waiting = ask(A), ask(A)
-    assert await before == Noted(), "its connection broke, and it asked on another"
-    last = ask(B, parts=[(0, part, 4, 1.0, 1) for part in (2, 3)])
-    assert (await last).clock == (await waiting).clock == 1
+    assert await before == Ack(), "its connection broke, and it asked on another"
+    last = ask(B, microbatches=[(0, microbatch, 4, 1.0, 1) for microbatch in (2, 3)])
+    assert (await last).step == (await waiting).step == 1
 
-    waiting = ask(A, parts=[(1, part, 4, 1.0, 1) for part in (0, 1)])
+    waiting = ask(A, microbatches=[(1, microbatch, 4, 1.0, 1) for microbatch in (0, 1)])
     await elapse(0.1)
-    await channel.request(Leave("run", *A), deadline=D, attempt=1)
+    await channel.request(Leave("run", *A), timeout=D, attempt=1)
     with pytest.raises(Evicted, match="told to leave"):
         await waiting
 
@@ -142,11 +142,11 @@ def test_a_worker_that_waits_gets_work_or_is_told_to_ask_again_or_why_it_was_dro
 
 
 async def report_to_a_scheduler_without_its_successor() -> None:
-    service = scheduler(spec(deadline=D), successor=B)
+    service = scheduler(spec(timeout=D), successor=B)
     links = channel_to(service)
     for wants in (True, False):
         with pytest.raises(NotReady, match="other members of run run do not answer"):
-            await links.request(report(A, wants=wants), deadline=D, attempt=1)
+            await links.request(report(A, wants=wants), timeout=D, attempt=1)
 
 
 def test_a_worker_reports_again_what_a_failover_could_forget() -> None:
@@ -155,7 +155,7 @@ def test_a_worker_reports_again_what_a_failover_could_forget() -> None:
 
 
 async def take_some_slices_from_a_primary() -> None:
-    run = spec(table=TableSpec(size=6144, consistency="bsp", parts=2))
+    run = spec(table=TableSpec(size=6144, consistency="bsp", microbatches=2))
     a, b, c = (Member(name=name, incarnation=1, address=f"{name}:1") for name in "abc")
     placed = ClusterMap().with_run(run, [a, b, c], replicas=2)
 
@@ -172,11 +172,13 @@ async def take_some_slices_from_a_primary() -> None:
     serving = {chain.members[0] for chain in another_is_silent.chains_of(run.table_name)}
     assert serving == {a, b}, "one slice has no other copy than that of `a`"
     service.follow(another_is_silent)
-    epoch = another_is_silent.tables[run.table_name].epoch
-    assert service.run.clock.kept_since == epoch, "`a` may have had parts of its other slices"
+    chain_version = another_is_silent.tables[run.table_name].chain_version
+    assert service.run.step.kept_since == chain_version, (
+        "`a` may have had microbatches of its other slices"
+    )
 
 
-def test_parts_are_done_again_if_a_primary_loses_some_of_its_slices() -> None:
+def test_microbatches_are_done_again_if_a_primary_loses_some_of_its_slices() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(take_some_slices_from_a_primary())
 
@@ -187,6 +189,6 @@ async def test_an_answer_to_an_earlier_command_is_not_for_the_next_request() -> 
         waiting.ask(A, lambda told: None, lambda: None, seconds=5.0, command=7)
     )
     await asyncio.sleep(0)
-    waiting.answer(A, "may pull for the clock before", 6)
+    waiting.answer(A, "may pull for the step before", 6)
     waiting.answer(A, "may pull", 7)
     assert await asked == "may pull"

@@ -8,25 +8,25 @@ from statistics import median
 
 import pytest
 
-from nodes.driver.plan import PARTS_OF_PASS
+from nodes.driver.plan import MICROBATCHES_OF_PASS
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import CHECKS_PER_DEADLINE
+from paramserver.base.timing import CHECKS_PER_TIMEOUT
 from paramserver.scheduler.commands.events import Event, Tick
 from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import Phase
 from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.scheduler import Heartbeat, Parts, Solved
-from tests.support.runs import done, handled, report, spec
+from paramserver.wire.messages.scheduler import Heartbeat, Microbatches, Solved
+from tests.harness.runs import done, handled, report, spec
 
 D = 10.0
 
 
-def passes(*workers: float, parts: int) -> list[float]:
-    """Return the seconds of 12 passes, with workers that take so many seconds for all parts each."""
-    table = TableSpec(size=10, consistency="bsp", parts=parts, combine="solver")
+def passes(*workers: float, microbatches: int) -> list[float]:
+    """Return the seconds of 12 passes, with workers that take so many seconds for all microbatches each."""
+    table = TableSpec(size=10, consistency="bsp", microbatches=microbatches, combine="solver")
     whole = {"examples": 960, "batch_size": 960, "test_examples": 0, "epochs": 99}
-    run = Run(spec(table=table, deadline=D, **whole), 0.0)
+    run = Run(spec(table=table, timeout=D, **whole), 0.0)
     speeds = {PeerId(f"worker-{number}", 1): each for number, each in enumerate(workers)}
     order, ends = count(), [0.0]
     events: list[tuple[float, int, Event]] = [(0.0, next(order), Tick())]
@@ -36,15 +36,19 @@ def passes(*workers: float, parts: int) -> list[float]:
         now, _, event = heappop(events)
         instructions = handled(run, event, now)
         if isinstance(event, Tick):
-            heappush(events, (now + D / CHECKS_PER_DEADLINE, next(order), event))
+            heappush(events, (now + D / CHECKS_PER_TIMEOUT, next(order), event))
             for who in speeds:
                 handled(run, Heartbeat(run="run", worker=who.name, incarnation=1), now)
         if run.phase is Phase.SOLVE:
             ends.append(now)
-            instructions += handled(run, Solved("run", run.clock.number, False, False), now)
+            instructions += handled(run, Solved("run", run.step.number, False, False), now)
         for one in instructions:
             if isinstance(one, Assign):
-                share = len(one.work.parts) / parts if isinstance(one.work, Parts) else 0.0
+                share = (
+                    len(one.work.microbatches) / microbatches
+                    if isinstance(one.work, Microbatches)
+                    else 0.0
+                )
                 brings = report(one.worker, wants=True, **done(one.work))
                 heappush(events, (now + speeds[one.worker] * share, next(order), brings))
     return [end - begin for begin, end in pairwise(ends)][1:]
@@ -58,8 +62,8 @@ def test_a_worker_that_is_ten_times_slower_costs_a_pass_a_quarter_of_its_time_at
     seconds = [10.0 + number / 100 for number in range(workers - 1)]
     alone = 10.0 / len(seconds)
     seconds.insert(place % workers, 100.0)
-    assert median(passes(*seconds, parts=PARTS_OF_PASS * workers)) < 1.26 * alone
+    assert median(passes(*seconds, microbatches=MICROBATCHES_OF_PASS * workers)) < 1.26 * alone
 
 
 def test_a_worker_that_is_a_little_slower_is_waited_for() -> None:
-    assert median(passes(6.0, 6.0, 6.0, 7.0, parts=12)) == pytest.approx(7.0 / 4)
+    assert median(passes(6.0, 6.0, 6.0, 7.0, microbatches=12)) == pytest.approx(7.0 / 4)

@@ -13,21 +13,21 @@ ME = PeerId("me", 1)
 
 @given(st.integers(0, 1000), st.integers(0, 20), st.lists(st.integers(0, 1000)))
 def test_a_worker_is_admitted_within_the_bound_of_every_active_one(
-    clock: int, staleness: int, active: list[int]
+    step: int, staleness: int, active: list[int]
 ) -> None:
     bound = StalenessBound(staleness)
     for other in active:
         bound.enter(other)
-    assert bound.admits(clock) == (clock - min(active, default=clock) <= staleness)
+    assert bound.admits(step) == (step - min(active, default=step) <= staleness)
 
 
 def test_a_worker_that_waits_goes_on_once_the_slowest_is_near_enough() -> None:
     bound = StalenessBound(2)
     bound.enter(0)
     bound.wait(ME, 4)
-    for clock in (0, 1):
+    for step in (0, 1):
         assert list(bound.release()) == []
-        bound.leave(clock)
-        bound.enter(clock + 1)
+        bound.leave(step)
+        bound.enter(step + 1)
     assert list(bound.release()) == [(ME, 4)]
     assert list(bound.release()) == []

@@ -7,10 +7,10 @@ import json
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.scheduler.state import MOST_EVENTS, MOST_POINTS, Curve, Journal, Tally
+from paramserver.scheduler.state import MAX_EVENTS, MAX_POINTS, Curve, Journal, Tally
 
 
-@given(st.integers(0, 20 * MOST_POINTS), st.integers(0, 20 * MOST_POINTS))
+@given(st.integers(0, 20 * MAX_POINTS), st.integers(0, 20 * MAX_POINTS))
 def test_a_curve_holds_every_result_in_few_points(results: int, saved_at: int) -> None:
     curve = Curve()
     for number in range(1, results + 1):
@@ -18,8 +18,8 @@ def test_a_curve_holds_every_result_in_few_points(results: int, saved_at: int) -
         if number == saved_at:
             curve = Curve.load(json.loads(json.dumps(curve.save())))
     points = curve.points
-    assert len(points) <= MOST_POINTS
-    assert len(points) >= min(results, MOST_POINTS // 2)
+    assert len(points) <= MAX_POINTS
+    assert len(points) >= min(results, MAX_POINTS // 2)
     assert sum(point.tally.loss for point in points) == results * (results + 1) / 2
     assert all(point.tally.examples == 10 * curve.every for point in points[:-1])
     columns = curve.dump()
@@ -30,18 +30,18 @@ def test_a_curve_holds_every_result_in_few_points(results: int, saved_at: int) -
 
 def test_a_curve_point_is_the_mean_over_its_examples() -> None:
     curve = Curve()
-    for number in range(MOST_POINTS + 1):
+    for number in range(MAX_POINTS + 1):
         curve.add(Tally(30 if number % 2 else 10, 40.0 * (number % 2), 10), number, 0.1)
     columns = curve.dump()
-    assert columns["loss"] == [1.0] * (MOST_POINTS // 2) + [0.0]
-    assert columns["accuracy"] == [0.5] * (MOST_POINTS // 2) + [1.0]
+    assert columns["loss"] == [1.0] * (MAX_POINTS // 2) + [0.0]
+    assert columns["accuracy"] == [0.5] * (MAX_POINTS // 2) + [1.0]
 
 
 def test_the_journal_keeps_the_latest_events_with_their_times() -> None:
     journal = Journal(100.0)
-    for number in range(MOST_EVENTS + 5):
+    for number in range(MAX_EVENTS + 5):
         journal.note(f"event {number}", 100.0 + number)
     events = journal.dump()
-    assert len(events) == MOST_EVENTS
+    assert len(events) == MAX_EVENTS
     assert events[0] == {"at": 5.0, "text": "event 5"}
-    assert events[-1]["text"] == f"event {MOST_EVENTS + 4}"
+    assert events[-1]["text"] == f"event {MAX_EVENTS + 4}"

@@ -11,10 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kernels import optimizer
-from kernels.errors import DeviceError, NoMemory
-from kernels.open import open_optimizers
-from kernels.optimizer import OptimizerRunner, Update
 from paramserver.errors import (
     ConnectionLost,
     OutOfMemory,
@@ -29,7 +25,11 @@ from paramserver.shard.memory import reserve
 from paramserver.shard.service import Shard
 from paramserver.spec.table import Optimizer
 from paramserver.wire.messages.shard import Capture, SliceRef
-from tests.support.shard import SIZE, A, Bench
+from paramserver_kernels import optimizer
+from paramserver_kernels.errors import DeviceError, NoMemory
+from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.optimizer import OptimizerRunner, Update
+from tests.harness.shard import SIZE, A, Bench
 
 
 @contextlib.asynccontextmanager
@@ -103,7 +103,7 @@ async def test_an_error_of_the_device_ends_the_applier_and_who_waits_for_it(
 
 
 def with_shortages(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
-    """Have what a clock needs while it is summed and closed not be there if the list holds True."""
+    """Have what a step needs while it is summed and closed not be there if the list holds True."""
     short = [False]
 
     def instead(real: Callable[..., Any], error: Exception) -> Callable[..., Any]:
@@ -121,25 +121,25 @@ def with_shortages(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
 
 @pytest.mark.parametrize("combine", ["update", "mean"])
-async def test_a_clock_waits_for_memory_and_other_tables_do_not(
+async def test_a_step_waits_for_memory_and_other_tables_do_not(
     combine: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     short = with_shortages(monkeypatch)
     kind = Optimizer(name="adam" if combine == "update" else "sgd")
-    starved, fed = (Bench(clocks=2, optimizer=kind, combine=combine) for _ in range(2))
+    starved, fed = (Bench(steps=2, optimizer=kind, combine=combine) for _ in range(2))
     other = Bench()
     async with working() as applier:
         for number in range(4):
-            clock, part = divmod(number, 2)
+            step, microbatch = divmod(number, 2)
             value = np.full(SIZE, 1e12 * (number + 1), np.float32)  # so large that state is copied
-            fed.finish(fed.stage(clock, part, value))
-            push = starved.stage(clock, part, value)
-            short[0] = part == 1
+            fed.finish(fed.stage(step, microbatch, value))
+            push = starved.stage(step, microbatch, value)
+            short[0] = microbatch == 1
             closing = applier.submit(push)
             if short[0]:
                 copying = CopyWork(starved.table, starved.slices, None)
                 copied = applier.submit(copying)
-                await applier.submit(other.push(A, clock, 1.0))
+                await applier.submit(other.push(A, step, 1.0))
                 assert not closing.done()
                 assert not copied.done()
                 short[0] = False
@@ -148,7 +148,7 @@ async def test_a_clock_waits_for_memory_and_other_tables_do_not(
                 assert (copy.arrays[0] == starved.weights()[: copy.arrays[0].size]).all()
             await closing
     assert starved.table.stopped is None
-    assert starved.slices[0].clock == 2
+    assert starved.slices[0].step == 2
     assert (starved.weights() == fed.weights()).all()
     assert caplog.text.count("table 't' waits for memory") == 2
 
@@ -162,7 +162,7 @@ async def test_a_table_that_is_dropped_waits_for_memory_no_more(
         lambda bench: bench.store.drop("t"),
         lambda bench: bench.hold(bench.table.spec, attempt=2),
     ):
-        bench = Bench(clocks=1, optimizer=Optimizer(name="adam"))
+        bench = Bench(steps=1, optimizer=Optimizer(name="adam"))
         released = asyncio.Event()
         async with working() as applier:
             push = bench.stage(0, 0, np.full(SIZE, 1e12, np.float32))
@@ -177,17 +177,17 @@ async def test_a_table_that_is_dropped_waits_for_memory_no_more(
             assert released.is_set()
 
 
-async def test_a_capture_behind_a_clock_that_lacks_memory_ends_in_time(
+async def test_a_capture_behind_a_step_that_lacks_memory_ends_in_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     short = with_shortages(monkeypatch)
     short[0] = True
-    bench = Bench(clocks=1, optimizer=Optimizer(name="adam"))
+    bench = Bench(steps=1, optimizer=Optimizer(name="adam"))
     async with working() as applier:
         closing = applier.submit(bench.stage(0, 0, np.full(SIZE, 1e12, np.float32)))
         shard = Shard(A, applier, bench.store, wait=0.05)
         message = Capture(
-            table="t", slices=[SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)], clock=None
+            table="t", slices=[SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)], step=None
         )
         request: Any = SimpleNamespace(message=message, attempt=1)
         async with asyncio.timeout(10.0):
@@ -244,7 +244,7 @@ async def test_memory_is_released_though_nothing_waits_for_the_work() -> None:
 
 
 async def test_optimizers_of_the_past_are_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(appliers, "MOST_RUNNERS", 3)
+    monkeypatch.setattr(appliers, "MAX_RUNNERS", 3)
     async with working() as applier:
         for number in range(10):
             bench = Bench(optimizer=Optimizer(name="momentum", momentum=number / 10))

@@ -14,7 +14,7 @@ from paramserver.shard.computing import ComputeWork
 from paramserver.shard.vectors import MOST
 from paramserver.wire.messages.shard import SliceRef
 from paramserver.wire.messages.vectors import Compute, Made, Pair, Term
-from tests.support.shard import SIZE, Bench, Memory
+from tests.harness.shard import SIZE, Bench, Memory
 
 ONES = np.ones(SIZE, np.float32)
 
@@ -141,15 +141,15 @@ def test_a_dot_product_depends_on_the_vectors_alone(rng: np.random.Generator) ->
     assert sum(dots[0] for dots in found[0].dots) == pytest.approx(a.astype(float) @ b, rel=1e-12)
 
 
-def test_parts_that_come_again_after_a_failover_do_not_count_for_the_next_clock() -> None:
-    first, second = Bench(clocks=2, combine="solver"), Bench(clocks=2, combine="solver")
-    first.finish(*(first.stage(0, part, ONES) for part in range(2)))
+def test_microbatches_that_come_again_after_a_failover_do_not_count_for_the_next_step() -> None:
+    first, second = Bench(steps=2, combine="solver"), Bench(steps=2, combine="solver")
+    first.finish(*(first.stage(0, microbatch, ONES) for microbatch in range(2)))
     for old, new in zip(first.slices, second.slices, strict=True):
         new.vectors = old.vectors  # as of a backup that takes over
     second.finish(second.stage(0, 1, 100 * ONES))
     do(second, ask(second, 1, (0, {1: 1.0})))
     assert (second.weights() == 2).all()
-    second.finish(*(second.stage(1, part, ONES) for part in range(2)))
+    second.finish(*(second.stage(1, microbatch, ONES) for microbatch in range(2)))
     assert (vector(second, 1) == 2).all()
 
 
@@ -170,16 +170,16 @@ def test_a_request_that_no_client_of_ours_sends_is_refused() -> None:
         assert isinstance(error, NonFinite)
 
 
-def test_a_solver_gets_the_gradient_of_a_clock_once_it_has_closed_and_makes_the_next() -> None:
-    bench = Bench(clocks=2, combine="solver")
-    for clock in range(2):
-        made = 2 + clock
-        step = (made, {1: -0.5, 0: 1.0}), (0, {made: 1.0})
-        bench.finish(bench.stage(clock, 0, ONES))
-        with pytest.raises(NotReady, match=f"clock {clock} of slice t/0 has yet to close"):
-            ask(bench, 1 + clock, *step).begin()
-        bench.finish(bench.stage(clock, 1, 3 * ONES))
-        assert bench.stage(clock, 1, ONES).repeats == 3
-        do(bench, ask(bench, 1 + clock, *step))
-        assert (bench.weights() == -2 * (clock + 1)).all()
-        assert [held.clock for held in bench.slices] == [clock + 1] * 3
+def test_a_solver_gets_the_gradient_of_a_step_once_it_has_closed_and_makes_the_next() -> None:
+    bench = Bench(steps=2, combine="solver")
+    for step in range(2):
+        made = 2 + step
+        update = (made, {1: -0.5, 0: 1.0}), (0, {made: 1.0})
+        bench.finish(bench.stage(step, 0, ONES))
+        with pytest.raises(NotReady, match=f"step {step} of slice t/0 has yet to close"):
+            ask(bench, 1 + step, *update).begin()
+        bench.finish(bench.stage(step, 1, 3 * ONES))
+        assert bench.stage(step, 1, ONES).repeats == 3
+        do(bench, ask(bench, 1 + step, *update))
+        assert (bench.weights() == -2 * (step + 1)).all()
+        assert [held.step for held in bench.slices] == [step + 1] * 3

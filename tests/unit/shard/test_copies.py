@@ -10,25 +10,25 @@ from paramserver.shard import copies
 from paramserver.shard.copies import CopyWork
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.wire.messages.shard import SliceRef
-from tests.support.shard import SIZE, A, Bench
+from tests.harness.shard import SIZE, A, Bench
 
 
-def test_a_mean_is_captured_as_its_clock_begins() -> None:
-    bench = Bench(clocks=2, combine="mean")
+def test_a_mean_is_captured_as_its_step_begins() -> None:
+    bench = Bench(steps=2, combine="mean")
     work = CopyWork(bench.table, bench.slices, 1)
     assert not work.due
-    for clock in (0, 1):
-        for part in (1, 0):
-            bench.finish(bench.stage(clock, part, np.full(SIZE, clock + 2, np.float32), 50))
+    for step in (0, 1):
+        for microbatch in (1, 0):
+            bench.finish(bench.stage(step, microbatch, np.full(SIZE, step + 2, np.float32), 50))
     assert all(copy.done and (copy.arrays[0] == 2).all() for copy in work.copies)
     assert [copy.n for copy in work.copies] == [1, 1, 1]
     assert (bench.weights() == 3).all()
-    with pytest.raises(Refused, match="is at clock 2, beyond 1"):
+    with pytest.raises(Refused, match="is at step 2, beyond 1"):
         CopyWork(bench.table, bench.slices, 1)
 
 
 def test_a_copy_that_nobody_waits_for_is_not_made() -> None:
-    bench = Bench(clocks=1)
+    bench = Bench(steps=1)
     work = CopyWork(bench.table, bench.slices, 1)
     made = work.copies
     work.forget()
@@ -36,26 +36,26 @@ def test_a_copy_that_nobody_waits_for_is_not_made() -> None:
     assert not any(copy.done for copy in made)
 
 
-def test_a_table_without_clocks_is_copied_as_it_is() -> None:
+def test_a_table_without_steps_is_copied_as_it_is() -> None:
     bench = Bench(optimizer=Optimizer(name="momentum"))
     bench.finish(bench.push(A, 0, 1.0))
     work = CopyWork(bench.table, bench.slices, None)
     bench.run(work)
-    assert [(copy.n, copy.clock, len(copy.arrays)) for copy in work.copies] == [(1, 0, 2)] * 3
-    with pytest.raises(Refused, match=r"has no clocks \(asp\): ask for it without one"):
+    assert [(copy.n, copy.step, len(copy.arrays)) for copy in work.copies] == [(1, 0, 2)] * 3
+    with pytest.raises(Refused, match=r"has no steps \(asp\): ask for it without one"):
         CopyWork(bench.table, bench.slices, 3)
 
 
 def test_first_weights_are_set_once_and_must_be_finite() -> None:
     bench = Bench()
-    assert copies.initialise(bench.table, bench.slices, np.ones(SIZE, np.float32)) == 0
+    assert copies.initialize(bench.table, bench.slices, np.ones(SIZE, np.float32)) == 0
     other = bench.store.adopt("other", TableSpec(size=2000), 1, [SliceRef(0, 1), SliceRef(1, 1)])
     fresh = bench.store.find(other, [SliceRef(0, 1), SliceRef(1, 1)])
     assert fresh[0].current is None
     bad = np.ones(2000, np.float32)
     bad[-1] = np.nan
     with pytest.raises(NonFinite):
-        copies.initialise(other, fresh, bad)
+        copies.initialize(other, fresh, bad)
     assert fresh[0].current is None, "the slice whose weights were finite has not taken them"
 
 
@@ -67,7 +67,7 @@ def test_a_restored_table_goes_on_as_the_one_copied() -> None:
     bench.run(work)
     values = np.stack([np.concatenate([copy.arrays[i] for copy in work.copies]) for i in range(3)])
     other.hold(bench.table.spec, attempt=2)
-    with pytest.raises(BadMessage, match="several clocks"):
+    with pytest.raises(BadMessage, match="several steps"):
         copies.restore(other.table, other.slices, values, [(2, 0), (2, 0), (2, 1)])
     assert copies.restore(other.table, other.slices, values, [(2, 0)] * 3) == 3
     for one in (bench, other):

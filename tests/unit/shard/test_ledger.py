@@ -72,7 +72,7 @@ def test_an_evicted_incarnation_is_refused_for_good_and_a_later_one_is_not() -> 
 
 
 def test_workers_that_come_and_go_take_no_memory_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledgers, "MOST_WORKERS", 10)
+    monkeypatch.setattr(ledgers, "MAX_WORKERS", 10)
     ledger = Ledger()
     for incarnation in range(1000):
         apply(ledger, PeerId("w", incarnation), 0)
@@ -90,7 +90,7 @@ def test_workers_that_come_and_go_take_no_memory_for_ever(monkeypatch: pytest.Mo
 def test_evicted_workers_stay_out_though_their_names_are_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(ledgers, "MOST_EVICTED", 5)
+    monkeypatch.setattr(ledgers, "MAX_EVICTED", 5)
     ledger = Ledger()
     apply(ledger, PeerId("old", 3), 0)
     for incarnation in range(1000):
@@ -104,7 +104,7 @@ def test_evicted_workers_stay_out_though_their_names_are_forgotten(
 
 
 def test_a_worker_that_pushes_is_not_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledgers, "MOST_WORKERS", 3)
+    monkeypatch.setattr(ledgers, "MAX_WORKERS", 3)
     ledger = Ledger()
     ledger.begin(PeerId("slow", 1), 0, 0, BOTH)
     for sequence in range(20):
@@ -124,8 +124,8 @@ class Pushes(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.most = ledgers.MOST_WORKERS
-        ledgers.MOST_WORKERS = 2
+        self.most = ledgers.MAX_WORKERS
+        ledgers.MAX_WORKERS = 2
         self.ledger = Ledger()
         self.workers: dict[PeerId, int] = {}
         self.late: list[tuple[PeerId, int]] = []
@@ -133,7 +133,7 @@ class Pushes(RuleBasedStateMachine):
         self.applied: dict[tuple[PeerId, int], int] = {}
 
     def teardown(self) -> None:
-        ledgers.MOST_WORKERS = self.most
+        ledgers.MAX_WORKERS = self.most
 
     def arrive(self, worker: PeerId, sequence: int, *, first: bool = False) -> bool:
         """Take a frame; return True if it was refused because its worker may be a forgotten one."""
@@ -146,11 +146,11 @@ class Pushes(RuleBasedStateMachine):
             self.applied[worker, sequence] = self.applied.get((worker, sequence), 0) + 1
         return False
 
-    @rule(name=st.sampled_from("abcdef"), clock=st.integers(-3, 3))
-    def join(self, name: str, clock: int) -> None:
-        """Start a worker, on a machine whose clock is wrong."""
+    @rule(name=st.sampled_from("abcdef"), step=st.integers(-3, 3))
+    def join(self, name: str, step: int) -> None:
+        """Start a worker, on a machine whose step is wrong."""
         older = [worker.incarnation for worker in self.workers if worker.name == name]
-        incarnation = max([10 + clock + len(self.workers), *(one + 1 for one in older)])
+        incarnation = max([10 + step + len(self.workers), *(one + 1 for one in older)])
         self.workers[PeerId(name, incarnation)] = 0
 
     @rule(pick=st.integers(0, 99), lost=st.booleans(), again=st.booleans())

@@ -15,7 +15,7 @@ from paramserver.shard import memory as memories
 from paramserver.shard.copies import CopyWork
 from paramserver.shard.pushes import PushWork
 from paramserver.spec.table import Optimizer
-from tests.support.shard import SIZE, A, Bench, Memory
+from tests.harness.shard import SIZE, A, Bench, Memory
 
 ADAM = Optimizer(name="adam")
 ONE = np.ones(SIZE, np.float32)
@@ -36,7 +36,7 @@ def state_of(bench: Bench) -> Any:
         table.ledger.in_work(A, 0),
         len(table.spares),
         (table.applied, table.repeated, table.stopped),
-        [repr((held, held.parts, held.closed, held._requested)) for held in bench.slices],
+        [repr((held, held.microbatches, held.closed, held._requested)) for held in bench.slices],
         [held.current.array.tobytes() for held in bench.slices if held.current is not None],
     )
 
@@ -69,30 +69,32 @@ def test_a_push(memory: Memory) -> None:
     assert [held.weights.n for held in bench.slices] == [1, 1, 1]
 
 
-def test_the_parts_of_a_clock(memory: Memory) -> None:
-    bench = Bench(clocks=3, optimizer=ADAM)
-    for part, arrays in ((2, 3), (0, 3), (1, 3)):  # copies that wait, sums, new weights
-        taken = fail_at_each(
-            bench, memory, lambda part=part: apply(bench, lambda: bench.stage(0, part, ONE))
-        )
-        assert taken == arrays
-    assert [held.clock for held in bench.slices] == [1, 1, 1]
-
-
-@pytest.mark.parametrize("combine", ["update", "mean"])
-def test_a_clock_of_one_part(memory: Memory, combine: Any) -> None:
-    bench = Bench(clocks=1, combine=combine)
-    fail_at_each(bench, memory, lambda: apply(bench, lambda: bench.stage(0, 0, ONE)))
-    assert [held.clock for held in bench.slices] == [1, 1, 1]
-
-
-def test_a_capture(memory: Memory) -> None:
-    bench = Bench(clocks=1, optimizer=ADAM)
-    for clock in (0, 1):
+def test_the_microbatches_of_a_step(memory: Memory) -> None:
+    bench = Bench(steps=3, optimizer=ADAM)
+    for microbatch, arrays in ((2, 3), (0, 3), (1, 3)):  # copies that wait, sums, new weights
         taken = fail_at_each(
             bench,
             memory,
-            lambda clock=clock: CopyWork(bench.table, bench.slices, clock),
+            lambda microbatch=microbatch: apply(bench, lambda: bench.stage(0, microbatch, ONE)),
+        )
+        assert taken == arrays
+    assert [held.step for held in bench.slices] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("combine", ["update", "mean"])
+def test_a_step_of_one_microbatch(memory: Memory, combine: Any) -> None:
+    bench = Bench(steps=1, combine=combine)
+    fail_at_each(bench, memory, lambda: apply(bench, lambda: bench.stage(0, 0, ONE)))
+    assert [held.step for held in bench.slices] == [1, 1, 1]
+
+
+def test_a_capture(memory: Memory) -> None:
+    bench = Bench(steps=1, optimizer=ADAM)
+    for step in (0, 1):
+        taken = fail_at_each(
+            bench,
+            memory,
+            lambda step=step: CopyWork(bench.table, bench.slices, step),
         )
         assert taken == 9
 
@@ -104,7 +106,7 @@ def test_first_weights_and_restored_ones(memory: Memory) -> None:
 
         def give(bench: Bench = bench, restored: bool = restored) -> int:
             if not restored:
-                return copies.initialise(bench.table, bench.slices, ONE)
+                return copies.initialize(bench.table, bench.slices, ONE)
             values = np.stack([ONE] * 3)
             return copies.restore(bench.table, bench.slices, values, [(5, 0)] * 3)
 

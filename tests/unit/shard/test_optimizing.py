@@ -12,7 +12,7 @@ from paramserver.errors import NonFinite
 from paramserver.shard import copies
 from paramserver.shard.copies import CopyWork
 from paramserver.spec.table import Optimizer, OptimizerPhase
-from tests.support.shard import SIZE, A, Bench
+from tests.harness.shard import SIZE, A, Bench
 
 STATE = 1000
 """The boundary lies in the second slice, and the third has no weight."""
@@ -23,26 +23,26 @@ def gradient_of(update: int) -> Floats:
 
 
 def train(bench: Bench, updates: range, examples: int = 1) -> Floats:
-    """Push a gradient for each of ``updates``, in two parts if the table has clocks."""
+    """Push a gradient for each of ``updates``, in two microbatches if the table has steps."""
     for update in updates:
         gradient = gradient_of(update)
         if bench.table.spec.consistency == "bsp":
-            for part in (0, 1):
+            for microbatch in (0, 1):
                 half = gradient / np.float32(2)
-                bench.finish(bench.stage(update, part, half, examples))
+                bench.finish(bench.stage(update, microbatch, half, examples))
         else:
             bench.finish(bench.push(A, update, gradient))
     return bench.weights()
 
 
-@pytest.mark.parametrize("clocks", [0, 2])
+@pytest.mark.parametrize("steps", [0, 2])
 @pytest.mark.parametrize("name", ["sgd", "adam"])
-def test_what_is_pushed_for_the_state_is_subtracted_as_it_is(clocks: int, name: Any) -> None:
+def test_what_is_pushed_for_the_state_is_subtracted_as_it_is(steps: int, name: Any) -> None:
     optimizer = Optimizer(name=name, learning_rate=0.01, weight_decay=0.1, l1=0.1)
-    bench, plain = (Bench(clocks, optimizer, state=state) for state in (STATE, 0))
+    bench, plain = (Bench(steps, optimizer, state=state) for state in (STATE, 0))
     found, weights = train(bench, range(5), 4), train(plain, range(5), 4)
     np.testing.assert_array_equal(found[:-STATE], weights[:-STATE])
-    scale = np.float32(1 / 8 if clocks else 1)
+    scale = np.float32(1 / 8 if steps else 1)
     exact = -scale * sum(gradient_of(update) for update in range(5))
     np.testing.assert_allclose(found[-STATE:], exact[-STATE:], rtol=1e-5, atol=1e-6)
     for held in bench.slices[2:]:
@@ -51,8 +51,10 @@ def test_what_is_pushed_for_the_state_is_subtracted_as_it_is(clocks: int, name: 
 
 def test_a_mean_takes_the_state_like_the_weights() -> None:
     bench = Bench(2, combine="mean", state=STATE)
-    for part, value in enumerate((1, 4)):
-        bench.finish(bench.stage(0, part, np.full(SIZE, value, np.float32), examples=1 + part))
+    for microbatch, value in enumerate((1, 4)):
+        bench.finish(
+            bench.stage(0, microbatch, np.full(SIZE, value, np.float32), examples=1 + microbatch)
+        )
     assert (bench.weights() == 3).all()
 
 
@@ -121,12 +123,12 @@ def test_adagrad_forgets_its_squares_after_so_many_updates() -> None:
     np.testing.assert_allclose(train(bench, range(7)), weights, rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.parametrize("clocks", [0, 2])
-def test_in_a_phase_only_its_spans_change(clocks: int) -> None:
+@pytest.mark.parametrize("steps", [0, 2])
+def test_in_a_phase_only_its_spans_change(steps: int) -> None:
     spans = ((10, 40), (100, SIZE - 300))
     own = {"name": "momentum", "learning_rate": 0.1, "weight_decay": 0.1}
     phase = OptimizerPhase(first=0, learning_rate=0.1, momentum=0.9, learning=spans)
-    some, every = (Bench(clocks, Optimizer(**own, phases=phases)) for phases in ((phase,), ()))
+    some, every = (Bench(steps, Optimizer(**own, phases=phases)) for phases in ((phase,), ()))
     for bench in (some, every):
         for held in bench.slices:
             held.weights.array[:] = 1

@@ -20,11 +20,11 @@ from paramserver.shard.pushes import PushWork
 from paramserver.shard.slice import Slice, Weights
 from paramserver.shard.table import Work
 from paramserver.spec.table import Optimizer
-from tests.support.shard import Bench, Memory
+from tests.harness.shard import Bench, Memory
 
 PLAIN = Optimizer(name="momentum", momentum=0.0, learning_rate=1.0)
 """It takes each gradient from the weights, and has state."""
-PARTS = 4
+MICROBATCHES = 4
 SOME = st.sets(st.integers(0, 2), min_size=1).map(sorted)
 """Slices by their indices."""
 
@@ -35,14 +35,14 @@ class Slices(RuleBasedStateMachine):
     ``sums`` has what each slice must have taken from its weights, ``updates`` in how many updates.
     """
 
-    parts = 0
+    microbatches = 0
 
     def __init__(self) -> None:
         super().__init__()
         self.memory = Memory()
         self.real = memory.aligned
         memory.aligned = self.memory
-        self.bench = Bench(self.parts, PLAIN)
+        self.bench = Bench(self.microbatches, PLAIN)
         self.queue: list[Work] = []
         self.sums, self.updates = [0.0] * 3, [0] * 3
         self.pins: list[tuple[Slice, Weights, bytes]] = []
@@ -87,7 +87,7 @@ class Slices(RuleBasedStateMachine):
         while self.queue:
             self.work(starved=False)
         values = [np.concatenate([one.arrays[i] for one in work.copies]) for i in (0, 1)]
-        self.saved = (np.stack(values), [(one.n, one.clock) for one in work.copies], self.sums[:])
+        self.saved = (np.stack(values), [(one.n, one.step) for one in work.copies], self.sums[:])
         assert [one.n for one in work.copies] == self.updates
 
     @precondition(lambda self: self.saved is not None and not self.queue)
@@ -96,7 +96,7 @@ class Slices(RuleBasedStateMachine):
         """Begin another attempt of the table from the last copies."""
         assert self.saved is not None
         values, versions, sums = self.saved
-        if len({clock for _, clock in versions}) > 1:
+        if len({step for _, step in versions}) > 1:
             return
         attempt = self.bench.table.attempt + 1
         self.bench.hold(self.bench.table.spec, attempt)
@@ -136,8 +136,8 @@ class Slices(RuleBasedStateMachine):
             kept = (held.current, held._previous)
             assert not any(version.pins for version in kept if version is not None)
             arrays = [version.array for version in kept if version is not None]
-            known |= {*map(id, (*arrays, *held.state, held.parts.total))}
-            known |= {id(array) for array, _ in held.parts._waiting.values()}
+            known |= {*map(id, (*arrays, *held.state, held.microbatches.total))}
+            known |= {id(array) for array, _ in held.microbatches._waiting.values()}
         known |= {id(array) for free in table.spares._free.values() for array in free}
         if not {*map(id, self.memory.in_use())} <= known:
             gc.collect()  # an error that was raised may hold some
@@ -233,10 +233,10 @@ class Sequenced(Slices):
         super().end()
 
 
-class Parts(Slices):
-    """Parts of bsp's clocks arrive in any order, at some of the slices, and again."""
+class Microbatches(Slices):
+    """Microbatches of bsp's steps arrive in any order, at some of the slices, and again."""
 
-    parts = PARTS
+    microbatches = MICROBATCHES
 
     def __init__(self) -> None:
         super().__init__()
@@ -244,29 +244,32 @@ class Parts(Slices):
         self.bodies: dict[int, Floats] = {}
 
     def forget(self) -> None:
-        clock = self.bench.table.clock
-        self.seen = {one for one in self.seen if one[0] < clock}
+        step = self.bench.table.step
+        self.seen = {one for one in self.seen if one[0] < step}
 
     @rule(
-        part=st.integers(0, PARTS - 1), ago=st.integers(0, 3), indices=SOME, starved=st.booleans()
+        microbatch=st.integers(0, MICROBATCHES - 1),
+        ago=st.integers(0, 3),
+        indices=SOME,
+        starved=st.booleans(),
     )
-    def push(self, part: int, ago: int, indices: list[int], starved: bool) -> None:
-        """Push a part of the clock that every slice has reached, or of an earlier one."""
-        clock = max(self.bench.table.clock - max(ago - 1, 0), 0)
+    def push(self, microbatch: int, ago: int, indices: list[int], starved: bool) -> None:
+        """Push a microbatch of the step that every slice has reached, or of an earlier one."""
+        step = max(self.bench.table.step - max(ago - 1, 0), 0)
         some = self.some(indices)
-        value = float(PARTS * (clock + part))
+        value = float(MICROBATCHES * (step + microbatch))
         gradient = np.full(sum(held.size for held in some), value, np.float32)
         self.memory.left = 0 if starved else None
         try:
-            push = self.bench.stage(clock, part, gradient, slices=some)
+            push = self.bench.stage(step, microbatch, gradient, slices=some)
         except OutOfMemory:
             return
         finally:
             self.memory.left = None
-        known = {index for index in indices if (clock, part, index) in self.seen}
+        known = {index for index in indices if (step, microbatch, index) in self.seen}
         assert push.repeats == len(known)
         assert {held.index for held, _ in push.new} == {*indices} - known
-        self.seen |= {(clock, part, index) for index in indices}
+        self.seen |= {(step, microbatch, index) for index in indices}
         if push.due:
             self.bodies[id(push)] = gradient
             self.queue.append(push)
@@ -274,27 +277,35 @@ class Parts(Slices):
             gradient.fill(np.nan)  # other requests use its memory by now
 
     def applied(self, push: Any, error: Exception | None) -> None:
-        assert error is None, "the worker was told that the shard holds the part"
+        assert error is None, "the worker was told that the shard holds the microbatch"
         self.bodies.pop(id(push)).fill(np.nan)
         for held, _ in push.new:
-            if held.clock > self.updates[held.index]:
-                clock = self.updates[held.index]
-                assert all((clock, part, held.index) in self.seen for part in range(PARTS))
-                self.sums[held.index] += sum(clock + part for part in range(PARTS))
+            if held.step > self.updates[held.index]:
+                step = self.updates[held.index]
+                assert all(
+                    (step, microbatch, held.index) in self.seen
+                    for microbatch in range(MICROBATCHES)
+                )
+                self.sums[held.index] += sum(
+                    step + microbatch for microbatch in range(MICROBATCHES)
+                )
                 self.updates[held.index] += 1
 
     @invariant()
-    def a_clock_closes_with_its_last_part(self) -> None:
+    def a_step_closes_with_its_last_microbatch(self) -> None:
         if self.queue:
             return
         for held in self.bench.slices:
-            here = sum((held.clock, part, held.index) in self.seen for part in range(PARTS))
-            assert here < PARTS
+            here = sum(
+                (held.step, microbatch, held.index) in self.seen
+                for microbatch in range(MICROBATCHES)
+            )
+            assert here < MICROBATCHES
 
 
 TestSequenced = Sequenced.TestCase
-TestParts = Parts.TestCase
-TestSequenced.settings = TestParts.settings = settings(
+TestMicrobatches = Microbatches.TestCase
+TestSequenced.settings = TestMicrobatches.settings = settings(
     max_examples=50,
     stateful_step_count=30,
     deadline=None,

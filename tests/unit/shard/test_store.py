@@ -8,14 +8,14 @@ from paramserver.errors import BadMessage, Evicted, Moved, UnknownTable
 from paramserver.shard.ledger import Seen
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.shard import SliceRef
-from tests.support.shard import A, Bench
+from tests.harness.shard import A, Bench
 
 
-def test_slices_elsewhere_or_under_another_epoch_are_refused_with_what_is_known() -> None:
+def test_slices_elsewhere_or_under_another_chain_version_are_refused_with_what_is_known() -> None:
     bench = Bench()
-    with pytest.raises(Moved, match="here under chain epoch 7, asked for under 6") as caught:
+    with pytest.raises(Moved, match="here under chain version 7, asked for under 6") as caught:
         bench.store.find(bench.table, [SliceRef(0, 7), SliceRef(1, 6)])
-    assert caught.value.detail == {"table": "t", "index": 1, "epoch": 7}
+    assert caught.value.detail == {"table": "t", "index": 1, "chain_version": 7}
     with pytest.raises(Moved, match="not here"):
         bench.store.find(bench.table, [SliceRef(9, 7)])
     with pytest.raises(UnknownTable, match="'other'"):

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kernels.optimizer import OPTIMIZERS
 from paramserver.base.identity import PeerId
 from paramserver.errors import NonFinite, Refused
 from paramserver.shard.pushes import SequencedPush
 from paramserver.spec.table import Optimizer
-from tests.support.shard import SIZE, A, B, Bench
+from paramserver_kernels.optimizer import OPTIMIZERS
+from tests.harness.shard import SIZE, A, B, Bench
 
 
 def test_a_push_is_applied_once_however_often_it_is_sent() -> None:
@@ -62,11 +62,13 @@ def test_a_push_that_overflows_one_slice_changes_none(name: str) -> None:
     assert [held.weights.n for held in bench.slices] == [3, 3, 3]
 
 
-def test_a_push_of_clocks_is_told_which_call_fits() -> None:
-    with pytest.raises(Refused, match=r"in clocks \(bsp\): push it a part of one, by push_part"):
-        Bench(clocks=1).push(A, 0, 1.0)
+def test_a_push_of_steps_is_told_which_call_fits() -> None:
     with pytest.raises(
-        Refused, match=r"whole updates \(asp\), not parts of a clock: .* by push\(\)"
+        Refused, match=r"in steps \(bsp\): push it a microbatch of one, by push_microbatch"
+    ):
+        Bench(steps=1).push(A, 0, 1.0)
+    with pytest.raises(
+        Refused, match=r"whole updates \(asp\), not microbatches of a step: .* by push\(\)"
     ):
         Bench().stage(0, 0, np.ones(SIZE, np.float32))
 

@@ -6,11 +6,11 @@ import numpy as np
 
 from paramserver.shard.slice import Slice, Weights
 from paramserver.spec.table import Optimizer
-from tests.support.shard import SIZE, A, Bench
+from tests.harness.shard import SIZE, A, Bench
 
 
-def pin(slices: list[Slice], clock: int | None = None) -> list[Weights]:
-    return [held.pin(clock) for held in slices]
+def pin(slices: list[Slice], step: int | None = None) -> list[Weights]:
+    return [held.pin(step) for held in slices]
 
 
 def unpin(slices: list[Slice], pinned: list[Weights]) -> None:
@@ -57,26 +57,26 @@ def test_spare_arrays_do_not_add_up() -> None:
     assert len(bench.table.spares) <= 2 * len(bench.slices)
 
 
-def test_a_clock_that_closed_on_some_slices_only_can_be_computed_again() -> None:
-    """A worker died with its part at one slice: its repeat needs that slice as it was."""
-    bench = Bench(clocks=2)
+def test_a_step_that_closed_on_some_slices_only_can_be_computed_again() -> None:
+    """A worker died with its microbatch at one slice: its repeat needs that slice as it was."""
+    bench = Bench(steps=2)
     one = np.ones(SIZE, np.float32)
 
-    def pinned(clock: int) -> list[tuple[int, float]]:
-        found = pin(bench.slices, clock)
-        seen = [(version.clock, float(version.array[0])) for version in found]
+    def pinned(step: int) -> list[tuple[int, float]]:
+        found = pin(bench.slices, step)
+        seen = [(version.step, float(version.array[0])) for version in found]
         unpin(bench.slices, found)
         return seen
 
-    for clock in range(5):
-        before = -float(clock)
-        bench.finish(bench.stage(clock, 0, one))
+    for step in range(5):
+        before = -float(step)
+        bench.finish(bench.stage(step, 0, one))
         some = bench.slices[:1]
-        bench.finish(bench.stage(clock, 1, one[: some[0].size], slices=some))
-        assert [held.clock for held in bench.slices] == [clock + 1, clock, clock]
-        assert pinned(clock) == [(clock, before)] * 3
-        again = bench.stage(clock, 1, one)
+        bench.finish(bench.stage(step, 1, one[: some[0].size], slices=some))
+        assert [held.step for held in bench.slices] == [step + 1, step, step]
+        assert pinned(step) == [(step, before)] * 3
+        again = bench.stage(step, 1, one)
         assert again.repeats == 1
         bench.finish(again)
-        assert pinned(clock + 1) == [(clock + 1, before - 1)] * 3
+        assert pinned(step + 1) == [(step + 1, before - 1)] * 3
     assert len(bench.table.spares) == 0, "two versions of a slice and no more"

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.solvers.line_search import MOST_TRIALS, SUFFICIENT_DECREASE, LineSearch, Verdict
+from nodes.solvers.line_search import MAX_TRIALS, SUFFICIENT_DECREASE, LineSearch, Verdict
 
 Function = Callable[[float], tuple[float, float]]
 FLATNESS = st.sampled_from([0.1, 0.4, 0.9])
@@ -24,7 +24,7 @@ def searched(function: Function, first: float, flatness: float) -> tuple[LineSea
         assert search.step > 0
         search.take(*function(search.step))
         trials += 1
-        assert trials <= MOST_TRIALS
+        assert trials <= MAX_TRIALS
     return search, trials
 
 
@@ -57,7 +57,7 @@ def test_an_accepted_step_is_lower_and_meets_the_conditions(
     (before, slope), (after, slope_there) = function(0.0), function(search.step)
     assert search.verdict is Verdict.ACCEPTED
     assert after <= before
-    if trials < MOST_TRIALS:
+    if trials < MAX_TRIALS:
         assert abs(slope_there) <= -flatness * slope
         assert after <= before + SUFFICIENT_DECREASE * search.step * slope + 1e-6 * abs(before)
 
@@ -102,4 +102,4 @@ def test_a_trial_that_is_not_finite_shortens_the_step(outside: float) -> None:
 def test_a_slope_without_a_lower_point_ends_the_search() -> None:
     search, trials = searched(lambda x: (x, -1.0 if x == 0 else 1.0), 1.0, 0.9)
     assert search.verdict is Verdict.FAILED
-    assert trials == MOST_TRIALS
+    assert trials == MAX_TRIALS

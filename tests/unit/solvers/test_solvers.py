@@ -40,7 +40,7 @@ def quadratic(condition: float, least: float = 0.0) -> Callable[[Array], tuple[f
     return function
 
 
-async def minimised(
+async def minimized(
     function: Callable[[Array], tuple[float, Array]],
     method: Callable[[int], Method],
     start: Sequence[float] | Array,
@@ -60,10 +60,10 @@ async def minimised(
 
 @fast_methods
 @pytest.mark.parametrize("start", [[-1.2, 1.0], [1.3, 0.7, 0.8, 1.9, 1.2] * 2], ids=["2", "10"])
-async def test_rosenbrock_has_the_minimiser_that_scipy_finds(
+async def test_rosenbrock_has_the_minimizer_that_scipy_finds(
     method: Callable[[int], Method], start: list[float]
 ) -> None:
-    solver, vectors, _ = await minimised(rosenbrock, method, start)
+    solver, vectors, _ = await minimized(rosenbrock, method, start)
     theirs = minimize(rosenbrock, start, jac=True, method="BFGS", options={"gtol": 1e-9})
     np.testing.assert_allclose(vectors.arrays[solver.point.position], theirs.x, atol=1e-6)
 
@@ -72,11 +72,11 @@ async def test_rosenbrock_has_the_minimiser_that_scipy_finds(
     ("name", "condition"),
     [("lbfgs", 1e4), ("conjugate_gradient", 1e4), ("line_gradient_descent", 100)],
 )
-async def test_a_badly_conditioned_quadratic_has_the_minimiser_that_scipy_finds(
+async def test_a_badly_conditioned_quadratic_has_the_minimizer_that_scipy_finds(
     name: str, condition: float
 ) -> None:
     function, start = quadratic(condition), np.zeros(10)
-    solver, vectors, _ = await minimised(function, METHODS[name], start)
+    solver, vectors, _ = await minimized(function, METHODS[name], start)
     theirs = minimize(function, start, jac=True, method="BFGS", options={"gtol": 1e-9})
     np.testing.assert_allclose(vectors.arrays[solver.point.position], theirs.x, atol=1e-6)
     assert solver.stopped is Stop.GRADIENT
@@ -87,7 +87,7 @@ async def test_a_pass_takes_two_requests_and_the_vectors_are_few(
     method: Callable[[int], Method],
 ) -> None:
     limits = Limits(passes=200)
-    solver, vectors, iterations = await minimised(rosenbrock, method, [-1.2, 1.0] * 5, limits)
+    solver, vectors, iterations = await minimized(rosenbrock, method, [-1.2, 1.0] * 5, limits)
     assert len(iterations) > 20
     assert vectors.requests <= 2 * solver.passes
     assert vectors.most <= (2 * 11 + 7 if method is METHODS["lbfgs"] else 8)
@@ -95,7 +95,7 @@ async def test_a_pass_takes_two_requests_and_the_vectors_are_few(
 
 
 async def test_lbfgs_asks_for_new_dot_products_only() -> None:
-    solver, vectors, _ = await minimised(rosenbrock, METHODS["lbfgs"], [-1.2, 1.0] * 5)
+    solver, vectors, _ = await minimized(rosenbrock, METHODS["lbfgs"], [-1.2, 1.0] * 5)
     assert vectors.dots <= (4 * 10 + 7) * solver.passes
 
 
@@ -158,9 +158,9 @@ async def test_a_run_keeps_to_its_passes_and_may_go_on_after_any_of_them(
 async def test_a_start_at_the_minimum_or_out_of_reach_ends_the_run(
     method: Callable[[int], Method],
 ) -> None:
-    solver, _, iterations = await minimised(quadratic(10), method, np.ones(20))
+    solver, _, iterations = await minimized(quadratic(10), method, np.ones(20))
     assert (solver.stopped, iterations) == (Stop.GRADIENT, [])
-    solver, _, iterations = await minimised(lambda x: (math.nan, x), method, [1.0])
+    solver, _, iterations = await minimized(lambda x: (math.nan, x), method, [1.0])
     assert (solver.stopped, iterations) == (Stop.NOT_FINITE, [])
 
 
@@ -172,7 +172,7 @@ async def test_rounding_ends_a_run_that_has_no_other_limit(
         value, slopes = quadratic(10)(x)
         return float(np.float32(1000 + value)), slopes
 
-    solver, vectors, _ = await minimised(
+    solver, vectors, _ = await minimized(
         lifted, method, np.full(20, 3.0), Limits(gradient=0, decrease=-1), np.float32
     )
     assert solver.stopped in (Stop.NO_LOWER_POINT, Stop.GRADIENT)

@@ -84,7 +84,7 @@ def test_a_momentum_that_would_be_ignored_is_refused_unless_it_is_stored() -> No
         ),
         ({"size": 9, "optimizer": {"phases": [{}]}}, "optimizer.phases.0.first: Field required"),
         ({"size": 9, "combine": "mean"}, "a mean needs bsp, not asp"),
-        ({"size": 9, "parts": 3}, "only a clock of bsp has parts"),
+        ({"size": 9, "microbatches": 3}, "only a step of bsp has microbatches"),
         (
             {"size": 9, "combine": "mean", "consistency": "bsp", "optimizer": {"name": "adam"}},
             "a mean is not updated by adam",

@@ -45,11 +45,11 @@ def labelled(**labels: str) -> tuple[tuple[str, str], ...]:
 
 
 def run_snapshot() -> dict[str, Any]:
-    """A real run's snapshot: one of two workers trained a clock, the other was dropped."""
+    """A real run's snapshot: one of two workers trained a step, the other was dropped."""
     table = Run(
         RunSpec(
             name="mnist",
-            table=TableSpec(size=10, consistency="bsp", parts=2),
+            table=TableSpec(size=10, consistency="bsp", microbatches=2),
             examples=64,
             batch_size=32,
             epochs=2,
@@ -59,7 +59,7 @@ def run_snapshot() -> dict[str, Any]:
     one, two = PeerId("peer-0", 1), PeerId("peer-1", 1)
     for who in (one, two):
         table.handle(Report("mnist", who.name, who.incarnation, "numpy", "", True, 1), 0.0)
-    table.handle(Report("mnist", one.name, 1, "numpy", "", True, 2, initialised=True), 0.0)
+    table.handle(Report("mnist", one.name, 1, "numpy", "", True, 2, initialized=True), 0.0)
     table.drop(two, "left", 1.0)
     table.handle(
         Report(
@@ -70,7 +70,7 @@ def run_snapshot() -> dict[str, Any]:
             "",
             True,
             3,
-            parts=[(0, 0, 16, 8.0, 12), (0, 1, 16, 24.0, 4)],
+            microbatches=[(0, 0, 16, 8.0, 12), (0, 1, 16, 24.0, 4)],
             pushes=(0, 1, 0),
         ),
         2.0,
@@ -96,7 +96,7 @@ def document(**other: Any) -> dict[str, Any]:
                     "size": 1000,
                     "slices": 17,
                     "held": 9,
-                    "clock": 12,
+                    "step": 12,
                     "applied": 100,
                     "repeated": 1,
                     "refused": 2,
@@ -172,18 +172,18 @@ def test_the_staleness_of_a_run_is_a_histogram() -> None:
     for value in (0, 0, 1, 3, 63, 64, 100, 127, 128, 500):
         staleness.add(value)
     snapshot = run_snapshot()
-    snapshot["staleness"] = {"mean": staleness.mean, "clocks": staleness.dump()}
+    snapshot["staleness"] = {"mean": staleness.mean, "steps": staleness.dump()}
     found = samples(document(run=snapshot))
 
     def bucket(bound: str) -> float:
         label = labelled(run="mnist", attempt="1", le=bound)
-        return found["paramserver_run_staleness_clocks_bucket", label]
+        return found["paramserver_run_staleness_steps_bucket", label]
 
     counts = {"0.0": 2, "1.0": 3, "2.0": 3, "4.0": 4, "32.0": 4, "63.0": 5, "127.0": 8, "+Inf": 10}
     assert {bound: bucket(bound) for bound in counts} == counts
     attempt = labelled(run="mnist", attempt="1")
-    assert found["paramserver_run_staleness_clocks_count", attempt] == 10
-    assert found["paramserver_run_staleness_clocks_sum", attempt] == 986
+    assert found["paramserver_run_staleness_steps_count", attempt] == 10
+    assert found["paramserver_run_staleness_steps_sum", attempt] == 986
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_the_staleness_of_a_run_is_a_histogram() -> None:
             coordinator={},
             members={"a": None, "b": {"roles": None}},
             map={"serial": None, "tables": {"t": {"size": None, "held": 0}}},
-            run={"run": "mnist", "phase": "initialise", "loss": None, "staleness": None},
+            run={"run": "mnist", "phase": "initialize", "loss": None, "staleness": None},
         ),
     ],
 )

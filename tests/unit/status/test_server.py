@@ -24,8 +24,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.status import server as server_module
-from paramserver.status.server import MOST_VISITS, StatusServer
-from tests.support.visitors import asked, connect, connected, said
+from paramserver.status.server import MAX_VISITS, StatusServer
+from tests.harness.visitors import asked, connect, connected, said
 
 PATHS = ("/", "/status", "/metrics", "/livez", "/readyz", "/events")
 
@@ -293,10 +293,10 @@ async def test_a_failure_is_not_told_to_visitors(
 async def test_a_new_visitor_finds_a_place_and_listeners_keep_theirs(server: StatusServer) -> None:
     listener = await connected(server)
     assert b"200 OK" in await asked(listener, "/events")
-    visitors = [await connected(server) for _ in range(3 * MOST_VISITS)]
+    visitors = [await connected(server) for _ in range(3 * MAX_VISITS)]
     assert b"200 OK" in await asked(visitors[-1], "/livez")
     assert await asked(visitors[0], "/livez") == b"", "the oldest that asked nothing was cut"
-    assert int(repr(server).split()[3]) <= MOST_VISITS
+    assert int(repr(server).split()[3]) <= MAX_VISITS
     async with asyncio.timeout(10):
         assert b"data: " in await asyncio.get_running_loop().sock_recv(listener, 4096)
     for visitor in (listener, *visitors):

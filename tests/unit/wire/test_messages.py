@@ -39,7 +39,7 @@ class Sample:
         Sample("a", [(1, 2)], None),
         Sample("a", [], 2.5, None, ["x"]),
         Welcome(5.0),
-        Failure("Moved", "elsewhere", {"epoch": 3}),
+        Failure("Moved", "elsewhere", {"chain_version": 3}),
         Pull("model", [(1, 2), (3, 4)], None),
         Pulled(True, [(1, 2, 3)]),
     ],

@@ -9,12 +9,12 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from nodes.worker.downpour import Downpour
-from nodes.worker.step import StepResult
-from nodes.worker.weights import Pulling
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.spec.table import Optimizer
+from paramserver.training.task import StepResult
+from paramserver.training.worker.downpour import Downpour
+from paramserver.training.worker.prefetch import WeightPrefetcher
 
 
 class Pulls:
@@ -26,7 +26,7 @@ class Pulls:
         self._fresh = False
         self.front = SimpleNamespace(versions=np.zeros(2))
 
-    async def next(self, clock: int | None, iteration: int) -> None:
+    async def next(self, step: int | None, iteration: int) -> None:
         self.iteration, self.count, self._fresh = iteration, self.count + 1, True
         self.front.versions = self.front.versions + 10
 
@@ -64,7 +64,7 @@ async def test_pulls_and_pushes_have_periods_of_their_own(
 
     pulls: Any = Pulls()
     optimizer = Optimizer(learning_rate=[(0, 1.0), (11, 0.5)])
-    own = Downpour(cast(Pulling, pulls), 4, every, optimizer, accrue)
+    own = Downpour(cast(WeightPrefetcher, pulls), 4, every, optimizer, accrue)
     out = np.empty(1, np.float32)
     for steps in (4, 1, 4):  # the second push is the last one of an epoch
         pieces = [Span(at, at + 8) for at in range(0, 8 * steps, 8)]

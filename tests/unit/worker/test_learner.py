@@ -9,15 +9,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kernels.device.choice import choose
-from kernels.device.discovery import devices, numpy_device
-from kernels.open import Array, Engine, open_engine
-from kernels.opencl.engine import OpenCLEngine
-from kernels.reference.engine import NumpyEngine
 from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
 from nodes.worker.learner import Learner
-from tests.support.float64_engine import exact_learner
+from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.discovery import devices, numpy_device
+from paramserver_kernels.open import Array, Engine, open_engine
+from paramserver_kernels.opencl.engine import OpenCLEngine
+from paramserver_kernels.reference.engine import NumpyEngine
+from tests.harness.float64_engine import exact_learner
 
 STEP = 1e-6
 INPUTS, ROWS = 5, 7
@@ -125,12 +125,12 @@ def test_a_minibatch_is_the_sum_of_its_rows(engine: Engine, rng: np.random.Gener
     which = model("cross_entropy", "tanh")
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)
-    whole, part = np.empty(which.size, np.float32), np.empty(which.size, np.float32)
+    whole, microbatch = np.empty(which.size, np.float32), np.empty(which.size, np.float32)
     result = learner.gradient(weights_of(which, rng), x, y, whole)
     total, loss, correct = np.zeros(which.size), 0.0, 0
     for start, stop in ((0, 1), (1, 5), (5, ROWS)):
-        one = learner.gradient(None, x[start:stop], y[start:stop], part)
-        total += part
+        one = learner.gradient(None, x[start:stop], y[start:stop], microbatch)
+        total += microbatch
         loss += one.loss_sum
         correct += one.correct
     np.testing.assert_allclose(total, whole, atol=1e-5)
@@ -190,7 +190,7 @@ def test_inputs_and_targets_of_different_minibatches_are_refused(
 def test_more_arrays_than_are_mirrored_are_copied(
     engine: Engine, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodes.worker.host_vectors.MOST_MIRRORS", 3)
+    monkeypatch.setattr("nodes.worker.host_vectors.MAX_MIRRORS", 3)
     which = model("cross_entropy", "relu")
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)

@@ -18,7 +18,7 @@ from nodes.data.readers.unpacking import most_unpacked
 from nodes.errors import DataError
 from paramserver.base.files import open_file, size_of
 
-LONGEST_LINE = 64 << 20
+MAX_LINE = 64 << 20
 PIECE = 1 << 20
 """Characters that are read at once; a piece is longer by the rest of its last line."""
 
@@ -94,11 +94,9 @@ def _pieces(path: Path, file: TextIOWrapper, most: int) -> Iterator[str]:
     total = 0
     while piece := file.read(PIECE):
         if not piece.endswith("\n"):
-            rest = file.readline(LONGEST_LINE)
-            if len(rest) == LONGEST_LINE:
-                raise DataError(
-                    f"{path}: a line is over {LONGEST_LINE >> 20} MiB: is this a CSV file?"
-                )
+            rest = file.readline(MAX_LINE)
+            if len(rest) == MAX_LINE:
+                raise DataError(f"{path}: a line is over {MAX_LINE >> 20} MiB: is this a CSV file?")
             piece += rest
         if "\0" in piece:
             raise UnicodeDecodeError(file.encoding, b"\0", 0, 1, "zero bytes")
@@ -120,7 +118,7 @@ def undecodable(path: Path, encoding: str) -> DataError:
         _unpacked(path, raw) as file,
     ):
         for number in itertools.count(1):
-            line = file.readline(LONGEST_LINE)
+            line = file.readline(MAX_LINE)
             try:
                 line.decode(encoding)
             except UnicodeDecodeError as error:

@@ -1,0 +1,130 @@
+"""Operations on whole arrays, whatever their shape: fill, difference, scale and shift, clipping."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from paramserver_kernels.engine.checks import check_same, check_whole
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.errors import KernelError
+from paramserver_kernels.ops.reductions import square_sum
+
+GRAIN = 16384
+"""Elements that are worth a work-item."""
+
+
+def fill(engine: Engine, a: Array, value: float) -> None:
+    """Set every element of `a`."""
+    size = check_whole("fill", a)
+    engine.run(FILL, (a,), (value,), items=size, grain=GRAIN)
+
+
+def difference(engine: Engine, a: Array, b: Array, out: Array, *, factor: float = 1.0) -> None:
+    """Compute `out = (a - b) * factor`; `out` may be `a` or `b`."""
+    size = check_whole("difference", a, b, out)
+    engine.run(DIFFERENCE, (a, b, out), (factor,), items=size, grain=GRAIN)
+
+
+def add_row(engine: Engine, a: Array, row: Array, out: Array) -> None:
+    """Add `row[N]` to every row of a[M,N]; `out` may be `a`."""
+    check_whole("add_row", a, out)
+    rows, columns = a.shape
+    check_same("add_row", (row, (columns,)))
+    grain = max(1, GRAIN // columns)
+    engine.run(ADD_ROW, (a, row, out), (columns,), items=rows, grain=grain)
+
+
+def affine(
+    engine: Engine,
+    x: Array,
+    out: Array,
+    *,
+    scale: float = 1.0,
+    shift: float = 0.0,
+    accumulate: bool = False,
+) -> None:
+    """Compute `out = x * scale + shift`, or with `accumulate` add it to `out`; `out` may be x."""
+    size = check_whole("affine", x, out)
+    engine.run(AFFINE, (x, out), (scale, shift, accumulate), items=size, grain=GRAIN)
+
+
+def clip_value(engine: Engine, a: Array, limit: float) -> None:
+    """Clip every element of `a` to -limit..limit.
+
+    A NaN stays NaN and an infinity becomes NaN, so that the check of finiteness finds them.
+    """
+    size = check_whole("clip_value", a)
+    _check_limit("clip_value", limit)
+    engine.run(CLIP_VALUE, (a,), (limit,), items=size, grain=GRAIN)
+
+
+def clip_norm(engine: Engine, a: Array, limit: float, sums: Array) -> None:
+    """Scale `a` down to an L2 norm of `limit`, if its norm is larger.
+
+    `sums` is from `reductions.workspace`. The squares are summed in float32, in an order that depends
+    on the size alone. If `a` has a NaN or an infinity, it has a NaN afterwards. A norm over 1e19
+    limits is infinite in float32, and `a` becomes zeros.
+    """
+    size = check_whole("clip_norm", a)
+    _check_limit("clip_norm", limit)
+    squares = square_sum(engine, a, sums, factor=1 / limit)
+    engine.run(CLIP_NORM, (a, squares), items=size, grain=GRAIN)
+
+
+def _check_limit(what: str, limit: float) -> None:
+    if not 0 < limit < math.inf:
+        raise KernelError(f"{what}: the limit must be positive and finite, not {limit}")
+
+
+def fill_reference(a: np.ndarray, value: float) -> None:
+    """Set every element of `a`."""
+    a[...] = value
+
+
+def difference_reference(a: np.ndarray, b: np.ndarray, out: np.ndarray, factor: float) -> None:
+    """Write (a - b) * factor to `out`, which may be `a` or `b`."""
+    flat = out.reshape(-1)
+    np.subtract(a.reshape(-1), b.reshape(-1), out=flat)
+    flat *= flat.dtype.type(factor)
+
+
+def add_row_reference(a: np.ndarray, row: np.ndarray, out: np.ndarray, columns: int) -> None:
+    """Add a row to every row."""
+    np.add(a.reshape(-1, columns), row, out=out.reshape(-1, columns))
+
+
+def affine_reference(
+    x: np.ndarray, out: np.ndarray, scale: float, shift: float, accumulate: int
+) -> None:
+    """Write or add x * scale + shift."""
+    found = x.reshape(-1) * x.dtype.type(scale) + x.dtype.type(shift)
+    flat = out.reshape(-1)
+    flat[...] = flat + found if accumulate else found
+
+
+def clip_value_reference(a: np.ndarray, limit: float) -> None:
+    """Clip every element of `a` to -limit..limit; infinities become NaN."""
+    with np.errstate(invalid="ignore"):
+        nothing = a - a  # 0, and NaN for a NaN and for infinities
+    bound = a.dtype.type(limit)
+    np.clip(a, -bound, bound, out=a)
+    a += nothing
+
+
+def clip_norm_reference(a: np.ndarray, squares: np.ndarray) -> None:
+    """Scale `a` down to norm 1 if its square is larger."""
+    (square,) = squares
+    if square > 1:
+        with np.errstate(all="ignore"):
+            a *= a.dtype.type(1) / np.sqrt(square)
+
+
+FILL = Operation("fill", "vectors.cl", 1, (np.float32,), fill_reference)
+DIFFERENCE = Operation("difference", "vectors.cl", 3, (np.float32,), difference_reference)
+ADD_ROW = Operation("add_row", "vectors.cl", 3, (np.int32,), add_row_reference)
+AFFINE = Operation("affine", "vectors.cl", 2, (np.float32, np.float32, np.int32), affine_reference)
+CLIP_VALUE = Operation("clip_value", "vectors.cl", 1, (np.float32,), clip_value_reference)
+CLIP_NORM = Operation("clip_norm", "vectors.cl", 2, (), clip_norm_reference)

@@ -1,0 +1,276 @@
+"""The numpy engine: the references behind the engine's interface."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from paramserver_kernels.engine.checks import (
+    check_convolve,
+    check_convolve_input,
+    check_convolve_weights,
+    check_matmul,
+    check_mirror,
+    check_optimizer,
+    check_pair,
+    check_put,
+    check_view,
+)
+from paramserver_kernels.engine.device_info import DeviceInfo
+from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
+from paramserver_kernels.engine.interface import Array, DeviceOptimizer, Form
+from paramserver_kernels.engine.operation import Operation
+from paramserver_kernels.engine.optimizer import OptimizerSpec, Update, state_count
+from paramserver_kernels.engine.window import Window
+from paramserver_kernels.errors import DeviceError, KernelError
+from paramserver_kernels.reference import products
+from paramserver_kernels.reference.optimizer import ReferenceOptimizer
+
+
+class HostArray:
+    """An array in host memory."""
+
+    __slots__ = ("data", "dtype", "shape", "size")
+
+    def __init__(self, data: np.ndarray) -> None:
+        self.data = data
+        self.shape: tuple[int, ...] = data.shape
+        self.dtype: np.dtype[Any] = data.dtype
+        self.size = data.size
+
+    def view(self, offset: int, shape: tuple[int, ...]) -> "HostArray":
+        """Return a contiguous view that starts `offset` elements in and shares the memory."""
+        count = check_view(self.size, offset, shape)
+        return HostArray(self.data.reshape(-1)[offset : offset + count].reshape(shape))
+
+    def __repr__(self) -> str:
+        return f"HostArray({self.dtype}{list(self.shape)})"
+
+
+class HostMirror:
+    """A mirror of a host array, which is the same array for this engine."""
+
+    def __init__(self, array: HostArray) -> None:
+        self.array = array
+
+    def to_device(self) -> None:
+        """Do nothing: the memory is the same."""
+
+    def to_host(self) -> None:
+        """Do nothing: the memory is the same."""
+
+
+class HostShared:
+    """An array of this engine, whose memory the host uses too."""
+
+    def __init__(self, engine: "NumpyEngine", array: HostArray) -> None:
+        self._engine = engine
+        self.array = array
+        self.host = array.data
+
+    def put(self, values: np.ndarray) -> None:
+        """Copy at once."""
+        check_put(self.array, values)
+        self._engine.only_now()
+        self.host.reshape(-1)[: values.size] = values.reshape(-1)
+
+    def bring(self) -> None:
+        """Do nothing: the memory is the same."""
+        self._engine.only_now()
+
+
+class RecordedOperations:
+    """Recorded operations in their order; each call runs all of them."""
+
+    def __init__(self) -> None:
+        self.operations: list[Callable[[], None]] = []
+
+    def __repr__(self) -> str:
+        return f"<RecordedOperations of {len(self.operations)}>"
+
+    def __call__(self) -> None:
+        """Run all of them."""
+        for operation in self.operations:
+            operation()
+
+
+def _data(array: Array) -> np.ndarray:
+    if not isinstance(array, HostArray):
+        raise KernelError(f"{array!r} belongs to another engine, not to numpy's")
+    return array.data
+
+
+class NumpyEngine:
+    """Run every operation at once with numpy; `wait` only counts.
+
+    Products use numpy's BLAS. It does not promise that a row's result is independent of the number of
+    rows; the OpenCL engine does.
+    """
+
+    def __init__(self, info: DeviceInfo) -> None:
+        self.info = info
+        self.waits = 0
+        self.mirrors = True
+        self._recorded: list[Callable[[], None]] | None = None
+
+    @contextmanager
+    def recording(self) -> Iterator[RecordedOperations]:
+        """Record the context's operations; see `Engine.recording`."""
+        if self._recorded is not None:
+            raise KernelError("another recording is open: close it first")
+        replay = RecordedOperations()
+        self._recorded = replay.operations
+        try:
+            yield replay
+        finally:
+            self._recorded = None
+
+    def _do(self, operation: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run an operation, or record it in an open recording."""
+        if self._recorded is None:
+            operation(*args, **kwargs)
+        else:
+            self._recorded.append(partial(operation, *args, **kwargs))
+
+    def only_now(self) -> None:
+        """Raise KernelError if a recording is open: the caller cannot be recorded."""
+        if self._recorded is not None:
+            raise KernelError(
+                "copies, waits and optimizers cannot be recorded: do them around the replay"
+            )
+
+    def empty(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> HostArray:
+        """Return an uninitialized array in host memory."""
+        try:
+            return HostArray(np.empty(shape, dtype))
+        except (MemoryError, ValueError) as error:
+            raise DeviceError(
+                f"device {self.info} is out of memory ({error}): use a smaller model or minibatch"
+            ) from error
+
+    def mirror(self, host: np.ndarray, *, written: bool = True) -> HostMirror:
+        """Return a mirror of a host array; see `Engine.mirror`."""
+        check_mirror(host, written=written)
+        return HostMirror(HostArray(host))
+
+    def shared(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> HostShared:
+        """Return an array whose memory host and engine share."""
+        return HostShared(self, self.empty(shape, dtype))
+
+    def upload(self, target: Array, host: np.ndarray) -> None:
+        """Copy from `host` at once."""
+        self.only_now()
+        check_pair(target, host)
+        _data(target).reshape(-1)[:] = host.reshape(-1)
+
+    def download(self, source: Array, host: np.ndarray) -> None:
+        """Copy to `host` at once."""
+        self.only_now()
+        check_pair(source, host)
+        host[...] = _data(source).reshape(host.shape)
+
+    def wait(self) -> None:
+        """Count a wait; there is nothing to finish."""
+        self.only_now()
+        self.waits += 1
+
+    def matmul(
+        self,
+        a: Array,
+        b: Array,
+        out: Array,
+        epilogue: Epilogue[Array] = NO_EPILOGUE,
+        *,
+        form: Form = "nn",
+        column_sums: Array | None = None,
+    ) -> None:
+        """Multiply matrices; see `Engine.matmul`."""
+        check_matmul(a, b, out, epilogue, form, column_sums)
+        arrays = (_data(a), _data(b), _data(out))
+        sums = None if column_sums is None else _data(column_sums)
+        self._do(products.matmul, *arrays, epilogue.map(_data), form=form, column_sums=sums)
+
+    def convolve(
+        self,
+        x: Array,
+        weights: Array,
+        out: Array,
+        window: Window,
+        epilogue: Epilogue[Array] = NO_EPILOGUE,
+    ) -> None:
+        """Convolve planes; see `Engine.convolve`."""
+        check_convolve(x, weights, out, window, epilogue)
+        arrays = (_data(x), _data(weights), _data(out))
+        self._do(products.convolve, *arrays, window, epilogue.map(_data))
+
+    def convolve_input(
+        self,
+        delta: Array,
+        weights: Array,
+        out: Array,
+        window: Window,
+        epilogue: Epilogue[Array] = NO_EPILOGUE,
+    ) -> None:
+        """Compute the gradient by the input; see `Engine.convolve_input`."""
+        check_convolve_input(delta, weights, out, window, epilogue)
+        arrays = (_data(delta), _data(weights), _data(out))
+        self._do(products.convolve_input, *arrays, window, epilogue.map(_data))
+
+    def convolve_weights(
+        self,
+        x: Array,
+        delta: Array,
+        out: Array,
+        window: Window,
+        *,
+        filter_sums: Array | None = None,
+    ) -> None:
+        """Compute the gradient by the weights; see `Engine.convolve_weights`."""
+        check_convolve_weights(x, delta, out, window, filter_sums)
+        arrays = (_data(x), _data(delta), _data(out))
+        sums = None if filter_sums is None else _data(filter_sums)
+        self._do(products.convolve_weights, *arrays, window, filter_sums=sums)
+
+    def run(
+        self,
+        operation: Operation,
+        arrays: Sequence[Array | None],
+        numbers: Sequence[float] = (),
+        *,
+        items: int,
+        grain: int = 1,
+    ) -> None:
+        """Call an operation's reference; see `Engine.run`."""
+        if items:
+            data = [None if array is None else _data(array) for array in arrays]
+            self._do(operation.reference, *data, *numbers)
+
+    def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
+        """Return an optimizer over arrays of this engine: its reference."""
+        reference = ReferenceOptimizer(spec)
+        states = state_count(spec.name)
+
+        def apply(
+            weights: Array,
+            out: Array,
+            gradient: Array,
+            state: Sequence[Array],
+            *,
+            scale: float,
+            rate: float,
+            step: int,
+            momentum: float | None = None,
+        ) -> None:
+            self.only_now()
+            check_optimizer(spec.name, states, weights, out, gradient, state)
+            arrays = tuple(_data(array) for array in state)
+            of, to, by = _data(weights), _data(out), _data(gradient)
+            update = Update(of, to, arrays, by, scale, rate, step, momentum=momentum)
+            reference.apply(update)
+
+        return apply
+
+    def close(self) -> None:
+        """Do nothing: numpy holds no device."""

@@ -1,0 +1,146 @@
+"""The outlook of a run: its untrained loss, what its data cannot teach, a rate after divergence."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from nodes.data import Dataset
+from nodes.errors import DataError
+from nodes.inference.tally import cross_entropy
+from nodes.models import Model
+from nodes.models.forward import HostForward
+from nodes.pretraining.config import PretrainConfig
+from paramserver.base.arrays import Floats
+from paramserver.base.wording import counted
+from paramserver.scheduler.early_stopping import exploded, exploded_before
+from paramserver.wire.messages.run_document import RunDocument
+
+ROWS = 64
+"""The training rows that weights are tried on."""
+LARGEST = 1 << 22
+"""The most parameters that are tried: more take seconds."""
+MAX_NAMED = 5
+
+
+def untrained_loss(model: Model, dataset: Dataset, seed: int) -> float | None:
+    """Return a loss that training should come below, None if there is no such number.
+
+    It is the loss of the best constant answer, or of the initial weights if that is greater, as on
+    features that were not standardized.
+    """
+    (head, *others) = model.heads
+    usual = head.loss in ("cross_entropy", "mean_squared")
+    if others or not usual or head.weight * model.positions != 1:
+        return None
+    if dataset.task == "classification":
+        counts = dataset.class_counts()
+        shares = counts[counts > 0] / counts.sum()
+        constant = float(-(shares * np.log(shares)).sum())
+    else:
+        constant = float(dataset.train_y.var(axis=0, dtype=np.float64).mean())
+    if model.size > LARGEST:
+        return constant
+    found = max(constant, try_weights(model, dataset, model.initial_weights(seed)))
+    return found if math.isfinite(found) else None
+
+
+def try_weights(model: Model, dataset: Dataset, weights: Floats) -> float:
+    """Return the loss of weights on some training rows, which lie all over the data."""
+    rows = np.linspace(0, len(dataset.train_x) - 1, min(ROWS, len(dataset.train_x)))
+    x, y = dataset.buffers(len(rows))
+    dataset.batch(rows.astype(np.int64), x, y)
+    with np.errstate(all="ignore"):
+        outputs = HostForward(model, weights)(x)
+        if dataset.task == "classification":
+            return float(cross_entropy(outputs.reshape(y.size, -1), y.reshape(-1)).mean())
+        return float(np.square(outputs - y).mean())
+
+
+def remedy_after_divergence(
+    state: RunDocument, untrained: float | None, pretrain: PretrainConfig
+) -> str:
+    """Return the learning rate for a run that has diverged to go on with, as ``--set`` takes it."""
+    ends = [(end.get("pretraining"), end["loss"]) for end in state["epoch_ends"]]
+    if state["pretraining"] is not None or exploded_before(ends, untrained):
+        return f"pretrain.learning_rate={min(pretrain.learning_rate) / 10:.3g}"
+    return f"train.learning_rate={rate_after_divergence(state, untrained):.3g}"
+
+
+def rate_after_divergence(state: RunDocument, untrained: float | None) -> float:
+    """Return a learning rate for a run that has diverged to go on with, from its last state.
+
+    It is that of the last good epochs if the run diverged at a higher one, else a tenth of the last.
+    """
+    ends = [
+        end
+        for end in state["epoch_ends"]
+        if end.get("pretraining") is None and not exploded(end["loss"], untrained)
+    ]
+    last = float(state["learning_rate"])
+    good = min((float(end["learning_rate"]) for end in ends[-2:]), default=last)
+    return good if good < last else last / 10
+
+
+def check_data(dataset: Dataset, batch_size: int) -> list[str]:
+    """Return a line for each thing about a run's data that may surprise its owner.
+
+    Raises:
+        DataError: every training row has the same answer, so there is nothing to learn.
+    """
+    name, lines = dataset.name, []
+    answer = _only_answer(dataset)
+    if answer is not None:
+        raise DataError(
+            f"{name}: the label is {answer} in every training row, so there is nothing to learn: is "
+            "data.label the right column?"
+        )
+    if dataset.task == "regression":
+        constant = dataset.train_y.min(axis=0) == dataset.train_y.max(axis=0)
+        if constant.any():
+            which = _listed([str(number) for number in np.flatnonzero(constant)])
+            lines.append(f"{name}: target {which} is the same in every training row")
+    elif dataset.schema.positions == 1 and 2 * dataset.outputs > max(len(dataset.train_x), 20):
+        lines.append(
+            f"{name}: the label has {dataset.outputs:,} classes in {len(dataset.train_x):,} training "
+            'rows: if it is a quantity, set data.task = "regression"'
+        )
+    elif len(dataset.test_x) and dataset.schema.positions == 1:
+        rows = dataset.class_counts()
+        tested = np.bincount(dataset.test_y, minlength=dataset.outputs)
+        few = np.flatnonzero((rows > 0) & (tested == 0))
+        if len(few):
+            named = _listed([dataset.schema.labels[code] for code in few])
+            most = counted(int(rows[few].max()), "training row")
+            lines.append(
+                f"{name}: no test row is of class {named} ({most}): the test says nothing about it"
+                if len(few) == 1
+                else f"{name}: no test row is of {len(few):,} classes ({named}; {most} at most): the "
+                "test says nothing about them"
+            )
+    if batch_size > dataset.examples:
+        lines.append(
+            f"train.batch_size = {batch_size} is more than there are training rows "
+            f"({dataset.examples:,}): each epoch is one step on all of them; a smaller one gives more "
+            "steps"
+        )
+    return lines
+
+
+def _only_answer(dataset: Dataset) -> str | None:
+    """Return the answer that all training rows have, None if they differ."""
+    if dataset.task == "classification":
+        there = np.flatnonzero(dataset.class_counts())
+        return dataset.schema.labels[int(there[0])] if len(there) == 1 else None
+    labels, target = dataset.train_y, dataset.schema.target
+    if (labels.min(axis=0) < labels.max(axis=0)).any():
+        return None
+    own = labels[0] if target is None else target.undo(labels[0])
+    return ", ".join(f"{value:g}" for value in own)
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = f" and {len(names) - MAX_NAMED:,} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(names[:MAX_NAMED]) + more

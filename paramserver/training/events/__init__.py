@@ -1,0 +1,1 @@
+"""The typed event stream of a run, and its sinks."""

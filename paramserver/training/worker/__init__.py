@@ -1,0 +1,1 @@
+"""The worker of a run: request work, pull weights, compute, push, report."""

@@ -1,0 +1,291 @@
+"""A whole cluster in one event loop: real sockets and real roles, no processes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from nodes.data import Dataset, load_dataset
+from nodes.driver.driver import Driver
+from nodes.driver.plan import Plan, name_run
+from nodes.driver.sanity_checks import untrained_loss
+from nodes.models.file import MODEL_FILE, unpack
+from nodes.pretraining.plan import Pretraining
+from nodes.recipe.keys import Recipe
+from nodes.worker.compute import ModelCompute
+from nodes.worker.role import WorkerRole
+from nodes.worker.step import Clip, Local
+from paramserver.base.arrays import Floats, aligned
+from paramserver.base.identity import new_identity
+from paramserver.base.spans import Span
+from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConfig
+from paramserver.peer.peer import Peer
+from paramserver.spec.run import RunSpec
+from paramserver.spec.table import optimizer_spec
+from paramserver.training.result import Result
+from paramserver.training.task import Compute, Share
+from paramserver_kernels.open import open_engine, open_optimizers
+from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
+
+SECRET = b"a secret for tests"
+
+
+def recipe_of(**changes: Any) -> Recipe:
+    """Return a small recipe on digits; ``changes`` are dotted keys with ``__`` for dots."""
+    values: dict[str, Any] = {
+        "name": "small",
+        "seed": 1,
+        "model": {"layers": [{"units": 16, "activation": "relu"}, {"units": 10}]},
+        "data": {"source": "digits"},
+        "train": {"epochs": 2, "batch_size": 64, "learning_rate": 0.1, "optimizer": "momentum"},
+        "cluster": {"timeout": 4.0},
+    }
+    for key, value in changes.items():
+        section, _, rest = key.partition("__")
+        if rest:
+            values[section] = {**values.get(section, {}), rest: value}
+        else:
+            values[section] = value
+    return Recipe.model_validate(values)
+
+
+def plan_of(recipe: Recipe) -> Plan:
+    """Load a recipe's data and make its model."""
+    dataset = load_dataset(recipe.data)
+    pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
+    model = pretraining.model
+    untrained = untrained_loss(model, dataset, recipe.seed)
+    return Plan(recipe, dataset, model, name_run("test"), pretraining, untrained_loss=untrained)
+
+
+def make_folder(output: Path) -> None:
+    """Make a run's folder, as a session does before its driver runs."""
+    output.mkdir(parents=True, exist_ok=True)
+
+
+def final_weights(output: Path) -> Floats:
+    """Return the weights of the model in a run's folder; none if there is no model."""
+    model = output / MODEL_FILE
+    return unpack(model).weights if model.exists() else aligned(0)
+
+
+async def until(what: Callable[[], bool], seconds: float = 8.0) -> None:
+    """Wait until something is true, for so many seconds at most."""
+    async with asyncio.timeout(seconds):
+        while not what():
+            await asyncio.sleep(0.01)
+
+
+@dataclass(slots=True)
+class Cluster:
+    """The peers of a cluster under test; ``host`` hosts the coordinator and holds nothing."""
+
+    host: Peer
+    peers: list[Peer] = field(default_factory=list)
+    roles: dict[str, WorkerRole] = field(default_factory=dict)
+
+    async def train(
+        self,
+        plan: Plan,
+        spec: RunSpec,
+        output: Path,
+        progress: Callable[[dict[str, Any]], None],
+        on_driver: Callable[[Driver], None] | None = None,
+    ) -> tuple[Result, Floats]:
+        """Run a plan to its end; return the result and the final weights."""
+        result = Result(run=plan.run, recipe="test")
+        make_folder(output)
+        driver = Driver(plan, spec, self.host, output, progress)
+        if on_driver is not None:
+            on_driver(driver)
+        await driver.run(result)
+        return result, final_weights(output)
+
+    @contextlib.asynccontextmanager
+    async def another_driver(self) -> AsyncIterator[Cluster]:
+        """Run one more peer, and yield the cluster with it as the driver of runs."""
+        config, join = self.host.config, self.host.address
+        peer = Peer(config, new_identity("driver"), SECRET, join=join, candidate=False)
+        async with peer.running():
+            yield replace(self, host=peer)
+
+    @contextlib.asynccontextmanager
+    async def another_worker(self, name: str, *, after_start_of: str) -> AsyncIterator[None]:
+        """Start one more worker once a run is under way, and end it with the context."""
+
+        async def join() -> None:
+            view = self.host.view
+            await view.changes.until(lambda: view.map.run is not None, 10.0)
+            assert view.map.run is not None
+            assert view.map.run.name == after_start_of
+            role = WorkerRole("numpy")
+            peer = Peer(
+                self.host.config, new_identity(name), SECRET, role=role, join=self.host.address
+            )
+            async with peer.running():
+                await ended.wait()
+
+        ended = asyncio.Event()
+        task = asyncio.ensure_future(join())
+        try:
+            yield
+        finally:
+            ended.set()
+            await task
+
+
+@contextlib.asynccontextmanager
+async def cluster(
+    *,
+    both: int = 0,
+    shards: int = 0,
+    workers: int = 0,
+    device: str = "numpy",
+    timeout: float = 4.0,
+    wrap: dict[str, Callable[[Compute], Compute]] | None = None,
+    zookeeper: str | None = None,
+    before: Callable[[Peer], Awaitable[None]] | None = None,
+    replicas: int = 1,
+) -> AsyncIterator[Cluster]:
+    """Run a cluster: ``wrap`` replaces what the worker of a name computes with.
+
+    Each slice is to have ``replicas`` copies. The peers meet at ``zookeeper``, else at the host.
+    ``before`` is awaited with the host alone.
+    """
+    meets = ZooKeeperConfig(address=zookeeper)
+    config = PeerConfig(cluster=ClusterConfig(timeout=timeout, zookeeper=meets))
+    # What is read refuses more than one copy so far.
+    section = config.cluster.model_copy(update={"replicas": replicas})
+    config = config.model_copy(update={"cluster": section})
+    host = Peer(config, new_identity("host"), SECRET, candidate=False)
+    engine = partial(open_optimizers, device)
+    async with contextlib.AsyncExitStack() as stack:
+        await stack.enter_async_context(host.running())
+        if before is not None:
+            await before(host)
+        running = Cluster(host)
+        kinds = [("peer", True, True)] * both
+        kinds += [("shard", True, False)] * shards + [("worker", False, True)] * workers
+        for index, (prefix, shard, worker) in enumerate(kinds):
+            name = f"{prefix}-{index}"
+            role = WorkerRole(device, wrap=(wrap or {}).get(name)) if worker else None
+            if role is not None:
+                running.roles[name] = role
+            peer = Peer(
+                config,
+                new_identity(name),
+                SECRET,
+                shard=shard,
+                role=role,
+                join=host.address if zookeeper is None else None,
+                open_optimizers=engine,
+            )
+            await stack.enter_async_context(peer.running())
+            running.peers.append(peer)
+        yield running
+
+
+async def train(
+    recipe: Recipe,
+    output: Path,
+    *,
+    both: int = 0,
+    shards: int = 0,
+    workers: int = 0,
+    device: str = "numpy",
+    wrap: dict[str, Callable[[Compute], Compute]] | None = None,
+    progress: Callable[[dict[str, Any]], None] = lambda _: None,
+) -> tuple[Result, Floats]:
+    """Train a recipe on a cluster of its own; return the result and the final weights."""
+    plan = plan_of(recipe)
+    count = both + workers
+    spec = plan.spec(workers=count, min_workers=count, min_shards=both + shards)
+    async with cluster(
+        both=both,
+        shards=shards,
+        workers=workers,
+        device=device,
+        timeout=recipe.cluster.timeout,
+        wrap=wrap,
+    ) as running:
+        return await running.train(plan, spec, output, progress)
+
+
+def train_alone(
+    recipe: Recipe, microbatches: int, device: str = "auto", steps: int | None = None
+) -> Floats:
+    """Train in this process alone: compute the same microbatches and sum them in the same order.
+
+    Returns the weights after so many ``steps``, or at the end.
+    """
+    plan = plan_of(recipe)
+    dataset: Dataset = plan.dataset
+    spec = plan.spec(workers=1, min_workers=1, min_shards=1)
+    engine = open_engine(device)
+    train, mode = recipe.train, recipe.mode
+    local = None
+    if spec.local is not None:
+        average = mode == "average"
+        local = Local(optimizer_spec(spec.local), spec.local_steps, average=average, weighted=True)
+    clip = Clip(train.clip_value, train.clip_norm)
+    compute = ModelCompute(
+        engine,
+        plan.model,
+        dataset,
+        seed=recipe.seed,
+        largest=train.batch_size,
+        clip=clip,
+        local=local,
+        pretraining=plan.pretraining,
+    )
+    optimizer = spec.table.optimizer
+    runner = OptimizerRunner(engine, optimizer_spec(optimizer))
+    weights = aligned(plan.model.size)
+    weights[:] = compute.initial_weights(recipe.seed)
+    learnt = plan.model.size - plan.model.state
+    subtract = OptimizerRunner(engine, OptimizerSpec("sgd"))
+    state = tuple(aligned(learnt) for _ in range(state_count(optimizer.name)))
+    pushed, summed = aligned(plan.model.size), aligned(plan.model.size)
+    examples, stride = len(dataset.train_x), train.batch_size * train.local_steps
+    schedule = [
+        (epoch, Span(start, min(start + stride, examples)))
+        for epoch in range(spec.epochs)
+        for start in range(0, examples, stride)
+    ]
+    for step, (epoch, span) in enumerate(schedule[:steps]):
+        total: Any = 0
+        for microbatch, piece in enumerate(span.split(microbatches)):
+            if spec.local is None:
+                share = Share(step, microbatch, microbatches, len(span))
+                compute.gradient(weights, epoch, piece.start, piece.stop, pushed, share)
+            else:
+                pieces = piece.split(train.local_steps)
+                rate, momentum, _ = spec.local.numbers_at(step)
+                compute.local(weights, epoch, pieces, rate, pushed, momentum)
+            total = total + (pushed * np.float64(len(piece)) if mode == "average" else pushed)
+        if mode == "average":
+            weights[:] = total / len(span)
+            continue
+        summed[:] = total
+        rate, momentum, number = optimizer.numbers_at(step)
+        if number == 1:
+            for one in state:
+                one[:] = 0
+        scale = 1.0 / len(span)
+        phase = optimizer.phase_at(step)
+        for start, stop in (phase and phase.learning) or [(0, learnt)]:
+            here, by = weights[start:stop], summed[start:stop]
+            own = tuple(one[start:stop] for one in state)
+            runner.apply([Update(here, here, own, by, scale, rate, number, momentum=momentum)])
+        if learnt < len(weights):
+            here, by = weights[learnt:], summed[learnt:]
+            subtract.apply([Update(here, here, (), by, scale, 1.0, 1)])
+    engine.close()
+    return weights

@@ -1,0 +1,52 @@
+"""A proxy before a peer that damages frames."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Literal, NamedTuple
+
+from paramserver.wire.frames import HEADER_SIZE, Flags, Limits, parse_header
+from tests.harness.faults.proxy import Proxy
+
+Part = Literal["header", "meta", "body"]
+
+
+class Damage(NamedTuple):
+    """One bit to flip: of a part of the next request or reply that has such a part."""
+
+    part: Part
+    bit: int
+    reply: bool = False
+
+
+class FrameProxy(Proxy):
+    """A way to one peer. Each of ``damages`` is done once, in order; ``done`` counts them."""
+
+    def __init__(self, target: str, port: int = 0, *, host: str = "127.0.0.1") -> None:
+        super().__init__(target, port, host=host)
+        self.damages: list[Damage] = []
+        self.done = 0
+
+    async def _pass(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+        while True:
+            head = await source.readexactly(HEADER_SIZE)
+            header = parse_header(head, Limits())
+            parts = {
+                "header": bytearray(head),
+                "meta": bytearray(await source.readexactly(header.meta)),
+                "body": bytearray(await source.readexactly(header.body)),
+            }
+            if header.request and self.damages:
+                self._damage(parts, reply=bool(header.flags & Flags.REPLY))
+            await self._moving.wait()
+            if sink not in self._lost:
+                sink.writelines(parts.values())
+                await sink.drain()
+
+    def _damage(self, parts: dict[str, bytearray], *, reply: bool) -> None:
+        part, bit, of_reply = self.damages[0]
+        if of_reply == reply and parts[part]:
+            place, bit = divmod(bit % (8 * len(parts[part])), 8)
+            parts[part][place] ^= 1 << bit
+            self.damages.pop(0)
+            self.done += 1

@@ -1,0 +1,149 @@
+"""A shard's table of three slices without peers, threads or a loop."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from typing import Any
+
+import numpy as np
+
+from paramserver.base.arrays import Floats, aligned
+from paramserver.base.identity import PeerId
+from paramserver.errors import OutOfMemory, ParamserverError
+from paramserver.shard import copies
+from paramserver.shard.pushes import MicrobatchPush, PushWork, SequencedPush
+from paramserver.shard.slice import Slice
+from paramserver.shard.store import SliceStore
+from paramserver.shard.table import ShardTable, Work
+from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.wire.messages.shard import Push, PushedSlice, PushMicrobatch, SliceRef
+from paramserver_kernels.engine.magnitude import norm_of
+from paramserver_kernels.errors import NoMemory, NotFinite
+from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
+
+SIZE = 2100
+ADD = Optimizer(name="sgd", learning_rate=((0, 1.0),))
+"""With learning rate 1, an update takes the gradient from the weights: sums of integers stay exact."""
+A, B = PeerId("a", 1), PeerId("b", 1)
+
+
+@functools.cache
+def runner_of(optimizer: OptimizerSpec) -> OptimizerRunner:
+    return OptimizerRunner(open_optimizers("numpy"), optimizer)
+
+
+class Memory:
+    """Gives arrays as `paramserver.base.arrays.aligned` until none is ``left``; None: for ever."""
+
+    def __init__(self) -> None:
+        self.left: int | None = None
+        self._given: list[weakref.ref[Floats]] = []
+
+    def __call__(self, count: int) -> Floats:
+        if self.left is not None:
+            if self.left == 0:
+                raise MemoryError
+            self.left -= 1
+        array = aligned(count)
+        self._given.append(weakref.ref(array))
+        return array
+
+    def in_use(self) -> list[Floats]:
+        """Return the arrays that something still holds."""
+        return [array for one in self._given if (array := one()) is not None]
+
+
+class Bench:
+    """A store with one table of three slices; `finish` does the applier's work at once."""
+
+    def __init__(
+        self,
+        steps: int = 0,
+        optimizer: Optimizer = ADD,
+        combine: Any = "update",
+        state: int = 0,
+    ) -> None:
+        """Make a table of bsp with so many microbatches a step, or one of asp if there are none."""
+        self.store = SliceStore()
+        spec = TableSpec(
+            size=SIZE,
+            optimizer=optimizer,
+            consistency="bsp" if steps else "asp",
+            microbatches=steps or 1,
+            combine=combine,
+            state=state,
+        )
+        self.hold(spec)
+        assert sum(held.size for held in self.slices) == SIZE
+        assert copies.initialize(self.table, self.slices, np.zeros(SIZE, np.float32)) == 3
+        self.runners = {optimizer: runner_of(optimizer) for optimizer in self.table.optimizers}
+
+    def hold(self, spec: TableSpec, attempt: int = 1) -> None:
+        """Hold an attempt of the table, whose slices are empty if it is a new one."""
+        entries = [SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)]
+        self.table: ShardTable = self.store.adopt("t", spec, attempt, entries)
+        self.slices: list[Slice] = self.store.find(self.table, entries)
+
+    def push(
+        self,
+        worker: PeerId,
+        sequence: int,
+        value: float | Floats,
+        acknowledged_below: int = 0,
+        scale: float = 1.0,
+        slices: list[Slice] | None = None,
+    ) -> SequencedPush:
+        to = self.slices if slices is None else slices
+        size = sum(held.size for held in to)
+        message = Push(
+            table="t",
+            worker=worker.name,
+            incarnation=worker.incarnation,
+            sequence=sequence,
+            acknowledged_below=acknowledged_below,
+            scale=scale,
+            slices=[PushedSlice(held.index, 7, 0) for held in to],
+        )
+        return SequencedPush(self.table, message, to, np.full(size, value, np.float32))
+
+    def stage(
+        self,
+        step: int,
+        microbatch: int,
+        gradient: Floats,
+        examples: int = 1,
+        slices: list[Slice] | None = None,
+    ) -> MicrobatchPush:
+        to = self.slices if slices is None else slices
+        message = PushMicrobatch(
+            table="t",
+            worker=A.name,
+            incarnation=A.incarnation,
+            step=step,
+            microbatch=microbatch,
+            examples=examples,
+            slices=[SliceRef(held.index, 7) for held in to],
+        )
+        return MicrobatchPush(self.table, message, to, gradient, norm_of(gradient))
+
+    def finish(self, *pushes: PushWork) -> None:
+        """Do the work of pushes, where there is some."""
+        self.run(*(push for push in pushes if push.due))
+
+    def run(self, *works: Work) -> list[ParamserverError | None]:
+        """Do work; return how each piece failed."""
+        return [self._run(work) for work in works]
+
+    def _run(self, work: Work) -> ParamserverError | None:
+        try:
+            job = work.begin()
+            job.run(self.runners)
+        except (OutOfMemory, NoMemory, NotFinite) as error:
+            return work.fail(error)
+        work.finish(job)
+        return None
+
+    def weights(self) -> Floats:
+        return np.concatenate([held.current.array for held in self.slices if held.current])

@@ -1,0 +1,66 @@
+"""First weights from the file of another model."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from nodes.data import Schema, Transform
+from nodes.models import Model, ModelConfig
+from nodes.models.file import write_model
+from nodes.models.forward import HostForward
+from nodes.models.warm_start import adopt
+
+
+@pytest.fixture
+def rows(rng: np.random.Generator) -> np.ndarray:
+    """Raw features of the new run; the third was constant in the old one."""
+    return rng.normal(size=(50, 4)) * [1, 20, 3, 0.1] + [0, 70, 1, 5]
+
+
+def adopted(
+    folder: Path, rows: np.ndarray, config: dict[str, Any]
+) -> tuple[HostForward, Transform, HostForward, Transform, str]:
+    """Return the old model and the new one, each with its transform, and what is said of them."""
+    model = Model(ModelConfig.model_validate(config), (4,), 2)
+    before = rows * [1, 2, 0, 1] + [0, 5, 1, 0]
+    old, new = Transform.fit(before), Transform.fit(rows)
+    weights, first = model.initial_weights(1), model.initial_weights(2)
+    schema = Schema("classification", (4,), 2, transform=old)
+    write_model(folder / "old.safetensors", weights, model, schema, "{}")
+    told = adopt(model, folder / "old.safetensors", first, new)
+    return HostForward(model, weights), old, HostForward(model, first), new, told
+
+
+def test_dense_layers_see_the_scale_that_they_learned_on(tmp_path: Path, rows: np.ndarray) -> None:
+    graph = {
+        "inputs": {"a": [1], "b": [3]},
+        "layers": [
+            {"units": 3, "inputs": ["a"]},
+            {"units": 3, "inputs": ["b"]},
+            {"type": "add", "inputs": ["0", "1"]},
+            {},
+        ],
+    }
+    for config in ({"layers": [{"units": 5, "frozen": True}, {}]}, graph):
+        before, old, after, new, told = adopted(tmp_path, rows, config)
+        x = old.apply(rows)
+        x[:, 2] = new.apply(rows)[:, 2]  # its weights learned nothing: they need no other scale
+        np.testing.assert_allclose(after(new.apply(rows)), before(x), atol=1e-5)
+        assert "another scale" not in told
+
+
+def test_layers_that_cannot_follow_the_scale_are_told(tmp_path: Path, rows: np.ndarray) -> None:
+    layers = [{"type": "layer_norm", "name": "even"}, {"units": 5}, {}]
+    *_, told = adopted(tmp_path, rows, {"layers": layers})
+    assert "another scale than there for layer even: bring" in told
+
+
+def test_equal_scales_leave_the_weights_as_they_are(tmp_path: Path, rows: np.ndarray) -> None:
+    model = Model(ModelConfig.model_validate({"layers": [{}]}), (4,), 2)
+    schema = Schema("classification", (4,), 2, transform=Transform.fit(rows))
+    write_model(tmp_path / "old.safetensors", model.initial_weights(1), model, schema, "{}")
+    weights = model.initial_weights(2)
+    adopt(model, tmp_path / "old.safetensors", weights, schema.transform)
+    np.testing.assert_array_equal(weights, model.initial_weights(1))
