@@ -44,7 +44,7 @@ async def main(address):
                 await vectors.compute({"weights": {"weights": 1.0, before: -step}})
                 await vectors.put(here, gradients(await table.pull(), x[:1437], y[:1437]))
                 dots = [(before, before), (before, here)]
-                square, product = await vectors.compute(dots=dots, dropped=[before])
+                square, product = await vectors.compute(dots=dots, drop=[before])
                 step *= square / (square - product)
         weights = await table.pull()
         await client.drop_table("digits")

@@ -12,7 +12,7 @@ from paramserver.base.wording import say
 from paramserver.cli.commands import PlainCommand, group_app
 from paramserver.cli.config import get, print_values
 from paramserver.cli.options import ConfigFile, Sets, load_peer
-from paramserver.config.loading import Loaded
+from paramserver.config.loading import LoadedConfig
 from paramserver.errors import UserError
 
 app = group_app("Look at the keys of a recipe, of a peer, or of a run in a cluster.")
@@ -42,7 +42,7 @@ def show(recipe: RecipeArgument = None, config: ConfigFile = None, set_: Sets = 
 app.command("get", cls=PlainCommand)(get)
 
 
-def _load(recipe: str | None, config: Path | None, sets: list[str] | None) -> Loaded[Any]:
+def _load(recipe: str | None, config: Path | None, sets: list[str] | None) -> LoadedConfig[Any]:
     """Load a recipe, or a peer's configuration if there is none."""
     if recipe is None:
         return load_peer(config, sets, {})

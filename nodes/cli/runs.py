@@ -19,13 +19,13 @@ from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import AUTH_FILE, RECIPE_FILE
 from paramserver.base.files import open_file
 from paramserver.base.wording import aligned_columns, counted, say
-from paramserver.checkpoint.files import FOLDER
-from paramserver.config.documents import LARGEST_FILE, Key, leaves, read_document
+from paramserver.checkpoint.files import CHECKPOINTS_DIR
+from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
 from paramserver.errors import ConfigurationError, UserError
 from paramserver.training.events.event_log import EVENTS_FILE
 from paramserver.training.result import RESULT_FILE
 
-TRACES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, FOLDER)
+TRACES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
 """A folder with one of these is a run's."""
 TAIL = 64 << 10
 """Bytes at the end of a log of events that hold its last one."""
@@ -68,7 +68,8 @@ class Row(NamedTuple):
 
 def runs(
     folder: Annotated[
-        Path, typer.Argument(metavar="FOLDER", help="The folder of several runs, or of one.")
+        Path,
+        typer.Argument(metavar="FOLDER", help="The folder of several runs, or of one."),
     ] = RUNS,
 ) -> None:
     """List runs, the latest last: when, recipe, end, accuracy or loss, and how to go on.
@@ -114,7 +115,7 @@ def _row(place: Path) -> Row:
         outcome.figure(),
         str(place),
     )
-    resumes = not at_work and outcome.status != "done" and any(place.glob(f"{FOLDER}/*"))
+    resumes = not at_work and outcome.status != "done" and any(place.glob(f"{CHECKPOINTS_DIR}/*"))
     command = f"paramserver train --resume {shlex.quote(str(place))}" if resumes else None
     if command is not None and recipe.get(AUTH_KEY):  # no checkpoint may choose credentials
         command += f" --set {AUTH_FILE}=FILE"
@@ -133,7 +134,7 @@ def _outcome(place: Path, at_work: bool) -> Outcome:
     if not at_work and os.path.lexists(place / RESULT_FILE):
         try:
             with open_file(place / RESULT_FILE) as file:
-                return Outcome.model_validate_json(file.read(LARGEST_FILE))
+                return Outcome.model_validate_json(file.read(MAX_DOCUMENT_BYTES))
         except (OSError, ValueError):
             return Outcome(status=f"{RESULT_FILE} is damaged")
     status = "under way" if at_work else "broken off"

@@ -28,16 +28,16 @@ def status(
     set_: Sets = None,
 ) -> None:
     """Show the peers of a cluster and its run: the run on this machine, unless an option names one."""
-    from paramserver.client.operator import members_of
+    from paramserver.client.operator import list_members
     from paramserver.status.document import encode
 
     place = place_of(local, join, zookeeper, secret_file, config, set_)
 
     async def look() -> dict[str, Any]:
-        members = await members_of(place.cluster, place.join, place.secret)
+        members = await list_members(place.cluster, place.join, place.secret)
         async with operating(place, [member.address for member in members]) as client:
             state = await client.state()
-            tables = describe(await client.placement())
+            tables = describe(await client.cluster_map())
         return {
             "cluster": place.cluster.name,
             "peers": [_peer(member, tables, place.join) for member in members],

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Field, Strict, model_validator
 
 from paramserver.config.fields import parse_text
-from paramserver.config.sections import FilePath, Fraction, Section, fault
+from paramserver.config.sections import FilePath, Fraction, Section, field_error
 from paramserver.spec.run import MAX_EXAMPLES
 
 Source = Literal[
@@ -206,54 +206,58 @@ class DataConfig(Section):
     def _check(self) -> DataConfig:
         self._check_path()
         if self.kind == "text":
-            self._follow("test", 0.0)
+            self._set_default("test", 0.0)
             if self.validation_path is None:
-                self._follow("validation", TEXT_VALIDATION)
+                self._set_default("validation", TEXT_VALIDATION)
             if self.test + self.validation >= 1:
-                raise fault("validation", "leaves no text to train on beside data.test")
+                raise field_error("validation", "leaves no text to train on beside data.test")
         if self.test_path is not None and self.kind not in FILES:
-            raise fault("test_path", f"{self.kind} has its own test rows")
+            raise field_error("test_path", f"{self.kind} has its own test rows")
         if self.validation_path is not None:
             if self.validation:
-                raise fault("validation", "give either validation or validation_path, not both")
+                raise field_error(
+                    "validation", "give either validation or validation_path, not both"
+                )
             if self.kind in ("digits", "iris"):
-                raise fault(
+                raise field_error(
                     "validation_path",
                     f"{self.kind} comes with the package: set data.validation to hold out rows",
                 )
         if self.task == "regression":
             if self.kind not in FILES or self.kind in ("images", "text"):
-                raise fault("task", f"{self.kind} is for classification")
+                raise field_error("task", f"{self.kind} is for classification")
             if self.classes is not None:
-                raise fault("classes", "must be left out where data.task is regression")
+                raise field_error("classes", "must be left out where data.task is regression")
         if self.kind == "images" and self.pixels is False:
-            raise fault("pixels", "must be left out where the data are images")
+            raise field_error("pixels", "must be left out where the data are images")
         if self.kind != "images" and self.image_size is not None:
-            raise fault("image_size", f"is for a folder of images, not for {self.kind}")
+            raise field_error("image_size", f"is for a folder of images, not for {self.kind}")
         for key in ("context", "windows"):
             if self.kind != "text" and getattr(self, key) is not None:
-                raise fault(key, f'is for data.source = "text", not for {self.kind}')
+                raise field_error(key, f'is for data.source = "text", not for {self.kind}')
         return self
 
     def _check_path(self) -> None:
         """Raise the fault of a path that is missing, or that no source reads."""
         if self.path is None:
             if self.source is None:
-                raise fault(
+                raise field_error(
                     "path", "missing: name a file or a folder of images, or give data.source"
                 )
             if self.source in FILES and self.source != "text":
-                raise fault("path", f'missing: data.source "{self.source}" reads a file or folder')
+                raise field_error(
+                    "path", f'missing: data.source "{self.source}" reads a file or folder'
+                )
         elif self.source is None and (other := OTHERS.get(self.path.suffix.lower())):
-            raise fault("path", f"{self.path.name} is {other}")
+            raise field_error("path", f"{self.path.name} is {other}")
         elif self.source is None and source_of(self.path) is None:
-            raise fault(
+            raise field_error(
                 "path",
                 f"{self.path.name} has none of the suffixes {', '.join(filter(None, SUFFIXES))}: give "
                 "data.source to say what it is",
             )
         elif self.source in ("digits", "iris"):
-            raise fault(
+            raise field_error(
                 "path",
                 f"{self.source} comes with the package and is read from no file: "
                 'set data.source to "csv" or another for one of your own',

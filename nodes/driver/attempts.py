@@ -10,7 +10,7 @@ from nodes.driver.driver import Driver
 from nodes.driver.plan import Plan, Resume
 from nodes.driver.resume import read
 from paramserver.base.wording import say
-from paramserver.checkpoint.files import FOLDER, folders, load_latest
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, list_checkpoints, load_latest
 from paramserver.errors import BadCheckpoint, SlicesLost
 from paramserver.training.result import Result
 
@@ -44,7 +44,7 @@ async def drive(
         if driver.stopping:  # asked meanwhile
             raise SlicesLost(f"{lost}; {_advice(driver.plan, driver.output)}")
         result.restarts += 1
-        place = f"going on from {resume.checkpoint.folder}" if resume else "beginning again"
+        place = f"going on from {resume.checkpoint.directory}" if resume else "beginning again"
         say(f"{lost}; {place} (restart {result.restarts}/{restarts})")
         driver = driver.next_attempt(resume)
 
@@ -59,7 +59,7 @@ def newest(plan: Plan, output: Path) -> Resume | None:
         BadCheckpoint: all are damaged.
     """
     since = plan.resume.attempt if plan.resume is not None else 0
-    if folders(output / FOLDER, since):
+    if list_checkpoints(output / CHECKPOINTS_DIR, since):
         try:
             return read(load_latest(output, say, since), plan, output)
         except BadCheckpoint:

@@ -71,7 +71,7 @@ def bring_best(checkpoint: Checkpoint, own: Path, folder: Path) -> None:
         aside = folder / f"best-{epoch}.safetensors"
         place.rename(aside)
         say(f"{place} is of an attempt that was given up: renamed to {aside.name}")
-    for model in (own / BEST_FILE, checkpoint.folder / BEST_FILE):
+    for model in (own / BEST_FILE, checkpoint.directory / BEST_FILE):
         if wanted is not None and validation_of(model) == wanted:
             link(model, place)
             return

@@ -17,8 +17,8 @@ from paramserver.base.clock import AwakeClock
 from paramserver.base.timing import PROBE_TIMEOUT
 from paramserver.base.waiting import first_error
 from paramserver.base.wording import counted, say
-from paramserver.client.retry import SCHEDULER_AWAY
-from paramserver.config.received import read_known
+from paramserver.client.retry import SCHEDULER_UNAVAILABLE
+from paramserver.config.untrusted import parse_lenient
 from paramserver.errors import (
     ParamserverError,
     RequestFailed,
@@ -144,7 +144,7 @@ class Driver:
         """
         await self._publish()
         try:
-            if self._spec.solves:
+            if self._spec.uses_solver:
                 self._solving = Solving(self.plan, self._spec, self._peer)
             saver = RunSaver(self.plan, self._spec, self._peer, self.output, self._solving)
             async with asyncio.TaskGroup() as group:
@@ -198,7 +198,7 @@ class Driver:
         coordinator = self._peer.coordinator
         try:
             config = await coordinator.records.get_config(self._spec.name)
-            before = read_known(RunSpec, config)[0] if config is not None else None
+            before = parse_lenient(RunSpec, config)[0] if config is not None else None
         except Unreadable:
             before = None  # it is written over
         driver = before.driver if before is not None else None
@@ -276,7 +276,7 @@ class Driver:
                     await saver.keep_best(directive.keep)
                 if directive.state["steps"] == result.steps and not directive.over:
                     await self._look_for_holders()
-            except SCHEDULER_AWAY as error:
+            except SCHEDULER_UNAVAILABLE as error:
                 await self._ask_again()
                 await self._look_for_outcome()
                 silent_since = self._since_when(silent_since, error)

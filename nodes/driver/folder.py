@@ -9,7 +9,7 @@ import shlex
 from pathlib import Path
 
 from nodes.models.file import MODEL_FILE
-from paramserver.checkpoint.files import FOLDER, Checkpoint
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, Checkpoint
 from paramserver.errors import UserError
 from paramserver.training.result import RESULT_FILE
 
@@ -27,7 +27,11 @@ def folder_of(run: str, checkpoint: Checkpoint | None) -> Path:
 
 def home_of(checkpoint: Checkpoint) -> Path | None:
     """Return the folder of the run that a checkpoint lies in; None for one that was copied away."""
-    return checkpoint.folder.parent.parent if checkpoint.folder.parent.name == FOLDER else None
+    return (
+        checkpoint.directory.parent.parent
+        if checkpoint.directory.parent.name == CHECKPOINTS_DIR
+        else None
+    )
 
 
 def is_at_work(folder: Path) -> bool:
@@ -130,7 +134,7 @@ class RunFolder:
                     os.close(lock)
         if fresh:
             self.brought(place)
-        there = (self.path / MODEL_FILE).exists() or any(self.path.glob(f"{FOLDER}/*"))
+        there = (self.path / MODEL_FILE).exists() or any(self.path.glob(f"{CHECKPOINTS_DIR}/*"))
         if there and not self._again:
             raise UserError(
                 f"{self.path} holds another run: give a new folder with --output, or go on with "

@@ -21,7 +21,7 @@ from nodes.recipe.loading import load_recipe, path_of, title_of
 from nodes.reports.evaluation import Labelled, measure_model
 from nodes.reports.notebook import as_html, said_as_in_notebooks
 from paramserver.base.wording import counted, did_you_mean, hushed
-from paramserver.config.fields import keys_of, section_at
+from paramserver.config.fields import list_keys, section_at
 from paramserver.config.layers import COMMAND_LINE
 from paramserver.errors import ConfigurationError, NotReady, UserError
 from paramserver.training.events.progress_lines import Show, open_progress
@@ -183,7 +183,7 @@ def _key(given: str) -> str:
     last = key.rpartition(".")[2]
     if section is None or last in section.model_fields or last in getattr(section, "RENAMED", ()):
         return key
-    words = [one.replace(".", "__") for one in keys_of(Recipe)]
+    words = [one.replace(".", "__") for one in list_keys(Recipe)]
     known = [*SHORT, *TrainConfig.model_fields, *(train.__kwdefaults__ or ()), *words]
     raise ConfigurationError(f"nodes.train: no argument {given}{did_you_mean(given, known)}")
 

@@ -15,7 +15,7 @@ from nodes.pretraining.plan import Pretraining
 from nodes.recipe.keys import Recipe
 from nodes.recipe.loading import AUTH_FILE
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.files import FOLDER, Checkpoint, folders
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, Checkpoint, list_checkpoints
 from paramserver.client.capture import TableState
 from paramserver.config.sections import MAX_MICROBATCHES
 from paramserver.errors import ConfigurationError
@@ -80,7 +80,7 @@ class Plan:
         spec = self._fresh(old.table.microbatches, workers, min_workers, min_shards)
         new = (
             "staleness",
-            "local",
+            "local_optimizer",
             "pull_every",
             "epochs",
             "untrained_loss",
@@ -108,12 +108,12 @@ class Plan:
 
         Until this attempt has a checkpoint of its own, the command repeats what it changed.
         """
-        saved, resume = folders(folder / FOLDER), self.resume
+        saved, resume = list_checkpoints(folder / CHECKPOINTS_DIR), self.resume
         place, changed = folder, tuple[str, ...]()
-        if resume is not None and not folders(folder / FOLDER, resume.attempt):
+        if resume is not None and not list_checkpoints(folder / CHECKPOINTS_DIR, resume.attempt):
             changed = resume.changed
-            if not saved or saved[0].name != resume.checkpoint.folder.name:
-                place = resume.checkpoint.folder
+            if not saved or saved[0].name != resume.checkpoint.directory.name:
+                place = resume.checkpoint.directory
         elif not saved:
             return None
         command = ["paramserver", "train", "--resume", str(place)]
@@ -186,7 +186,7 @@ class Plan:
             if solves
             else train.batch_size,
             local_steps=train.local_steps if not solves else 1,
-            local=local,
+            local_optimizer=local,
             pull_every=(train.pull_every or train.local_steps)
             if recipe.mode == "downpour"
             else None,

@@ -24,7 +24,7 @@ from nodes.recipe.loading import ALIASES, absolute, refuse_credentials, refuse_i
 from paramserver.base.arrays import aligned
 from paramserver.base.wording import say
 from paramserver.checkpoint.files import (
-    FOLDER,
+    CHECKPOINTS_DIR,
     MANIFEST,
     MODEL_FILE,
     Checkpoint,
@@ -38,7 +38,7 @@ from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
 
 TOPOLOGY = ("peers", "shards", "workers")
 DECIDED = (
-    *("seed", "table", "staleness", "local_steps", "local", "pull_every"),
+    *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
     *("examples", "test_examples", "validation_examples"),
 )
 """The parts of a run's specification that its recipe and its data decide."""
@@ -81,7 +81,7 @@ def read(checkpoint: Checkpoint, plan: Plan, output: Path) -> Resume:
     spec = checkpoint.spec
     if spec.table.size != plan.model.size:
         raise BadCheckpoint(
-            f"checkpoint {checkpoint.folder}: it has {spec.table.size:,} parameters, the recipe's "
+            f"checkpoint {checkpoint.directory}: it has {spec.table.size:,} parameters, the recipe's "
             f"model {plan.model.size:,}"
         )
     before = Recipe.model_validate(_recipe(checkpoint))
@@ -91,23 +91,23 @@ def read(checkpoint: Checkpoint, plan: Plan, output: Path) -> Resume:
     )
     if spec.data_fingerprint != fresh.data_fingerprint:
         raise BadCheckpoint(
-            f"checkpoint {checkpoint.folder}: the run trained on other data (fingerprint "
+            f"checkpoint {checkpoint.directory}: the run trained on other data (fingerprint "
             f"{spec.data_fingerprint}, here {fresh.data_fingerprint}): give it the same data"
         )
     for key in DECIDED:
         if getattr(fresh, key) != getattr(spec, key):
             raise BadCheckpoint(
-                f"checkpoint {checkpoint.folder}: {MANIFEST} is damaged: its {key} is not that of its "
+                f"checkpoint {checkpoint.directory}: {MANIFEST} is damaged: its {key} is not that of its "
                 "recipe and data"
             )
-    saved = _saved(checkpoint.folder / MODEL_FILE, plan.model)
+    saved = _saved(checkpoint.directory / MODEL_FILE, plan.model)
     weights = aligned(plan.model.size)
     weights[:] = saved.weights
     state = TableState(weights, checkpoint.states(), checkpoint.versions)
     batch = plan.recipe.train.batch_size
     if batch == before.train.batch_size:
         batch = int(checkpoint.run["batch_size"])  # it may have been changed while the run trained
-    attempt = next_attempt(output / FOLDER, checkpoint)
+    attempt = next_attempt(output / CHECKPOINTS_DIR, checkpoint)
     changed = tuple(
         f"{key}={now if isinstance(now, str) else json.dumps(now)}"
         for key, _, now in _changes(before.dump(), plan.recipe)
@@ -130,7 +130,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     cluster = _given(stored["cluster"])
     if any(flags.get(f"cluster.{key}") is not None for key in TOPOLOGY):
         cluster = {key: cluster[key] for key in cluster if key not in (*TOPOLOGY, "zookeeper")}
-    name = str(checkpoint.folder / MANIFEST)
+    name = str(checkpoint.directory / MANIFEST)
     loaded = load(
         Recipe,
         document={**stored, "cluster": cluster},
@@ -187,7 +187,7 @@ def _recipe(checkpoint: Checkpoint) -> dict[str, Any]:
         first = error.errors(include_url=False)[0]
         place = ".".join(str(part) for part in ("recipe", *first["loc"]))
         raise BadCheckpoint(
-            f"checkpoint {checkpoint.folder}: {MANIFEST} is damaged: {place}: {first['msg']}"
+            f"checkpoint {checkpoint.directory}: {MANIFEST} is damaged: {place}: {first['msg']}"
         ) from None
 
 

@@ -21,7 +21,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.clock import AwakeClock
 from paramserver.base.timing import MIN_PAUSE
 from paramserver.checkpoint.checkpointer import Checkpointer, Snapshot
-from paramserver.checkpoint.files import FOLDER, folders
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, list_checkpoints
 from paramserver.client.capture import CaptureClient
 from paramserver.client.table import PulledTable
 from paramserver.errors import NotReady, ParamserverError, RequestFailed, TryAgain
@@ -64,7 +64,7 @@ class RunSaver:
             peer.links,
             self._client,
             self._scheduler,
-            output / FOLDER,
+            output / CHECKPOINTS_DIR,
             self._write_into_checkpoint,
             keep=plan.recipe.checkpoint.keep,
         )
@@ -84,7 +84,7 @@ class RunSaver:
         Only then does the attempt begin: before, the folder stays as the earlier one left it.
         """
         if self._weights is not None and begins:
-            await self._checkpointer.begin(self._weights)
+            await self._checkpointer.warm_start(self._weights)
             self._weights = None
         if self._resume is None:
             return
@@ -143,7 +143,7 @@ class RunSaver:
     async def _take(self) -> Snapshot:
         """Take the run's weights and state; the weights of a solver that was cut short are its best."""
         await self._hold_best(None)
-        snapshot = await self._checkpointer.take()
+        snapshot = await self._checkpointer.take_snapshot()
         stopping: Any = snapshot.run["early_stopping"]
         await self._hold_best(stopping["best"])
         if self._solving is not None and self._solving.weights is not None:
@@ -172,7 +172,7 @@ class RunSaver:
         copy = PulledTable(self._spec.table.size)
         if not await self._client.pull_into(copy, step=step, timeout=self._timeout):
             return
-        if step is not None and not copy.is_of(step):
+        if step is not None and not copy.is_at_step(step):
             log.warning("the best model is not kept: the run went on before it was pulled")
             return
         try:
@@ -228,9 +228,11 @@ class RunSaver:
             what = f"the best model, of epoch {found['epoch']}"
         else:
             resume = self._plan.resume
-            saved = folders(self._output / FOLDER, resume.attempt if resume is not None else 0)
+            saved = list_checkpoints(
+                self._output / CHECKPOINTS_DIR, resume.attempt if resume is not None else 0
+            )
             if resume is not None:
-                saved.append(resume.checkpoint.folder)
+                saved.append(resume.checkpoint.directory)
             if not saved:
                 return None
             best, what = saved[0] / MODEL_FILE, "the model of the last checkpoint"

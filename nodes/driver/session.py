@@ -27,7 +27,7 @@ from paramserver.base.line_writer import said_aside
 from paramserver.base.wording import counted, say
 from paramserver.checkpoint.files import Checkpoint
 from paramserver.cli.signals import Interrupted
-from paramserver.config.documents import as_toml
+from paramserver.config.documents import to_toml
 from paramserver.config.secrets import read_secret
 from paramserver.errors import ConfigurationError, NotReady, ParamserverError, error_class
 from paramserver.launch.children import Children
@@ -158,7 +158,7 @@ class TrainingSession:
             self.brought(path)
         except OSError:
             return
-        text = as_toml(recipe.model_dump(mode="json", exclude_unset=True))
+        text = to_toml(recipe.model_dump(mode="json", exclude_unset=True))
         write_whole(path, f"{RECIPE_HEAD}{self.result.run}.\n{text}".encode())
 
     def _end(self, children: Children) -> None:
@@ -222,7 +222,7 @@ class TrainingSession:
         if checkpoint is not None:
             done = checkpoint.run["epochs_done"]
             over = ": all are done, give --epochs for more" if done >= epochs else ""
-            say(f"going on from {checkpoint.folder}, after {counted(done, 'epoch')}{over}")
+            say(f"going on from {checkpoint.directory}, after {counted(done, 'epoch')}{over}")
         return plan
 
     async def run(self, progress: Progress) -> None:

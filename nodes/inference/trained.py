@@ -28,7 +28,7 @@ from nodes.models.model import Model
 from nodes.recipe.earlier import by_todays_names
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import counted, hushed, say
-from paramserver.config.sections import expanded
+from paramserver.config.sections import expand_path
 
 Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | ColumnsByName | TableFeatures
 """What a model predicts on."""
@@ -44,7 +44,7 @@ def load(path: str | Path) -> TrainedModel:
         ModelError: there is no file, it is damaged or of another format; one line that names it.
     """
     try:
-        place = expanded(path)
+        place = expand_path(path)
     except ValueError as error:
         raise ModelError(str(error)) from None
     if place.is_dir():

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, Strict, model_serializer, model_validator
 
 from nodes.models.layer_config import LayerConfig, Name, ShapeKeys
-from paramserver.config.sections import FilePath, Section, fault
+from paramserver.config.sections import FilePath, Section, field_error
 
 Loss = Literal["cross_entropy", "mean_squared", "mean_absolute", "binary_cross_entropy", "hinge"]
 LOSSES_OF_LABELS: tuple[Loss, ...] = ("cross_entropy", "hinge")
@@ -81,33 +81,35 @@ class ModelConfig(Section):
         names = [layer.name or str(index) for index, layer in enumerate(self.layers)]
         unknown = sorted(ends - set(names))
         if unknown:
-            raise fault(
+            raise field_error(
                 "outputs", f"no layer is called {unknown[0]!r}; there are {', '.join(names)}"
             )
         for index, layer in enumerate(self.layers):
             ending = (layer.name or str(index)) in ends
             if layer.type == "dense" and layer.units is None and not ending:
-                raise fault(
+                raise field_error(
                     f"layers.{index}.units", "missing: only the last layer may leave it out"
                 )
             if ending and layer.activation not in (None, "identity"):
-                raise fault(
+                raise field_error(
                     f"layers.{index}.activation",
                     "must be left out in the last layer: the loss takes plain numbers (cross_entropy "
                     "applies softmax itself)",
                 )
         scaled = self.init in ("uniform", "normal")
         if scaled != (self.init_scale is not None):
-            raise fault(
+            raise field_error(
                 "init_scale",
                 f'missing: init "{self.init}" needs it'
                 if scaled
                 else 'is for init "uniform" and "normal" alone',
             )
         if self.inputs is not None and self.input_shape is not None:
-            raise fault("input_shape", "must be left out with inputs, which have their own shapes")
+            raise field_error(
+                "input_shape", "must be left out with inputs, which have their own shapes"
+            )
         if self.outputs is not None and self.loss is not None:
-            raise fault("loss", "must be left out with outputs, which have their own losses")
+            raise field_error("loss", "must be left out with outputs, which have their own losses")
         return self
 
     @model_serializer(mode="wrap")

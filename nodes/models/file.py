@@ -69,7 +69,7 @@ from nodes.models.layers import Weight
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
 from paramserver.base.files import size_of, write_whole
-from paramserver.config.sections import Positive, Section, fault
+from paramserver.config.sections import PositiveInt, Section, field_error
 
 FORMAT = "paramserver-model/6"
 READ = (FORMAT, *(f"paramserver-model/{earlier}" for earlier in (5, 4, 3, 2)))
@@ -100,7 +100,7 @@ class _Layout(Section):
     """Where the columns stood in training, in the metadata's ``model``."""
 
     places: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
-    width: Positive
+    width: PositiveInt
 
 
 class _Target(Section):
@@ -114,7 +114,7 @@ class _Extra(Section):
     """A tensor that belongs to no layer, in the metadata's ``model``."""
 
     name: str
-    shape: tuple[Positive, ...]
+    shape: tuple[PositiveInt, ...]
     state: bool
 
 
@@ -122,14 +122,14 @@ class _Facts(Section):
     """The metadata's ``model``."""
 
     task: Task
-    shape: Annotated[tuple[Positive, ...], Field(min_length=1)]
-    outputs: Positive
+    shape: Annotated[tuple[PositiveInt, ...], Field(min_length=1)]
+    outputs: PositiveInt
     class_names: tuple[str, ...]
     scale: float
     columns: tuple[_Column, ...] = ()
     label: str = ""
     layout: _Layout | None = None
-    positions: Positive = 1
+    positions: PositiveInt = 1
     extras: tuple[_Extra, ...] = ()
     network: ModelConfig
     target: _Target | None = None
@@ -138,20 +138,26 @@ class _Facts(Section):
     @model_validator(mode="after")
     def _check(self) -> _Facts:
         if self.class_names and len(self.class_names) != self.outputs:
-            raise fault("class_names", f"{len(self.class_names)} names for {self.outputs} classes")
+            raise field_error(
+                "class_names", f"{len(self.class_names)} names for {self.outputs} classes"
+            )
         widths = [1 if one.categories is None else len(one.categories) for one in self.columns]
         if self.columns and (sum(widths),) != self.shape:
-            raise fault("columns", f"make {sum(widths)} features, but the shape is {self.shape}")
+            raise field_error(
+                "columns", f"make {sum(widths)} features, but the shape is {self.shape}"
+            )
         places = self.layout.places if self.layout else ()
         if self.layout and (len(places) != len(self.columns) or max(places) >= self.layout.width):
-            raise fault("layout", f"must have a place below {self.layout.width} for each column")
+            raise field_error(
+                "layout", f"must have a place below {self.layout.width} for each column"
+            )
         for output in self.network.asked:
             loss = output.loss or self.network.loss or "cross_entropy"
             if (self.task == "classification") != (loss in LOSSES_OF_LABELS):
-                raise fault("task", f"{self.task} with the loss {loss}")
+                raise field_error("task", f"{self.task} with the loss {loss}")
         target = self.target
         if target and not len(target.mean) == len(target.deviation) == self.outputs:
-            raise fault("target", f"must have {self.outputs} numbers each")
+            raise field_error("target", f"must have {self.outputs} numbers each")
         return self
 
 

@@ -18,7 +18,7 @@ from pydantic import ValidationError
 from nodes.errors import ModelError
 from nodes.models.config import ModelConfig
 from nodes.models.layer_config import LayerConfig, LayerType
-from paramserver.config.faults import first_fault
+from paramserver.config.error_messages import format_first_error
 
 
 class Layer(LayerConfig):
@@ -32,7 +32,7 @@ class Layer(LayerConfig):
         try:
             super().__init__(type=type, **keys)
         except ValidationError as error:
-            raise ModelError(f"layer {type}: {first_fault(error, LayerConfig)}") from None
+            raise ModelError(f"layer {type}: {format_first_error(error, LayerConfig)}") from None
 
 
 class Graph(ModelConfig):
@@ -46,7 +46,7 @@ class Graph(ModelConfig):
         try:
             super().__init__(layers=layers, **keys)
         except ValidationError as error:
-            raise ModelError(f"model.{first_fault(error, ModelConfig)}") from None
+            raise ModelError(f"model.{format_first_error(error, ModelConfig)}") from None
 
 
 class Sequential(Graph):

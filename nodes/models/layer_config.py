@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field, Strict, model_serializer, model_validator
 
-from paramserver.config.sections import Section, fault
+from paramserver.config.sections import Section, field_error
 from paramserver_kernels.engine.window import Pair, Window
 
 ActivationName = Literal[
@@ -183,18 +183,24 @@ class LayerConfig(Section):
                 continue
             if getattr(self, key) is not None:
                 takes = ", ".join(sorted(FIELDS[self.type])) or "no key of its own"
-                raise fault(key, f"is not for a layer of type {self.type}, which takes {takes}")
+                raise field_error(
+                    key, f"is not for a layer of type {self.type}, which takes {takes}"
+                )
         for key in NEEDED.get(self.type, ()):
             if getattr(self, key) is None:
-                raise fault(key, f"missing: a layer of type {self.type} needs it")
+                raise field_error(key, f"missing: a layer of type {self.type} needs it")
         for key in ("kernel_size", "stride", "padding", "dilation"):
             sides = getattr(self, key)
             if "1d" in self.type and sides is not None and sides[0] != sides[1]:
-                raise fault(key, f"is one number in a layer of type {self.type}, not {list(sides)}")
+                raise field_error(
+                    key, f"is one number in a layer of type {self.type}, not {list(sides)}"
+                )
         if "pool" in self.type and self.kernel_size is not None:
             for size, padding in zip(self.kernel_size, self.padding or (0, 0), strict=True):
                 if 2 * padding > size:
-                    raise fault("padding", f"must be at most half of kernel_size, not {padding}")
+                    raise field_error(
+                        "padding", f"must be at most half of kernel_size, not {padding}"
+                    )
         return self
 
     @model_serializer

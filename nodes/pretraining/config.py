@@ -6,7 +6,7 @@ from typing import Annotated, Literal, TypeVar
 
 from pydantic import BeforeValidator, Field, Strict, model_validator
 
-from paramserver.config.sections import Fraction, Section, fault
+from paramserver.config.sections import Fraction, Section, field_error
 from paramserver.spec.run import MAX_EPOCHS
 
 Method = Literal["rbm", "autoencoder"]
@@ -75,13 +75,15 @@ class PretrainConfig(Section):
             for key in sorted(self.model_fields_set - {"method"}):
                 default = type(self).model_fields[key].default
                 if "method" not in self.model_fields_set or getattr(self, key) != default:
-                    raise fault(key, 'needs pretrain.method: "rbm" or "autoencoder"')
+                    raise field_error(key, 'needs pretrain.method: "rbm" or "autoencoder"')
             return self
         for key, method in ONLY_FOR.items():
             if self.method != method and getattr(self, key) != type(self).model_fields[key].default:
-                raise fault(key, f'is for the method "{method}": leave it out')
+                raise field_error(key, f'is for the method "{method}": leave it out')
         if self.method == "autoencoder" and set(self.visible or ()) - {"binary", "gaussian"}:
-            raise fault("visible", 'must be "binary" or "gaussian" with the method "autoencoder"')
+            raise field_error(
+                "visible", 'must be "binary" or "gaussian" with the method "autoencoder"'
+            )
         if "continuous" in (self.hidden or ()):
-            raise fault("hidden", 'must not be "continuous": that is for visible units')
+            raise field_error("hidden", 'must not be "continuous": that is for visible units')
         return self

@@ -169,7 +169,7 @@ class Pretraining:
                 first=begin * updates,
                 learning_rate=one.learning_rate,
                 momentum=one.momentum,
-                learning=self.learning(number),
+                trainable=self.learning(number),
             )
             for number, (begin, one) in enumerate(zip(self.begins, self.machines, strict=False))
         ]
@@ -178,7 +178,7 @@ class Pretraining:
             learning_rate=optimizer.learning_rate,
             warmup=optimizer.warmup,
             momentum=optimizer.momentum,
-            learning=self.learning(None),
+            trainable=self.learning(None),
         )
         return optimizer.model_copy(update={"phases": (*phases, own)})
 

@@ -20,13 +20,13 @@ from paramserver.config.sections import (
     ClusterConfig,
     DeviceConfig,
     Limit,
-    Positive,
+    PositiveInt,
     Seconds,
     Section,
     StatusConfig,
-    fault,
+    field_error,
 )
-from paramserver.spec.rates import LARGEST_COUNT
+from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import MAX_EPOCHS, MAX_LOCAL_STEPS, Mode
 from paramserver.spec.table import Hyperparameters, Optimizer
 from paramserver_kernels.optimizer import OptimizerName
@@ -57,7 +57,7 @@ class EarlyStoppingConfig(Section):
     solver one a minibatch.
     """
 
-    patience: Positive | None = None
+    patience: PositiveInt | None = None
     threshold: Annotated[float, Field(ge=0)] = 0.0
     metric: Literal["loss", "accuracy"] = "loss"
     seconds: Seconds | None = None
@@ -67,7 +67,7 @@ class CheckpointConfig(Section):
     """Checkpoints: ``every`` so many seconds and at the end; the last ``keep`` of them stay."""
 
     every: Seconds = 60.0
-    keep: Positive = 3
+    keep: PositiveInt = 3
 
 
 class TrainConfig(Section, Hyperparameters):
@@ -124,25 +124,29 @@ class TrainConfig(Section, Hyperparameters):
     l2: Annotated[float, Field(ge=0, le=1e30)] = 0.0
     clip_value: Limit | None = None
     clip_norm: Limit | None = None
-    restart: Annotated[int, Field(ge=0, le=LARGEST_COUNT)] | None = None
+    restart: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] | None = None
 
     @model_validator(mode="after")
     def _check(self) -> TrainConfig:
         if self.solver is not None:
-            self._follow("epochs", PASSES)
-            self._follow("batch_size", LARGEST_BATCH)
-            self._follow("local_steps", PASSES_OF_ONE)
+            self._set_default("epochs", PASSES)
+            self._set_default("batch_size", LARGEST_BATCH)
+            self._set_default("local_steps", PASSES_OF_ONE)
             for key in ("clip_value", "clip_norm"):
                 if getattr(self, key) is not None:
-                    raise fault(
+                    raise field_error(
                         key, "does not go with train.solver, which needs the whole gradient"
                     )
         elif self.l2:
-            raise fault("l2", "belongs to train.solver: train.weight_decay is that of an optimizer")
+            raise field_error(
+                "l2", "belongs to train.solver: train.weight_decay is that of an optimizer"
+            )
         if self.microbatches is not None and self.solver is None:
-            self._follow("batch_size", max(BATCH, self.microbatches))
+            self._set_default("batch_size", max(BATCH, self.microbatches))
         if self.microbatches is not None and self.microbatches > self.batch_size:
-            raise fault("microbatches", f"must not exceed train.batch_size ({self.batch_size})")
+            raise field_error(
+                "microbatches", f"must not exceed train.batch_size ({self.batch_size})"
+            )
         return self
 
     def make_optimizer(self) -> Optimizer:
@@ -194,7 +198,7 @@ class Recipe(Section):
             return values
         mode, consistency = WORDS[word]
         if values.get("consistency", consistency) != consistency:
-            raise fault(
+            raise field_error(
                 "consistency",
                 f'mode "{word}" needs "{consistency}", not "{values["consistency"]}": set it so, or '
                 "leave it out",
@@ -207,40 +211,40 @@ class Recipe(Section):
 
     @model_validator(mode="after")
     def _check(self) -> Recipe:
-        self.__dict__["status"] = self.status.beside(self.cluster)
+        self.__dict__["status"] = self.status.with_default_host(self.cluster)
         if self.train.solver is not None:
             for key, needed in (("consistency", "bsp"), ("mode", "gradient")):
                 if getattr(self, key) != needed:
-                    raise fault(
+                    raise field_error(
                         "train.solver", f'needs the {key} "{needed}": it takes whole gradients'
                     )
             if self.pretrain.method is not None:
-                raise fault("train.solver", "pretrains no layers: leave out pretrain.method")
+                raise field_error("train.solver", "pretrains no layers: leave out pretrain.method")
         if self.mode == "average" and self.consistency != "bsp":
-            raise fault(
+            raise field_error(
                 "consistency",
                 f'mode "average" needs "bsp", not "{self.consistency}": a mean takes every microbatch',
             )
         if self.mode != "gradient" and self.train.accumulate != 1:
-            raise fault("train.accumulate", 'over 1 needs the mode "gradient"')
+            raise field_error("train.accumulate", 'over 1 needs the mode "gradient"')
         if self.pretrain.persistent:
             for key, needed in (("consistency", "bsp"), ("mode", "gradient")):
                 if getattr(self, key) != needed:
-                    raise fault(
+                    raise field_error(
                         "pretrain.persistent",
                         f'needs the {key} "{needed}", in which each microbatch of a step has chains of '
                         "its own: leave it out, and set pretrain.k",
                     )
         if self.mode == "gradient" and self.train.local_steps != 1 and self.train.solver is None:
-            raise fault(
+            raise field_error(
                 "train.local_steps",
                 'over 1 needs the mode "delta", "average" or "downpour": "gradient" pushes after each '
                 "step",
             )
         if self.mode != "downpour" and self.train.pull_every is not None:
-            raise fault("train.pull_every", f'needs the mode "downpour", not "{self.mode}"')
+            raise field_error("train.pull_every", f'needs the mode "downpour", not "{self.mode}"')
         if self.mode in ("delta", "average") and self.train.reset_every is not None:
-            raise fault(
+            raise field_error(
                 "train.reset_every",
                 f'needs the mode "gradient": in "{self.mode}" each period begins without state',
             )

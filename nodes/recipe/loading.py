@@ -15,10 +15,10 @@ from nodes.recipe.keys import Recipe
 from paramserver.base.wording import did_you_mean
 from paramserver.config.documents import parse_document, read_document
 from paramserver.config.layers import DEFAULT
-from paramserver.config.loading import Loaded, load
-from paramserver.config.sections import Section, expanded
+from paramserver.config.loading import LoadedConfig, load
+from paramserver.config.sections import Section, expand_path
 from paramserver.errors import ConfigurationError
-from paramserver.spec.table import WITH_MOMENTUM
+from paramserver.spec.table import MOMENTUM_OPTIMIZERS
 
 ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")
@@ -46,7 +46,7 @@ def load_recipe(
     flags: Mapping[str, object] | None = None,
     environ: Mapping[str, str] | None = None,
     model: ModelConfig | None = None,
-) -> Loaded[Recipe]:
+) -> LoadedConfig[Recipe]:
     """Load a shipped recipe by name, a TOML or JSON file, or a dict like one.
 
     Environment and command line override its values. Paths become absolute, as seen from the current
@@ -77,7 +77,7 @@ def load_recipe(
 
     flags = dict(flags or {})
 
-    def merged(document: Mapping[str, object]) -> Loaded[Recipe]:
+    def merged(document: Mapping[str, object]) -> LoadedConfig[Recipe]:
         return load(
             Recipe,
             document={"name": stem, **document},
@@ -114,10 +114,10 @@ def load_recipe(
         provenance["consistency"] = provenance["mode"]
     if "name" not in document:
         provenance["name"] = DEFAULT
-    return Loaded(absolute(recipe), provenance)
+    return LoadedConfig(absolute(recipe), provenance)
 
 
-def refuse_credentials(loaded: Loaded[Recipe], name: str) -> None:
+def refuse_credentials(loaded: LoadedConfig[Recipe], name: str) -> None:
     """Check that the file ``name`` does not choose the file whose content is sent to ZooKeeper.
 
     Its author may be a stranger, and may have chosen the address too.
@@ -132,7 +132,7 @@ def refuse_credentials(loaded: Loaded[Recipe], name: str) -> None:
         )
 
 
-def refuse_idle_momentum(loaded: Loaded[Recipe], name: str) -> None:
+def refuse_idle_momentum(loaded: LoadedConfig[Recipe], name: str) -> None:
     """Check that the optimizer uses a momentum that was given beside the file ``name``.
 
     One in the file may stay there for another optimizer, as under ``--set train.optimizer=adam``.
@@ -141,7 +141,11 @@ def refuse_idle_momentum(loaded: Loaded[Recipe], name: str) -> None:
         ConfigurationError: it does not.
     """
     train, source = loaded.config.train, loaded.provenance["train.momentum"]
-    if source not in (name, DEFAULT) and train.momentum and train.optimizer not in WITH_MOMENTUM:
+    if (
+        source not in (name, DEFAULT)
+        and train.momentum
+        and train.optimizer not in MOMENTUM_OPTIMIZERS
+    ):
         raise ConfigurationError(
             f"{source}: train.momentum: {train.optimizer} has none: set train.optimizer to momentum "
             "or nesterov"
@@ -224,7 +228,7 @@ def path_of(wanted: str | Path) -> Path:
         ConfigurationError: no file can have this name.
     """
     try:
-        return expanded(wanted)
+        return expand_path(wanted)
     except ValueError as error:
         raise ConfigurationError(str(error)) from None
 

@@ -29,8 +29,8 @@ from nodes.recipe.loading import path_of
 from paramserver.base.arrays import Doubles
 from paramserver.base.files import open_file
 from paramserver.base.wording import counted, say
-from paramserver.config.documents import LARGEST_FILE
-from paramserver.config.faults import first_fault
+from paramserver.config.documents import MAX_DOCUMENT_BYTES
+from paramserver.config.error_messages import format_first_error
 from paramserver.training.events.progress_lines import RowsDone
 from paramserver.training.result import RESULT_FILE
 from paramserver_kernels.device.choice import choose
@@ -151,7 +151,7 @@ def layout_of(
     try:
         return schema, DataConfig.model_validate(layout)
     except ValidationError as error:
-        what = first_fault(error, DataConfig)
+        what = format_first_error(error, DataConfig)
         raise DataError(f"{trained.path}: damaged: its recipe's data.{what}") from None
 
 
@@ -200,7 +200,7 @@ def _places_beside(model: Path) -> dict[str, object]:
     for name, keys in ((RESULT_FILE, ("settings",)), (MANIFEST, ("spec", "recipe"))):
         try:
             with open_file(model.with_name(name)) as file:
-                found = json.loads(file.read(LARGEST_FILE))
+                found = json.loads(file.read(MAX_DOCUMENT_BYTES))
             for key in (*keys, "data"):
                 found = found[key]
             return {key: found[key] for key in PLACES if found.get(key) is not None}

@@ -21,7 +21,7 @@ from paramserver.base.timing import LOOK_AGAIN
 from paramserver.base.waiting import Changed, end
 from paramserver.base.wording import hushed
 from paramserver.client.table import TableClient
-from paramserver.config.received import read_as
+from paramserver.config.untrusted import parse_strict
 from paramserver.errors import (
     Barred,
     ConfigurationError,
@@ -253,7 +253,7 @@ class WorkerRole:
         """Load the data and make the model, on the compute thread."""
         if self._engine is None:
             raise NotReady("the worker's device is not open")
-        recipe = read_as(Recipe, spec.recipe)
+        recipe = parse_strict(Recipe, spec.recipe)
         data = recipe.data
         if self._data_root is not None:
             data = data.model_copy(update={"root": self._data_root})
@@ -291,7 +291,11 @@ def _local(spec: RunSpec) -> Local | None:
     """Return how a run's workers train between two exchanges; None: they push each gradient."""
     if spec.mode == "gradient":
         return None
-    optimizer = optimizer_spec(spec.local) if spec.local is not None else OptimizerSpec("sgd")
+    optimizer = (
+        optimizer_spec(spec.local_optimizer)
+        if spec.local_optimizer is not None
+        else OptimizerSpec("sgd")
+    )
     return Local(
         optimizer,
         spec.local_steps,

@@ -81,7 +81,7 @@ class Checkpointer:
     def __repr__(self) -> str:
         return f"<Checkpointer of {self._spec.name} in {self._parent}>"
 
-    async def take(self) -> Snapshot:
+    async def take_snapshot(self) -> Snapshot:
         """Take a consistent snapshot without stopping the training.
 
         In bsp the scheduler and the shards each copy their state at the beginning of one step, a few
@@ -147,7 +147,7 @@ class Checkpointer:
         try:
             async with asyncio.timeout(None) as limit:
                 found, table = await all_of(
-                    [state(), self._client.capture(step, patience=self._spec.recovery_timeout)]
+                    [state(), self._client.capture(step, timeout=self._spec.recovery_timeout)]
                 )
         except TimeoutError:
             raise NotReady(
@@ -164,10 +164,10 @@ class Checkpointer:
         reported that. Then the scheduler is told.
         """
         assert now.state is not None
-        await self._client.until_chain_version(
+        await self._client.wait_for_chain_version(
             now.chain_version
         )  # a deposed primary lacks what the state counts
-        table = await self._client.capture(None, patience=self._spec.recovery_timeout)
+        table = await self._client.capture(None, timeout=self._spec.recovery_timeout)
         steps = {int(step) for step in table.versions[:, 1]}
         if now.step is None or steps == {now.step}:
             return Snapshot(now.state, table)
@@ -188,17 +188,17 @@ class Checkpointer:
 
     async def restore(self, checkpoint: Checkpoint, table: TableState) -> None:
         """Restore a checkpoint's weights and state on the cluster, and let the run go on from it."""
-        await self._client.restore(table, patience=self._spec.recovery_timeout)
+        await self._client.restore(table, timeout=self._spec.recovery_timeout)
         go_on = ResumeRun(run=self._spec.name, state=dict(checkpoint.run), updates=table.updates)
         await self._links.request(self._run_address(), go_on, timeout=self._spec.timeout)
 
-    async def begin(self, weights: Floats) -> None:
+    async def warm_start(self, weights: Floats) -> None:
         """Begin a run with weights that the driver brings, in place of random ones."""
         table = TableState.empty(self._spec.table.size, self._spec.table.optimizer.name)
         for array in table.arrays:
             array[...] = 0
         table.weights[...] = weights
-        await self._client.restore(table, patience=self._spec.recovery_timeout)
+        await self._client.restore(table, timeout=self._spec.recovery_timeout)
         fresh = take(Run(self._spec, 0.0), 0.0)
         go_on = ResumeRun(run=self._spec.name, state=fresh, updates=0)
         await self._links.request(self._run_address(), go_on, timeout=self._spec.timeout)

@@ -40,25 +40,25 @@ from paramserver.errors import BadCheckpoint, NotReady
 from paramserver.scheduler.snapshot import Count, RunState
 from paramserver.spec.run import MAX_ATTEMPTS, RunSpec
 from paramserver.spec.slicing import slice_bounds
-from paramserver.spec.table import Frozen, TableSpec
+from paramserver.spec.table import FrozenModel, TableSpec
 from paramserver_kernels.optimizer import state_count
 
 FORMAT = "paramserver-checkpoint/2"
 MANIFEST = "manifest.json"
 STATE_FILE = "state.safetensors"
 MODEL_FILE = "model.safetensors"
-FOLDER = "checkpoints"
+CHECKPOINTS_DIR = "checkpoints"
 BLOCK = 1 << 20
 LARGEST_MANIFEST = 32 << 20
 _NAME = re.compile(r"[^.].*-([0-9]{1,10})-([0-9]{9,18})")
 
 
-class _File(Frozen):
+class _File(FrozenModel):
     bytes: Count
     xxh3: str
 
 
-class _Manifest(Frozen):
+class _Manifest(FrozenModel):
     format: str
     step: Count
     written: float
@@ -91,7 +91,7 @@ class Checkpoint:
     the (n, step) of each slice, int64 [slices, 2].
     """
 
-    folder: Path
+    directory: Path
     spec: RunSpec
     step: int
     written: float
@@ -104,8 +104,8 @@ class Checkpoint:
         Raises:
             BadCheckpoint: the file does not hold the state of the run's optimizer.
         """
-        names = _check_tensors(self.folder, self.spec.table)
-        with safe_open(self.folder / STATE_FILE, "numpy") as file:
+        names = _check_tensors(self.directory, self.spec.table)
+        with safe_open(self.directory / STATE_FILE, "numpy") as file:
             return tuple(file.get_tensor(name) for name in names)
 
 
@@ -167,7 +167,7 @@ def write(
         why = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
         raise NotReady(f"cannot write the checkpoint {final}: {why}") from error
     with contextlib.suppress(OSError):
-        for old in folders(parent)[keep:]:
+        for old in list_checkpoints(parent)[keep:]:
             if old != final:
                 shutil.rmtree(old, ignore_errors=True)
     return final
@@ -176,7 +176,7 @@ def write(
 def _make_room(parent: Path) -> bool:
     """Remove the oldest of several checkpoints if there is no room for one more; return True then."""
     with contextlib.suppress(OSError):
-        newest, *older = folders(parent)
+        newest, *older = list_checkpoints(parent)
         size = sum(path.stat().st_size for path in newest.iterdir())
         if older and shutil.disk_usage(parent).free < size:
             shutil.rmtree(older[-1])
@@ -190,7 +190,7 @@ def next_attempt(parent: Path, checkpoint: Checkpoint) -> int:
     It is above the attempts of all checkpoints there, so that its own count as the newest.
     """
     with contextlib.suppress(OSError):
-        found = [_attempt_and_step(folder)[0] for folder in folders(parent)]
+        found = [_attempt_and_step(folder)[0] for folder in list_checkpoints(parent)]
         return max(checkpoint.spec.attempt, *found, 0) + 1
     return checkpoint.spec.attempt + 1
 
@@ -239,8 +239,8 @@ def load_latest(path: Path, warn: Callable[[str], None], since: int = 0) -> Chec
         return load(path)
     if not path.exists():
         raise BadCheckpoint(f"{path}: there is no such folder")
-    parent = path / FOLDER if (path / FOLDER).is_dir() else path
-    found = folders(parent, since)
+    parent = path / CHECKPOINTS_DIR if (path / CHECKPOINTS_DIR).is_dir() else path
+    found = list_checkpoints(parent, since)
     if not found:
         raise BadCheckpoint(
             f"{path} holds no checkpoint: give the folder of a run that was saved (see "
@@ -336,7 +336,7 @@ def _attempt_and_step(folder: Path) -> tuple[int, int]:
     return int(found[1]), int(found[2])
 
 
-def folders(parent: Path, since: int = 0) -> list[Path]:
+def list_checkpoints(parent: Path, since: int = 0) -> list[Path]:
     """Return the checkpoints in a folder, if it is there, by attempt and step: the newest first.
 
     Those of attempts before ``since`` are left out.

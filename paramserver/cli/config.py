@@ -12,13 +12,13 @@ from paramserver.base.loop import run_loop
 from paramserver.base.wording import aligned_columns, say
 from paramserver.cli.operate import place_of
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
-from paramserver.config.loading import Loaded, show
+from paramserver.config.loading import LoadedConfig, list_values
 from paramserver.errors import UserError
 
 
-def print_values(loaded: Loaded[Any]) -> None:
+def print_values(loaded: LoadedConfig[Any]) -> None:
     """Print a configuration as aligned lines: key, value, source."""
-    print("\n".join(aligned_columns(show(loaded))))
+    print("\n".join(aligned_columns(list_values(loaded))))
 
 
 def get(

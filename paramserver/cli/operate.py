@@ -127,13 +127,13 @@ async def operator(
     sets: list[str] | None,
 ) -> AsyncIterator[Operator]:
     """Connect to the cluster that `place_of` returns."""
-    from paramserver.client.operator import members_of
+    from paramserver.client.operator import list_members
 
     place = place_of(local, join, zookeeper, secret_file, config, sets)
     if place.join is not None:
         addresses = [place.join]
     else:
-        addresses = [one.address for one in await members_of(place.cluster, None, place.secret)]
+        addresses = [one.address for one in await list_members(place.cluster, None, place.secret)]
     async with operating(place, addresses) as found:
         yield found
 
@@ -141,12 +141,12 @@ async def operator(
 @contextlib.asynccontextmanager
 async def operating(place: Place, addresses: Sequence[str]) -> AsyncIterator[Operator]:
     """Connect to a cluster through the peers at ``addresses``."""
-    from paramserver.client.connect import reach
+    from paramserver.client.connect import open_client
     from paramserver.client.operator import Operator
 
     cluster = place.cluster
     try:
-        async with reach(
+        async with open_client(
             Operator,
             addresses,
             cluster=cluster.name,

@@ -11,7 +11,7 @@ import typer
 
 from paramserver.config.address import check_join, split_address
 from paramserver.config.documents import read_document
-from paramserver.config.loading import Loaded, load
+from paramserver.config.loading import LoadedConfig, load
 from paramserver.config.sections import PeerConfig, ZooKeeperConfig
 from paramserver.errors import NotReady, UserError
 
@@ -75,7 +75,7 @@ Lifeline = Annotated[int | None, typer.Option(hidden=True)]
 
 def load_peer(
     file: Path | None, sets: list[str] | None, flags: dict[str, object]
-) -> Loaded[PeerConfig]:
+) -> LoadedConfig[PeerConfig]:
     """Load a peer's configuration: file, environment, ``--set`` and the options in ``flags``."""
     document = read_document(file) if file is not None else None
     return load(

@@ -42,7 +42,7 @@ def tables(
                 say(f"table {name} is dropped")
             if names:
                 return
-            found = describe(await client.placement())
+            found = describe(await client.cluster_map())
             if json_:
                 print(json.dumps(found))
             elif found:

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.client.retry import send_to_all
-from paramserver.client.routing import Group, slice_refs
+from paramserver.client.routing import SliceGroup, slice_refs
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import NotReady
@@ -54,11 +54,11 @@ class CaptureClient(TableClient):
     def _arrays(self, entry: TableEntry) -> int:
         return 1 + state_count(entry.spec.optimizer.name)
 
-    async def capture(self, step: int | None, *, patience: float) -> TableState:
+    async def capture(self, step: int | None, *, timeout: float) -> TableState:
         """Capture weights and optimizer state, in bsp as of the beginning of ``step``.
 
         In ssp and asp each slice is captured as it is now. The step may take any time to begin, as
-        long as the shards answer: cancel this if it will not. ``patience`` is the seconds that they
+        long as the shards answer: cancel this if it will not. ``timeout`` is the seconds that they
         may take to send the slices, which have more bytes than a pull. Each must be reached within the
         timeout.
 
@@ -70,12 +70,12 @@ class CaptureClient(TableClient):
         state = TableState.empty(self.size, entry.spec.optimizer.name)
         waiting = {index for group in groups for index in group.indices}
 
-        async def one(entry: TableEntry, group: Group, left: float) -> None:
+        async def one(entry: TableEntry, group: SliceGroup, left: float) -> None:
             into = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
             channel = await self._links.connection(group.member.address, left)
             answer = await channel.request(
                 Capture(table=self.name, slices=slice_refs(entry, group), step=step),
-                timeout=patience,
+                timeout=timeout,
                 into=into,
                 attempt=entry.attempt,
             )
@@ -94,10 +94,10 @@ class CaptureClient(TableClient):
             )
         return state
 
-    async def restore(self, state: TableState, *, patience: float) -> None:
-        """Set the table, which has no weights yet, to a captured state, within ``patience`` seconds."""
+    async def restore(self, state: TableState, *, timeout: float) -> None:
+        """Set the table, which has no weights yet, to a captured state, within ``timeout`` seconds."""
 
-        async def one(entry: TableEntry, group: Group, left: float) -> None:
+        async def one(entry: TableEntry, group: SliceGroup, left: float) -> None:
             parts = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
             versions = [
                 CapturedVersion(int(n), int(step))
@@ -112,5 +112,5 @@ class CaptureClient(TableClient):
                 attempt=entry.attempt,
             )
 
-        until = asyncio.get_running_loop().time() + patience
+        until = asyncio.get_running_loop().time() + timeout
         await send_to_all(self._router, one, until)

@@ -11,14 +11,14 @@ from typing import TypeVar
 
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.timing import MAP_LAG
-from paramserver.client.retry import until_answered
+from paramserver.client.retry import retry_until
 from paramserver.client.routing import find_table
 from paramserver.client.table import TableClient
 from paramserver.client.values import join, put_together, take_apart
 from paramserver.cluster.map import ClusterMap, TableEntry
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.address import is_peer_address
-from paramserver.config.secrets import secret_of
+from paramserver.config.secrets import read_secret_file
 from paramserver.errors import (
     DeadlineExceeded,
     NotReady,
@@ -26,7 +26,7 @@ from paramserver.errors import (
     RequestFailed,
     UserError,
 )
-from paramserver.spec.table import Optimizer, check_table_name, read_table
+from paramserver.spec.table import Optimizer, check_table_name, parse_table_spec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
@@ -59,7 +59,7 @@ class Client:
 
     async def tables(self) -> dict[str, int]:
         """Return the tables of the cluster and their sizes in elements."""
-        placed = await self.placement()
+        placed = await self.cluster_map()
         return {name: entry.spec.size for name, entry in placed.tables.items()}
 
     async def open_table(self, name: str) -> TableClient:
@@ -109,7 +109,7 @@ class Client:
             given["optimizer"] = optimizer
         if microbatches is not None:
             given |= {"consistency": "bsp", "microbatches": microbatches}
-        spec = read_table(name, given)
+        spec = parse_table_spec(name, given)
         value = put_together(spec, join(name, arrays, spec))
         until = self._until()
         creation = 1 + secrets.randbelow((1 << 32) - 1)
@@ -134,7 +134,7 @@ class Client:
     async def _undo(self, name: str, creation: int, until: float) -> None:
         """Drop the table of a creation that failed, if it was made and can be dropped in time."""
         with contextlib.suppress(ParamserverError):
-            await until_answered(self._maps, until, self._maps.refresh)
+            await retry_until(self._maps, until, self._maps.refresh)
             entry = self._maps.view.map.tables.get(name)
             if entry is not None and entry.creation == creation:
                 await self._change(DropTable(name=name, attempt=entry.attempt), until)
@@ -150,16 +150,16 @@ class Client:
         entry = await self._find(name)
         await self._change(DropTable(name=name, attempt=entry.attempt), until)
 
-    async def placement(self) -> ClusterMap:
+    async def cluster_map(self) -> ClusterMap:
         """Return the map as a peer knows it now: the tables, and the peers that hold their slices."""
-        await until_answered(self._maps, self._until(), self._maps.refresh)
+        await retry_until(self._maps, self._until(), self._maps.refresh)
         return self._maps.view.map
 
     async def _find(self, name: object) -> TableEntry:
         """Return a table's entry in the map; the peer that answers first may be behind."""
         if not isinstance(name, str):
             raise UserError(f"a table's name is text, not {name!r:.50}")
-        placed = await self.placement()
+        placed = await self.cluster_map()
         if name not in placed.tables:
             await self._maps.newer(placed.serial, MAP_LAG)
         return find_table(self._maps.view.map, name)
@@ -172,7 +172,7 @@ class Client:
     async def _change(self, message: CreateTable | DropTable, until: float) -> None:
         """Have the leader change the tables, and wait for the map that says so."""
         loop = asyncio.get_running_loop()
-        changed: TablesChanged = await until_answered(
+        changed: TablesChanged = await retry_until(
             self._maps, until, lambda left: self._maps.ask(message, left), (RequestFailed, NotReady)
         )
         if not await self._maps.newer(changed.serial - 1, until - loop.time()):
@@ -207,7 +207,7 @@ async def connect(
         Unreachable: no peer answers at ``address``.
         AuthenticationFailed: the cluster has another name or secret.
     """
-    secret = secret_of(Path(str(secret_file))) if secret_file is not None else b""
+    secret = read_secret_file(Path(str(secret_file))) if secret_file is not None else b""
     addresses = [one.strip() for one in str(address).split(",")]
     for one in addresses:
         if not is_peer_address(one):
@@ -217,7 +217,9 @@ async def connect(
             f"a timeout is a positive number of seconds, {MAX_TIMEOUT:,} at most, not "
             f"{timeout!r:.50}"
         )
-    async with reach(Client, addresses, cluster=cluster, secret=secret, timeout=timeout) as found:
+    async with open_client(
+        Client, addresses, cluster=cluster, secret=secret, timeout=timeout
+    ) as found:
         yield found
 
 
@@ -225,7 +227,7 @@ AnyClient = TypeVar("AnyClient", bound=Client)
 
 
 @contextlib.asynccontextmanager
-async def reach(
+async def open_client(
     kind: type[AnyClient],
     addresses: Sequence[str],
     *,

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client
-from paramserver.client.retry import SCHEDULER_AWAY, until_answered
+from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.config.sections import ClusterConfig
 from paramserver.coordination.connecting import looking_in
 from paramserver.coordination.coordinator import MemberInfo
@@ -48,7 +48,7 @@ class Operator(Client):
 
         None if there is no run.
         """
-        run = (await self.placement()).run
+        run = (await self.cluster_map()).run
         if run is None:
             return None
         try:
@@ -103,7 +103,7 @@ class Operator(Client):
                 return None
             return await self._links.request(scheduler.address, message, timeout=left)
 
-        answer = await until_answered(self._maps, self._until(), once, SCHEDULER_AWAY)
+        answer = await retry_until(self._maps, self._until(), once, SCHEDULER_UNAVAILABLE)
         if answer is None:
             raise _ended(run)
         return answer
@@ -113,7 +113,7 @@ def _ended(run: str) -> NotReady:
     return NotReady(f"run {run} has ended: its last checkpoint is in the run's folder")
 
 
-async def members_of(cluster: ClusterConfig, join: str | None, secret: bytes) -> list[MemberInfo]:
+async def list_members(cluster: ClusterConfig, join: str | None, secret: bytes) -> list[MemberInfo]:
     """Return a cluster's peers, from the coordinator at ``join``, else from the cluster's ZooKeeper.
 
     Raises:

@@ -14,16 +14,16 @@ class PushResult:
     committed: bool = True
     slices: int = 0
     staleness: int = 0
-    repeats: int = 0
+    duplicates: int = 0
 
     def add(self, answer: Pushed) -> None:
         """Add one primary's answer."""
         self.committed = self.committed and answer.committed
         self.slices += answer.slices
         self.staleness += answer.staleness
-        self.repeats += answer.repeats
+        self.duplicates += answer.repeats
 
     @property
     def duplicate(self) -> bool:
         """True if every slice had the push already."""
-        return self.slices == 0 and self.repeats > 0
+        return self.slices == 0 and self.duplicates > 0

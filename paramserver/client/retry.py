@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from paramserver.base.timing import LOOK_AGAIN, MAX_PAUSE, MIN_PAUSE
 from paramserver.base.waiting import all_of
-from paramserver.client.routing import Group, Router
+from paramserver.client.routing import Router, SliceGroup
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
 from paramserver.errors import (
@@ -28,11 +28,11 @@ from paramserver.errors import (
 
 T = TypeVar("T")
 
-SCHEDULER_AWAY = (RequestFailed, NotReady, UnknownTable, Unsupported)
+SCHEDULER_UNAVAILABLE = (RequestFailed, NotReady, UnknownTable, Unsupported)
 """Errors of a request to a run's scheduler that is out of reach, or on its way to another peer."""
 
 
-class Attempts:
+class RetryState:
     """The attempts at one request ``until`` the loop's time, and the growing pauses between them."""
 
     def __init__(self, source: MapSource, until: float) -> None:
@@ -61,7 +61,7 @@ class Attempts:
         self._pause = min(self._pause * 2, MAX_PAUSE)
 
 
-class MapWatch:
+class MapPoller:
     """Looks for newer maps from `LOOK_AGAIN` after its beginning on, until its `end`."""
 
     def __init__(self, source: MapSource) -> None:
@@ -70,7 +70,7 @@ class MapWatch:
         self._alarm = self._loop.call_later(LOOK_AGAIN, self._look)
 
     def __repr__(self) -> str:
-        return f"<MapWatch over {self._source!r}>"
+        return f"<MapPoller over {self._source!r}>"
 
     def _look(self) -> None:
         self._source.look()
@@ -81,7 +81,7 @@ class MapWatch:
         self._alarm.cancel()
 
 
-async def until_answered(
+async def retry_until(
     source: MapSource,
     until: float,
     ask: Callable[[float], Awaitable[T]],
@@ -91,7 +91,7 @@ async def until_answered(
 
     It is called again after an error of the classes in ``again``.
     """
-    attempts = Attempts(source, until)
+    attempts = RetryState(source, until)
     while True:
         try:
             return await ask(attempts.left)
@@ -99,7 +99,7 @@ async def until_answered(
             await attempts.pause(error)
 
 
-Send = Callable[[TableEntry, Group, float], Coroutine[Any, Any, T]]
+Send = Callable[[TableEntry, SliceGroup, float], Coroutine[Any, Any, T]]
 """Sends a group's request: gets the table's entry, the group, and the seconds left."""
 
 
@@ -107,7 +107,7 @@ async def send_to_all(
     router: Router,
     send: Send[T],
     until: float,
-    wanted: Callable[[Group], bool] | None = None,
+    wanted: Callable[[SliceGroup], bool] | None = None,
 ) -> list[T]:
     """Send a request to every group, or those ``wanted``, all at once; return the answers.
 
@@ -124,7 +124,7 @@ async def send_to_all(
     groups = router.route()[1]
     if wanted is not None:
         groups = [group for group in groups if wanted(group)]
-    watch = MapWatch(router.source)
+    watch = MapPoller(router.source)
     try:
         if len(groups) == 1:  # as of a small table; it needs no task
             return await _deliver(router, send, until, groups[0])
@@ -134,15 +134,15 @@ async def send_to_all(
 
 
 async def _deliver_all(
-    router: Router, send: Send[T], until: float, groups: Sequence[Group]
+    router: Router, send: Send[T], until: float, groups: Sequence[SliceGroup]
 ) -> list[T]:
     answers = await all_of(_deliver(router, send, until, group) for group in groups)
     return [answer for some in answers for answer in some]
 
 
-async def _deliver(router: Router, send: Send[T], until: float, group: Group) -> list[T]:
+async def _deliver(router: Router, send: Send[T], until: float, group: SliceGroup) -> list[T]:
     """Send a group's request until it is answered, or those of the groups that it fell into."""
-    attempts = Attempts(router.source, until)
+    attempts = RetryState(router.source, until)
     while True:
         try:
             return [await send(router.route()[0], group, attempts.left)]

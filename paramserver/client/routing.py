@@ -17,7 +17,7 @@ MAX_LISTED = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class SliceGroup:
     """Neighboring slices with one primary: elements ``[start, stop)`` of the table."""
 
     member: Member
@@ -28,17 +28,19 @@ class Group:
 
 def group_slices(
     entry: TableEntry, members: tuple[Member, ...], slices: Sequence[int], arrays: int = 1
-) -> list[Group]:
+) -> list[SliceGroup]:
     """Group neighboring ``slices`` by primary, each group at most 32 MiB in so many ``arrays``."""
     bounds = slice_bounds(entry.spec.size)
-    groups: list[Group] = []
+    groups: list[SliceGroup] = []
     neighbors: list[int] = []
 
     def close() -> None:
         if neighbors:
             member = members[entry.chains[neighbors[0]][0]]
             groups.append(
-                Group(member, tuple(neighbors), bounds[neighbors[0]], bounds[neighbors[-1] + 1])
+                SliceGroup(
+                    member, tuple(neighbors), bounds[neighbors[0]], bounds[neighbors[-1] + 1]
+                )
             )
             neighbors.clear()
 
@@ -54,7 +56,7 @@ def group_slices(
     return groups
 
 
-def slice_refs(entry: TableEntry, group: Group) -> list[SliceRef]:
+def slice_refs(entry: TableEntry, group: SliceGroup) -> list[SliceRef]:
     """Return a group's slices as a request names them, each with the chain version of its chain."""
     return [SliceRef(index, entry.chain_versions[index]) for index in group.indices]
 
@@ -94,12 +96,12 @@ class Router:
         self._table = table
         self._attempt = attempt
         self._arrays = arrays
-        self._routed: tuple[ClusterMap, tuple[TableEntry, list[Group]]] | None = None
+        self._routed: tuple[ClusterMap, tuple[TableEntry, list[SliceGroup]]] | None = None
 
     def __repr__(self) -> str:
         return f"<Router of table {self._table!r} under {self.source!r}>"
 
-    def route(self) -> tuple[TableEntry, list[Group]]:
+    def route(self) -> tuple[TableEntry, list[SliceGroup]]:
         """Return the table's entry in the newest map, and its groups of slices.
 
         Raises:
@@ -115,9 +117,9 @@ class Router:
             self._routed = placed, (entry, self._group(entry, range(entry.slices)))
         return self._routed[1]
 
-    def group(self, slices: Sequence[int]) -> list[Group]:
+    def group(self, slices: Sequence[int]) -> list[SliceGroup]:
         """Return some slices as the newest map groups them; see `route`."""
         return self._group(self.route()[0], slices)
 
-    def _group(self, entry: TableEntry, slices: Sequence[int]) -> list[Group]:
+    def _group(self, entry: TableEntry, slices: Sequence[int]) -> list[SliceGroup]:
         return group_slices(entry, self.source.view.map.members, slices, self._arrays(entry))

@@ -18,7 +18,7 @@ from paramserver.base.arrays import aligned
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.client.push_result import PushResult
 from paramserver.client.retry import send_to_all
-from paramserver.client.routing import Group, Router, slice_refs
+from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.values import flatten, put_together, scale_of, whole_number
 from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
@@ -51,17 +51,17 @@ class PulledTable:
         steps = self.steps
         return f"<PulledTable of {self.weights.size} at steps {steps.min()} to {steps.max()}>"
 
-    def microbatch(self, group: Group) -> memoryview:
+    def buffer_for(self, group: SliceGroup) -> memoryview:
         """Return the memory for the weights of neighboring slices."""
         return self.weights[group.start : group.stop].data.cast("B")
 
-    def note(self, slices: Sequence[int], versions: Sequence[SliceVersion]) -> None:
+    def record_versions(self, slices: Sequence[int], versions: Sequence[SliceVersion]) -> None:
         """Note the versions of slices whose weights have come."""
         for index, version in zip(slices, versions, strict=True):
             self.versions[index] = version.n
             self.steps[index] = version.step
 
-    def is_of(self, step: int) -> bool:
+    def is_at_step(self, step: int) -> bool:
         """Return True if every slice is as of the beginning of ``step``."""
         return bool((self.steps == step).all())
 
@@ -107,7 +107,7 @@ class TableClient:
         """
         return self._router.route()[0].chain_version
 
-    async def moved(self, since: int, seconds: float) -> None:
+    async def wait_for_new_chains(self, since: int, seconds: float) -> None:
         """Wait for chains newer tha chain version ``since``, or for the table's end, so many seconds at most.
 
         A slice of such a chain may have another primary.
@@ -118,7 +118,7 @@ class TableClient:
             while self.chain_version <= since and (left := until - loop.time()) > 0:
                 await source.newer(source.view.map.serial, left)
 
-    async def until_chain_version(self, chain_version: int) -> None:
+    async def wait_for_chain_version(self, chain_version: int) -> None:
         """Wait until the table's chains of ``chain_version`` are known here, or newer ones.
 
         Raises:
@@ -216,17 +216,17 @@ class TableClient:
         waiting = set(range(self._router.route()[0].slices))
         unready = False
 
-        async def one(entry: TableEntry, group: Group, left: float) -> bool:
+        async def one(entry: TableEntry, group: SliceGroup, left: float) -> bool:
             nonlocal unready
             answer = await self._links.request(
                 group.member.address,
                 Pull(table=self.name, slices=slice_refs(entry, group), step=step),
                 timeout=left,
-                into=[copy.microbatch(group)],
+                into=[copy.buffer_for(group)],
                 attempt=entry.attempt,
             )
             if answer.ready:
-                copy.note(group.indices, answer.versions)
+                copy.record_versions(group.indices, answer.versions)
                 waiting.difference_update(group.indices)
             unready = unready or not answer.ready
             return answer.ready
@@ -250,7 +250,7 @@ class TableClient:
         """Set the first weights; return the number of slices that took them (others had some)."""
         values = flatten(self.name, weights, self._spec)
 
-        async def one(entry: TableEntry, group: Group, left: float) -> int:
+        async def one(entry: TableEntry, group: SliceGroup, left: float) -> int:
             answer = await self._links.request(
                 group.member.address,
                 Initialize(table=self.name, slices=slice_refs(entry, group)),
@@ -300,7 +300,7 @@ class TableClient:
         versions = source.tolist() if source is not None else [0] * table.slices
         sent: set[int] = set()
 
-        async def one(entry: TableEntry, group: Group, left: float) -> Pushed:
+        async def one(entry: TableEntry, group: SliceGroup, left: float) -> Pushed:
             """Send a push; tell a shard that has forgotten this worker if it cannot have it yet."""
             repeats = not sent.isdisjoint(group.indices)  # the map may have grouped them otherwise
             sent.update(group.indices)
@@ -371,7 +371,7 @@ class TableClient:
                     step=step,
                     microbatch=microbatch,
                     examples=examples,
-                    held=held.set,
+                    on_received=held.set,
                     until=until,
                 )
             except DeadlineExceeded:
@@ -396,7 +396,7 @@ class TableClient:
         step: int,
         microbatch: int,
         examples: int,
-        held: Callable[[], None] | None = None,
+        on_received: Callable[[], None] | None = None,
         into: PulledTable | None = None,
         until: float | None = None,
     ) -> PushResult:
@@ -413,11 +413,11 @@ class TableClient:
         values = flatten(self.name, gradient, self._spec, finite=True)
         missing = set(range(self._router.route()[0].slices))
 
-        async def one(entry: TableEntry, group: Group, left: float) -> Pushed:
+        async def one(entry: TableEntry, group: SliceGroup, left: float) -> Pushed:
             def note(_: object) -> None:
                 missing.difference_update(group.indices)
-                if held is not None and not missing:
-                    held()
+                if on_received is not None and not missing:
+                    on_received()
 
             answer = await self._links.request(
                 group.member.address,
@@ -433,12 +433,12 @@ class TableClient:
                 ),
                 [values[group.start : group.stop].data.cast("B")],
                 timeout=left,
-                into=None if into is None else [into.microbatch(group)],
+                into=None if into is None else [into.buffer_for(group)],
                 attempt=entry.attempt,
                 on_interim=note,
             )
             if into is not None and answer.versions:
-                into.note(group.indices, answer.versions)
+                into.record_versions(group.indices, answer.versions)
             return answer
 
         if until is None:

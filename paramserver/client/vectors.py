@@ -10,7 +10,7 @@ from typing import Any
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.client.retry import send_to_all
-from paramserver.client.routing import Group, Router, slice_refs
+from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.values import flatten, put_together
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import ParamserverError, Refused, UserError
@@ -67,9 +67,9 @@ class TableVectors:
 
     async def compute(
         self,
-        made: Mapping[str, Terms] | None = None,
+        create: Mapping[str, Terms] | None = None,
         dots: Sequence[tuple[str, str]] = (),
-        dropped: Collection[str] = (),
+        drop: Collection[str] = (),
     ) -> list[float]:
         """Make vectors, return the dot products of pairs, and drop vectors, in this order.
 
@@ -90,15 +90,15 @@ class TableVectors:
         try:
             listed = [
                 Made(self._name(name), [self._term(one, factor) for one, factor in terms.items()])
-                for name, terms in (made or {}).items()
+                for name, terms in (create or {}).items()
             ]
             pairs = [Pair(self._number(one), self._number(other)) for one, other in dots]
-            leaving = [self._number(name) for name in dropped]
+            leaving = [self._number(name) for name in drop]
         except UserError:
             self._numbers = before
             raise
         parts = await self._send(listed, pairs)
-        for name in dropped:
+        for name in drop:
             del self._numbers[name]
         self._dropped = leaving
         return [math.fsum(of_slices) for of_slices in zip(*parts, strict=True)]
@@ -170,7 +170,7 @@ class TableVectors:
         request, dropped = self._request, self._dropped
         parts: dict[int, list[float]] = {}
 
-        async def one(entry: TableEntry, group: Group, left: float) -> None:
+        async def one(entry: TableEntry, group: SliceGroup, left: float) -> None:
             span = slice(group.start, group.stop)
             message = Compute(
                 table=self._table,

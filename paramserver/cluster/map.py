@@ -19,12 +19,12 @@ from pydantic import Field, field_serializer, model_validator
 from paramserver.base.identity import PeerId
 from paramserver.cluster.placement import place
 from paramserver.config.documents import Key
-from paramserver.config.received import read_known
+from paramserver.config.untrusted import parse_lenient
 from paramserver.errors import Unreadable, VersionMismatch
-from paramserver.spec.rates import LARGEST_COUNT
+from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import Attempt, RunSpec
 from paramserver.spec.slicing import slice_bounds
-from paramserver.spec.table import RUN_TABLE, Frozen, TableSpec
+from paramserver.spec.table import RUN_TABLE_SUFFIX, FrozenModel, TableSpec
 
 Number = Annotated[int, Field(ge=0, lt=1 << 63)]
 """A number that fits into a message."""
@@ -33,7 +33,7 @@ REQUIRED = ("serial", "members", "tables", "run")
 """The keys that every release writes into a map; a key of a later release has a default."""
 
 
-class Member(Frozen):
+class Member(FrozenModel):
     """A peer in the map: one incarnation at one address."""
 
     name: str
@@ -84,7 +84,7 @@ class Block(NamedTuple):
     filling: int | None = None
 
 
-class TableEntry(Frozen):
+class TableEntry(FrozenModel):
     """A table in the map. Its slices are written as blocks, so a large table takes no more room.
 
     ``attempt`` tells tables of one name apart, in the header of each frame: a run's table has the run's
@@ -130,7 +130,7 @@ class TableEntry(Frozen):
         return max(block.chain_version for block in self.blocks)
 
 
-class RunEntry(Frozen):
+class RunEntry(FrozenModel):
     """The run under way and the chain of its scheduler."""
 
     name: str
@@ -142,13 +142,13 @@ class RunEntry(Frozen):
     @property
     def table(self) -> str:
         """The name of the run's table of weights."""
-        return f"{self.name}{RUN_TABLE}"
+        return f"{self.name}{RUN_TABLE_SUFFIX}"
 
 
-class ClusterMap(Frozen):
+class ClusterMap(FrozenModel):
     """The map: the chain and the chain version of each slice, and the run under way."""
 
-    serial: Annotated[int, Field(ge=0, le=LARGEST_COUNT)] = 0
+    serial: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     members: tuple[Member, ...] = ()
     tables: dict[str, TableEntry] = Field(default_factory=dict)
     run: RunEntry | None = None
@@ -378,10 +378,10 @@ def read_map(document: object) -> tuple[ClusterMap, dict[Key, object]]:
     Raises:
         Unreadable: it is no map, or its parts do not fit together.
     """
-    placed, unknown = read_known(ClusterMap, document)
+    placed, unknown = parse_lenient(ClusterMap, document)
     for key in REQUIRED:
         if key not in placed.model_fields_set:
             raise Unreadable(f"{key}: missing")
-    if placed.serial == LARGEST_COUNT:
+    if placed.serial == MAX_SAFE_INTEGER:
         raise Unreadable("serial: there is none after it")
     return placed, unknown

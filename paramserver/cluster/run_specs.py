@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from paramserver.config.received import read_as
+from paramserver.config.untrusted import parse_strict
 from paramserver.coordination.documents import Document
 from paramserver.errors import Unreadable
 from paramserver.spec.run import RunSpec
@@ -55,7 +55,7 @@ def read_spec(name: str, config: object) -> RunSpec:
     Raises:
         Unreadable: it has a key that this release does not know, or a wrong value.
     """
-    spec = read_as(RunSpec, config)
+    spec = parse_strict(RunSpec, config)
     if spec.name != name:
         raise Unreadable(f"name: must be that of its node, not {spec.name}")
     return spec

@@ -10,7 +10,7 @@ from __future__ import annotations
 from paramserver.cluster.map import ClusterMap, read_map
 from paramserver.cluster.map_view import MapView
 from paramserver.config.documents import Key
-from paramserver.config.received import put_back
+from paramserver.config.untrusted import restore_unknown_keys
 from paramserver.coordination.documents import Document
 from paramserver.coordination.records import Records
 from paramserver.errors import Unreadable
@@ -58,7 +58,7 @@ class StoredMap:
     def dump(self, placed: ClusterMap) -> dict[str, object]:
         """Return a map for the coordinator: with what only a newer release knew of the one before."""
         document = placed.dump()
-        put_back(self._unknown, self._newest.dump(), document)
+        restore_unknown_keys(self._unknown, self._newest.dump(), document)
         return document
 
     def newer(self, document: Document | None) -> ClusterMap | None:

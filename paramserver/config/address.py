@@ -15,7 +15,7 @@ _CHROOT = re.compile(r"(/(?!\.{1,2}(?:/|\Z))[A-Za-z0-9._-]+)*")
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
+class EnsembleAddress:
     """The servers of an ensemble, and the path of the cluster's tree in it."""
 
     hosts: tuple[tuple[str, int], ...]
@@ -25,7 +25,7 @@ class Address:
         return ",".join(join_address(*one) for one in self.hosts) + self.chroot
 
 
-def parse_address(text: str) -> Address:
+def parse_address(text: str) -> EnsembleAddress:
     """Read ``host:port,host2:port/chroot`` as ZooKeeper's own clients do; a port may be left out.
 
     Raises:
@@ -38,7 +38,7 @@ def parse_address(text: str) -> Address:
     bad = None in found or any(not 0 < port < 65536 for _, port in hosts)
     if bad or not _CHROOT.fullmatch(chroot):
         raise ValueError(f"{text!r} is no address: write host:port, or host:port,host:port/path")
-    return Address(tuple(hosts), chroot)
+    return EnsembleAddress(tuple(hosts), chroot)
 
 
 def split_address(text: str) -> tuple[str, int]:

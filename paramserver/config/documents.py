@@ -10,7 +10,7 @@ from pathlib import Path
 from paramserver.base.files import open_file
 from paramserver.errors import ConfigurationError
 
-LARGEST_FILE = 4 << 20
+MAX_DOCUMENT_BYTES = 4 << 20
 DEEPEST = 64
 
 Key = tuple[str | int, ...]
@@ -25,13 +25,15 @@ def read_document(path: Path) -> dict[str, object]:
     """
     try:
         with open_file(path) as file:
-            data = file.read(LARGEST_FILE + 1)
+            data = file.read(MAX_DOCUMENT_BYTES + 1)
     except FileNotFoundError:
         raise ConfigurationError(f"{path}: no such file") from None
     except OSError as error:
         raise ConfigurationError(f"{path}: cannot be read: {error.strerror}") from None
-    if len(data) > LARGEST_FILE:
-        raise ConfigurationError(f"{path}: over {LARGEST_FILE >> 20} MiB: is this a configuration?")
+    if len(data) > MAX_DOCUMENT_BYTES:
+        raise ConfigurationError(
+            f"{path}: over {MAX_DOCUMENT_BYTES >> 20} MiB: is this a configuration?"
+        )
     return parse_document(data, str(path), json_text=path.suffix.lower() == ".json")
 
 
@@ -58,7 +60,7 @@ def parse_document(data: bytes, name: str, *, json_text: bool = False) -> dict[s
     return document
 
 
-def as_toml(document: Mapping[str, object]) -> str:
+def to_toml(document: Mapping[str, object]) -> str:
     """Return a document as TOML that `parse_document` reads again; what is None is left out."""
     return "\n".join(_toml_lines(document, ())).strip() + "\n"
 

@@ -50,13 +50,13 @@ def section_at(model: type[BaseModel], key: Key) -> type[BaseModel] | None:
     return None
 
 
-def keys_of(model: type[BaseModel]) -> list[str]:
+def list_keys(model: type[BaseModel]) -> list[str]:
     """Return the dotted keys of the values of a model and its sections; a list is one value."""
     found = []
     for name, field in model.model_fields.items():
         (kind, *others) = _alternatives(field.annotation)
         if not others and isinstance(kind, type) and issubclass(kind, BaseModel):
-            found += [f"{name}.{key}" for key in keys_of(kind)]
+            found += [f"{name}.{key}" for key in list_keys(kind)]
         else:
             found.append(name)
     return found

@@ -18,7 +18,7 @@ DEFAULT = "default"
 
 
 class Source(NamedTuple):
-    """The source of a value: its name for ``show``, and the opening of an error's line."""
+    """The source of a value: its name for ``list_values``, and the opening of an error's line."""
 
     shown: str
     blamed: str

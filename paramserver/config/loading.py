@@ -21,14 +21,14 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from paramserver.config.documents import dotted, leaves
-from paramserver.config.faults import explain, faults_of, key_of
+from paramserver.config.error_messages import explain, faults_of, key_of
 from paramserver.config.layers import COMMAND_LINE, DEFAULT, ConfigLayers, Source
 from paramserver.errors import ConfigurationError
 
 Model = TypeVar("Model", bound=BaseModel)
 
 
-class Loaded(NamedTuple, Generic[Model]):
+class LoadedConfig(NamedTuple, Generic[Model]):
     """A validated configuration, and the source of each value by dotted key."""
 
     config: Model
@@ -44,7 +44,7 @@ def load(
     aliases: Mapping[str, str] | None = None,
     sets: Sequence[str] = (),
     flags: Mapping[str, object] | None = None,
-) -> Loaded[Model]:
+) -> LoadedConfig[Model]:
     """Merge the layers and validate them as ``model``.
 
     Args:
@@ -75,7 +75,7 @@ def load(
         config = model.model_validate(layers.merged)
     except ValidationError as error:
         raise _refusal([_line(fault, layers, model, name) for fault in faults_of(error)]) from None
-    return Loaded(config, layers.provenance(config.model_dump(mode="json")))
+    return LoadedConfig(config, layers.provenance(config.model_dump(mode="json")))
 
 
 def _refusal(lines: Sequence[str]) -> ConfigurationError:
@@ -86,7 +86,7 @@ def _line(fault: ErrorDetails, layers: ConfigLayers, model: type[BaseModel], nam
     return f"{layers.blame(key_of(fault), name)}: {explain(fault, model)}"
 
 
-def show(loaded: Loaded[Model]) -> list[tuple[str, str, str]]:
+def list_values(loaded: LoadedConfig[Model]) -> list[tuple[str, str, str]]:
     """Return (dotted key, value as text, source) of every value, in order."""
     rows = []
     for key, value in leaves(loaded.config.model_dump(mode="json")):

@@ -21,12 +21,12 @@ def read_secret(config: PeerConfig) -> bytes:
     path = config.cluster.secret_file
     if path is None:
         return b""
-    return secret_of(path)
+    return read_secret_file(path)
 
 
-def secret_of(path: Path) -> bytes:
+def read_secret_file(path: Path) -> bytes:
     """Read a secret file: 16 bytes or more, without the white space around them."""
-    secret = read_private(path, "cluster.secret_file")
+    secret = read_private_file(path, "cluster.secret_file")
     if len(secret) < MIN_SECRET:
         raise ConfigurationError(
             f"cluster.secret_file: {path}: shorter than {MIN_SECRET} bytes; make one with "
@@ -35,7 +35,7 @@ def secret_of(path: Path) -> bytes:
     return secret
 
 
-def read_private(path: Path, key: str) -> bytes:
+def read_private_file(path: Path, key: str) -> bytes:
     """Read the file that ``key`` names, without the white space around its text.
 
     Raises:

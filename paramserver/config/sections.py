@@ -24,11 +24,11 @@ from pydantic_core import PydanticCustomError
 
 from paramserver.base.timing import MIN_TIMEOUT, SESSION_SHARE, SESSION_TIMEOUT
 from paramserver.config.address import is_loopback, parse_address
-from paramserver.spec.rates import LARGEST_COUNT
+from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver_kernels.device.target_cpu import check_name
 from paramserver_kernels.errors import DeviceError
 
-Positive = Annotated[int, Field(gt=0, le=LARGEST_COUNT)]
+PositiveInt = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
 Seconds = Annotated[float, Field(gt=0)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Port = Annotated[int, Field(ge=0, le=65535)]
@@ -39,7 +39,7 @@ MAX_MICROBATCHES = 65536
 TIMEOUT = 10.0
 
 
-def fault(key: str, text: str) -> PydanticCustomError:
+def field_error(key: str, text: str) -> PydanticCustomError:
     """Return the error for a section's validator to raise if one ``key`` of the section is wrong.
 
     A plain ValueError would name the section only.
@@ -47,7 +47,7 @@ def fault(key: str, text: str) -> PydanticCustomError:
     return PydanticCustomError("key_fault", "{text}", {"key": key, "text": text})
 
 
-def expanded(path: str | Path) -> Path:
+def expand_path(path: str | Path) -> Path:
     """Return a path with the home folder in place of its ~.
 
     Raises:
@@ -64,7 +64,7 @@ def expanded(path: str | Path) -> Path:
 
 
 def _expand(value: object) -> object:
-    return expanded(value) if isinstance(value, str) and value else value
+    return expand_path(value) if isinstance(value, str) and value else value
 
 
 def _without_brackets(host: str) -> str:
@@ -83,7 +83,7 @@ class Section(BaseModel):
         frozen=True, extra="forbid", strict=True, allow_inf_nan=False, validate_default=False
     )
 
-    def _follow(self, key: str, value: object) -> None:
+    def _set_default(self, key: str, value: object) -> None:
         """Set a default that depends on other keys; a value that was given stays."""
         if key not in self.model_fields_set:
             self.__dict__[key] = value
@@ -115,11 +115,15 @@ class ZooKeeperConfig(Section):
     def _check(self) -> ZooKeeperConfig:
         for key in ("ca_file", "cert_file", "key_file"):
             if getattr(self, key) is not None:
-                self._follow("tls", True)
+                self._set_default("tls", True)
                 if not self.tls:
-                    raise fault("tls", f"must be true with {key}: without tls nothing is encrypted")
+                    raise field_error(
+                        "tls", f"must be true with {key}: without tls nothing is encrypted"
+                    )
         if self.key_file is not None and self.cert_file is None:
-            raise fault("key_file", "is of no use without its certificate: give cert_file too")
+            raise field_error(
+                "key_file", "is of no use without its certificate: give cert_file too"
+            )
         return self
 
 
@@ -140,8 +144,8 @@ class ClusterConfig(Section):
     peers: Annotated[int, Field(gt=0, le=1024)] | None = None
     shards: Annotated[int, Field(gt=0, le=1024)] | None = None
     workers: Annotated[int, Field(gt=0, le=1024)] | None = None
-    replicas: Positive = 2
-    min_workers: Positive = 1
+    replicas: PositiveInt = 2
+    min_workers: PositiveInt = 1
     timeout: Seconds = TIMEOUT
     recovery_timeout: Seconds = 60.0
     session_timeout: Seconds = SESSION_TIMEOUT
@@ -151,30 +155,30 @@ class ClusterConfig(Section):
     secret_file: FilePath | None = None
     insecure: bool = False
     zookeeper: ZooKeeperConfig = Field(default_factory=ZooKeeperConfig)
-    generation: Positive = 1
+    generation: PositiveInt = 1
 
     @model_validator(mode="after")
     def _check(self) -> ClusterConfig:
         if self.peers is None and self.shards is None and self.workers is None:
             self.__dict__["peers"] = 2
-        self._follow("timeout", max(TIMEOUT, self.session_timeout))
-        self._follow("session_timeout", min(SESSION_TIMEOUT, SESSION_SHARE * self.timeout))
+        self._set_default("timeout", max(TIMEOUT, self.session_timeout))
+        self._set_default("session_timeout", min(SESSION_TIMEOUT, SESSION_SHARE * self.timeout))
         if self.peers is not None and (self.shards is not None or self.workers is not None):
-            raise fault("peers", "give either peers, or shards and workers, not both")
+            raise field_error("peers", "give either peers, or shards and workers, not both")
         if self.workers is not None and self.shards is None:
             self.__dict__["shards"] = 1
         if self.workers is None and self.shards is not None:
-            raise fault("shards", "is of no use without cluster.workers: give both")
+            raise field_error("shards", "is of no use without cluster.workers: give both")
         if self.timeout < MIN_TIMEOUT:
-            raise fault("timeout", f"must be at least {MIN_TIMEOUT}, not {self.timeout:g}")
+            raise field_error("timeout", f"must be at least {MIN_TIMEOUT}, not {self.timeout:g}")
         if self.session_timeout > self.timeout:
-            raise fault(
+            raise field_error(
                 "session_timeout",
                 f"must not exceed cluster.timeout ({self.timeout:g} s): a dead peer must be "
                 "noticed within the timeout",
             )
         if not self.insecure and self.secret_file is None and not is_loopback(self.host):
-            raise fault(
+            raise field_error(
                 "host",
                 f"{self.host} is reachable from other machines and there is no secret: set "
                 "cluster.secret_file, or cluster.insecure = true to serve without one",
@@ -234,7 +238,7 @@ class StatusConfig(Section):
     port: Port = 0
     linger: Annotated[float, Field(ge=0)] = 60.0
 
-    def beside(self, cluster: ClusterConfig) -> StatusConfig:
+    def with_default_host(self, cluster: ClusterConfig) -> StatusConfig:
         """Return this section as it is in the configuration of a peer with the section ``cluster``."""
         if "host" in self.model_fields_set or not is_loopback(cluster.host):
             return self
@@ -250,5 +254,5 @@ class PeerConfig(Section):
 
     @model_validator(mode="after")
     def _check(self) -> PeerConfig:
-        self.__dict__["status"] = self.status.beside(self.cluster)
+        self.__dict__["status"] = self.status.with_default_host(self.cluster)
         return self

@@ -16,7 +16,7 @@ from paramserver.base.identity import PeerId
 from paramserver.base.timing import PREDECESSOR_SHARE, PREDECESSOR_TIMEOUTS
 from paramserver.base.waiting import Changed
 from paramserver.config.address import is_peer_address
-from paramserver.config.received import read_as
+from paramserver.config.untrusted import parse_strict
 from paramserver.coordination.layout import Folders, Layout, is_name
 from paramserver.coordination.node_data import NodeReader, encode
 from paramserver.coordination.store.interface import ANY, CoordinationStore, Delete, Stat
@@ -74,7 +74,7 @@ class MemberInfo:
         """
         if not stat.owner:
             raise Unreadable("no session holds it, so no peer made it")
-        return cls(**read_as(_Described, reader.decode(data, LARGEST)).model_dump())
+        return cls(**parse_strict(_Described, reader.decode(data, LARGEST)).model_dump())
 
 
 def _address(text: str) -> str:

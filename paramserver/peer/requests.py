@@ -10,7 +10,7 @@ from paramserver.cluster.leader import Leader
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator
 from paramserver.errors import NotReady, Unsupported
-from paramserver.spec.table import read_table
+from paramserver.spec.table import parse_table_spec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import (
     Answered,
@@ -130,7 +130,7 @@ class Requests:
         send it to and fro.
         """
         ask = request.message
-        spec = read_table(ask.name, ask.spec) if isinstance(ask, CreateTable) else None
+        spec = parse_table_spec(ask.name, ask.spec) if isinstance(ask, CreateTable) else None
         if self._leader is not None and self._leader.leads:
             if isinstance(ask, DropTable):
                 serial = await self._leader.drop_table(ask.name, ask.attempt)

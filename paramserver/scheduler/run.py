@@ -171,7 +171,7 @@ class Run:
             self.instructions.append(SnapshotDue())
         if self.finished:
             return
-        if self.spec.solves:
+        if self.spec.uses_solver:
             self.phase = Phase.SOLVE
             self.turn()
         else:
@@ -238,7 +238,7 @@ class Run:
     def _train_on(self, now: float) -> None:
         """Train on, or end training if its epochs are over or the run stops."""
         self.phase = Phase.TRAIN
-        epochs_over = self.statistics.epochs_done >= self.spec.epochs and not self.spec.solves
+        epochs_over = self.statistics.epochs_done >= self.spec.epochs and not self.spec.uses_solver
         if epochs_over or self.solver_ended or self.stopped_because is not None:
             self._end_training(now)
         elif self.in_bsp:
@@ -258,7 +258,7 @@ class Run:
         if self._stop_reason is not None:
             self._finish("stopped", now)
         # A solver's last trial may be far worse than its best weights.
-        elif self.spec.solves or not self._diverged(now, over=True):
+        elif self.spec.uses_solver or not self._diverged(now, over=True):
             if self.spec.test_examples:
                 self._evaluate("test", now)
             else:
@@ -361,7 +361,7 @@ class Run:
         self.workers.go_on(seconds, now)
         self.early_stopping.watch_time(self.statistics.seconds(now))
         left = self.statistics.epochs_done > self.early_stopping.validated
-        if left and not self.spec.solves and self.evaluations.validates(self.statistics):
+        if left and not self.spec.uses_solver and self.evaluations.validates(self.statistics):
             self._evaluate("validation", now)
         else:
             self._train_on(now)

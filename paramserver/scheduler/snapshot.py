@@ -15,11 +15,11 @@ from pydantic import Field, field_validator, model_validator
 
 from paramserver.base.histogram import Histogram
 from paramserver.base.identity import Consistency
-from paramserver.config.received import read_as
+from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, Unreadable
 from paramserver.scheduler.state import MAX_POINTS, Curve, Tally
 from paramserver.spec.run import MAX_EXAMPLES
-from paramserver.spec.table import Frozen
+from paramserver.spec.table import FrozenModel
 
 if TYPE_CHECKING:
     from paramserver.scheduler.run import Run
@@ -38,20 +38,20 @@ SavedCurve = tuple[
 ]
 
 
-class _SavedValidation(Frozen):
+class _SavedValidation(FrozenModel):
     epoch: Count
     steps: Count
     loss: Number | None
     accuracy: Number | None
 
 
-class _EarlyStopping(Frozen):
+class _EarlyStopping(FrozenModel):
     best: _SavedValidation | None
     last: _SavedValidation | None
     since: Count
 
 
-class _Leases(Frozen):
+class _Leases(FrozenModel):
     """``undone`` has (epoch, start, stop), ``epochs`` has (epoch, lent, done)."""
 
     next: Count
@@ -75,7 +75,7 @@ class _Leases(Frozen):
         return None
 
 
-class RunState(Frozen):
+class RunState(FrozenModel):
     """The state that `take` returns.
 
     A manifest's checksum finds damage, not intent: a state that contradicts itself would leave a run
@@ -176,7 +176,7 @@ def restore(run: Run, state: Mapping[str, object], updates: int, now: float) -> 
         BadCheckpoint: the state is damaged, or of another run or format.
     """
     try:
-        found = read_as(RunState, state)
+        found = parse_strict(RunState, state)
     except Unreadable as error:
         raise BadCheckpoint(f"the run's state in the checkpoint is damaged: {error}") from error
     ours = (run.spec.table.consistency, run.spec.examples)

@@ -187,7 +187,7 @@ class BspStep:
 
         It helps a solver, whose passes take long. A late worker gets one in any run.
         """
-        if self._microbatches is None or (worker.late is None and not self._spec.solves):
+        if self._microbatches is None or (worker.late is None and not self._spec.uses_solver):
             return None
         return self._microbatches.copy_for(worker, self._workers.active.values(), now)
 
@@ -254,7 +254,9 @@ class BspStep:
         statistics.staleness.add(0)
         self.number += 1
         self._before, self._microbatches = microbatches, None
-        if self._spec.solves:  # it stays with the minibatch, and some are smaller by an example
+        if (
+            self._spec.uses_solver
+        ):  # it stays with the minibatch, and some are smaller by an example
             is_over = statistics.steps % -(-self._spec.examples // self._spec.batch_size) == 0
         else:
             self._move_to(microbatches.span.stop)

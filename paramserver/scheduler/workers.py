@@ -145,7 +145,7 @@ class Workers:
 
     def silent(self, now: float) -> Iterable[tuple[PeerId, str]]:
         """Yield the workers that were silent for too long, with the reason to drop them."""
-        grace = max(MIN_GRACE, GRACE_BEATS * self._spec.beat)
+        grace = max(MIN_GRACE, GRACE_BEATS * self._spec.heartbeat_interval)
         for who, worker in list(self.active.items()):
             ended, departed = worker.disconnected, worker.departed
             if ended is not None and now - ended > (0 if departed else grace):

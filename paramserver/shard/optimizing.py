@@ -47,7 +47,7 @@ def steps_of(table: ShardTable, changes: Iterable[Change]) -> list[Step]:
         assert current is not None
         if held.n != before:
             before = held.n
-            rate, momentum, step = optimizer.numbers_at(before)
+            rate, momentum, step = optimizer.hyperparameters_at(before)
         state = held.state_to_change()
         if step == 1:
             zeroed += state
@@ -69,10 +69,10 @@ def steps_of(table: ShardTable, changes: Iterable[Change]) -> list[Step]:
             subtracted.append(replace(rest, state=(), rate=1.0, step=1))
             update = _range(update, 0, weights)
         phase = optimizer.phase_at(before) if optimizer.phases else None
-        if weights and phase is not None and phase.learning is not None:
+        if weights and phase is not None and phase.trainable is not None:
             steps.append(Copy(update.weights, update.out))
             start = table.bounds[held.index]
-            for first, last in phase.learning:
+            for first, last in phase.trainable:
                 first, last = max(first - start, 0), min(last - start, weights)
                 if first < last:
                     updated.append(_range(update, first, last))

@@ -21,21 +21,21 @@ from paramserver.base.arrays import unboxed
 
 LARGEST = 1e30
 """The largest rate."""
-LARGEST_COUNT = 1 << 53
+MAX_SAFE_INTEGER = 1 << 53
 """The largest whole number of a document: every reader of JSON has it exactly."""
 MAX_PAIRS = 1000
 """The most pairs of a table, which every map of the cluster holds."""
 
 Number = Annotated[float, Field(ge=0, le=LARGEST)]
 Factor = Annotated[float, Field(gt=0, le=1)]
-Updates = Annotated[int, Field(gt=0, le=LARGEST_COUNT)]
+Updates = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
 
 
 class _RateKind(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
 
 
-class StepRate(_RateKind):
+class StepDecay(_RateKind):
     """``start``, multiplied by ``factor`` after every ``every`` updates."""
 
     kind: Literal["step"]
@@ -48,7 +48,7 @@ class StepRate(_RateKind):
         return self.start * self.factor ** (update // self.every)
 
 
-class ExponentialRate(_RateKind):
+class ExponentialDecay(_RateKind):
     """``start``, multiplied by ``factor`` over every ``every`` updates, a little at each one."""
 
     kind: Literal["exponential"]
@@ -61,7 +61,7 @@ class ExponentialRate(_RateKind):
         return self.start * float(self.factor ** (update / self.every))
 
 
-class CosineRate(_RateKind):
+class CosineDecay(_RateKind):
     """From ``start`` to ``end`` along half a cosine's wave of ``steps`` updates, then ``end``.
 
     Loshchilov and Hutter 2017, "SGDR: Stochastic Gradient Descent with Warm Restarts", without the
@@ -82,10 +82,10 @@ class CosineRate(_RateKind):
 Pairs = tuple[tuple[int, float], ...]
 """The first update of each number; the first one's is 0."""
 
-_KINDS: dict[str, type[StepRate] | type[ExponentialRate] | type[CosineRate]] = {
-    "step": StepRate,
-    "exponential": ExponentialRate,
-    "cosine": CosineRate,
+_KINDS: dict[str, type[StepDecay] | type[ExponentialDecay] | type[CosineDecay]] = {
+    "step": StepDecay,
+    "exponential": ExponentialDecay,
+    "cosine": CosineDecay,
 }
 
 
@@ -95,11 +95,15 @@ def rate_at(rate: Rate, update: int, warmup: int = 0) -> float:
     Over the first ``warmup`` updates it grows from ``1/warmup`` of ``rate`` to all of it
     (Goyal et al. 2017, section 2.2); ``rate`` counts its updates from 0 as well.
     """
-    value = number_at(rate, update) if isinstance(rate, (float, int, tuple)) else rate.at(update)
+    value = (
+        piecewise_value_at(rate, update)
+        if isinstance(rate, (float, int, tuple))
+        else rate.at(update)
+    )
     return value * (update + 1) / warmup if update < warmup else value
 
 
-def number_at(numbers: float | Pairs, update: int) -> float:
+def piecewise_value_at(numbers: float | Pairs, update: int) -> float:
     """Return what a number or a table says for server update ``update``, counted from 0."""
     if isinstance(numbers, tuple):
         return numbers[bisect_right(numbers, update, key=itemgetter(0)) - 1][1]
@@ -160,7 +164,7 @@ def _table(
         if not isinstance(pair, list | tuple) or len(pair) != 2:
             raise ValueError(f"must be a list of [update, {noun}] pairs; {pair!r} is none")
         update, one = unboxed(pair[0]), pair[1]
-        if not isinstance(update, int) or isinstance(update, bool) or update > LARGEST_COUNT:
+        if not isinstance(update, int) or isinstance(update, bool) or update > MAX_SAFE_INTEGER:
             raise ValueError(f"an update must be a whole number up to 2^53, not {update!r:.50}")
         pairs.append((update, number(one)))
     updates = [update for update, _ in pairs]
@@ -193,7 +197,7 @@ def _kind(value: Mapping[str, object]) -> BaseModel:
 
 
 Rate = Annotated[
-    float | Pairs | StepRate | ExponentialRate | CosineRate,
+    float | Pairs | StepDecay | ExponentialDecay | CosineDecay,
     BeforeValidator(_read_rate),
 ]
 """A rate in a model: read from a number, a list of pairs or a mapping with ``kind``."""

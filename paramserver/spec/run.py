@@ -12,8 +12,8 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from paramserver.base.timing import BEATS_PER_TIMEOUT, MIN_TIMEOUT
-from paramserver.spec.rates import LARGEST_COUNT
-from paramserver.spec.table import RUN_TABLE, Frozen, Optimizer, TableSpec
+from paramserver.spec.rates import MAX_SAFE_INTEGER
+from paramserver.spec.table import RUN_TABLE_SUFFIX, FrozenModel, Optimizer, TableSpec
 
 Mode = Literal["gradient", "delta", "average", "downpour"]
 
@@ -22,15 +22,15 @@ MAX_LOCAL_STEPS = 10_000
 MAX_ATTEMPTS = 1 << 30
 MAX_EPOCHS = 1_000_000
 
-OVERFLOWED = 1e300
+OVERFLOW_LOSS = 1e300
 """The loss that a worker reports for a solver's trial whose loss is not finite."""
 
-Count = Annotated[int, Field(gt=0, le=LARGEST_COUNT)]
+Count = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
 Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
 """The number of a run's attempt. Each frame has it in 32 bits, which leaves room for later ones."""
 
 
-class EarlyStoppingSpec(Frozen):
+class EarlyStoppingSpec(FrozenModel):
     """The conditions under which training ends before its epochs are over.
 
     It ends after ``patience`` epochs without a validation ``metric`` better by more than ``threshold``,
@@ -43,7 +43,7 @@ class EarlyStoppingSpec(Frozen):
     seconds: Annotated[float, Field(gt=0)] | None = None
 
 
-class PretrainedLayer(Frozen):
+class PretrainedLayer(FrozenModel):
     """A layer that learns alone for some epochs, and what people are told of it.
 
     Its loss is a reconstruction error. With ``likelihood`` its examples have a pseudo-likelihood too.
@@ -54,11 +54,11 @@ class PretrainedLayer(Frozen):
     likelihood: bool = False
 
 
-class RunSpec(Frozen):
+class RunSpec(FrozenModel):
     """One training run as the cluster sees it.
 
     ``batch_size`` is the global minibatch of one step in bsp, one push's minibatch otherwise; with
-    a ``local_steps`` of k, one step or push covers k of them. ``local`` is the optimizer that workers train
+    a ``local_steps`` of k, one step or push covers k of them. ``local_optimizer`` is the optimizer that workers train
     with between two exchanges, None if they push gradients. With ``pull_every``, in asp only, they push
     the sum of a period's gradients, and take steps of their own until they pull after so many.
     In the first of its ``epochs`` the layers of ``pretraining`` learn, one after the other.
@@ -72,10 +72,10 @@ class RunSpec(Frozen):
     attempt: Attempt = 1
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     table: TableSpec
-    staleness: Annotated[int, Field(ge=0, le=LARGEST_COUNT)] = 4
+    staleness: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 4
     batch_size: Count = 128
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
-    local: Optimizer | None = None
+    local_optimizer: Optimizer | None = None
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     pretraining: Annotated[tuple[PretrainedLayer, ...], Field(max_length=64)] = ()
@@ -102,21 +102,21 @@ class RunSpec(Frozen):
         """
         if self.pull_every is not None:
             return "downpour"
-        if self.local is None:
+        if self.local_optimizer is None:
             return "gradient"
         return "average" if self.table.combine == "mean" else "delta"
 
     @property
     def optimizer(self) -> Optimizer:
         """The optimizer of the recipe: its learning rate is the run's."""
-        return self.local if self.local is not None else self.table.optimizer
+        return self.local_optimizer if self.local_optimizer is not None else self.table.optimizer
 
     @property
     def pretraining_epochs(self) -> int:
         """The epochs before the whole model trains."""
         return sum(layer.epochs for layer in self.pretraining)
 
-    def learning_at(self, epoch: int) -> PretrainedLayer | None:
+    def pretraining_layer_at(self, epoch: int) -> PretrainedLayer | None:
         """Return the layer that learns alone in an epoch, counted from 0; None: the model trains."""
         for layer in self.pretraining:
             if epoch < layer.epochs:
@@ -125,19 +125,19 @@ class RunSpec(Frozen):
         return None
 
     @property
-    def solves(self) -> bool:
+    def uses_solver(self) -> bool:
         """True if a solver makes the weights, from the gradients of whole steps."""
         return self.table.combine == "solver"
 
     @property
-    def beat(self) -> float:
+    def heartbeat_interval(self) -> float:
         """The seconds between two heartbeats of a worker."""
         return self.timeout / BEATS_PER_TIMEOUT
 
     @property
     def table_name(self) -> str:
         """The name of the run's table of weights."""
-        return f"{self.name}{RUN_TABLE}"
+        return f"{self.name}{RUN_TABLE_SUFFIX}"
 
 
 class Phase(Enum):

@@ -6,7 +6,7 @@ ITEMSIZE = 4
 """Bytes of an element, a float32."""
 ALIGNMENT = 128
 """Bytes: slices are multiples of it."""
-SMALLEST = 4 * 1024
+MIN_SLICE_BYTES = 4 * 1024
 LARGEST = 4 * 1024 * 1024
 """Bytes of a slice."""
 WANTED = 16
@@ -24,7 +24,7 @@ def slice_bounds(size: int) -> tuple[int, ...]:
     if size <= 0:
         raise ValueError(f"a table needs at least one element, not {size}")
     total = size * ITEMSIZE
-    step = min(max(total // WANTED // ALIGNMENT * ALIGNMENT, SMALLEST), LARGEST)
+    step = min(max(total // WANTED // ALIGNMENT * ALIGNMENT, MIN_SLICE_BYTES), LARGEST)
     if total > MOST * step:
         step = -(-total // (MOST * ALIGNMENT)) * ALIGNMENT
     elements = step // ITEMSIZE

@@ -15,11 +15,11 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 from paramserver.base.identity import Consistency
 from paramserver.errors import UserError
 from paramserver.spec.rates import (
-    LARGEST_COUNT,
+    MAX_SAFE_INTEGER,
     Momentum,
     Rate,
     Updates,
-    number_at,
+    piecewise_value_at,
     rate_at,
 )
 from paramserver.spec.shapes import Shape, arrays_of, check_shapes
@@ -30,14 +30,14 @@ Fraction = Annotated[float, Field(ge=0, lt=1)]
 
 MAX_PHASES = 100
 """The most phases of an optimizer, which every map of the cluster holds."""
-RUN_TABLE = "/model"
+RUN_TABLE_SUFFIX = "/model"
 """What follows the run's name in the name of its table."""
-WITH_MOMENTUM: tuple[OptimizerName, ...] = ("momentum", "nesterov")
+MOMENTUM_OPTIMIZERS: tuple[OptimizerName, ...] = ("momentum", "nesterov")
 """The optimizers that use the momentum; the others ignore it."""
 _NAME = re.compile(r"[A-Za-z0-9._:/-]{1,200}")
 
 
-class Frozen(BaseModel):
+class FrozenModel(BaseModel):
     """A frozen model that refuses unknown keys, NaN and infinity."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
@@ -51,7 +51,7 @@ class Schedule(BaseModel):
     """
 
     learning_rate: Rate = 0.1
-    warmup: Annotated[int, Field(ge=0, le=LARGEST_COUNT)] = 0
+    warmup: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     momentum: Momentum = OptimizerSpec.momentum
 
 
@@ -75,19 +75,19 @@ def _as_tuple(value: object) -> object:
     return tuple(value) if isinstance(value, list) else value
 
 
-Edge = Annotated[int, Field(ge=0, le=LARGEST_COUNT)]
+Edge = Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)]
 Edges = Annotated[tuple[Edge, Edge], BeforeValidator(_as_tuple)]
 """A span of a table's elements: the first, and the one after the last."""
 
 
-class OptimizerPhase(Schedule, Frozen):
+class OptimizerPhase(Schedule, FrozenModel):
     """A phase of training with a schedule of its own, whose updates count from its ``first``.
 
-    Only the elements of its spans ``learning`` change; None: all.
+    Only the elements of its spans ``trainable`` change; None: all.
     """
 
-    first: Annotated[int, Field(ge=0, le=LARGEST_COUNT)]
-    learning: (
+    first: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)]
+    trainable: (
         Annotated[tuple[Edges, ...], Field(max_length=1000), BeforeValidator(_as_tuple)] | None
     ) = None
 
@@ -97,7 +97,7 @@ Phases = Annotated[
 ]
 
 
-class Optimizer(Hyperparameters, Frozen):
+class Optimizer(Hyperparameters, FrozenModel):
     """An optimizer and its schedule; updates are a slice's on the server, counted from 0.
 
     Each of ``phases`` begins at its ``first`` update with the optimizer's state at zero. Until one has
@@ -119,7 +119,7 @@ class Optimizer(Hyperparameters, Frozen):
         except ValidationError as error:
             raise UserError(f"optimizer: {_first_fault(error, cls)}") from None
         name = values.get("name", "sgd")
-        if values.get("momentum") and name not in WITH_MOMENTUM:
+        if values.get("momentum") and name not in MOMENTUM_OPTIMIZERS:
             raise UserError(
                 f'optimizer: momentum: {name} has none: use the name "momentum" or "nesterov"'
             )
@@ -153,7 +153,7 @@ class Optimizer(Hyperparameters, Frozen):
         schedule, since = self._schedule_at(update)
         return rate_at(schedule.learning_rate, since, schedule.warmup)
 
-    def numbers_at(self, update: int) -> tuple[float, float, int]:
+    def hyperparameters_at(self, update: int) -> tuple[float, float, int]:
         """Return learning rate, momentum and step of a server update (counted from 0).
 
         The step counts updates from 1 since the optimizer's state was zero: step 1 begins with zeros.
@@ -161,12 +161,12 @@ class Optimizer(Hyperparameters, Frozen):
         schedule, since = self._schedule_at(update)
         return (
             rate_at(schedule.learning_rate, since, schedule.warmup),
-            number_at(schedule.momentum, since),
+            piecewise_value_at(schedule.momentum, since),
             1 + (since if self.reset_every is None else since % self.reset_every),
         )
 
 
-class TableSpec(Frozen):
+class TableSpec(FrozenModel):
     """A dense table: a flat float32 vector of ``size`` elements, and how it is updated.
 
     ``shapes`` are those of the arrays that a program sees in it: see `paramserver.spec.shapes`.
@@ -208,7 +208,7 @@ class TableSpec(Frozen):
         return self
 
 
-def read_table(name: str, spec: Mapping[str, object]) -> TableSpec:
+def parse_table_spec(name: str, spec: Mapping[str, object]) -> TableSpec:
     """Return the specification of a table that a client asks for.
 
     Raises:
@@ -246,7 +246,7 @@ def check_table_name(name: object) -> None:
             f"no table can be called {name[:50]!r} ({len(name)} characters): use 1 to 200 letters, "
             "digits and . _ - : /"
         )
-    if name.endswith(RUN_TABLE):
+    if name.endswith(RUN_TABLE_SUFFIX):
         raise UserError(
             f"no table can be called {name!r}: runs name theirs so; choose another name"
         )
@@ -256,7 +256,7 @@ def optimizer_spec(optimizer: Optimizer) -> OptimizerSpec:
     """Return the kernels' form of an optimizer, without its schedule; its momentum is the first."""
     return OptimizerSpec(
         name=optimizer.name,
-        momentum=optimizer.numbers_at(0)[1],
+        momentum=optimizer.hyperparameters_at(0)[1],
         beta1=optimizer.beta1,
         beta2=optimizer.beta2,
         decay=optimizer.decay,

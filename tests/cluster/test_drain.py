@@ -12,7 +12,7 @@ import pytest
 
 from nodes.driver.saver import RunSaver
 from paramserver.base.identity import new_identity
-from paramserver.client.connect import Client, reach
+from paramserver.client.connect import Client, open_client
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.coordination.coordinator import Coordinator
 from paramserver.peer import drain
@@ -137,7 +137,7 @@ async def test_a_run_that_waits_is_not_given_to_a_peer_that_leaves(tmp_path: Pat
         asked: list[Any] = []
         running.peers[0].requests.handlers[Follow] = asked.append
         await records.put_config(spec.name, spec.model_dump(mode="json"))
-        async with reach(
+        async with open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=SOON
         ) as client:
             await client.create_table("t", [1.0])  # for that the leader looks at the runs

@@ -14,7 +14,7 @@ import pytest
 
 from paramserver import Optimizer
 from paramserver.base.identity import new_identity
-from paramserver.client.connect import Client, reach
+from paramserver.client.connect import Client, open_client
 from paramserver.client.table import TableClient
 from paramserver.cluster.chain import CONFIRMED_FOR
 from paramserver.errors import NonFinite, Quarantined, Unreachable
@@ -73,7 +73,7 @@ async def push(table: TableClient, half: asyncio.Event) -> None:
 async def test_all_shards_are_replaced_while_pushes_go_on_and_each_counts_once() -> None:
     async with (
         cluster(replicas=2) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=20.0
         ) as client,
     ):
@@ -100,7 +100,7 @@ async def test_a_table_that_an_error_has_stopped_can_still_be_pulled(
 
     async with (
         cluster(shards=2, replicas=2) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=4.0
         ) as client,
     ):
@@ -116,7 +116,7 @@ async def test_a_table_that_an_error_has_stopped_can_still_be_pulled(
 async def test_a_table_that_is_stopped_keeps_no_other_from_its_copies() -> None:
     async with (
         cluster(replicas=2) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=4.0
         ) as client,
         AsyncExitStack() as others,
@@ -152,7 +152,7 @@ async def test_a_table_that_is_stopped_keeps_no_other_from_its_copies() -> None:
 async def test_a_link_between_two_shards_that_is_cut_stops_no_pushes() -> None:
     async with (
         cluster(shards=3, replicas=2) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=8.0
         ) as client,
     ):

@@ -11,7 +11,7 @@ import pytest
 
 from nodes.driver.resume import read
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.files import FOLDER, Checkpoint, load
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, Checkpoint, load
 from paramserver.client.capture import CaptureClient, TableState
 from paramserver.training.result import Result
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
@@ -48,8 +48,8 @@ async def go_on(
 async def some_checkpoints(recipe: Any, output: Path) -> tuple[Result, Floats, list[Checkpoint]]:
     """Train with a checkpoint as often as there can be; return all that were made."""
     result, weights = await train(recipe, output, shards=2, workers=2, device="auto")
-    folders = sorted((output / FOLDER).iterdir())
-    return result, weights, [load(folder) for folder in folders]
+    directories = sorted((output / CHECKPOINTS_DIR).iterdir())
+    return result, weights, [load(folder) for folder in directories]
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ async def test_an_attempt_that_died_in_the_cluster_before_its_first_checkpoint_i
         for array in other.arrays:
             array[:] = 0
         other.versions[:] = 0
-        await client.restore(other, patience=5.0)
+        await client.restore(other, timeout=5.0)
         result, again = await running.train(plan, spec, tmp_path / "3", lambda _: None)
         assert (result.status, result.epochs) == ("done", 4)
     assert digest(again) == digest(expected)

@@ -16,7 +16,7 @@ from nodes.errors import DataError
 from nodes.worker.compute import Floats
 from nodes.worker.role import WorkerRole
 from paramserver.base.identity import new_identity
-from paramserver.client.connect import Client, reach
+from paramserver.client.connect import Client, open_client
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
@@ -203,12 +203,12 @@ async def test_a_run_that_the_map_has_no_room_for_fails_and_says_so(
     monkeypatch.setattr("paramserver.coordination.store.interface.LARGEST_VALUE", limit)
     async with (
         cluster(both=1) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=5.0
         ) as client,
     ):
         names = (f"{number:020}" for number in range(limit))
-        while len(json.dumps((await client.placement()).dump())) < limit - 250:
+        while len(json.dumps((await client.cluster_map()).dump())) < limit - 250:
             await client.create_table(next(names), np.zeros(1, np.float32))
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)

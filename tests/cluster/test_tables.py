@@ -16,7 +16,7 @@ import pytest
 from paramserver import Optimizer
 from paramserver.base.identity import new_identity
 from paramserver.client.capture import CaptureClient
-from paramserver.client.connect import Client, reach
+from paramserver.client.connect import Client, open_client
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import RequestFailed, UnknownTable
 from paramserver.peer.peer import Peer
@@ -80,7 +80,7 @@ async def away(timeout: float) -> AsyncIterator[tuple[Whole, Way]]:
         way = Way(f"127.0.0.1:{port}", int(port), host=ADVERTISED)
         address = await way.start()
         try:
-            async with reach(
+            async with open_client(
                 Whole, [address], cluster="local", secret=SECRET, timeout=timeout
             ) as client:
                 yield client, way
@@ -96,13 +96,13 @@ async def calls_of(client: Whole) -> dict[str, Callable[[], Awaitable[Any]]]:
     await client.create_empty("copy")
     whole, copy = await client.open("t"), await client.open("copy")
     empty = await client.open_table("empty")
-    state = await whole.capture(None, patience=5.0)
+    state = await whole.capture(None, timeout=5.0)
     return {
         "push": lambda: table.push(ONES),
         "pull": table.pull,
         "initialize": lambda: empty.initialize(ONES),
-        "capture": lambda: whole.capture(None, patience=5.0),
-        "restore": lambda: copy.restore(state, patience=client._timeout),
+        "capture": lambda: whole.capture(None, timeout=5.0),
+        "restore": lambda: copy.restore(state, timeout=client._timeout),
         "tables": client.tables,
         "open_table": lambda: client.open_table("t"),
         "create_table": lambda: client.create_table("new", ONES),
@@ -153,7 +153,9 @@ async def test_a_client_outlives_the_peer_that_it_first_connected_to() -> None:
     async with cluster(shards=2) as running:
         way = Proxy(running.host.address)
         addresses = [await way.start()]
-        async with reach(Client, addresses, cluster="local", secret=SECRET, timeout=5.0) as client:
+        async with open_client(
+            Client, addresses, cluster="local", secret=SECRET, timeout=5.0
+        ) as client:
             table = await client.create_table("t", ONES, optimizer=ADD)
             await way.close()
             await table.push(ONES)
@@ -167,10 +169,10 @@ async def test_a_client_outlives_the_peer_that_it_first_connected_to() -> None:
 async def test_a_dropped_table_frees_its_memory_and_is_unknown_to_all() -> None:
     async with (
         cluster(shards=2) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=5.0
         ) as client,
-        reach(
+        open_client(
             Client, [running.peers[1].address], cluster="local", secret=SECRET, timeout=5.0
         ) as other,
     ):
@@ -203,7 +205,7 @@ async def test_a_dropped_table_frees_its_memory_and_is_unknown_to_all() -> None:
 async def test_a_client_goes_on_with_a_server_that_was_started_anew() -> None:
     async with shard().running() as first:
         port = int(first.address.rpartition(":")[2])
-        clients = reach(Client, [first.address], cluster="local", secret=SECRET, timeout=5.0)
+        clients = open_client(Client, [first.address], cluster="local", secret=SECRET, timeout=5.0)
         client = await clients.__aenter__()
         table = await client.create_table("t", ONES, optimizer=ADD)
     async with shard(port=port).running():

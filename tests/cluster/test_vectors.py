@@ -17,7 +17,7 @@ from nodes.solvers.method import Method
 from nodes.solvers.solver import Solver
 from paramserver import Optimizer
 from paramserver.base.arrays import Doubles
-from paramserver.client.connect import Client, reach
+from paramserver.client.connect import Client, open_client
 from paramserver.client.vectors import TableVectors
 from paramserver.errors import NonFinite, Refused, UserError
 from paramserver.transport.pool import ConnectionPool
@@ -41,7 +41,7 @@ async def test_a_program_computes_with_vectors_that_stay_on_the_shards(
     a, b = (rng.normal(size=SIZE).astype(np.float32) for _ in range(2))
     async with (
         cluster(shards=2, replicas=2) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=10.0
         ) as client,
     ):
@@ -72,7 +72,7 @@ async def test_a_program_computes_with_vectors_that_stay_on_the_shards(
 async def test_the_program_that_opens_vectors_last_has_them() -> None:
     async with (
         cluster(shards=1) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=10.0
         ) as client,
     ):
@@ -88,7 +88,7 @@ async def test_the_program_that_opens_vectors_last_has_them() -> None:
 async def test_vectors_outlive_the_death_of_shards_and_each_request_counts_once() -> None:
     async with (
         cluster(replicas=2) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=20.0
         ) as client,
     ):
@@ -106,7 +106,7 @@ async def test_vectors_outlive_the_death_of_shards_and_each_request_counts_once(
                             f"sum {total}": {before(total): 1.0, "one": 1.0},
                             "weights": {"one": total},
                         },
-                        dropped=[before(total)],
+                        drop=[before(total)],
                     )
                 shards.append(await start_shard(running, f"shard-{3 + life}"))
                 await until(lambda: is_whole(running), 30.0)
@@ -138,7 +138,7 @@ async def test_an_operation_takes_some_hundred_bytes_whatever_the_size(
     monkeypatch.setattr(ConnectionPool, "request", request)
     async with (
         cluster(shards=1) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=20.0
         ) as client,
     ):
@@ -192,7 +192,7 @@ async def test_the_minimizer_is_that_of_scipy(
     wanted = minimize(function, np.zeros(size), jac=slope, method="L-BFGS-B", tol=1e-14).x
     async with (
         cluster(shards=2, replicas=2) as running,
-        reach(
+        open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=10.0
         ) as client,
     ):

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from paramserver.base.identity import new_identity
-from paramserver.client.connect import Client, reach
+from paramserver.client.connect import Client, open_client
 from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.coordination.store.interface import ANY, CoordinationStore, Delete
@@ -38,7 +38,9 @@ async def test_a_run_goes_on_and_tables_can_be_made_after_the_coordinator_was_wi
         await training.goes_on()
         known = running.host.view.map
         address = running.peers[0].address
-        async with reach(Client, [address], cluster="local", secret=SECRET, timeout=8.0) as client:
+        async with open_client(
+            Client, [address], cluster="local", secret=SECRET, timeout=8.0
+        ) as client:
             await wipe(store)
             table = await client.create_table("made-then", TWO)
             assert (await table.pull() == 2).all()
@@ -69,7 +71,7 @@ async def test_a_shard_leaves_soon_after_the_coordinator_was_wiped(tmp_path: Pat
 async def test_a_newcomer_that_leads_learns_the_map_before_it_writes_one() -> None:
     async with cluster(shards=1) as running, stranger(running.host) as store:
         (shard,) = running.peers
-        async with reach(
+        async with open_client(
             Client, [shard.address], cluster="local", secret=SECRET, timeout=8.0
         ) as client:
             first = await client.create_table("first", TWO)
@@ -101,7 +103,9 @@ async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follow
         member.view.offer(ClusterMap(serial=later))
         async with (
             member.running(),
-            reach(Client, [host.address], cluster="local", secret=SECRET, timeout=8.0) as client,
+            open_client(
+                Client, [host.address], cluster="local", secret=SECRET, timeout=8.0
+            ) as client,
         ):
             await until(lambda: host.view.map.serial >= later)
             table = await client.create_table("t", np.zeros(10_000, np.float32))
@@ -120,7 +124,7 @@ async def test_tables_outlive_a_restart_of_the_peer_that_hosts_the_coordinator()
         )
 
     def client(host: Peer) -> contextlib.AbstractAsyncContextManager[Client]:
-        return reach(Client, [host.address], cluster="local", secret=SECRET, timeout=8.0)
+        return open_client(Client, [host.address], cluster="local", secret=SECRET, timeout=8.0)
 
     async with contextlib.AsyncExitStack() as members:
         async with peer("host").running() as host:

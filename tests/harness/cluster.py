@@ -231,9 +231,11 @@ def train_alone(
     engine = open_engine(device)
     train, mode = recipe.train, recipe.mode
     local = None
-    if spec.local is not None:
+    if spec.local_optimizer is not None:
         average = mode == "average"
-        local = Local(optimizer_spec(spec.local), spec.local_steps, average=average, weighted=True)
+        local = Local(
+            optimizer_spec(spec.local_optimizer), spec.local_steps, average=average, weighted=True
+        )
     clip = Clip(train.clip_value, train.clip_norm)
     compute = ModelCompute(
         engine,
@@ -262,25 +264,25 @@ def train_alone(
     for step, (epoch, span) in enumerate(schedule[:steps]):
         total: Any = 0
         for microbatch, piece in enumerate(span.split(microbatches)):
-            if spec.local is None:
+            if spec.local_optimizer is None:
                 share = Share(step, microbatch, microbatches, len(span))
                 compute.gradient(weights, epoch, piece.start, piece.stop, pushed, share)
             else:
                 pieces = piece.split(train.local_steps)
-                rate, momentum, _ = spec.local.numbers_at(step)
+                rate, momentum, _ = spec.local_optimizer.hyperparameters_at(step)
                 compute.local(weights, epoch, pieces, rate, pushed, momentum)
             total = total + (pushed * np.float64(len(piece)) if mode == "average" else pushed)
         if mode == "average":
             weights[:] = total / len(span)
             continue
         summed[:] = total
-        rate, momentum, number = optimizer.numbers_at(step)
+        rate, momentum, number = optimizer.hyperparameters_at(step)
         if number == 1:
             for one in state:
                 one[:] = 0
         scale = 1.0 / len(span)
         phase = optimizer.phase_at(step)
-        for start, stop in (phase and phase.learning) or [(0, learnt)]:
+        for start, stop in (phase and phase.trainable) or [(0, learnt)]:
             here, by = weights[start:stop], summed[start:stop]
             own = tuple(one[start:stop] for one in state)
             runner.apply([Update(here, here, own, by, scale, rate, number, momentum=momentum)])

@@ -96,5 +96,5 @@ def test_a_run_without_workers_is_saved_when_it_is_told_to_end(tmp_path: Path) -
         _, result = paused.finish()
     assert (result["status"], result["stopped_because"]) == ("stopped", "SIGTERM")
     saved = load_latest(tmp_path / "run", print)
-    assert str(saved.folder) == result["checkpoint"]
+    assert str(saved.directory) == result["checkpoint"]
     assert saved.run["steps"] >= result["steps"] > 0

@@ -6,10 +6,10 @@ import asyncio
 import math
 from typing import TypeVar
 
-from paramserver.client.retry import SCHEDULER_AWAY, until_answered
+from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.client.vectors import GRADIENT, WEIGHTS, TableVectors
 from paramserver.peer.peer import Peer
-from paramserver.spec.run import OVERFLOWED, RunSpec
+from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
 from paramserver.wire.messages.scheduler import AwaitStep, Solved
 from paramserver.wire.registry import RequestMessage
 
@@ -108,7 +108,7 @@ class RunObjective:
             self._stopped = Stopped(over=not found.examples)
             raise self._stopped
         self.examples = found.examples
-        return found.loss if found.loss < OVERFLOWED else math.inf
+        return found.loss if found.loss < OVERFLOW_LOSS else math.inf
 
     async def begin_step(self, point: str, *, over: bool = False) -> None:
         """Make a vector the weights of the next step, and have the run go on, or end."""
@@ -129,4 +129,4 @@ class RunObjective:
             return await self._peer.links.request(address, message, timeout=timeout)
 
         until = asyncio.get_running_loop().time() + PATIENCE * self._spec.recovery_timeout
-        return await until_answered(self._peer.maps, until, ask, SCHEDULER_AWAY)
+        return await retry_until(self._peer.maps, until, ask, SCHEDULER_UNAVAILABLE)

@@ -74,7 +74,7 @@ class Solving:
             self._peer.me,
             timeout=PATIENCE * spec.recovery_timeout,
         )
-        state = SolverState.read(resume.checkpoint.folder) if resume is not None else None
+        state = SolverState.read(resume.checkpoint.directory) if resume is not None else None
         step = int(resume.checkpoint.run["step"]) if resume is not None else 0
         async with table.vectors() as vectors:
             l2 = self._plan.recipe.train.l2
@@ -140,7 +140,7 @@ class Solving:
             if over:
                 return
             needed = (self._lowest, PENALISED)
-            await vectors.compute(dropped=[name for name in vectors.names if name not in needed])
+            await vectors.compute(drop=[name for name in vectors.names if name not in needed])
             solver = None
 
     async def _minimize(self, solver: Solver, limits: Limits, vectors: TableVectors) -> None:

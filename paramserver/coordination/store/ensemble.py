@@ -12,8 +12,8 @@ from pathlib import Path
 from paramserver.base.clock import Clock
 from paramserver.base.files import size_of
 from paramserver.base.hosts import connect_to
-from paramserver.config.address import Address, parse_address
-from paramserver.config.secrets import read_private
+from paramserver.config.address import EnsembleAddress, parse_address
+from paramserver.config.secrets import read_private_file
 from paramserver.config.sections import ClusterConfig, ZooKeeperConfig
 from paramserver.coordination.store.interface import CoordinationStore
 from paramserver.coordination.store.link import Link
@@ -30,7 +30,7 @@ class EnsembleDialer:
 
     def __init__(
         self,
-        address: Address,
+        address: EnsembleAddress,
         *,
         session_timeout: float,
         credentials: Credentials | None = None,
@@ -153,7 +153,7 @@ async def open_zookeeper(
 
 def _credentials(path: Path) -> Credentials:
     key = "cluster.zookeeper.auth_file"
-    secret = read_private(path, key)
+    secret = read_private_file(path, key)
     user, colon, password = secret.partition(b":")
     if not (user and colon and password):
         raise ConfigurationError(f"{key}: {path}: must hold user:password")

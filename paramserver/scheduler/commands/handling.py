@@ -239,7 +239,7 @@ def _set_batch_size(run: Run, size: int, now: float) -> None:
         raise NotReady(f"run {run.spec.name} does not train now")
     if run.statistics.pretrained is not None:
         raise NotReady("the minibatch stays while layers are pretrained")
-    if run.spec.solves:
+    if run.spec.uses_solver:
         raise Refused("the minibatch stays in a run with train.solver, which compares its passes")
     least, most = run.spec.table.microbatches, run.spec.examples
     if not least <= size <= most:

@@ -17,7 +17,7 @@ from paramserver.cluster.map import departed as departed_members
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.positions import position_in
 from paramserver.cluster.run_specs import read_spec
-from paramserver.config.received import read_as
+from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ParamserverError, StoreError, UnknownTable
 from paramserver.scheduler.replicated.member import RunMember
 from paramserver.scheduler.report import DescribedRun
@@ -240,7 +240,7 @@ class SchedulerHost:
             answer = await self._links.request(
                 self.address(run.name), Follow(run=run.name, after=-1), timeout=PROBE_TIMEOUT
             )
-            return read_as(DescribedRun, answer.state).model_dump()
+            return parse_strict(DescribedRun, answer.state).model_dump()
         except ParamserverError as error:
             log.debug("the state of run %s is not known here: %s", run.name, error)
             return None

@@ -36,7 +36,7 @@ from paramserver.scheduler.statistics import Statistics
 from paramserver.scheduler.step import BspStep, StepMicrobatches
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase, RunSpec
-from paramserver.spec.table import Frozen
+from paramserver.spec.table import FrozenModel
 from paramserver.wire.messages.scheduler import Microbatches, MicrobatchSpan
 
 VERSION = 3
@@ -113,7 +113,7 @@ def _plain_state(part: object) -> dict[str, object]:
     return {
         name: _plain(value)
         for name, value in vars(part).items()
-        if not isinstance(value, (*_PARTS, Frozen))
+        if not isinstance(value, (*_PARTS, FrozenModel))
     }
 
 

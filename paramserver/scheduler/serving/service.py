@@ -162,7 +162,9 @@ class SchedulerService:
         stalled = self._awake.stalled - before
         if stalled > 0:
             self._chained.handle(Stalled(stalled), now)
-        if stalled > self.spec.beat and not self.run.finished:  # after it the clock is not read
+        if (
+            stalled > self.spec.heartbeat_interval and not self.run.finished
+        ):  # after it the clock is not read
             log.warning("this peer stood still for %.1f s: no worker is blamed for it", stalled)
         return now
 

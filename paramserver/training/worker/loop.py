@@ -17,7 +17,7 @@ from paramserver.base.waiting import first_error
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
 from paramserver.errors import DeadlineExceeded, Evicted, NonFinite, ParamserverError, TryAgain
-from paramserver.spec.run import OVERFLOWED, RunSpec
+from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
 from paramserver.training.task import WHOLE, Compute, Share, StepResult
 from paramserver.training.worker.downpour import Downpour
 from paramserver.training.worker.prefetch import WeightPrefetcher
@@ -94,7 +94,7 @@ class RunWorker:
     @property
     def unheard(self) -> bool:
         """True if the scheduler has not answered for a while, not even to heartbeats."""
-        return self._reporter.silence > max(LEAVES_WITHIN, 2 * self._spec.beat)
+        return self._reporter.silence > max(LEAVES_WITHIN, 2 * self._spec.heartbeat_interval)
 
     def leave(self) -> None:
         """Finish the step under way, report it, and leave the run."""
@@ -206,12 +206,12 @@ class RunWorker:
         ``pieces`` are the local steps' minibatches, ``update`` the number of server updates in the
         weights, ``share`` the microbatch of the step that the span is.
         """
-        weights, optimizer = self._pulling.weights(), self._spec.local
+        weights, optimizer = self._pulling.weights(), self._spec.local_optimizer
         if optimizer is None:
             gradient = self._compute.gradient
             where = epoch, span.start, span.stop, out, share
             return await self._off_loop(gradient, weights, *where)
-        rate, momentum, _ = optimizer.numbers_at(update)
+        rate, momentum, _ = optimizer.hyperparameters_at(update)
         return await self._off_loop(
             self._compute.local, weights, epoch, pieces, rate, out, momentum
         )
@@ -227,7 +227,7 @@ class RunWorker:
             if not await pulling.begins(self._group, work.step):
                 return
             await self._settle_pushes()
-            if not pulling.front.is_of(work.step):
+            if not pulling.front.is_at_step(work.step):
                 pulling.forget()
                 # Other workers had our microbatches, and the scheduler has yet to hear of them.
                 await asyncio.sleep(MIN_PAUSE)
@@ -242,9 +242,9 @@ class RunWorker:
             pieces = span.split(work.steps)
             share = Share(work.step, microbatch, self._spec.table.microbatches, work.examples)
             result = await self._train(work.epoch, span, pieces, work.step, gradient, share)
-            if self._spec.solves and not result.finite:
+            if self._spec.uses_solver and not result.finite:
                 gradient[:] = 0  # a trial that went too far is no fault: its solver goes back
-                result = StepResult(OVERFLOWED, 0, result.examples, finite=True)
+                result = StepResult(OVERFLOW_LOSS, 0, result.examples, finite=True)
             if not self._sound(result, f"microbatch {microbatch} of step {work.step}"):
                 return
             last, chain_version = (
@@ -287,7 +287,7 @@ class RunWorker:
                     step=step,
                     microbatch=microbatch,
                     examples=result.examples,
-                    held=note,
+                    on_received=note,
                     into=into,
                 )
             except NonFinite as error:
@@ -306,7 +306,7 @@ class RunWorker:
 
     async def _admission(self, iteration: int) -> None:
         """Wait until this worker may pull for an iteration of ssp, from the right primaries."""
-        await self._table.until_chain_version(await self._reporter.admission(iteration))
+        await self._table.wait_for_chain_version(await self._reporter.admission(iteration))
 
     async def _settle_pushes(self) -> None:
         """Wait for the answers to an earlier step's pushes, whose buffers are free then."""
@@ -346,7 +346,7 @@ class RunWorker:
                 result = await self._downpour.train(work.epoch, pieces, gradient)
             else:
                 await self._pulling.next(None, iteration)
-                if self._spec.local is None:
+                if self._spec.local_optimizer is None:
                     assert self._group is not None
                     # In local training, weights without its own last period would add it twice.
                     self._pulling.pull_ahead(self._group, None, iteration + 1)
@@ -423,7 +423,7 @@ class RunWorker:
         """Return True if a result is finite; if it is not, the next report says so."""
         if result.finite:
             return True
-        made = "gradient of" if self._spec.local is None else "local training on"
+        made = "gradient of" if self._spec.local_optimizer is None else "local training on"
         self._reporter.pending.poisoned = (
             f"its {made} {what} held NaN or infinity (on {self._device}); nothing was sent"
         )

@@ -99,7 +99,7 @@ class WeightPrefetcher:
             push, self._push = self._push, None
             if not push.done():
                 await asyncio.wait({push})
-            if self._back.is_of(iteration):
+            if self._back.is_at_step(iteration):
                 self._ahead = iteration
         elif self._task is not None and self._ahead == iteration:
             await self._task
@@ -118,7 +118,7 @@ class WeightPrefetcher:
         done = False
         if self._push is not None:
             done = await self._comes(self._push)
-            if done and not self._back.is_of(step):
+            if done and not self._back.is_at_step(step):
                 self._push = None
                 self.pull_ahead(group, step, step)
         if self._push is None:
@@ -139,7 +139,9 @@ class WeightPrefetcher:
         patience = WAIT_SHARE * self._timeout
         done, _ = await asyncio.wait({weights}, timeout=min(MIN_PAUSE, patience))
         if not done:
-            moved = asyncio.create_task(self._table.moved(self._chain_version, patience))
+            moved = asyncio.create_task(
+                self._table.wait_for_new_chains(self._chain_version, patience)
+            )
             try:
                 await asyncio.wait({weights, moved}, return_when=asyncio.FIRST_COMPLETED)
             finally:

@@ -188,15 +188,15 @@ class Reporter:
         beat = Heartbeat(
             run=self._spec.name, worker=self._me.name, incarnation=self._me.incarnation
         )
-        pause = self._spec.beat
+        pause = self._spec.heartbeat_interval
         while True:
             await asyncio.sleep(pause)
             try:
                 await self._ask(beat)
-                pause = self._spec.beat
+                pause = self._spec.heartbeat_interval
             except (RequestFailed, NotReady) as error:
                 log.debug("heartbeat: %s", error)
-                pause = min(MIN_PAUSE, self._spec.beat)
+                pause = min(MIN_PAUSE, self._spec.heartbeat_interval)
 
     async def leave(self) -> None:
         """Send the last report, and leave the run."""

@@ -9,7 +9,7 @@ import numpy as np
 
 from benchmarks.harness.conversation import Conversation, Measured
 from paramserver.base.identity import new_identity
-from paramserver.client.connect import Client, reach
+from paramserver.client.connect import Client, open_client
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import DeadlineExceeded
@@ -54,7 +54,7 @@ def on_client(make: Callable[..., Measured]) -> Callable[[Conversation], Awaitab
 
     async def answer(conversation: Conversation) -> None:
         settings, name = conversation.settings, PeerConfig().cluster.name
-        async with reach(
+        async with open_client(
             Client, [settings["address"]], cluster=name, secret=b"", timeout=TIMEOUT
         ) as client:
             await conversation.answer("", make(client, quick=settings["quick"]))

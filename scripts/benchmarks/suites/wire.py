@@ -137,7 +137,7 @@ class Ours:
                             step=step,
                             microbatch=microbatch,
                             examples=1,
-                            held=held.set,
+                            on_received=held.set,
                         )
                     )
                     await held.wait()

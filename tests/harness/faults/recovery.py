@@ -199,7 +199,7 @@ class Trial:
         give_up = time.monotonic() + SPREAD_WITHIN
         while True:
             await client.create_table(TABLE, zeros, optimizer=Optimizer(learning_rate=1.0))
-            chains = (await client.placement()).chains_of(TABLE)
+            chains = (await client.cluster_map()).chains_of(TABLE)
             if len({chain.members[0] for chain in chains}) == SHARDS:
                 return
             await client.drop_table(TABLE)

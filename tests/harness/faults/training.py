@@ -25,7 +25,7 @@ from nodes.driver.session import RECIPE_HEAD
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import RECIPE_FILE
 from paramserver.base.identity import PeerId
-from paramserver.client.connect import Client, reach
+from paramserver.client.connect import Client, open_client
 from paramserver.errors import ParamserverError
 from paramserver.launch.presence import the_run
 from paramserver.training.events.event_log import EVENTS_FILE
@@ -254,7 +254,7 @@ class Killer:
         """Kill peers of a run; ``launcher`` is the process that started them."""
         here = the_run(run)
         secret = bytes.fromhex(here.secret)
-        async with reach(
+        async with open_client(
             Client, [here.address], cluster=here.cluster, secret=secret, timeout=TIMEOUT
         ) as client:
             due = time.monotonic() + self._every
@@ -271,7 +271,7 @@ class Killer:
 
     async def _holders(self, client: Client) -> list[PeerId]:
         """Return the peers that hold slices; none while a copy is missing."""
-        chains = (await client.placement()).chains_of_run
+        chains = (await client.cluster_map()).chains_of_run
         members = {one.id for chain in chains for one in chain.members}
         whole = all(one.filling is None and len(one.members) == COPIES for one in chains)
         return sorted(members) if whole and not members & self._dead else []

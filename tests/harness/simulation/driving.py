@@ -13,7 +13,7 @@ from paramserver.base.arrays import Floats
 from paramserver.checkpoint.checkpointer import Checkpointer
 from paramserver.checkpoint.files import MODEL_FILE, load_latest
 from paramserver.client.capture import CaptureClient, TableState
-from paramserver.client.retry import SCHEDULER_AWAY
+from paramserver.client.retry import SCHEDULER_UNAVAILABLE
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS
 from paramserver.errors import (
@@ -99,7 +99,7 @@ class RunDriver:
         )
         await records.put_config(spec.name, spec.model_dump(mode="json"))
         await records.drop_outcome(spec.name)
-        other = self._solve() if spec.solves else self._save(checkpointer)
+        other = self._solve() if spec.uses_solver else self._save(checkpointer)
         beside = asyncio.create_task(other)
         try:
             serial = -1
@@ -114,11 +114,11 @@ class RunDriver:
                         raise UnknownTable("the run is still at an earlier attempt")
                     if found is not None:
                         if answer.state["phase"] == "initialize":
-                            weights = load_file(found.folder / MODEL_FILE)["weights"]
+                            weights = load_file(found.directory / MODEL_FILE)["weights"]
                             table = TableState(weights, found.states(), found.versions)
                             await checkpointer.restore(found, table)
                         found = None
-                except SCHEDULER_AWAY:
+                except SCHEDULER_UNAVAILABLE:
                     await self._look_for_outcome()
                     await peer.maps.newer(peer.view.map.serial, PAUSE)
                     continue
@@ -130,7 +130,7 @@ class RunDriver:
             beside.cancel()
             await asyncio.wait({beside})
         try:
-            snapshot = await checkpointer.take()
+            snapshot = await checkpointer.take_snapshot()
         except UnknownTable:
             await self._look_for_outcome()
             raise
@@ -146,7 +146,7 @@ class RunDriver:
             await asyncio.sleep(self._every)
             if self.state is not None and self.state["phase"] == "train":
                 try:
-                    await checkpointer.write(await checkpointer.take())
+                    await checkpointer.write(await checkpointer.take_snapshot())
                 except ParamserverError:
                     continue  # the next one may succeed
 
@@ -170,7 +170,7 @@ class RunDriver:
                 here, there, gradient = str(step), str(step + 1), f"gradient {step}"
                 await objective.evaluate(here, gradient)
                 made = {there: {here: 1.0, gradient: -1.0 / spec.batch_size}}
-                await vectors.compute(made, dropped=[here, gradient])
+                await vectors.compute(made, drop=[here, gradient])
                 objective.move_on()
             await objective.begin_step(str(steps), over=True)
 

@@ -81,7 +81,7 @@ class Scenario:
         steps = spec.epochs * spec.examples / spec.batch_size
         turns = -(-spec.table.microbatches // workers)
         copies, messages, forwarded = min(self.replicas, self.shards), MESSAGES, FORWARDED
-        if spec.solves:
+        if spec.uses_solver:
             messages, forwarded = messages + OF_A_SOLVER, forwarded + OF_A_SOLVER_FORWARDED
         slow = steps * (messages + forwarded * (copies - 1)) * self.slow
         late = (slow + UNLUCKY * math.sqrt(slow)) * SLOW

@@ -26,7 +26,7 @@ async def test_no_primary_that_was_deposed_before_the_state_is_asked_for_its_wei
             return SnapshotAt(step=None, state={}, chain_version=7)
 
     class Client:
-        async def until_chain_version(self, chain_version: int) -> None:
+        async def wait_for_chain_version(self, chain_version: int) -> None:
             asked.append(chain_version)
 
         async def capture(self, step: int | None, **_: Any) -> TableState:
@@ -38,7 +38,7 @@ async def test_no_primary_that_was_deposed_before_the_state_is_asked_for_its_wei
     checkpointer = Checkpointer(
         spec("asp", microbatches=1), links, client, str, Path(), lambda *_: None, keep=1
     )
-    await checkpointer.take()
+    await checkpointer.take_snapshot()
     assert asked == [7, "capture"]
 
 

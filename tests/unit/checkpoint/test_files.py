@@ -73,12 +73,12 @@ def step_at(parent: Path) -> int:
 
 
 def test_what_was_written_is_read_and_the_last_few_are_kept(tmp_path: Path) -> None:
-    folders = [save(tmp_path, step) for step in (1, 2, 10, 9, 30)]
-    found = load(folders[-1])
+    list_checkpoints = [save(tmp_path, step) for step in (1, 2, 10, 9, 30)]
+    found = load(list_checkpoints[-1])
     assert (found.step, found.spec, found.versions.tolist()[0]) == (30, SPEC, [30, 30])
     assert [values[0] for values in found.states()] == [301, 302]
     assert sorted(folder.name for folder in tmp_path.iterdir()) == sorted(
-        folder.name for folder in (folders[2], folders[3], folders[4])
+        folder.name for folder in (list_checkpoints[2], list_checkpoints[3], list_checkpoints[4])
     )
 
 
@@ -126,7 +126,7 @@ def test_an_attempt_that_began_from_an_older_checkpoint_counts_as_the_newest(
         attempt = next_attempt(tmp_path, first)
         assert attempt == expected
         made = save(tmp_path, 150, attempt=attempt)
-        assert load_latest(tmp_path, print).folder == made
+        assert load_latest(tmp_path, print).directory == made
     assert {one.name for one in tmp_path.iterdir()} == {
         "a-run-1-000000300",
         "a-run-2-000000150",
@@ -268,11 +268,11 @@ def test_a_manifest_that_is_no_object_is_a_bad_checkpoint(tmp_path: Path, text: 
 def test_state_of_another_optimizer_is_a_bad_checkpoint(tmp_path: Path) -> None:
     found = load(save(tmp_path, 1))
     for tensors in ({"state.0": np.zeros(SIZE, np.float32)}, {}):
-        save_file(tensors, found.folder / STATE_FILE)
+        save_file(tensors, found.directory / STATE_FILE)
         with pytest.raises(BadCheckpoint):
             found.states()
     wrong = {f"state.{index}": np.zeros(3, np.float32) for index in range(2)}
-    save_file(wrong, found.folder / STATE_FILE)
+    save_file(wrong, found.directory / STATE_FILE)
     with pytest.raises(BadCheckpoint, match="another table"):
         found.states()
 

@@ -132,9 +132,9 @@ async def test_a_reader_waits_for_the_chains_that_it_is_told_of() -> None:
         peer.map = placed(1, peer)
         await maps.refresh(2.0)
         reader = table(links, maps, 0.3)
-        await reader.until_chain_version(1)
+        await reader.wait_for_chain_version(1)
         with pytest.raises(NotReady, match="other primaries"):
-            await reader.until_chain_version(2)
+            await reader.wait_for_chain_version(2)
         peer.map = placed(2, peer)
-        await reader.until_chain_version(2)
+        await reader.wait_for_chain_version(2)
         assert reader.chain_version == 2

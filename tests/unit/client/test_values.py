@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 from paramserver.client.values import flatten, put_together, scale_of, take_apart
 from paramserver.errors import NonFinite, UserError
 from paramserver.spec.shapes import LARGEST
-from paramserver.spec.table import TableSpec, read_table
+from paramserver.spec.table import TableSpec, parse_table_spec
 
 
 def spec_of(value: object) -> TableSpec:
     """Return the specification of a table for a value, as another peer reads it."""
     shapes, arrays = take_apart("t", value)
     size = sum(array.size for array in arrays.values())
-    made = read_table("t", {"size": size, "shapes": shapes})
+    made = parse_table_spec("t", {"size": size, "shapes": shapes})
     return TableSpec.model_validate(json.loads(json.dumps(made.model_dump(mode="json"))))
 
 
@@ -214,7 +214,7 @@ def test_what_no_table_can_hold_is_refused_as_it_is_created() -> None:
 )
 def test_shapes_that_a_stranger_made_up_are_refused(shapes: object) -> None:
     with pytest.raises(UserError, match="^table 't': "):
-        read_table("t", {"size": 5, "shapes": shapes})
+        parse_table_spec("t", {"size": 5, "shapes": shapes})
 
 
 def test_bfloat16_is_a_number_like_others() -> None:

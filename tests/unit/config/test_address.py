@@ -3,7 +3,7 @@
 import pytest
 
 from paramserver.config.address import (
-    Address,
+    EnsembleAddress,
     check_join,
     join_address,
     parse_address,
@@ -15,15 +15,15 @@ from paramserver.errors import UserError
 @pytest.mark.parametrize(
     ("text", "address"),
     [
-        ("one", Address((("one", 2181),))),
+        ("one", EnsembleAddress((("one", 2181),))),
         (
             "one:2182,10.0.0.2,[::1]:7/a/b/",
-            Address((("one", 2182), ("10.0.0.2", 2181), ("::1", 7)), "/a/b"),
+            EnsembleAddress((("one", 2182), ("10.0.0.2", 2181), ("::1", 7)), "/a/b"),
         ),
-        ("one:1/", Address((("one", 1),))),
+        ("one:1/", EnsembleAddress((("one", 1),))),
     ],
 )
-def test_servers_ports_and_a_path(text: str, address: Address) -> None:
+def test_servers_ports_and_a_path(text: str, address: EnsembleAddress) -> None:
     assert parse_address(text) == address
 
 

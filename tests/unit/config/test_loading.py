@@ -4,7 +4,7 @@ import pytest
 from pydantic import Strict
 
 from paramserver.config.documents import parse_document
-from paramserver.config.loading import Loaded, load, show
+from paramserver.config.loading import LoadedConfig, list_values, load
 from paramserver.config.sections import PeerConfig, Section
 from paramserver.errors import ConfigurationError
 
@@ -29,7 +29,7 @@ def lines(**layers: Any) -> list[str]:
     return found
 
 
-def loaded(**layers: Any) -> Loaded[Whole]:
+def loaded(**layers: Any) -> LoadedConfig[Whole]:
     return load(Whole, **{"environ": {}, "name": "my.toml", **layers})
 
 
@@ -52,7 +52,7 @@ def test_each_layer_wins_over_the_one_below() -> None:
 
 
 def test_show_lists_every_value_and_where_it_came_from() -> None:
-    rows = show(loaded(document={"layers": [{"units": 3}]}, sets=["device.select=1"]))
+    rows = list_values(loaded(document={"layers": [{"units": 3}]}, sets=["device.select=1"]))
     assert ("layers.0.units", "3", "my.toml") in rows
     assert ("layers.0.kind", '"dense"', "default") in rows
     assert ("device.select", '"1"', "command line") in rows

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.config.secrets import secret_of
+from paramserver.config.secrets import read_secret_file
 from paramserver.errors import ConfigurationError
 
 
@@ -13,7 +13,7 @@ def test_a_secret_is_read_without_the_space_around_it(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     path.write_text("  sixteen bytes or more\n")
     path.chmod(0o600)
-    assert secret_of(path) == b"sixteen bytes or more"
+    assert read_secret_file(path) == b"sixteen bytes or more"
 
 
 def test_only_a_file_of_root_may_be_open_to_its_group(tmp_path: Path) -> None:
@@ -23,10 +23,10 @@ def test_only_a_file_of_root_may_be_open_to_its_group(tmp_path: Path) -> None:
     path.write_text("sixteen bytes or more")
     path.chmod(0o440)
     os.chown(path, 0, 2000)  # as Kubernetes mounts it for a group
-    assert secret_of(path) == b"sixteen bytes or more"
+    assert read_secret_file(path) == b"sixteen bytes or more"
     os.chown(path, 1000, 2000)
     with pytest.raises(ConfigurationError, match="others may read it"):
-        secret_of(path)
+        read_secret_file(path)
 
 
 @pytest.mark.parametrize(
@@ -50,10 +50,10 @@ def test_what_is_no_secret_is_refused(
     path.write_bytes(content)
     path.chmod(mode)
     with pytest.raises(ConfigurationError, match=rf"^cluster\.secret_file: {path}: .*{words}"):
-        secret_of(path)
+        read_secret_file(path)
 
 
 def test_a_pipe_is_no_secret(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe", 0o600)
     with pytest.raises(ConfigurationError, match="it is a pipe, not a file"):
-        secret_of(tmp_path / "pipe")
+        read_secret_file(tmp_path / "pipe")

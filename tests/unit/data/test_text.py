@@ -12,7 +12,7 @@ from nodes.data.sampling import permutation
 from nodes.data.text.windows import TextDataset
 from nodes.errors import DataError
 from nodes.recipe.loading import load_recipe
-from paramserver.config.faults import first_fault
+from paramserver.config.error_messages import format_first_error
 
 TEXT = "The quick brown fox,\nthe lazy dog.\n" * 40
 
@@ -158,4 +158,4 @@ def test_a_text_is_sent_to_its_recipe(tmp_path: Path) -> None:
 def test_keys_that_do_not_fit_are_named(keys: dict[str, object], fault: str) -> None:
     with pytest.raises(ValidationError) as caught:
         DataConfig.model_validate({"source": "text", "path": "a.txt", **keys})
-    assert first_fault(caught.value, DataConfig) == fault
+    assert format_first_error(caught.value, DataConfig) == fault

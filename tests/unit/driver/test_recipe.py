@@ -10,7 +10,7 @@ from nodes.models import Model
 from nodes.recipe.keys import LARGEST_BATCH, Recipe
 from nodes.recipe.loading import load_recipe, shipped
 from nodes.worker.learner import Learner
-from paramserver.config.loading import show
+from paramserver.config.loading import list_values
 from paramserver.errors import ConfigurationError
 from paramserver.spec.run import RunSpec
 from paramserver_kernels.open import open_engine
@@ -231,7 +231,7 @@ def test_pairs_that_do_not_fit_are_one_line(sets: list[str], line: str) -> None:
 
 
 def test_whatever_one_key_is_set_to_a_fault_names_this_key() -> None:
-    keys = [key for key, _, _ in show(load_recipe("iris", environ={}))]
+    keys = [key for key, _, _ in list_values(load_recipe("iris", environ={}))]
     assert len(keys) > 60
     valid, faults = 0, []
     for key in keys:
@@ -257,14 +257,14 @@ def test_a_mode_decides_which_rule_runs_where() -> None:
         own = recipe.train.make_optimizer()
         assert own.weight_decay == 0.01
         if mode == "gradient":
-            assert (spec.table.optimizer, spec.local) == (own, None)
+            assert (spec.table.optimizer, spec.local_optimizer) == (own, None)
         else:
             added = (
                 spec.table.optimizer.name,
                 spec.table.optimizer.rate_at(9),
                 spec.table.optimizer.weight_decay,
             )
-            assert (added, spec.local, spec.local_steps) == (("sgd", 1.0, 0.0), own, 10)
+            assert (added, spec.local_optimizer, spec.local_steps) == (("sgd", 1.0, 0.0), own, 10)
         assert spec.table.combine == ("mean" if mode == "average" else "update")
 
 
@@ -274,7 +274,7 @@ def test_downpour_has_the_optimizer_on_the_shards_and_two_periods() -> None:
         recipe = load("digits", sets=sets)
         spec = plan_of(recipe).spec(workers=2, min_workers=2, min_shards=1)
         assert (spec.mode, spec.local_steps, spec.pull_every) == ("downpour", 10, every)
-        assert (spec.table.optimizer, spec.local) == (recipe.train.make_optimizer(), None)
+        assert (spec.table.optimizer, spec.local_optimizer) == (recipe.train.make_optimizer(), None)
         assert spec.table.consistency == "asp"
 
 
@@ -299,7 +299,7 @@ def test_every_form_of_a_rate_is_shown_and_checked(tmp_path: Path) -> None:
         pytest.approx(0.001),
         pytest.approx(0.001),
     )
-    rows = {key: (value, source) for key, value, source in show(loaded)}
+    rows = {key: (value, source) for key, value, source in list_values(loaded)}
     assert rows["train.learning_rate.kind"] == ('"cosine"', str(path))
     assert rows["train.learning_rate.steps"] == ("500", "command line")
     again = Recipe.model_validate(json.loads(json.dumps(loaded.config.dump())))
@@ -371,7 +371,7 @@ def trained(recipe: Recipe) -> float:
             count = len(rows)
             data.batch(rows, x[:count], y[:count])
             assert learner.gradient(weights, x[:count], y[:count], gradient).finite
-            rate, momentum, _ = optimizer.numbers_at(step)
+            rate, momentum, _ = optimizer.hyperparameters_at(step)
             velocity *= np.float32(momentum)
             velocity += gradient / np.float32(count)
             weights -= np.float32(rate) * velocity

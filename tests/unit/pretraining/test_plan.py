@@ -61,15 +61,15 @@ def test_each_layer_learns_alone_and_a_frozen_one_never_again() -> None:
     assert [(one.first, one.learning_rate, one.momentum) for one in phases] == [
         *((0, 0.1, 0.5), (20, 0.2, 0.5), (50, 0.5, 0.9)),
     ]
-    assert phases[0].learning == (first, names["pretraining.0.visible_bias"])
-    assert phases[1].learning == (second, names["pretraining.1.visible_bias"])
-    assert phases[2].learning == ((second[0], names["layers.2.bias"][1]),)
+    assert phases[0].trainable == (first, names["pretraining.0.visible_bias"])
+    assert phases[1].trainable == (second, names["pretraining.1.visible_bias"])
+    assert phases[2].trainable == ((second[0], names["layers.2.bias"][1]),)
     assert model.state == 4 * (3 + 2)
 
     table = TableSpec(size=model.size, state=model.state)
     spec = RunSpec(name="r", table=table, examples=9, epochs=7, pretraining=found.layers())
     assert RunSpec.model_validate_json(spec.model_dump_json()) == spec
-    told = [layer and layer.name for layer in map(spec.learning_at, (1, 2, 4, 5))]
+    told = [layer and layer.name for layer in map(spec.pretraining_layer_at, (1, 2, 4, 5))]
     assert told == ["layer 1 of 2 (rbm 64-3)", *["layer 2 of 2 (rbm 3-2)"] * 2, None]
 
 

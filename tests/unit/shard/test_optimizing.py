@@ -127,7 +127,7 @@ def test_adagrad_forgets_its_squares_after_so_many_updates() -> None:
 def test_in_a_phase_only_its_spans_change(steps: int) -> None:
     spans = ((10, 40), (100, SIZE - 300))
     own = {"name": "momentum", "learning_rate": 0.1, "weight_decay": 0.1}
-    phase = OptimizerPhase(first=0, learning_rate=0.1, momentum=0.9, learning=spans)
+    phase = OptimizerPhase(first=0, learning_rate=0.1, momentum=0.9, trainable=spans)
     some, every = (Bench(steps, Optimizer(**own, phases=phases)) for phases in ((phase,), ()))
     for bench in (some, every):
         for held in bench.slices:

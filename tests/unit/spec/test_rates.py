@@ -133,7 +133,7 @@ def test_the_schedules_of_a_phase_count_from_its_first_update() -> None:
         ],
     )
     assert Optimizer.model_validate(json.loads(optimizer.model_dump_json())) == optimizer
-    assert [optimizer.numbers_at(update) for update in range(10)] == [
+    assert [optimizer.hyperparameters_at(update) for update in range(10)] == [
         *((0.3, 0.5, 1), (0.3, 0.5, 2), (0.3, 0.6, 3), (0.3, 0.6, 1)),
         *((0.2, 0.9, 1), (0.2, 0.9, 2), (0.1, 0.9, 3), (0.1, 0.9, 1)),
         *((0.2, 0.1, 1), (0.4, 0.1, 2)),

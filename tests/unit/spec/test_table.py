@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from nodes.recipe.keys import TrainConfig
 from paramserver.errors import UserError
-from paramserver.spec.table import Optimizer, TableSpec, check_table_name, read_table
+from paramserver.spec.table import Optimizer, TableSpec, check_table_name, parse_table_spec
 
 
 @pytest.mark.parametrize(
@@ -95,9 +95,9 @@ def test_a_specification_that_is_wrong_is_refused_in_one_line(
     spec: dict[str, Any], fault: str
 ) -> None:
     with pytest.raises(UserError, match=f"^table 'weights': .*{fault}") as caught:
-        read_table("weights", spec)
+        parse_table_spec("weights", spec)
     assert "\n" not in str(caught.value)
-    assert read_table("weights", {"size": 9}) == TableSpec(size=9)
+    assert parse_table_spec("weights", {"size": 9}) == TableSpec(size=9)
 
 
 def test_names_are_short_and_plain() -> None:

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import Floats
-from paramserver.spec.slicing import SMALLEST
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 
 BITS = 3
 """Of a digit: it counts up to seven."""
@@ -27,7 +27,7 @@ class Marks:
 
     def __init__(self, pushes: int) -> None:
         self._pushes = pushes
-        self._shape = PARTS, max(-(-pushes // DIGITS), SMALLEST // 4)
+        self._shape = PARTS, max(-(-pushes // DIGITS), MIN_SLICE_BYTES // 4)
         self.size = self._shape[0] * self._shape[1]
 
     def __repr__(self) -> str:

@@ -9,7 +9,7 @@ from pydantic_core import ErrorDetails
 
 from paramserver.base.wording import did_you_mean
 from paramserver.config.documents import Key, dotted
-from paramserver.config.fields import annotation_at, choices_of, keys_of, section_at
+from paramserver.config.fields import annotation_at, choices_of, list_keys, section_at
 
 
 def faults_of(error: ValidationError) -> list[ErrorDetails]:
@@ -25,7 +25,7 @@ def key_of(fault: ErrorDetails) -> Key:
     return (*key, *fault["ctx"]["key"].split(".")) if fault["type"] == "key_fault" else key
 
 
-def first_fault(error: ValidationError, model: type[BaseModel]) -> str:
+def format_first_error(error: ValidationError, model: type[BaseModel]) -> str:
     """Return the first of a model's faults in one line: its key and what is wrong."""
     fault = error.errors()[0]
     return f"{dotted(key_of(fault))}: {explain(fault, model)}"
@@ -98,7 +98,7 @@ def _unknown(key: Key, model: type[BaseModel]) -> str:
     if word in renamed:
         return f"is called {renamed[word]} now"
     here = {name: dotted((*key[:-1], name)) for name in (section.model_fields if section else ())}
-    elsewhere = {one.rpartition(".")[2]: one for one in reversed(keys_of(model))}
+    elsewhere = {one.rpartition(".")[2]: one for one in reversed(list_keys(model))}
     near = [elsewhere] if word in elsewhere else [here, elsewhere]
     listed = f" (known: {', '.join(here)})" if 0 < len(here) <= 20 else ""
     return "unknown key" + next(filter(None, (did_you_mean(word, one) for one in near)), listed)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.config.received import put_back, read_as, read_known
+from paramserver.config.untrusted import parse_lenient, parse_strict, restore_unknown_keys
 from paramserver.errors import Unreadable
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
@@ -34,26 +34,26 @@ def test_an_unknown_key_is_refused_or_set_aside() -> None:
         Unreadable,
         match=r"^table\.optimizer\.learning_rate\.restarts: unknown key .* \(and 3 more\)$",
     ):
-        read_as(RunSpec, newer(SPEC))
+        parse_strict(RunSpec, newer(SPEC))
     given = newer(SPEC)
-    spec, unknown = read_known(RunSpec, given)
-    assert spec == read_as(RunSpec, SPEC)
+    spec, unknown = parse_lenient(RunSpec, given)
+    assert spec == parse_strict(RunSpec, SPEC)
     assert given == newer(SPEC), "the document itself stays as it was"
     now = spec.model_dump(mode="json")
-    put_back(unknown, SPEC, now)
+    restore_unknown_keys(unknown, SPEC, now)
     assert now == newer(SPEC)
 
 
 def test_what_belongs_to_a_changed_section_is_dropped_with_it() -> None:
-    spec, unknown = read_known(RunSpec, newer(SPEC))
+    spec, unknown = parse_lenient(RunSpec, newer(SPEC))
     table = spec.table.model_copy(update={"size": 11})
     now = spec.model_copy(update={"table": table}).model_dump(mode="json")
-    put_back(unknown, SPEC, now)
+    restore_unknown_keys(unknown, SPEC, now)
     assert "codec" not in now["table"]
     assert now["table"]["optimizer"]["lookahead"] == 1 << 70
     assert "colour" in now
     now = {"table": None}
-    put_back(unknown, SPEC, now)
+    restore_unknown_keys(unknown, SPEC, now)
     assert now == {"table": None, "colour": newer(SPEC)["colour"]}
 
 
@@ -61,7 +61,7 @@ def test_what_belongs_to_a_changed_section_is_dropped_with_it() -> None:
 def test_no_other_error_than_one_of_a_line_gets_out(learning_rate: object) -> None:
     optimizer = {"learning_rate": learning_rate}
     with pytest.raises(Unreadable) as caught:
-        read_as(TableSpec, {"size": 1, "optimizer": optimizer})
+        parse_strict(TableSpec, {"size": 1, "optimizer": optimizer})
     text = str(caught.value)
     assert text.startswith("optimizer.learning_rate: must be")
     assert text.isprintable()
@@ -71,4 +71,4 @@ def test_no_other_error_than_one_of_a_line_gets_out(learning_rate: object) -> No
 def test_a_document_that_is_nested_too_deeply_is_refused() -> None:
     deep = functools.reduce(lambda inner, _: {"": inner}, range(900), {})
     with pytest.raises(Unreadable, match="nested too deeply"):
-        read_known(TableSpec, {"size": 1, "later": deep})
+        parse_lenient(TableSpec, {"size": 1, "later": deep})

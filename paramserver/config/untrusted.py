@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 
 from paramserver.config.documents import Key
-from paramserver.config.faults import first_fault
+from paramserver.config.error_messages import format_first_error
 from paramserver.errors import Unreadable
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -20,7 +20,7 @@ MAX_FAULT = 300
 """The most characters of a fault, which may hold keys and values of the document."""
 
 
-def read_as(model: type[Model], document: object) -> Model:
+def parse_strict(model: type[Model], document: object) -> Model:
     """Return a document as a model; a key that the model does not know is a fault.
 
     Raises:
@@ -32,11 +32,11 @@ def read_as(model: type[Model], document: object) -> Model:
         raise _unreadable(error, model) from None
 
 
-def read_known(model: type[Model], document: object) -> tuple[Model, dict[Key, object]]:
+def parse_lenient(model: type[Model], document: object) -> tuple[Model, dict[Key, object]]:
     """Return a document as a model, and by their places the values that the model does not know.
 
     Raises:
-        Unreadable: a value that the model knows is wrong or missing; see `read_as`.
+        Unreadable: a value that the model knows is wrong or missing; see `parse_strict`.
     """
     unknown: dict[Key, object] = {}
     while True:
@@ -53,8 +53,10 @@ def read_known(model: type[Model], document: object) -> tuple[Model, dict[Key, o
                 unknown[place] = _section(document, place).pop(place[-1])
 
 
-def put_back(unknown: dict[Key, object], before: dict[str, object], now: dict[str, object]) -> None:
-    """Put what `read_known` set aside into ``now``, a later state of the document ``before``.
+def restore_unknown_keys(
+    unknown: dict[Key, object], before: dict[str, object], now: dict[str, object]
+) -> None:
+    """Put what `parse_lenient` set aside into ``now``, a later state of the document ``before``.
 
     The keys at the top stay. Others stay with their section if it has not changed, for they may not fit
     another one.
@@ -84,7 +86,7 @@ def _section(document: Any, place: Key) -> Any:
 
 
 def _unreadable(error: ValidationError, model: type[BaseModel]) -> Unreadable:
-    words = first_fault(error, model).removeprefix(": ").split()
+    words = format_first_error(error, model).removeprefix(": ").split()
     line = " ".join(words).encode(errors="replace").decode()
     if len(line) > MAX_FAULT:
         line = f"{line[:MAX_FAULT]}..."
