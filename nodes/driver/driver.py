@@ -35,7 +35,7 @@ from paramserver.training.events.progress import State
 from paramserver.training.events.run_page import missing_peers
 from paramserver.training.result import Result
 from paramserver.wire.messages.cluster import Probe
-from paramserver.wire.messages.scheduler import Drive, StopRun
+from paramserver.wire.messages.scheduler import AwaitDirective, StopRun
 
 log = logging.getLogger(__name__)
 
@@ -267,14 +267,16 @@ class Driver:
                     )
                     stopping = True
                 directive = await self._peer.links.request(
-                    address, Drive(run=self._spec.name, after=serial), timeout=self._timeout
+                    address,
+                    AwaitDirective(run=self._spec.name, after=serial),
+                    timeout=self._timeout,
                 )
                 if directive.attempt != self._spec.attempt:
                     raise UnknownTable(f"run {self._spec.name} is still at an earlier attempt")
-                await saver.restore(begins=directive.begin)
-                if directive.keep is not None:
-                    await saver.keep_best(directive.keep)
-                if directive.state["steps"] == result.steps and not directive.over:
+                await saver.restore(begins=directive.initializing)
+                if directive.save_best is not None:
+                    await saver.keep_best(directive.save_best)
+                if directive.state["steps"] == result.steps and not directive.finished:
                     await self._look_for_holders()
             except SCHEDULER_UNAVAILABLE as error:
                 await self._ask_again()
@@ -296,8 +298,10 @@ class Driver:
             self._compare_kinds(directive.state)
             self._count_idle(directive.state)
             if directive.checkpoint is not None:
-                saver.tend_checkpoints(directive.checkpoint, asked=directive.asked, group=group)
-            if directive.over:
+                saver.tend_checkpoints(
+                    directive.checkpoint, asked=directive.checkpoint_requested, group=group
+                )
+            if directive.finished:
                 return directive.state
             await asyncio.sleep(0.1)
 

@@ -29,7 +29,7 @@ from paramserver.peer.peer import Peer
 from paramserver.scheduler.early_stopping import exploded
 from paramserver.spec.run import RunSpec
 from paramserver.training.result import RESULT_FILE, Result
-from paramserver.wire.messages.scheduler import Best, CheckpointMade, Kept
+from paramserver.wire.messages.scheduler import BestModelSaved, BestWeights, CheckpointDone
 
 log = logging.getLogger(__name__)
 
@@ -114,10 +114,10 @@ class RunSaver:
         """Take and write a checkpoint while the run goes on, and tell the scheduler."""
         folder, fault = await self.checkpoint()
         self._saved = time.monotonic()
-        made = CheckpointMade(
+        made = CheckpointDone(
             run=self._spec.name,
             number=number,
-            folder=str(folder.absolute()) if folder is not None else None,
+            directory=str(folder.absolute()) if folder is not None else None,
             error=fault,
         )
         try:
@@ -164,7 +164,7 @@ class RunSaver:
             return False
         return exploded(try_weights(model, self._plan.dataset, weights), untrained)
 
-    async def keep_best(self, best: Best) -> None:
+    async def keep_best(self, best: BestWeights) -> None:
         """Write the weights that the last validation found best; the run waits for that."""
         number, step, found = best
         if number == self._best_kept:
@@ -186,7 +186,7 @@ class RunSaver:
         except NotReady as error:
             log.warning("the best model is not kept: %s", error)
         await self._peer.links.request(
-            self._scheduler(), Kept(run=self._spec.name, number=number), timeout=self._timeout
+            self._scheduler(), BestModelSaved(self._spec.name, number), timeout=self._timeout
         )
         self._best_kept = number
 

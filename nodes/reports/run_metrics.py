@@ -13,7 +13,7 @@ from paramserver.peer.peer import Peer
 from paramserver.scheduler.evaluation import RANGE
 from paramserver.spec.run import RunSpec
 from paramserver.training.result import Result
-from paramserver.wire.messages.scheduler import AskMeasured
+from paramserver.wire.messages.scheduler import FetchEvalStats
 
 log = logging.getLogger(__name__)
 
@@ -40,10 +40,10 @@ async def _counted(start: int, spec: RunSpec, peer: Peer) -> bytes:
     """Bring what a worker counted on the range of test examples that begins at ``start``."""
     found = b""
     while True:
-        ask = AskMeasured(run=spec.name, start=start, offset=len(found))
+        ask = FetchEvalStats(run=spec.name, start=start, offset=len(found))
         answer = await peer.links.request(peer.runs.address(spec.name), ask, timeout=spec.timeout)
         if not answer.size:
             raise DataError(f"nothing was counted from test example {start:,} on")
-        found += answer.piece
-        if not answer.piece or len(found) >= answer.size:
+        found += answer.chunk
+        if not answer.chunk or len(found) >= answer.size:
             return found

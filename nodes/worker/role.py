@@ -127,7 +127,7 @@ class WorkerRole:
         try:
             done: tuple[str, int] | None = None
             while True:
-                run = await peer.runs.next(other_than=done)
+                run = await peer.runs.next_run(other_than=done)
                 if self._leaving:
                     return
                 spec = await peer.runs.spec(run)
@@ -180,7 +180,7 @@ class WorkerRole:
                 await loop.run_in_executor(self._thread, compute.forget)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
-                    await peer.runs.end_of(spec.name, spec.attempt)
+                    await peer.runs.wait_for_end(spec.name, spec.attempt)
                     return
 
     async def _work_as(
@@ -208,7 +208,7 @@ class WorkerRole:
         )
         self._worker = worker
         working = asyncio.create_task(worker.run())
-        withdrawn = asyncio.create_task(peer.runs.end_of(spec.name, spec.attempt))
+        withdrawn = asyncio.create_task(peer.runs.wait_for_end(spec.name, spec.attempt))
         try:
             await asyncio.wait({working, withdrawn}, return_when=asyncio.FIRST_COMPLETED)
             if working.done():
@@ -230,9 +230,9 @@ class WorkerRole:
             incarnation=peer.me.incarnation,
             device=self.device,
             data="",
-            wants=False,
+            wants_work=False,
             number=1,
-            unable=" ".join(reason.split()).encode(errors="replace").decode()[:MAX_REASON],
+            fatal_error=" ".join(reason.split()).encode(errors="replace").decode()[:MAX_REASON],
         )
         for _ in range(ATTEMPTS):
             try:

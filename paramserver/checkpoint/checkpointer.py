@@ -219,7 +219,7 @@ class Checkpointer:
             answer = await self._ask(AwaitSnapshot(run=self._spec.name, step=step))
             if answer.state is not None:
                 return answer.state
-            if answer.over:
+            if answer.unavailable:
                 raise _Over(f"there is no state as of step {step}")
 
     async def _ask(self, message: TakeSnapshot | AwaitSnapshot) -> SnapshotAt:

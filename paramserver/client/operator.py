@@ -16,9 +16,9 @@ from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.run_document import RunDocument
 from paramserver.wire.messages.scheduler import (
-    AskCheckpoint,
-    Follow,
+    RequestCheckpoint,
     SetBatchSize,
+    WatchRun,
 )
 from paramserver.wire.registry import RequestMessage
 
@@ -52,7 +52,7 @@ class Operator(Client):
         if run is None:
             return None
         try:
-            status = await self._ask(run.name, Follow(run=run.name, after=-1))
+            status = await self._ask(run.name, WatchRun(run=run.name, after=-1))
         except NotReady:  # it ended meanwhile
             return None
         return status.state
@@ -65,12 +65,12 @@ class Operator(Client):
             TryAgain: it was not written within two minutes.
         """
         run = self.run
-        asked = await self._ask(run, AskCheckpoint(run=run))
+        asked = await self._ask(run, RequestCheckpoint(run=run))
         serial = -1
         loop = asyncio.get_running_loop()
         until = loop.time() + PATIENCE
         while loop.time() < until:
-            status = await self._ask(run, Follow(run=run, after=serial))
+            status = await self._ask(run, WatchRun(run=run, after=serial))
             serial = status.serial
             made = status.state["checkpoint"]
             if made["number"] >= asked.number:

@@ -44,7 +44,7 @@ from paramserver.spec.run import RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.cluster import GetMap
-from paramserver.wire.messages.scheduler import Follow
+from paramserver.wire.messages.scheduler import WatchRun
 
 log = logging.getLogger(__name__)
 
@@ -351,7 +351,7 @@ class Leader:
         assert scheduler is not None
         try:
             answer = await self._links.request(
-                scheduler.address, Follow(run=placed.run.name, after=-1), timeout=PROBE_TIMEOUT
+                scheduler.address, WatchRun(run=placed.run.name, after=-1), timeout=PROBE_TIMEOUT
             )
         except ParamserverError as error:
             log.debug("it is not known whether run %s has finished: %s", placed.run.name, error)

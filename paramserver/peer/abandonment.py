@@ -29,7 +29,7 @@ async def until_abandoned(peer: Peer) -> None:
         if peer.coordinator.state == "connected":
             since, over = now, False
         elif now - since > patience:
-            state, before = await peer.runs.ask(), over
+            state, before = await peer.runs.fetch_summary(), over
             over = state is None or state["phase"] == "finished"
             if over and (before or (state is None and peer.view.map.run is None)):
                 raise TryAgain(

@@ -324,7 +324,7 @@ class Peer:
                 if member.id != self.me:  # what it does not answer is asked of the next member
                     group.create_task(self.links.drop(member.address))
             self.view.offer(placed)
-            self.runs.tend(placed, group)
+            self.runs.reconcile(placed, group)
 
     def _leader_address(self) -> str | None:
         leader = self.coordinator.leader()

@@ -89,7 +89,7 @@ class PeerStatus:
             "members": self.coordinator.members_document() if self.coordinator is not None else {},
             "map": {"serial": placed.serial, "tables": self._tables(placed)},
             "run": self.driven_run() if self.driven_run is not None else self._runs.document(),
-            "last_run": self._runs.last() if self.driven_run is None else None,
+            "last_run": self._runs.last_document() if self.driven_run is None else None,
         }
 
     def _coordinator_document(self) -> dict[str, object] | None:

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LATE_TIMES
-from paramserver.scheduler.commands.instructions import Assign, LetPull
+from paramserver.scheduler.commands.instructions import Assign, PermitPull
 from paramserver.scheduler.state import Worker
 from paramserver.spec.run import Phase
-from paramserver.wire.messages.scheduler import Finished, MakeWeights, Microbatches, Work
+from paramserver.wire.messages.scheduler import Finished, InitWeights, Microbatches, Work
 
 if TYPE_CHECKING:
     from paramserver.scheduler.run import Run
@@ -57,7 +57,7 @@ def let_pull(run: Run, who: PeerId, step: int, now: float) -> None:
     worker = run.workers.active.get(who)
     if worker is not None and worker.owes_since is None and who not in run.idle:
         worker.owes_since = now
-    run.instructions.append(LetPull(who, run.leases.admit(step), run.leases.bound.chain_version))
+    run.instructions.append(PermitPull(who, run.leases.admit(step), run.leases.bound.chain_version))
 
 
 def note_brought(run: Run, worker: Worker, pushes: int, now: float) -> None:
@@ -86,26 +86,28 @@ def reassign(run: Run, now: float) -> dict[PeerId, str]:
     patience, found = _patience(run), {}
     for worker in workers:
         silent = now - worker.owes_since if worker.owes_since is not None else 0.0
-        if silent > (patience if worker.trouble is None else run.spec.timeout):
+        if silent > (patience if worker.transient_error is None else run.spec.timeout):
             why = f"it has brought no work for {silent:.1f} s"
-            found[worker.id] = why = f"{why}: {worker.trouble}" if worker.trouble else why
+            found[worker.id] = why = (
+                f"{why}: {worker.transient_error}" if worker.transient_error else why
+            )
             # It may only be slow: the next time it gets longer, so that it finishes some day.
             run.workers.pace[worker.id.name] = silent
             _take_back(run, worker, why, now)
     return found
 
 
-def late_workers(run: Run, now: float) -> dict[str, str]:
+def stragglers(run: Run, now: float) -> dict[str, str]:
     """Return the workers that bring nothing, by name, with the reason.
 
     These are the late ones, and those that have been unable to work for longer than the run's timeout.
     """
     return {
-        who.name: worker.late or worker.trouble or ""
+        who.name: worker.late or worker.transient_error or ""
         for who, worker in run.workers.active.items()
         if worker.late is not None
         or (
-            worker.trouble is not None
+            worker.transient_error is not None
             and worker.owes_since is not None
             and now - worker.owes_since > run.spec.timeout
         )
@@ -129,12 +131,12 @@ def _choose(run: Run, worker: Worker) -> Work | None:
     return run.evaluations.work_for(worker, run.final_step)
 
 
-def _initial_work(run: Run, worker: Worker) -> MakeWeights | None:
+def _initial_work(run: Run, worker: Worker) -> InitWeights | None:
     """Have one worker make the initial weights; if the run is resumed, its driver brings them."""
     if run.spec.resumed or run.maker not in (None, worker.id):
         return None
     run.maker = worker.id
-    return MakeWeights(run.spec.seed)
+    return InitWeights(run.spec.seed)
 
 
 def _patience(run: Run) -> float:

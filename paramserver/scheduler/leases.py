@@ -19,7 +19,7 @@ from paramserver.scheduler.state import Epoch, Lease, Tally, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import RunSpec
-from paramserver.wire.messages.scheduler import Range
+from paramserver.wire.messages.scheduler import TrainRange
 
 LEASE_PUSHES = 32
 LEASE_SECONDS = 1.0
@@ -53,7 +53,7 @@ class Leases:
         self._granted += 1
         return Lease(self._granted, epoch, span, span.start, evaluate)
 
-    def work_for(self, worker: Worker, stride: int, *, lend: bool) -> Range | None:
+    def work_for(self, worker: Worker, stride: int, *, lend: bool) -> TrainRange | None:
         """Return what is left of a worker's lease, or of a new one if ``lend`` allows it."""
         lease = worker.lease
         if lease is None or lease.evaluate:  # an evaluation that others did, and that is over
@@ -61,11 +61,13 @@ class Leases:
             if found is None:
                 return None
             lease = worker.lease = self.grant(*found)
-            least = self.bound.least
-            if least is not None and least > worker.step:
-                worker.step = least
+            min_step = self.bound.min_step
+            if min_step is not None and min_step > worker.step:
+                worker.step = min_step
             self.bound.enter(worker.step)
-        return Range(lease.number, lease.epoch, lease.done, lease.span.stop, stride, worker.step)
+        return TrainRange(
+            lease.number, lease.epoch, lease.done, lease.span.stop, stride, worker.step
+        )
 
     def _next_range(self, worker: Worker, stride: int) -> tuple[int, Span] | None:
         """Return (epoch, range) for a worker, None if there is none now.
@@ -113,7 +115,7 @@ class Leases:
         worker.examples += tally.examples
         statistics.count_step(tally, tally.examples, now)
         if self._in_asp:
-            statistics.staleness.add(worker.step - (self.bound.least or 0))
+            statistics.staleness.add(worker.step - (self.bound.min_step or 0))
         self._epochs[lease.epoch].tally.add(tally)
         while self._epochs:  # in their order: a slow worker may keep an earlier one open
             first = self._epochs[min(self._epochs)]
@@ -137,9 +139,9 @@ class Leases:
 
     def admit(self, step: int) -> int:
         """Count that a worker pulls for ``step``; return the least active step."""
-        least = self.bound.least
-        self._statistics.staleness.add(max(step - least, 0) if least is not None else 0)
-        return least if least is not None else step
+        min_step = self.bound.min_step
+        self._statistics.staleness.add(max(step - min_step, 0) if min_step is not None else 0)
+        return min_step if min_step is not None else step
 
     # Leases of workers that were dropped
 

@@ -7,7 +7,7 @@ from typing import cast
 
 from pydantic import BaseModel, Field
 
-from paramserver.scheduler.assignment import late_workers
+from paramserver.scheduler.assignment import stragglers
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.statistics import pseudo_likelihood
 from paramserver.scheduler.workers import LEFT
@@ -18,7 +18,7 @@ from paramserver.wire.messages.run_document import (
     EpochDocument,
     RunDocument,
 )
-from paramserver.wire.messages.scheduler import Best, Directive
+from paramserver.wire.messages.scheduler import BestWeights, Directive
 
 
 class _Epoch(BaseModel):
@@ -37,7 +37,7 @@ class _Validation(BaseModel):
     accuracy: float | None
 
 
-class DescribedRun(BaseModel):
+class RunSummary(BaseModel):
     """What other peers read of a run's state. Its scheduler may be of another release."""
 
     run: str
@@ -62,11 +62,13 @@ def direct(run: Run, now: float) -> Directive:
     return Directive(
         serial=run.serial,
         attempt=run.spec.attempt,
-        begin=run.phase is Phase.INITIALIZE,
-        keep=Best(keep, run.final_step, last) if keep is not None and last is not None else None,
+        initializing=run.phase is Phase.INITIALIZE,
+        save_best=BestWeights(keep, run.final_step, last)
+        if keep is not None and last is not None
+        else None,
         checkpoint=max(known.asked, known.number + 1) if run.phase is Phase.TRAIN else None,
-        asked=known.asked > known.number,
-        over=run.finished,
+        checkpoint_requested=known.asked > known.number,
+        finished=run.finished,
         state=describe(run, now),
     )
 
@@ -149,7 +151,7 @@ def describe(run: Run, now: float) -> RunDocument:
             }
             for who, worker in run.workers.active.items()
         },
-        "late": late_workers(run, now),
+        "late": stragglers(run, now),
         "dropped": {name: why for name, why in dropped.items() if name not in here},
         "left": [name for name, why in dropped.items() if name not in here and why == LEFT],
         "back": {name: why for name, why in dropped.items() if name in here},

@@ -19,10 +19,10 @@ from paramserver.scheduler import assignment, snapshot
 from paramserver.scheduler.commands import handling
 from paramserver.scheduler.commands.events import Event
 from paramserver.scheduler.commands.instructions import (
-    Answer,
-    Drop,
+    EvictWorker,
     Instruction,
-    Refuse,
+    Reject,
+    Respond,
     SnapshotDue,
     StatusChanged,
 )
@@ -119,9 +119,9 @@ class Run:
         try:
             answer = handling.take(self, event, now)
             if answer is not None:
-                self.instructions.append(Answer(answer))
+                self.instructions.append(Respond(answer))
         except ParamserverError as error:
-            self.instructions.append(Refuse(error))
+            self.instructions.append(Reject(error))
         if self.turned:
             self.turned = False
             assignment.lend(self, tuple(self.idle), now)
@@ -177,7 +177,7 @@ class Run:
         else:
             self._go_on(self.statistics.epochs_done > epochs, now)
 
-    def solved(self, step: int, now: float, *, moves: bool, over: bool) -> None:
+    def solved(self, step: int, now: float, *, next_minibatch: bool, over: bool) -> None:
         """Train on with the weights that the driver's solver has made for a step, or end training.
 
         A run that stops goes on until its driver has brought the best weights. What the solver made of
@@ -185,11 +185,11 @@ class Run:
         """
         if self.phase is not Phase.SOLVE or step != self.step.number:
             return
-        if moves:
+        if next_minibatch:
             self.step.leave_minibatch()
         self.solver_ended = over and self.stopped_because is None
         ends = over and self._stop_reason is None
-        if (moves or ends) and self.spec.validation_examples:
+        if (next_minibatch or ends) and self.spec.validation_examples:
             self._evaluate("validation", now)
         elif over:
             self._end_training(now)
@@ -248,7 +248,7 @@ class Run:
     def _end_if_all_is_done(self, now: float) -> None:
         if self.phase is not Phase.TRAIN or self.in_bsp:
             return
-        stopped = self.stopped_because is not None and self.leases.bound.least is None
+        stopped = self.stopped_because is not None and self.leases.bound.min_step is None
         if self.statistics.epochs_done >= self.spec.epochs or stopped:
             self._end_training(now)
 
@@ -371,7 +371,7 @@ class Run:
         if self.snapshot is not None and self.snapshot["step"] == step:
             return SnapshotAt(step=step, state=self.snapshot)
         if self._halted or self.step.number >= step:  # a later request may have taken its place
-            return SnapshotAt(step=step, state=None, over=True)
+            return SnapshotAt(step=step, state=None, unavailable=True)
         return None
 
     # Workers that leave, die or go wrong
@@ -385,7 +385,7 @@ class Run:
         if worker is None:
             return
         self.turn()
-        self.instructions.append(Drop(who, self.workers.refusal(who)))
+        self.instructions.append(EvictWorker(who, self.workers.refusal(who)))
         self.idle.pop(who, None)
         self.leases.bound.forget(who)
         self.leases.withhold(worker)

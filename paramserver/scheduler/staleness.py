@@ -31,7 +31,7 @@ class StalenessBound:
         return f"<StalenessBound: {len(self._active)} active, {len(self._waiting)} waiting>"
 
     @property
-    def least(self) -> int | None:
+    def min_step(self) -> int | None:
         """The least active step, None if no worker has a lease."""
         return self._active[0] if self._active else None
 
@@ -65,9 +65,9 @@ class StalenessBound:
 
     def release(self) -> Iterable[tuple[PeerId, int]]:
         """Return the workers that may pull now, each with its step; they wait no longer."""
-        if not self._waiting or self.least == self._looked_at:
+        if not self._waiting or self.min_step == self._looked_at:
             return ()
-        self._looked_at = self.least
+        self._looked_at = self.min_step
         free = [(who, step) for who, step in self._waiting.items() if self.admits(step)]
         for who, _ in free:
             del self._waiting[who]

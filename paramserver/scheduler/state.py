@@ -156,7 +156,7 @@ class Worker:
     ``pushes`` counts the pushes of ssp and asp that it told of, whether they were applied or given up.
     ``trained`` is the run's training time, in seconds, when the worker joined.
     ``owes_since`` is the time at which it got work, or last brought some; None: it waits for work, or
-    for other workers. ``trouble`` says in its own words why it could not finish, ``late`` why others do
+    for other workers. ``transient_error`` says in its own words why it could not finish, ``late`` why others do
     its work too. ``in_hand`` has the microbatches that it computes now. ``push_seconds`` is the time that each
     push of its last work took.
     """
@@ -175,7 +175,7 @@ class Worker:
     owes_since: float | None = None
     in_hand: Microbatches | None = None
     push_seconds: float | None = None
-    trouble: str | None = None
+    transient_error: str | None = None
     late: str | None = None
 
     trained: float = 0.0

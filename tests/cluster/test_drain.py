@@ -19,7 +19,7 @@ from paramserver.peer import drain
 from paramserver.peer.drain import Drain
 from paramserver.peer.peer import Peer
 from paramserver.training.result import Result
-from paramserver.wire.messages.scheduler import Follow, Heartbeat, Report
+from paramserver.wire.messages.scheduler import Heartbeat, Report, WatchRun
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 
 SOON = 6.0
@@ -135,7 +135,7 @@ async def test_a_run_that_waits_is_not_given_to_a_peer_that_leaves(tmp_path: Pat
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         spec = spec.model_copy(update={"driver": tuple(running.host.me)})
         asked: list[Any] = []
-        running.peers[0].requests.handlers[Follow] = asked.append
+        running.peers[0].requests.handlers[WatchRun] = asked.append
         await records.put_config(spec.name, spec.model_dump(mode="json"))
         async with open_client(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=SOON

@@ -37,7 +37,7 @@ async def test_a_cluster_works_on_one_run_after_the_other(tmp_path: Path) -> Non
         for peer in running.peers:
             await peer.view.changes.until(lambda peer=peer: not peer.view.map.tables, 5.0)
             assert not peer.store.tables, "slices of runs that are over are let go"
-        await until(lambda: all(peer.runs.last() for peer in running.peers))
+        await until(lambda: all(peer.runs.last_document() for peer in running.peers))
         seen = [peer._status.document() for peer in running.peers]
         assert [one["run"] for one in seen] == [None, None]
         here, elsewhere = sorted((one["last_run"] for one in seen), key=len, reverse=True)

@@ -12,7 +12,7 @@ import pytest
 from nodes.driver.driver import Driver
 from paramserver.checkpoint.files import load_latest
 from paramserver.errors import TryAgain
-from paramserver.wire.messages.scheduler import Follow, Heartbeat, Report, StopRun
+from paramserver.wire.messages.scheduler import Heartbeat, Report, StopRun, WatchRun
 from tests.harness.cluster import cluster, plan_of, recipe_of, train_alone
 
 
@@ -53,7 +53,7 @@ async def test_a_run_out_of_reach_ends_a_timeout_after_it_was_to_stop(tmp_path: 
 
         def note(state: dict[str, Any]) -> None:
             if state["steps"]:
-                handlers.update({Follow: lose, StopRun: lose})
+                handlers.update({WatchRun: lose, StopRun: lose})
                 drivers[0].stop("enough")
 
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)

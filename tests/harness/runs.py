@@ -7,17 +7,23 @@ from typing import Any
 
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.commands.events import Event, Tick
-from paramserver.scheduler.commands.instructions import Assign, Drop, Instruction, LetPull, Refuse
+from paramserver.scheduler.commands.instructions import (
+    Assign,
+    EvictWorker,
+    Instruction,
+    PermitPull,
+    Reject,
+)
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import (
-    Admit,
     Evaluate,
-    MakeWeights,
+    InitWeights,
     Microbatches,
-    Range,
     Report,
+    RequestPull,
+    TrainRange,
     Work,
 )
 
@@ -48,7 +54,7 @@ def report(who: PeerId, **said: Any) -> Report:
         incarnation=who.incarnation,
         device="numpy",
         data=said.pop("data", ""),
-        wants=said.pop("wants", False),
+        wants_work=said.pop("wants_work", False),
         **said,
     )
 
@@ -57,35 +63,35 @@ def handled(run: Run, event: Event, now: float) -> list[Instruction]:
     """Have a run handle an event; return its instructions, or raise its refusal."""
     instructions = run.handle(event, now)
     for one in instructions:
-        if isinstance(one, Refuse):
+        if isinstance(one, Reject):
             raise one.error
     return instructions
 
 
 def work_for(run: Run, who: PeerId, now: float) -> Work | None:
     """Return the work of a worker that asks for some and has nothing new to report; None: it waits."""
-    found = handled(run, report(who, wants=True, number=0), now)
+    found = handled(run, report(who, wants_work=True, number=0), now)
     return next((one.work for one in found if isinstance(one, Assign) and one.worker == who), None)
 
 
 def admitted(run: Run, who: PeerId, step: int, now: float) -> int | None:
     """Return the least active step if a worker may pull for ``step`` at once; None: it waits."""
     found = handled(
-        run, Admit(run="run", worker=who.name, incarnation=who.incarnation, step=step), now
+        run, RequestPull(run="run", worker=who.name, incarnation=who.incarnation, step=step), now
     )
     return next(
-        (one.least for one in found if isinstance(one, LetPull) and one.worker == who), None
+        (one.min_step for one in found if isinstance(one, PermitPull) and one.worker == who), None
     )
 
 
 def dropped(run: Run, now: float) -> list[PeerId]:
     """Let time pass; return the workers that are dropped by it."""
-    return [one.worker for one in handled(run, Tick(), now) if isinstance(one, Drop)]
+    return [one.worker for one in handled(run, Tick(), now) if isinstance(one, EvictWorker)]
 
 
 def done(work: Work | None, loss: float = 1.0, correct: float = 1) -> dict[str, Any]:
     """Return the fields of a report of work that is done: all of it, but one minibatch of a range."""
-    if isinstance(work, MakeWeights):
+    if isinstance(work, InitWeights):
         return {"initialized": True}
     if isinstance(work, Microbatches):
         return {
@@ -94,7 +100,7 @@ def done(work: Work | None, loss: float = 1.0, correct: float = 1) -> dict[str, 
                 for microbatch, a, b in work.microbatches
             ]
         }
-    if isinstance(work, Range):
+    if isinstance(work, TrainRange):
         stop = min(work.start + work.batch_size, work.stop)
         return {"ranges": [(work.lease, stop, stop - work.start, loss, correct)]}
     if isinstance(work, Evaluate):
@@ -106,6 +112,6 @@ def started(run: Run, *who: PeerId) -> None:
     """Let workers join, and the first of them make the initial weights."""
     for one in who:
         handled(run, report(one), 0.0)
-    assert isinstance(work_for(run, who[0], 0.0), MakeWeights)
+    assert isinstance(work_for(run, who[0], 0.0), InitWeights)
     handled(run, report(who[0], initialized=True), 0.0)
     assert run.phase is Phase.TRAIN

@@ -10,7 +10,7 @@ from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.client.vectors import GRADIENT, WEIGHTS, TableVectors
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
-from paramserver.wire.messages.scheduler import AwaitStep, Solved
+from paramserver.wire.messages.scheduler import AwaitStep, SolverStepDone
 from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
@@ -104,7 +104,7 @@ class RunObjective:
         while (found := await self._ask(AwaitStep(self._spec.name, self._step))).examples is None:
             pass
         self._step += 1
-        if found.stops:
+        if found.stopping:
             self._stopped = Stopped(over=not found.examples)
             raise self._stopped
         self.examples = found.examples
@@ -114,7 +114,7 @@ class RunObjective:
         """Make a vector the weights of the next step, and have the run go on, or end."""
         await self._vectors.compute({WEIGHTS: {point: 1.0}})
         moves, self._moves = self._moves, False
-        await self._ask(Solved(self._spec.name, self._step, moves, over))
+        await self._ask(SolverStepDone(self._spec.name, self._step, moves, over))
 
     async def _ask(self, message: RequestMessage[A]) -> A:
         """Ask the run's scheduler, or the one after it.

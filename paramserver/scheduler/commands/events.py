@@ -6,16 +6,16 @@ Kinds 176 to 191. All events are messages, so a run's history can be sent, store
 from __future__ import annotations
 
 from paramserver.wire.messages.scheduler import (
-    Admit,
-    AskCheckpoint,
-    CheckpointMade,
+    BestModelSaved,
+    CheckpointDone,
     Heartbeat,
-    Kept,
     Leave,
     Report,
+    RequestCheckpoint,
+    RequestPull,
     ResumeRun,
     SetBatchSize,
-    Solved,
+    SolverStepDone,
     StopRun,
     TakeSnapshot,
 )
@@ -51,7 +51,7 @@ class Departed:
 
 
 @message(179)
-class GaveUp:
+class RequestExpired:
     """A worker's request waits no longer: it ``pulls`` for an iteration of ssp, or else wants work."""
 
     worker: str
@@ -69,7 +69,7 @@ class EvictionConfirmed:
 
 
 @message(181)
-class Counted:
+class EvalStatsReceived:
     """What a worker counted on the test examples of a lease; its report comes next."""
 
     lease: int
@@ -86,22 +86,22 @@ class PrimaryLost:
 Event = (
     Report
     | Heartbeat
-    | Admit
+    | RequestPull
     | Leave
     | Tick
     | Stalled
     | Disconnected
     | Departed
-    | GaveUp
+    | RequestExpired
     | EvictionConfirmed
-    | Counted
+    | EvalStatsReceived
     | PrimaryLost
-    | Kept
+    | BestModelSaved
     | StopRun
     | TakeSnapshot
     | ResumeRun
-    | AskCheckpoint
-    | CheckpointMade
+    | RequestCheckpoint
+    | CheckpointDone
     | SetBatchSize
-    | Solved
+    | SolverStepDone
 )

@@ -8,13 +8,13 @@ from paramserver.base.identity import PeerId
 from paramserver.errors import NotReady, ParamserverError, Refused, UserError
 from paramserver.scheduler import assignment, snapshot
 from paramserver.scheduler.commands.events import (
-    Counted,
     Departed,
     Disconnected,
+    EvalStatsReceived,
     Event,
     EvictionConfirmed,
-    GaveUp,
     PrimaryLost,
+    RequestExpired,
     Stalled,
     Tick,
 )
@@ -23,18 +23,18 @@ from paramserver.scheduler.workers import LEFT
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.scheduler import (
     Ack,
-    Admit,
-    AskCheckpoint,
-    Asked,
-    CheckpointMade,
+    BestModelSaved,
+    CheckpointDone,
+    CheckpointRequested,
     Heartbeat,
-    Kept,
     Leave,
     Report,
+    RequestCheckpoint,
+    RequestPull,
     ResumeRun,
     SetBatchSize,
     SnapshotAt,
-    Solved,
+    SolverStepDone,
     StopRun,
     TakeSnapshot,
 )
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from paramserver.scheduler.run import Run
 
 
-def take(run: Run, event: Event, now: float) -> Ack | Asked | SnapshotAt | None:
+def take(run: Run, event: Event, now: float) -> Ack | CheckpointRequested | SnapshotAt | None:
     """Let a run take an event; return the answer for its sender, None if there is nothing to say.
 
     Raises:
@@ -52,13 +52,13 @@ def take(run: Run, event: Event, now: float) -> Ack | Asked | SnapshotAt | None:
     match event:
         case Report():
             return _report(run, event, now)
-        case Admit():
+        case RequestPull():
             _admit(run, PeerId(event.worker, event.incarnation), event.step, now)
         case Heartbeat():
             run.workers.hear(PeerId(event.worker, event.incarnation), now)
         case Tick():
             run.tick(now)
-        case GaveUp():
+        case RequestExpired():
             who = PeerId(event.worker, event.incarnation)
             if event.pulls:
                 run.leases.bound.forget(who)
@@ -72,15 +72,15 @@ def take(run: Run, event: Event, now: float) -> Ack | Asked | SnapshotAt | None:
             run.drop(PeerId(event.worker, event.incarnation), LEFT, now)
         case EvictionConfirmed():
             run.confirm_dropped(PeerId(event.worker, event.incarnation), event.highest)
-        case Counted():
+        case EvalStatsReceived():
             run.evaluations.take(event.lease, event.counts)
         case PrimaryLost():
             run.step.primary_lost(event.chain_version)
             run.turn()
-        case Kept():
-            run.kept(event.number, now)
-        case Solved():
-            run.solved(event.step, now, moves=event.moves, over=event.over)
+        case BestModelSaved():
+            run.kept(event.pass_id, now)
+        case SolverStepDone():
+            run.solved(event.step, now, next_minibatch=event.next_minibatch, over=event.finished)
         case StopRun():
             run.stop(event.reason, now)
         case Stalled():
@@ -90,12 +90,12 @@ def take(run: Run, event: Event, now: float) -> Ack | Asked | SnapshotAt | None:
         case ResumeRun():
             if run.phase is Phase.INITIALIZE:
                 snapshot.restore(run, event.state, event.updates, now)
-        case AskCheckpoint():
+        case RequestCheckpoint():
             run.serial += 1
-            return Asked(run.checkpoints.ask())
-        case CheckpointMade():
+            return CheckpointRequested(run.checkpoints.ask())
+        case CheckpointDone():
             run.serial += 1
-            run.checkpoints.note(event.number, event.folder, event.error)
+            run.checkpoints.note(event.number, event.directory, event.error)
             if event.error is not None:
                 run.workers.journal.note(f"no checkpoint: {event.error}", now)
         case SetBatchSize():
@@ -124,8 +124,8 @@ def _report(run: Run, report: Report, now: float) -> Ack | None:
     if report.number > worker.reports:
         worker.reports = report.number
         _record(run, worker, report, now)
-    if not report.wants:
-        return Ack(recalled=bool(report.ranges) and worker.lease is None)
+    if not report.wants_work:
+        return Ack(lease_revoked=bool(report.ranges) and worker.lease is None)
     workers.refuse_dropped(who)
     run.idle[who] = None
     if not run.turned:  # else all idle workers get work once the event is handled
@@ -146,7 +146,7 @@ def _join(run: Run, who: PeerId, report: Report, now: float) -> Worker:
         run.kinds.add(report.kind)
     step, spent = run.step.number if run.in_bsp else run.leases.bound.floor, run.seconds(now)
     worker = run.workers.add(who, report.device, report.kind, now, step=step, trained=spent)
-    if run.spec.data_fingerprint not in ("", report.data) and report.unable is None:
+    if run.spec.data_fingerprint not in ("", report.data) and report.fatal_error is None:
         reason = (
             f"it has other data than the run's (fingerprint {report.data}, not "
             f"{run.spec.data_fingerprint}): give every worker the same data"
@@ -161,7 +161,7 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     if report.initialized or report.microbatches or report.ranges or report.evaluated:
         pushes = len(report.microbatches) or sum(-(-one[2] // run.stride) for one in report.ranges)
         assignment.note_brought(run, worker, pushes, now)
-    worker.trouble = report.trouble
+    worker.transient_error = report.transient_error
     run.statistics.count_reported(report.pushes, report.versions, report.repeated)
     worker.pushes += report.repeated > 0  # it was given up, and had a number as the others
     if report.initialized:
@@ -175,13 +175,13 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
         run.range_done(worker, lease, reached, Tally(examples, loss, correct), now)
     for lease, examples, loss, correct in report.evaluated:
         run.range_evaluated(worker, lease, Tally(examples, loss, correct), now)
-    if report.poisoned is not None:
-        error = run.workers.note_poisoned(worker, report.poisoned, run.statistics, now)
-        run.drop(worker.id, f"quarantined: {report.poisoned}", now, bar=True)
+    if report.non_finite_error is not None:
+        error = run.workers.note_poisoned(worker, report.non_finite_error, run.statistics, now)
+        run.drop(worker.id, f"quarantined: {report.non_finite_error}", now, bar=True)
         if error is not None:
             run.fail(error, ParamserverError.exit_code, now)
-    if report.unable is not None:
-        _unable(run, worker.id, report.unable, now)
+    if report.fatal_error is not None:
+        _unable(run, worker.id, report.fatal_error, now)
 
 
 def _unable(run: Run, who: PeerId, reason: str, now: float) -> None:
@@ -241,10 +241,10 @@ def _set_batch_size(run: Run, size: int, now: float) -> None:
         raise NotReady("the minibatch stays while layers are pretrained")
     if run.spec.uses_solver:
         raise Refused("the minibatch stays in a run with train.solver, which compares its passes")
-    least, most = run.spec.table.microbatches, run.spec.examples
-    if not least <= size <= most:
+    low, high = run.spec.table.microbatches, run.spec.examples
+    if not low <= size <= high:
         raise Refused(
-            f"batch size {size}: must be {least} (train.microbatches) to {most} (the training examples)"
+            f"batch size {size}: must be {low} (train.microbatches) to {high} (the training examples)"
         )
     run.batch_size = size
     run.serial += 1

@@ -6,16 +6,16 @@ from typing import NamedTuple
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted, ParamserverError
-from paramserver.wire.messages.scheduler import Ack, Asked, SnapshotAt, Work
+from paramserver.wire.messages.scheduler import Ack, CheckpointRequested, SnapshotAt, Work
 
 
-class Answer(NamedTuple):
+class Respond(NamedTuple):
     """Answer the event's sender."""
 
-    message: Ack | Asked | SnapshotAt
+    message: Ack | CheckpointRequested | SnapshotAt
 
 
-class Refuse(NamedTuple):
+class Reject(NamedTuple):
     """Refuse the event's sender."""
 
     error: ParamserverError
@@ -28,18 +28,18 @@ class Assign(NamedTuple):
     work: Work
 
 
-class LetPull(NamedTuple):
-    """Let a worker of ssp pull for the iteration that it asked for; ``least`` is the least step.
+class PermitPull(NamedTuple):
+    """Let a worker of ssp pull for the iteration that it asked for; ``min_step`` is the least step.
 
     It has to know the chains of ``chain_version`` first.
     """
 
     worker: PeerId
-    least: int
+    min_step: int
     chain_version: int
 
 
-class Drop(NamedTuple):
+class EvictWorker(NamedTuple):
     """Refuse a worker's waiting requests, and have the shards refuse its pushes."""
 
     worker: PeerId
@@ -54,4 +54,4 @@ class StatusChanged(NamedTuple):
     """Answer those that follow the run: people see something new."""
 
 
-Instruction = Answer | Refuse | Assign | LetPull | Drop | SnapshotDue | StatusChanged
+Instruction = Respond | Reject | Assign | PermitPull | EvictWorker | SnapshotDue | StatusChanged

@@ -19,13 +19,13 @@ from paramserver.cluster.positions import position_in
 from paramserver.cluster.run_specs import read_spec
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ParamserverError, StoreError, UnknownTable
-from paramserver.scheduler.replicated.member import RunMember
-from paramserver.scheduler.report import DescribedRun
+from paramserver.scheduler.replicated.member import RunReplica
+from paramserver.scheduler.report import RunSummary
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler
-from paramserver.wire.messages.scheduler import Follow
+from paramserver.wire.messages.scheduler import WatchRun
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class SchedulerHost:
         self._config = config
         self._broken = broken
         self._timeout = timeout
-        self._member: RunMember | None = None
+        self._member: RunReplica | None = None
         self._service: SchedulerService | None = None
         self._serving: tuple[str, int] | None = None
         self._last: Mapping[str, object] | None = None
@@ -73,7 +73,7 @@ class SchedulerHost:
     def __repr__(self) -> str:
         return f"<SchedulerHost of {self._me}: {self._service!r}>"
 
-    def tend(self, placed: ClusterMap, group: asyncio.TaskGroup) -> None:
+    def reconcile(self, placed: ClusterMap, group: asyncio.TaskGroup) -> None:
         """Take part in the run if a map gives it to this peer, else let go of it."""
         departed = departed_members(self._placed, placed)
         self._placed = placed
@@ -114,7 +114,9 @@ class SchedulerHost:
         position = self._position(self._view.map)
         if position is None:
             return
-        member = RunMember(spec, position, self._links, self._view, self._broken, clock=self._clock)
+        member = RunReplica(
+            spec, position, self._links, self._view, self._broken, clock=self._clock
+        )
         self._member = member
         self._handlers.update(member.handlers)
         try:
@@ -130,7 +132,7 @@ class SchedulerHost:
                 for message in member.handlers:
                     self._handlers.pop(message, None)
 
-    async def _serve(self, member: RunMember, *, takes_over: bool) -> None:
+    async def _serve(self, member: RunReplica, *, takes_over: bool) -> None:
         """Serve a run as its scheduler until cancelled."""
         service = SchedulerService(member.chained, self._links, self._view, clock=self._clock)
         self._service = service
@@ -193,7 +195,7 @@ class SchedulerHost:
         run = self._view.map.run
         return run is not None and (run.name, run.attempt) == (wanted.name, wanted.attempt)
 
-    async def next(self, other_than: tuple[str, int] | None) -> RunEntry:
+    async def next_run(self, other_than: tuple[str, int] | None) -> RunEntry:
         """Wait until the map names a run other than this (name, attempt), and return it."""
 
         def there() -> bool:
@@ -206,7 +208,7 @@ class SchedulerHost:
         assert run is not None
         return run
 
-    async def end_of(self, name: str, attempt: int) -> None:
+    async def wait_for_end(self, name: str, attempt: int) -> None:
         """Wait until the map does not name this attempt of this run any more."""
 
         def gone() -> bool:
@@ -228,19 +230,19 @@ class SchedulerHost:
             raise UnknownTable(f"the cluster has no run {name!r} now")
         return scheduler.address
 
-    async def ask(self) -> dict[str, object] | None:
+    async def fetch_summary(self) -> dict[str, object] | None:
         """Return the state of the run that the map names, None if there is none or it does not answer.
 
-        The run's scheduler describes it: see `paramserver.scheduler.report.DescribedRun`.
+        The run's scheduler describes it: see `paramserver.scheduler.report.RunSummary`.
         """
         run = self._view.map.run
         if run is None:
             return None
         try:
             answer = await self._links.request(
-                self.address(run.name), Follow(run=run.name, after=-1), timeout=PROBE_TIMEOUT
+                self.address(run.name), WatchRun(run=run.name, after=-1), timeout=PROBE_TIMEOUT
             )
-            return parse_strict(DescribedRun, answer.state).model_dump()
+            return parse_strict(RunSummary, answer.state).model_dump()
         except ParamserverError as error:
             log.debug("the state of run %s is not known here: %s", run.name, error)
             return None
@@ -251,7 +253,7 @@ class SchedulerHost:
             return self._service.describe()
         return self._elsewhere(self._view.map)
 
-    def last(self) -> Mapping[str, object] | None:
+    def last_document(self) -> Mapping[str, object] | None:
         """Return what `document` was of the last run, None before the first and during the next."""
         return self._last if self._service is None and self._view.map.run is None else None
 

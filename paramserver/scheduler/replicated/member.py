@@ -13,7 +13,7 @@ from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import Moved, NotReady, ParamserverError, UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.history import Command
-from paramserver.scheduler.replicated.chained_run import ChainedRun
+from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler, Request, Response, handlers_of, handles
@@ -23,7 +23,7 @@ from paramserver.wire.messages.replication import CommandsHeld, ForwardCommands
 log = logging.getLogger(__name__)
 
 
-class RunMember:
+class RunReplica:
     """This peer's copy of a run, which `pass_on` must keep in its chain meanwhile.
 
     ``changes`` tells of a new position, and of commands that members behind hold. If the next member
@@ -41,7 +41,7 @@ class RunMember:
         clock: Clock,
     ) -> None:
         self._due = asyncio.Event()
-        self.chained = ChainedRun(spec, position, clock(), self._due.set)
+        self.chained = ReplicatedRun(spec, position, clock(), self._due.set)
         self.changes = Changed()
         self._links = links
         self._view = view
@@ -50,7 +50,7 @@ class RunMember:
         self._delivery: asyncio.Task[bool] | None = None
 
     def __repr__(self) -> str:
-        return f"<RunMember with {self.chained!r}>"
+        return f"<RunReplica with {self.chained!r}>"
 
     @property
     def is_primary(self) -> bool:

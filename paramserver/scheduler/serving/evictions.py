@@ -12,7 +12,7 @@ from paramserver.base.timing import EVICTION_SHARE
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import ParamserverError
 from paramserver.scheduler.commands.events import EvictionConfirmed
-from paramserver.scheduler.replicated.chained_run import ChainedRun
+from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import Evict
 
@@ -27,7 +27,7 @@ class Evictions:
 
     def __init__(
         self,
-        chained: ChainedRun,
+        chained: ReplicatedRun,
         links: ConnectionPool,
         view: MapView,
         confirm: Callable[[EvictionConfirmed], None],

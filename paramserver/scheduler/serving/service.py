@@ -22,30 +22,30 @@ from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import NotReady, ParamserverError, UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.events import (
-    Counted,
     Departed,
     Disconnected,
+    EvalStatsReceived,
     Event,
-    GaveUp,
     PrimaryLost,
+    RequestExpired,
     Stalled,
     Tick,
 )
 from paramserver.scheduler.commands.instructions import (
-    Answer,
     Assign,
-    Drop,
+    EvictWorker,
     Instruction,
-    LetPull,
-    Refuse,
+    PermitPull,
+    Reject,
+    Respond,
     SnapshotDue,
     StatusChanged,
 )
-from paramserver.scheduler.replicated.chained_run import ChainedRun
+from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.report import describe, direct
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.serving.evictions import Evictions
-from paramserver.scheduler.serving.waiting import Reply, Waiting
+from paramserver.scheduler.serving.long_poll import Reply, Waiting
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import (
     Answered,
@@ -61,28 +61,28 @@ from paramserver.wire.messages.cluster import Probe
 from paramserver.wire.messages.run_document import RunDocument
 from paramserver.wire.messages.scheduler import (
     Ack,
-    Admit,
-    Admitted,
-    AskCheckpoint,
-    AskMeasured,
+    AwaitDirective,
     AwaitSnapshot,
     AwaitStep,
-    CheckpointMade,
-    Drive,
-    Evaluated,
-    Follow,
+    BestModelSaved,
+    CheckpointDone,
+    EvalStatsChunk,
+    FetchEvalStats,
     Heartbeat,
-    Kept,
     Leave,
-    Measured,
+    PullPermit,
     Report,
+    RequestCheckpoint,
+    RequestPull,
     ResumeRun,
     RunStatus,
     SetBatchSize,
     SnapshotAt,
-    Solved,
+    SolverStepDone,
+    StepLoss,
     StopRun,
     TakeSnapshot,
+    WatchRun,
     Work,
 )
 
@@ -94,15 +94,15 @@ Order = (
     StopRun
     | TakeSnapshot
     | ResumeRun
-    | Kept
-    | AskCheckpoint
-    | CheckpointMade
+    | BestModelSaved
+    | RequestCheckpoint
+    | CheckpointDone
     | SetBatchSize
-    | Solved
+    | SolverStepDone
 )
 """What the driver and operators send, and the run handles as it is."""
 
-PIECE = 1 << 19
+MAX_CHUNK_BYTES = 1 << 19
 """The most bytes of what was measured in one answer."""
 
 
@@ -115,7 +115,7 @@ class SchedulerService:
 
     def __init__(
         self,
-        chained: ChainedRun,
+        chained: ReplicatedRun,
         links: ConnectionPool,
         view: MapView,
         *,
@@ -129,7 +129,7 @@ class SchedulerService:
         self._check = spec.timeout / CHECKS_PER_TIMEOUT
         self._awake = AwakeClock(clock(), STALL_CHECKS * self._check)
         self._idle = Waiting[Work]()
-        self._pulling = Waiting[Admitted]()
+        self._pulling = Waiting[PullPermit]()
         self._followers = Changed()
         self._snapshots = Changed()
         self._evictions = Evictions(chained, links, view, self.handle, self._check)
@@ -204,18 +204,18 @@ class SchedulerService:
             match instruction:
                 case Assign():
                     self._idle.answer(instruction.worker, instruction.work, command)
-                case LetPull():
-                    admitted = Admitted(True, instruction.least, instruction.chain_version)
+                case PermitPull():
+                    admitted = PullPermit(True, instruction.min_step, instruction.chain_version)
                     self._pulling.answer(instruction.worker, admitted, command)
-                case Answer():
+                case Respond():
                     reply = instruction.message
-                case Refuse():
+                case Reject():
                     reply = instruction.error
                 case StatusChanged():
                     self._followers.notify()
                 case SnapshotDue():
                     self._snapshots.notify()
-                case Drop():
+                case EvictWorker():
                     log.debug("%s", instruction.refusal)
                     self._idle.settle(instruction.worker, instruction.refusal)
                     self._pulling.settle(instruction.worker, instruction.refusal)
@@ -239,7 +239,7 @@ class SchedulerService:
             raise self._unsettled()
         return _response(reply.result())
 
-    async def _wait_for(self, waiting: Waiting[A], ask: Report | Admit) -> A | None:
+    async def _wait_for(self, waiting: Waiting[A], ask: Report | RequestPull) -> A | None:
         """Have the run handle a worker's request, and return its answer; None: there is none in time.
 
         Raises:
@@ -259,7 +259,7 @@ class SchedulerService:
         answer = await waiting.ask(
             who,
             begin,
-            lambda: self.handle(GaveUp(*who, pulls=isinstance(ask, Admit))),
+            lambda: self.handle(RequestExpired(*who, pulls=isinstance(ask, RequestPull))),
             self._wait,
             self._chained.replica.number + 1,
         )
@@ -330,7 +330,7 @@ class SchedulerService:
         if name != self.spec.name:
             raise UnknownTable(f"run {name!r} is not served here: this serves {self.spec.name!r}")
 
-    def _check_worker(self, request: Request[Report | Heartbeat | Admit | Leave]) -> None:
+    def _check_worker(self, request: Request[Report | Heartbeat | RequestPull | Leave]) -> None:
         """Refuse a worker of another attempt, whose map is behind: its work is not this attempt's."""
         self._check_run(request.message.run)
         if request.attempt != self.spec.attempt:
@@ -362,34 +362,34 @@ class SchedulerService:
         self._check_worker(request)
         who = PeerId(report.worker, report.incarnation)
         if report.evaluated and request.body:
-            self.handle(Counted(report.evaluated[0].lease, bytes(request.body)))
+            self.handle(EvalStatsReceived(report.evaluated[0].lease, bytes(request.body)))
         self._watch(request.connection, who)
-        if not report.wants:
+        if not report.wants_work:
             return await response_of(self._answer(report))
         work = await self._wait_for(self._idle, report)
         return Response(work or Ack())
 
-    @handles(Admit)
-    async def _admit(self, request: Request[Admit]) -> Response:
+    @handles(RequestPull)
+    async def _admit(self, request: Request[RequestPull]) -> Response:
         ask = request.message
         self._check_worker(request)
         found = await self._wait_for(self._pulling, ask)
-        return Response(found or Admitted(ready=False, least=0))
+        return Response(found or PullPermit(ready=False, min_step=0))
 
     def _notice(self, request: Request[Heartbeat | Leave]) -> Answered:
         self._check_worker(request)
         return self._answer(request.message)
 
-    @handles(Follow)
-    async def _follow(self, request: Request[Follow]) -> Response:
+    @handles(WatchRun)
+    async def _follow(self, request: Request[WatchRun]) -> Response:
         ask = request.message
         self._check_run(ask.run)
         await self._followers.until(lambda: self.run.serial > ask.after, self._wait)
         await self._settle()
         return Response(RunStatus(serial=self.run.serial, state=self.describe()))
 
-    @handles(Drive)
-    async def _drive(self, request: Request[Drive]) -> Response:
+    @handles(AwaitDirective)
+    async def _drive(self, request: Request[AwaitDirective]) -> Response:
         ask = request.message
         self._check_run(ask.run)
         await self._followers.until(lambda: self.run.serial > ask.after, self._wait)
@@ -414,16 +414,16 @@ class SchedulerService:
         await self._settle()
         over = self.run.finished
         examples, loss = self.run.step.found(step) or (0 if over else None, 0.0)
-        return Response(Evaluated(examples, loss, over or self.run.stopped_because is not None))
+        return Response(StepLoss(examples, loss, over or self.run.stopped_because is not None))
 
-    @handles(AskMeasured)
-    def _ask_measured(self, request: Request[AskMeasured]) -> Response:
+    @handles(FetchEvalStats)
+    def _ask_measured(self, request: Request[FetchEvalStats]) -> Response:
         ask = request.message
         self._check_run(ask.run)
         current = self.run.evaluations.current
         found = current.measured.get(ask.start, b"") if current is not None else b""
-        piece = found[max(ask.offset, 0) :][:PIECE]
-        return Response(Measured(size=len(found), piece=piece))
+        chunk = found[max(ask.offset, 0) :][:MAX_CHUNK_BYTES]
+        return Response(EvalStatsChunk(size=len(found), chunk=chunk))
 
     def _order(self, request: Request[Order]) -> Answered:
         self._check_run(request.message.run)

@@ -58,9 +58,9 @@ async def keep_logbook(peer: Peer) -> None:
 
     while True:
         placed = view.map
-        run, state = placed.run, runs.document() or runs.last()
+        run, state = placed.run, runs.document() or runs.last_document()
         if run is not None and not runs.is_primary(placed) and loop.time() >= ask_at:
-            state = await runs.ask() or state
+            state = await runs.fetch_summary() or state
             ask_at = loop.time() + max(EPOCHS_EVERY, len(coordinator.members.current) / MAX_ASKED)
         sight = ObservedState(
             coordinator.members.current,

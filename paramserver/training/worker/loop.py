@@ -27,12 +27,12 @@ from paramserver.wire.messages.scheduler import (
     Ack,
     Evaluate,
     Finished,
-    MakeWeights,
+    InitWeights,
     MicrobatchDone,
     Microbatches,
-    Range,
     RangeDone,
     RangeEvaluated,
+    TrainRange,
 )
 
 log = logging.getLogger(__name__)
@@ -121,12 +121,12 @@ class RunWorker:
             try:
                 return await self._work()
             except NonFinite as error:  # the weights of a step whose microbatches have overflowed
-                self._reporter.pending.poisoned = str(error)
+                self._reporter.pending.non_finite_error = str(error)
             except TRANSIENT_ERRORS as error:
                 if str(error) != said:
                     said = str(error)
                     log.debug("asking for work again: %s", said)
-                self._reporter.pending.trouble = said[:MAX_TROUBLE]
+                self._reporter.pending.transient_error = said[:MAX_TROUBLE]
                 if self._reporter.silence > self._spec.recovery_timeout:
                     raise TryAgain(
                         f"run {self._spec.name} was out of reach for "
@@ -140,14 +140,14 @@ class RunWorker:
                 # It may have been a shard that said so: the scheduler knows why it dropped this worker.
                 raise await self._last_report() or error from None
             except ParamserverError as error:
-                self._reporter.pending.unable = str(error)[:MAX_TROUBLE]
+                self._reporter.pending.fatal_error = str(error)[:MAX_TROUBLE]
                 await self._last_report()
                 raise
 
     async def _last_report(self) -> Evicted | None:
         """Report once more, if the scheduler takes it; return why it dropped this worker, if it did."""
         try:
-            await self._reporter.report(wants=False)
+            await self._reporter.report(wants_work=False)
         except Evicted as error:
             return error
         except ParamserverError as error:
@@ -178,16 +178,16 @@ class RunWorker:
                 await self._settle_pushes()
                 await self._reporter.leave()
                 return Finished("left", None)
-            work = await self._reporter.report(wants=True)
+            work = await self._reporter.report(wants_work=True)
             if isinstance(work, Finished):
                 return work
-            if isinstance(work, MakeWeights):
+            if isinstance(work, InitWeights):
                 weights = await self._off_loop(self._compute.initial_weights, work.seed)
                 await self._table.initialize(weights)
                 self._reporter.pending.initialized = True
             elif isinstance(work, Microbatches):
                 await self._do_microbatches(work)
-            elif isinstance(work, Range):
+            elif isinstance(work, TrainRange):
                 await self._do_range(work)
             elif isinstance(work, Evaluate):
                 await self._do_evaluate(work)
@@ -239,7 +239,7 @@ class RunWorker:
                 self._gradients[microbatch] = gradient
             await self._give_up([microbatch])
             span = Span(start, stop)
-            pieces = span.split(work.steps)
+            pieces = span.split(work.local_steps)
             share = Share(work.step, microbatch, self._spec.table.microbatches, work.examples)
             result = await self._train(work.epoch, span, pieces, work.step, gradient, share)
             if self._spec.uses_solver and not result.finite:
@@ -252,7 +252,7 @@ class RunWorker:
                 self._table.chain_version,
             )
             closed = await self._push_microbatch(work.step, microbatch, result, gradient, last=last)
-            if self._reporter.pending.poisoned is not None:
+            if self._reporter.pending.non_finite_error is not None:
                 return
             self._reporter.pending.microbatch_done(
                 MicrobatchDone(
@@ -292,7 +292,7 @@ class RunWorker:
                 )
             except NonFinite as error:
                 self._reporter.pending.refused += 1
-                self._reporter.pending.poisoned = str(error)
+                self._reporter.pending.non_finite_error = str(error)
                 return False
             self._reporter.pending.duplicate += outcome.duplicate
             return outcome.committed
@@ -334,7 +334,7 @@ class RunWorker:
 
     # Training in ssp and asp
 
-    async def _do_range(self, work: Range) -> None:
+    async def _do_range(self, work: TrainRange) -> None:
         size = work.batch_size
         batch = max(size // self._spec.local_steps, 1)
         iteration = work.step
@@ -358,7 +358,7 @@ class RunWorker:
                 outcome = await self._push(gradient, stop - start)
             except NonFinite as error:
                 self._reporter.pending.refused += 1
-                self._reporter.pending.poisoned = str(error)
+                self._reporter.pending.non_finite_error = str(error)
                 return
             except BaseException:
                 # The push may have reached some primaries.
@@ -371,9 +371,9 @@ class RunWorker:
             )
             iteration += 1
             if stop < work.stop:
-                answer = await self._reporter.report(wants=False)
-                recalled = isinstance(answer, Ack) and answer.recalled
-                if recalled or self._leaving:
+                answer = await self._reporter.report(wants_work=False)
+                lease_revoked = isinstance(answer, Ack) and answer.lease_revoked
+                if lease_revoked or self._leaving:
                     return
 
     async def _push(self, gradient: Floats, examples: int) -> PushResult:
@@ -406,9 +406,9 @@ class RunWorker:
                 if not await self._pulling.begins(self._group, work.step):
                     return
                 await self._settle_pushes()
-        elif self._pass != work.number:
+        elif self._pass != work.pass_id:
             await self._pulling.fresh()
-        self._pass = work.number
+        self._pass = work.pass_id
         result = await self._off_loop(
             self._compute.evaluate, self._pulling.weights(), work.start, work.stop, work.split
         )
@@ -424,10 +424,10 @@ class RunWorker:
         if result.finite:
             return True
         made = "gradient of" if self._spec.local_optimizer is None else "local training on"
-        self._reporter.pending.poisoned = (
+        self._reporter.pending.non_finite_error = (
             f"its {made} {what} held NaN or infinity (on {self._device}); nothing was sent"
         )
-        log.error("%s", self._reporter.pending.poisoned)
+        log.error("%s", self._reporter.pending.non_finite_error)
         return False
 
     async def _off_loop(self, function: Callable[..., T], *arguments: object) -> T:

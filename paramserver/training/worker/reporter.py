@@ -25,7 +25,6 @@ from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.scheduler import (
     Ack,
-    Admit,
     Heartbeat,
     Leave,
     MicrobatchDone,
@@ -33,6 +32,7 @@ from paramserver.wire.messages.scheduler import (
     RangeDone,
     RangeEvaluated,
     Report,
+    RequestPull,
     VersionStaleness,
     Work,
 )
@@ -65,9 +65,9 @@ class PendingReport:
     staleness: int = 0
     slices: int = 0
     repeated: int = 0
-    poisoned: str | None = None
-    trouble: str | None = None
-    unable: str | None = None
+    non_finite_error: str | None = None
+    transient_error: str | None = None
+    fatal_error: str | None = None
 
     def microbatch_done(self, microbatch: MicrobatchDone, chain_version: int) -> None:
         """Count a microbatch, before whose push the table had this chain version."""
@@ -130,8 +130,8 @@ class Reporter:
         """The seconds since the last answer, but for those in which this process stood still."""
         return self._awake.read(asyncio.get_running_loop().time()) - self._answered
 
-    async def report(self, *, wants: bool) -> Ack | Work:
-        """Report what was done and return the answer: work, if the worker ``wants`` some.
+    async def report(self, *, wants_work: bool) -> Ack | Work:
+        """Report what was done and return the answer: work, if the worker ``wants_work`` some.
 
         Reports that got no answer are sent again first. One that the scheduler refuses is not: the next
         one can say why the worker stops.
@@ -149,7 +149,7 @@ class Reporter:
             incarnation=self._me.incarnation,
             device=self._device,
             data=self._fingerprint,
-            wants=wants,
+            wants_work=wants_work,
             number=self._reports,
             initialized=done.initialized,
             microbatches=done.microbatches,
@@ -158,9 +158,9 @@ class Reporter:
             pushes=PushCounts(done.applied, done.duplicate, done.refused),
             versions=VersionStaleness(done.staleness, done.slices),
             repeated=done.repeated,
-            poisoned=done.poisoned,
-            trouble=done.trouble,
-            unable=done.unable,
+            non_finite_error=done.non_finite_error,
+            transient_error=done.transient_error,
+            fatal_error=done.fatal_error,
             kind=self._kind,
             chain_version=done.chain_version,
         )
@@ -169,7 +169,9 @@ class Reporter:
             report, body = self._unsent[0]
             last = len(self._unsent) == 1
             try:
-                answer = await self._ask(report if last else replace(report, wants=False), body)
+                answer = await self._ask(
+                    report if last else replace(report, wants_work=False), body
+                )
             except ParamserverError as error:
                 if not isinstance(error, TRANSIENT_ERRORS):
                     self._unsent.pop(0)
@@ -200,14 +202,14 @@ class Reporter:
 
     async def leave(self) -> None:
         """Send the last report, and leave the run."""
-        await self.report(wants=False)
+        await self.report(wants_work=False)
         await self._ask(
             Leave(run=self._spec.name, worker=self._me.name, incarnation=self._me.incarnation)
         )
 
     async def admission(self, iteration: int) -> int:
         """Wait until the worker may pull for an iteration of ssp, by chains of the chain version returned."""
-        ask = Admit(
+        ask = RequestPull(
             run=self._spec.name,
             worker=self._me.name,
             incarnation=self._me.incarnation,

@@ -15,14 +15,14 @@ from paramserver.wire.registry import RequestMessage, message
 class Ack:
     """The report was noted; there is no work within the time a request may wait: ask again.
 
-    ``recalled`` is True if the worker's lease was ended before its last example.
+    ``lease_revoked`` is True if the worker's lease was ended before its last example.
     """
 
-    recalled: bool = False
+    lease_revoked: bool = False
 
 
 @message(99)
-class MakeWeights:
+class InitWeights:
     """Work: make the initial weights from the seed and set them."""
 
     seed: int
@@ -48,11 +48,11 @@ class Microbatches:
     epoch: int
     microbatches: list[MicrobatchSpan]
     examples: int
-    steps: int = 1
+    local_steps: int = 1
 
 
 @message(101)
-class Range:
+class TrainRange:
     """Work of ssp and asp: positions ``[start, stop)`` of the epoch's permutation.
 
     ``step`` is the worker's own step as the scheduler counts it.
@@ -79,7 +79,7 @@ class Evaluate:
     stop: int
     step: int | None
     split: str
-    number: int
+    pass_id: int
 
 
 @message(103)
@@ -90,7 +90,7 @@ class Finished:
     error: str | None
 
 
-Work = MakeWeights | Microbatches | Range | Evaluate | Finished
+Work = InitWeights | Microbatches | TrainRange | Evaluate | Finished
 
 
 class MicrobatchDone(NamedTuple):
@@ -107,7 +107,7 @@ class RangeDone(NamedTuple):
     """What a worker found on a minibatch of its lease (ssp, asp), which ``reached`` this position."""
 
     lease: int
-    reached: int
+    position: int
     examples: int
     loss: float
     correct: int | float
@@ -138,16 +138,16 @@ class VersionStaleness(NamedTuple):
 
 
 @message(96)
-class Report(RequestMessage[Ack | MakeWeights | Microbatches | Range | Evaluate | Finished]):
-    """What a worker did since its last report; ``wants`` asks for work.
+class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Evaluate | Finished]):
+    """What a worker did since its last report; ``wants_work`` asks for work.
 
     An example with several answers is correct by the share of right ones. Reports of a worker are
     numbered from 1; a report sent twice under one number counts once. Body: what was measured on the
     test examples of ``evaluated``, which is one range then; only learners read it.
 
     ``repeated`` counts examples that were computed anew though their push may have reached some
-    primaries before it was given up. ``unable`` says why the worker cannot work on this run at all,
-    ``poisoned`` why its last result was not finite, ``trouble`` why its last attempt at its work
+    primaries before it was given up. ``fatal_error`` says why the worker cannot work on this run at all,
+    ``non_finite_error`` why its last result was not finite, ``transient_error`` why its last attempt at its work
     failed, as when a shard does not answer. Devices of one ``kind`` compute the same bits. ``chain_version`` is
     the newest chain version of the table that the worker knew: before it pushed the first of ``microbatches``,
     or after the last of ``ranges`` was applied.
@@ -158,7 +158,7 @@ class Report(RequestMessage[Ack | MakeWeights | Microbatches | Range | Evaluate 
     incarnation: int
     device: str
     data: str
-    wants: bool
+    wants_work: bool
     number: int
     initialized: bool = False
     microbatches: list[MicrobatchDone] = field(default_factory=list)
@@ -167,9 +167,9 @@ class Report(RequestMessage[Ack | MakeWeights | Microbatches | Range | Evaluate 
     pushes: PushCounts = PushCounts()
     versions: VersionStaleness = VersionStaleness()
     repeated: int = 0
-    poisoned: str | None = None
-    unable: str | None = None
-    trouble: str | None = None
+    non_finite_error: str | None = None
+    fatal_error: str | None = None
+    transient_error: str | None = None
     kind: str = ""
     chain_version: int = 0
 
@@ -184,19 +184,19 @@ class Heartbeat(RequestMessage[Ack]):
 
 
 @message(105)
-class Admitted:
-    """Answer to `Admit`; ``least`` is the smallest active step; not ``ready``: ask again.
+class PullPermit:
+    """Answer to `RequestPull`; ``min_step`` is the smallest active step; not ``ready``: ask again.
 
     The worker may pull once it knows a map in which the table has this chain version, or a newer one.
     """
 
     ready: bool
-    least: int
+    min_step: int
     chain_version: int = 0
 
 
 @message(104)
-class Admit(RequestMessage[Admitted]):
+class RequestPull(RequestMessage[PullPermit]):
     """Ask if a worker may pull for iteration ``step`` (ssp)."""
 
     run: str
@@ -214,22 +214,22 @@ class RunStatus:
 
 
 @message(106)
-class Follow(RequestMessage[RunStatus]):
+class WatchRun(RequestMessage[RunStatus]):
     """Ask for a run's snapshot once its serial is beyond ``after`` (or the wait allowed is over)."""
 
     run: str
     after: int
 
 
-class Best(NamedTuple):
+class BestWeights(NamedTuple):
     """Weights that a validation found best: those at the beginning of ``step``, or the present ones.
 
     ``number`` is that of the validation's pass.
     """
 
-    number: int
+    pass_id: int
     step: int | None
-    found: Validation
+    validation: Validation
 
 
 @message(122)
@@ -237,23 +237,23 @@ class Directive:
     """What a run's driver has to do now.
 
     ``begin``: bring the weights or the checkpoint with which this ``attempt`` begins, if there are any.
-    ``keep``: write these weights, and say so by `Kept`; the run waits for it. ``checkpoint`` is the
+    ``keep``: write these weights, and say so by `BestModelSaved`; the run waits for it. ``checkpoint`` is the
     number of the next one, to be written if it is ``asked`` for or due; None: not now. ``over``: fetch
     the result. ``state`` is the run's state for people, as in `RunStatus`.
     """
 
     serial: int
     attempt: int
-    begin: bool
-    keep: Best | None
+    initializing: bool
+    save_best: BestWeights | None
     checkpoint: int | None
-    asked: bool
-    over: bool
+    checkpoint_requested: bool
+    finished: bool
     state: Annotated[RunDocument, SkipValidation]
 
 
 @message(121)
-class Drive(RequestMessage[Directive]):
+class AwaitDirective(RequestMessage[Directive]):
     """Ask for the directive of a run's driver once the run's serial is beyond ``after``."""
 
     run: str
@@ -280,12 +280,12 @@ class SnapshotAt:
 
     step: int | None
     state: dict[str, object] | None
-    over: bool = False
+    unavailable: bool = False
     chain_version: int = 0
 
 
 @message(124)
-class Evaluated:
+class StepLoss:
     """Answer to `AwaitStep`: the sums over a step's examples; None: it has not closed yet.
 
     If the run ``stops``, its driver has to end it with the best weights. A run that is over has none of
@@ -294,11 +294,11 @@ class Evaluated:
 
     examples: int | None
     loss: float
-    stops: bool
+    stopping: bool
 
 
 @message(123)
-class AwaitStep(RequestMessage[Evaluated]):
+class AwaitStep(RequestMessage[StepLoss]):
     """Ask what workers found with the weights of ``step``, once they all have (runs with a solver)."""
 
     run: str
@@ -306,16 +306,16 @@ class AwaitStep(RequestMessage[Evaluated]):
 
 
 @message(125)
-class Solved(RequestMessage[Ack]):
+class SolverStepDone(RequestMessage[Ack]):
     """The weights of ``step`` are in place: train on with them, or end the run if it is ``over``.
 
-    The minibatch stays until the solver ``moves`` on to the next one.
+    The minibatch stays until the solver ``next_minibatch`` on to the next one.
     """
 
     run: str
     step: int
-    moves: bool
-    over: bool
+    next_minibatch: bool
+    finished: bool
 
 
 @message(109)
@@ -348,26 +348,26 @@ class ResumeRun(RequestMessage[Ack]):
 
 
 @message(114)
-class Asked:
-    """Answer to `AskCheckpoint`: the snapshot's ``checkpoint`` will have this number or a later."""
+class CheckpointRequested:
+    """Answer to `RequestCheckpoint`: the snapshot's ``checkpoint`` will have this number or a later."""
 
     number: int
 
 
 @message(113)
-class AskCheckpoint(RequestMessage[Asked]):
+class RequestCheckpoint(RequestMessage[CheckpointRequested]):
     """Ask the run's driver, through the scheduler, for a checkpoint."""
 
     run: str
 
 
 @message(115)
-class CheckpointMade(RequestMessage[Ack]):
+class CheckpointDone(RequestMessage[Ack]):
     """Tell that checkpoint ``number`` was written to ``folder``, or why not."""
 
     run: str
     number: int
-    folder: str | None
+    directory: str | None
     error: str | None
 
 
@@ -389,23 +389,23 @@ class Leave(RequestMessage[Ack]):
 
 
 @message(118)
-class Kept(RequestMessage[Ack]):
+class BestModelSaved(RequestMessage[Ack]):
     """The driver has kept the weights that validation pass ``number`` found best."""
 
     run: str
-    number: int
+    pass_id: int
 
 
 @message(120)
-class Measured:
-    """Answer to `AskMeasured`: the next bytes of ``size``; 0 if that range was not measured."""
+class EvalStatsChunk:
+    """Answer to `FetchEvalStats`: the next bytes of ``size``; 0 if that range was not measured."""
 
     size: int
-    piece: bytes
+    chunk: bytes
 
 
 @message(119)
-class AskMeasured(RequestMessage[Measured]):
+class FetchEvalStats(RequestMessage[EvalStatsChunk]):
     """Ask what was measured on the range of test examples from ``start``, beginning at a byte of it."""
 
     run: str

@@ -22,13 +22,13 @@ from paramserver.scheduler.run import Run
 from paramserver.spec.run import MAX_EPOCHS, RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import (
-    MakeWeights,
+    InitWeights,
     MicrobatchDone,
     Microbatches,
     PushCounts,
-    Range,
     RangeDone,
     Report,
+    TrainRange,
     VersionStaleness,
     Work,
 )
@@ -112,7 +112,7 @@ def _report(who: PeerId, number: int, work: Work | None) -> Report:
             MicrobatchDone(work.step, microbatch, b - a, 1.0, 1)
             for microbatch, a, b in work.microbatches
         ]
-    elif isinstance(work, Range):
+    elif isinstance(work, TrainRange):
         ranges = [RangeDone(work.lease, work.stop, work.stop - work.start, 1.0, 1)]
         pushes, versions = PushCounts(applied=1), VersionStaleness(slices=1)
     return Report(
@@ -121,9 +121,9 @@ def _report(who: PeerId, number: int, work: Work | None) -> Report:
         incarnation=who.incarnation,
         device="",
         data="",
-        wants=True,
+        wants_work=True,
         number=number,
-        initialized=isinstance(work, MakeWeights),
+        initialized=isinstance(work, InitWeights),
         microbatches=microbatches,
         ranges=ranges,
         pushes=pushes,

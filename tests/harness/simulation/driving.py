@@ -26,7 +26,7 @@ from paramserver.errors import (
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.run_document import RunDocument
-from paramserver.wire.messages.scheduler import Follow
+from paramserver.wire.messages.scheduler import WatchRun
 
 PAUSE = 0.1
 
@@ -107,7 +107,7 @@ class RunDriver:
                 try:
                     answer = await peer.links.request(
                         peer.runs.address(spec.name),
-                        Follow(run=spec.name, after=serial),
+                        WatchRun(run=spec.name, after=serial),
                         timeout=spec.timeout,
                     )
                     if answer.state["attempt"] != spec.attempt:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.coordination.store.messages import Transact, Transacted
 from paramserver.spec.run import RunSpec
-from paramserver.wire.messages.scheduler import Admit, Admitted
+from paramserver.wire.messages.scheduler import PullPermit, RequestPull
 from paramserver.wire.messages.shard import Pull, Pulled
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster
@@ -28,10 +28,10 @@ class Watch:
         """Look at an answer of ``process`` to ``asker``."""
         if isinstance(answer, Pulled) and isinstance(asked, Pull) and answer.ready:
             self._look_at_versions(process, asked, answer)
-        elif isinstance(answer, Admitted) and isinstance(asked, Admit) and answer.ready:
-            if answer.least < asked.step - self._spec.staleness:
+        elif isinstance(answer, PullPermit) and isinstance(asked, RequestPull) and answer.ready:
+            if answer.min_step < asked.step - self._spec.staleness:
                 self._faults.append(
-                    f"{asked.worker} may pull for {asked.step} while another is at {answer.least}"
+                    f"{asked.worker} may pull for {asked.step} while another is at {answer.min_step}"
                 )
         elif isinstance(answer, Transacted) and isinstance(asked, Transact):
             self._look_at_fence(asker, asked)

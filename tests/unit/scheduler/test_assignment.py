@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.scheduler.assignment import late_workers, reassign
+from paramserver.scheduler.assignment import reassign, stragglers
 from paramserver.scheduler.commands.events import Tick
 from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
 from paramserver.spec.table import Combine, TableSpec
-from paramserver.wire.messages.scheduler import Evaluate, MakeWeights, Microbatches, Range
+from paramserver.wire.messages.scheduler import Evaluate, InitWeights, Microbatches, TrainRange
 from tests.harness.runs import A, B, admitted, done, handled, report, spec, started, work_for
 
 D = 10.0
@@ -38,7 +38,7 @@ def test_microbatches_that_do_not_come_are_done_by_a_worker_that_waits() -> None
     bring(run, A, 1.0)
     assert reassign(run, D) == {}
     assert reassign(run, D + 0.1) == {B: "it has brought no work for 10.1 s"}
-    assert late_workers(run, D + 0.1) == {"b": "it has brought no work for 10.1 s"}
+    assert stragglers(run, D + 0.1) == {"b": "it has brought no work for 10.1 s"}
     assert reassign(run, D + 0.2) == {}, "it is told once"
     assert B in run.workers.active, "a microbatch may be done twice, so nobody is dropped"
     assert microbatches_of(run, A, D + 0.2) == [2, 3]
@@ -52,7 +52,7 @@ def test_a_lease_is_as_long_as_its_worker_is_quick(seconds: float, pushes: int) 
     started(run, A)
     bring(run, A, seconds)
     work = work_for(run, A, seconds)
-    assert isinstance(work, Range)
+    assert isinstance(work, TrainRange)
     assert work.stop - work.start == 16 * pushes
 
 
@@ -79,7 +79,7 @@ def test_a_late_worker_gets_copies_until_it_brings_work_in_time() -> None:
     handled(run, report(B, microbatches=[(0, 2, 4, 1.0, 1), (0, 3, 4, 1.0, 1)]), 60.0)
     assert microbatches_of(run, B, 60.0) == [3], "it came far too late"
     bring(run, B, 61.0)
-    assert late_workers(run, 61.0) == {}
+    assert stragglers(run, 61.0) == {}
     bring(run, A, 61.0)
     assert run.step.number == 2
     assert microbatches_of(run, A, 61.0) == [0, 1]
@@ -103,9 +103,9 @@ def test_a_worker_that_says_why_it_cannot_work_is_named_with_its_words() -> None
     started(run, A, B)
     work_for(run, B, 0.0)
     bring(run, A, 1.0)
-    handled(run, report(B, trouble="no answer from shard-1"), 6.0)
+    handled(run, report(B, transient_error="no answer from shard-1"), 6.0)
     work_for(run, B, 6.0)
-    assert late_workers(run, 6.0) == {}, "it tries again"
+    assert stragglers(run, 6.0) == {}, "it tries again"
     (why,) = reassign(run, 10.5).values()
     assert why == "it has brought no work for 10.5 s: no answer from shard-1"
 
@@ -134,10 +134,10 @@ def test_another_worker_makes_the_weights_if_the_first_does_not() -> None:
     run = Run(spec(timeout=D), 0.0)
     handled(run, report(A), 0.0)
     handled(run, report(B), 0.0)
-    assert work_for(run, A, 0.0) == MakeWeights(0)
+    assert work_for(run, A, 0.0) == InitWeights(0)
     assert work_for(run, B, 0.0) is None
     assert set(reassign(run, 10.1)) == {A}
-    assert work_for(run, B, 10.1) == MakeWeights(0)
+    assert work_for(run, B, 10.1) == InitWeights(0)
 
 
 def test_a_lease_is_taken_back_only_if_another_worker_waits_for_it() -> None:
@@ -145,7 +145,7 @@ def test_a_lease_is_taken_back_only_if_another_worker_waits_for_it() -> None:
     started(run, A, B)
     work_for(run, B, 0.0)
     work_for(run, A, 0.0)
-    handled(run, report(B, trouble="no answer from shard-1"), 9.0)
+    handled(run, report(B, transient_error="no answer from shard-1"), 9.0)
     assert reassign(run, 20.0) == {}
     bring(run, A, 20.0)
     assert work_for(run, A, 20.0) is None
@@ -153,7 +153,7 @@ def test_a_lease_is_taken_back_only_if_another_worker_waits_for_it() -> None:
     assert "no answer from shard-1" in run.workers.dropped[B]
     assert run.leases.withheld == [B]
     run.confirm_dropped(B, -1)
-    assert isinstance(work_for(run, A, 20.0), Range)
+    assert isinstance(work_for(run, A, 20.0), TrainRange)
 
 
 @pytest.mark.parametrize(("highest", "repeated"), [(-1, 16), (0, 16), (1, 32)])
@@ -164,12 +164,12 @@ def test_a_minibatch_whose_pushes_failed_twice_is_counted_as_repeated_as_often_a
     started(run, A, B)
     work_for(run, B, 0.0)
     # B's push 0 got no answer, so B computes its minibatch again; push 1 gets none either.
-    handled(run, report(B, trouble="no answer from shard-1", repeated=16), 9.0)
-    assert isinstance(work_for(run, B, 9.0), Range)
+    handled(run, report(B, transient_error="no answer from shard-1", repeated=16), 9.0)
+    assert isinstance(work_for(run, B, 9.0), TrainRange)
     bring(run, A, 9.0)
     assert set(reassign(run, 10.1)) == {B}
     run.confirm_dropped(B, highest)
-    assert isinstance(work_for(run, A, 10.1), Range)
+    assert isinstance(work_for(run, A, 10.1), TrainRange)
     assert run.statistics.repeated_examples == repeated
 
 
@@ -202,7 +202,7 @@ def test_steps_longer_than_the_timeout_come_to_their_end_though_another_worker_w
     names, incarnation, now = ("a", "b"), 1, 0.0
     alive = {name: PeerId(name, 1) for name in names}
     started(run, *alive.values())
-    begun: dict[PeerId, tuple[float, Range]] = {}
+    begun: dict[PeerId, tuple[float, TrainRange]] = {}
     while not run.finished:
         now += 0.5
         assert now < 100.0
@@ -212,7 +212,7 @@ def test_steps_longer_than_the_timeout_come_to_their_end_though_another_worker_w
                 alive[name] = who = PeerId(name, incarnation)
                 handled(run, report(who), now)
             work = work_for(run, who, now)
-            if isinstance(work, Range) and now - begun.setdefault(who, (now, work))[0] > 15.0:
+            if isinstance(work, TrainRange) and now - begun.setdefault(who, (now, work))[0] > 15.0:
                 handled(run, report(who, ranges=[(work.lease, 16, 16, 1.0, 1)]), now)
         for who in reassign(run, now):
             run.confirm_dropped(who, -1)
@@ -257,5 +257,5 @@ def test_a_worker_that_was_late_with_a_validation_trains_on_examples_of_the_trai
     assert run.evaluations.to_keep is not None
     run.kept(run.evaluations.to_keep, 11.0)
     work = work_for(run, A, 11.0)
-    assert isinstance(work, Range)
+    assert isinstance(work, TrainRange)
     assert (work.epoch, work.start, work.stop) == (1, 0, 16)

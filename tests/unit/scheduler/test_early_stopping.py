@@ -55,7 +55,7 @@ def tell(run: Run, now: float, **said: Any) -> None:
         incarnation=1,
         device="",
         data="",
-        wants=False,
+        wants_work=False,
         number=next(NUMBERS),
         **said,
     )

@@ -33,11 +33,11 @@ def host_that_hears(answer: dict[str, Any]) -> SchedulerHost:
 
 async def test_a_scheduler_of_an_earlier_release_is_understood() -> None:
     earlier = {key: value for key, value in TOLD.items() if key != "validations"}
-    found = await host_that_hears(earlier).ask()
+    found = await host_that_hears(earlier).fetch_summary()
     assert found is not None
     assert [one.epoch for one in EpochWatch().news(found)] == [1]
 
 
 @pytest.mark.parametrize("strange", [{"phase": None}, {"late": 3}, {"epoch_ends": [{}]}])
 async def test_a_state_that_cannot_be_read_is_none(strange: dict[str, Any]) -> None:
-    assert await host_that_hears({**TOLD, **strange}).ask() is None
+    assert await host_that_hears({**TOLD, **strange}).fetch_summary() is None

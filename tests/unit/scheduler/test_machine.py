@@ -14,17 +14,17 @@ from paramserver.scheduler.commands.events import (
     Disconnected,
     Event,
     EvictionConfirmed,
-    GaveUp,
+    RequestExpired,
     Tick,
 )
 from paramserver.scheduler.commands.history import Command
 from paramserver.scheduler.commands.instructions import (
-    Answer,
     Assign,
-    Drop,
+    EvictWorker,
     Instruction,
-    LetPull,
-    Refuse,
+    PermitPull,
+    Reject,
+    Respond,
 )
 from paramserver.scheduler.replicated import image
 from paramserver.scheduler.report import describe
@@ -32,18 +32,18 @@ from paramserver.scheduler.run import Run
 from paramserver.wire.codec import pack, unpack
 from paramserver.wire.messages.scheduler import (
     Ack,
-    Admit,
+    BestModelSaved,
     Evaluate,
     Finished,
     Heartbeat,
-    Kept,
+    InitWeights,
     Leave,
-    MakeWeights,
     Microbatches,
-    Range,
     Report,
+    RequestPull,
     StopRun,
     TakeSnapshot,
+    TrainRange,
     Work,
 )
 from tests.harness.runs import spec
@@ -105,16 +105,16 @@ class Cluster(RuleBasedStateMachine):
         assert self.run.step.number - step in (0, 1), "each step is closed once"
         self.history.append((Command(self.run.commands, self.now, event), instructions))
         for one in instructions:
-            if isinstance(one, Assign | LetPull | Drop):
+            if isinstance(one, Assign | PermitPull | EvictWorker):
                 member = self.members.get(one.worker.name)
                 if member is None or member.who != one.worker:
                     continue  # it is dead, which the run may not know yet
                 if isinstance(one, Assign):
                     assert member.asks, f"{one} is for a worker that does not wait"
                     member.asks, member.work = False, one.work
-                    if isinstance(one.work, Range):
+                    if isinstance(one.work, TrainRange):
                         member.step = one.work.step
-                elif isinstance(one, LetPull):
+                elif isinstance(one, PermitPull):
                     assert member.pulls is not None, f"{one} is for a worker that does not wait"
                     self.check_bound(member.pulls)
                     member.may_pull, member.pulls = member.pulls, None
@@ -128,12 +128,14 @@ class Cluster(RuleBasedStateMachine):
         steps = [one.step for one in active if one.lease is not None and not one.lease.evaluate]
         assert step - min(steps, default=step) <= STALENESS
 
-    def report(self, member: Member, *, wants: bool = True, **done: object) -> list[Instruction]:
+    def report(
+        self, member: Member, *, wants_work: bool = True, **done: object
+    ) -> list[Instruction]:
         member.reports += 1
-        member.asks, member.work = wants, None if wants else member.work
+        member.asks, member.work = wants_work, None if wants_work else member.work
         values = {"run": "run", "device": "", "data": "", "number": member.reports, **done}
         worker = {"worker": member.who.name, "incarnation": member.who.incarnation}
-        return self.handle(Report(wants=wants, **worker, **values))  # type: ignore[arg-type]
+        return self.handle(Report(wants_work=wants_work, **worker, **values))  # type: ignore[arg-type]
 
     @rule(name=names)
     def join(self, name: str) -> None:
@@ -141,7 +143,7 @@ class Cluster(RuleBasedStateMachine):
         self.incarnations += 1
         earlier = self.members.pop(name, None)
         member = self.members[name] = Member(PeerId(name, self.incarnations))
-        dropped = [one for one in self.report(member) if isinstance(one, Drop)]
+        dropped = [one for one in self.report(member) if isinstance(one, EvictWorker)]
         assert earlier is None or [one.worker for one in dropped] == [earlier.who]
 
     @rule(name=names, all_of_it=st.booleans())
@@ -151,7 +153,7 @@ class Cluster(RuleBasedStateMachine):
         if member is None or member.asks or member.pulls is not None:
             return
         work = member.work
-        if isinstance(work, MakeWeights):
+        if isinstance(work, InitWeights):
             self.report(member, initialized=True)
         elif isinstance(work, Microbatches):
             microbatches = work.microbatches if all_of_it else work.microbatches[:1]
@@ -162,15 +164,15 @@ class Cluster(RuleBasedStateMachine):
         elif isinstance(work, Evaluate):
             size = work.stop - work.start
             self.report(member, evaluated=[(work.lease, size, loss(work.start, work.stop), 1)])
-        elif isinstance(work, Range):
+        elif isinstance(work, TrainRange):
             self.do_minibatch(member, work)
         elif work is None:
             self.report(member)
 
-    def do_minibatch(self, member: Member, work: Range) -> None:
+    def do_minibatch(self, member: Member, work: TrainRange) -> None:
         if self.spec.table.consistency == "ssp" and member.may_pull < member.step:
             member.pulls = member.step
-            ask = Admit("run", member.who.name, member.who.incarnation, member.step)
+            ask = RequestPull("run", member.who.name, member.who.incarnation, member.step)
             self.handle(ask)
             return
         stop = min(work.start + work.batch_size, work.stop)
@@ -179,8 +181,10 @@ class Cluster(RuleBasedStateMachine):
         if stop == work.stop:
             self.report(member, ranges=done)
             return
-        member.work = Range(work.lease, work.epoch, stop, work.stop, work.batch_size, member.step)
-        if Answer(Ack(recalled=True)) in self.report(member, wants=False, ranges=done):
+        member.work = TrainRange(
+            work.lease, work.epoch, stop, work.stop, work.batch_size, member.step
+        )
+        if Respond(Ack(lease_revoked=True)) in self.report(member, wants_work=False, ranges=done):
             member.work = None
 
     @rule(name=names)
@@ -201,7 +205,7 @@ class Cluster(RuleBasedStateMachine):
     def give_up(self, name: str) -> None:
         """A request of a worker has waited for too long."""
         if (member := self.members.get(name)) is not None and (member.asks or member.pulls):
-            self.handle(GaveUp(*member.who, pulls=not member.asks))
+            self.handle(RequestExpired(*member.who, pulls=not member.asks))
             member.asks, member.pulls = False, None
 
     @rule(seconds=st.sampled_from([0.1, 3.0]), times=st.integers(1, 4))
@@ -222,7 +226,7 @@ class Cluster(RuleBasedStateMachine):
     def keep(self) -> None:
         """The driver keeps the weights that it is asked to keep."""
         if (number := self.run.evaluations.to_keep) is not None:
-            self.handle(Kept("run", number))
+            self.handle(BestModelSaved("run", number))
 
     @rule(ahead=st.integers(1, 3))
     def take_snapshot(self, ahead: int) -> None:
@@ -239,7 +243,7 @@ class Cluster(RuleBasedStateMachine):
     def no_worker_waits_while_there_is_work_for_it(self) -> None:
         for member in list(self.members.values()):
             if member.asks:
-                again = Report("run", *member.who, "", "", wants=True, number=0)
+                again = Report("run", *member.who, "", "", wants_work=True, number=0)
                 self.handle(again)
                 assert member.asks, f"{member} waited, though there was work for it"
 
@@ -261,7 +265,7 @@ class Cluster(RuleBasedStateMachine):
         run = self.run
         assert run.status in ("done", "stopped")
         assert not any(worker.lease for worker in run.workers.active.values())
-        assert run.leases.bound.least is None
+        assert run.leases.bound.min_step is None
         assert not run.idle
         if run.status == "done":
             assert run.statistics.examples == EPOCHS * EXAMPLES
@@ -307,7 +311,7 @@ def told(instructions: list[Instruction]) -> list[object]:
             repr(microbatch) if isinstance(microbatch, Exception) else microbatch
             for microbatch in one
         ]
-        if isinstance(one, Drop | Refuse)
+        if isinstance(one, EvictWorker | Reject)
         else one
         for one in instructions
     ]

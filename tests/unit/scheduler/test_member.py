@@ -16,14 +16,14 @@ from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import UnknownTable, WrongAttempt
-from paramserver.scheduler.commands.events import Counted, Tick
-from paramserver.scheduler.replicated.member import RunMember
+from paramserver.scheduler.commands.events import EvalStatsReceived, Tick
+from paramserver.scheduler.replicated.member import RunReplica
 from paramserver.transport.inprocess import OwnChannel
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.wire.codec import LONGEST
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.replication import ForwardCommands
-from paramserver.wire.messages.scheduler import AskCheckpoint
+from paramserver.wire.messages.scheduler import RequestCheckpoint
 from tests.harness.runs import spec
 
 ME = Identity("cluster", "scheduler", 1)
@@ -35,7 +35,7 @@ class Links:
     """Channels to members of one process, by name. One that is cut gives no answer."""
 
     def __init__(self) -> None:
-        self.members: dict[str, RunMember] = {}
+        self.members: dict[str, RunReplica] = {}
         self.broken = BrokenLinks(asyncio.get_running_loop().time)
         self.cut = asyncio.Event()
         self.cut.set()
@@ -68,7 +68,7 @@ async def chain(*names: str, fills: bool = False) -> AsyncIterator[Links]:
     view.offer(ClusterMap(serial=1, members=members))
     loop = asyncio.get_running_loop()
     for name in names:
-        links.members[name] = RunMember(
+        links.members[name] = RunReplica(
             SPEC,
             position(1, *names, me=name, fills=fills),
             links,  # type: ignore[arg-type]
@@ -84,7 +84,7 @@ async def chain(*names: str, fills: bool = False) -> AsyncIterator[Links]:
             await end(task)
 
 
-async def until_settled(member: RunMember) -> None:
+async def until_settled(member: RunReplica) -> None:
     replica = member.chained.replica
     assert await member.changes.until(lambda: replica.settled == replica.number, 5.0)
 
@@ -92,7 +92,7 @@ async def until_settled(member: RunMember) -> None:
 async def test_commands_go_down_the_chain_however_large_they_are() -> None:
     async with chain(*NAMES) as links:
         first, *others = links.members.values()
-        first.chained.handle(Counted(1, bytes(2 * LONGEST)), 0.0)
+        first.chained.handle(EvalStatsReceived(1, bytes(2 * LONGEST)), 0.0)
         first.chained.handle(Tick(), 0.0)
         assert not [*first.chained.settled()]
         await until_settled(first)
@@ -106,7 +106,7 @@ async def test_a_newcomer_handles_each_command_once() -> None:
         await asyncio.sleep(0)
         first.chained.handle(Tick(), 0.0)
         # One more, just after the first member has begun to send its image.
-        asyncio.get_running_loop().call_soon(first.chained.handle, AskCheckpoint("run"), 0.0)
+        asyncio.get_running_loop().call_soon(first.chained.handle, RequestCheckpoint("run"), 0.0)
         replica = first.chained.replica
         assert await first.changes.until(lambda: replica.has_filled and replica.number == 2, 5.0)
         assert second.chained.image() == first.chained.image()

@@ -12,7 +12,7 @@ from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import PretrainedLayer
 from paramserver.status.epochs import EpochLines
-from paramserver.wire.messages.scheduler import Range
+from paramserver.wire.messages.scheduler import TrainRange
 from tests.harness.runs import A, B, done, handled, report, spec, started, work_for
 from tests.unit.scheduler.test_early_stopping import ME, play, run_of, tell
 
@@ -88,14 +88,14 @@ def test_epochs_count_in_their_order_though_a_slow_worker_keeps_an_earlier_one_o
     started(run, A, B)
     slow = work_for(run, A, 0.0)
     seen = []
-    while isinstance(work := work_for(run, B, 1.0), Range):
+    while isinstance(work := work_for(run, B, 1.0), TrainRange):
         seen.append(work.epoch)
         handled(run, report(B, **done(work, loss=16.0 * work.epoch)), 1.0)
     # Where another layer learns from then on, the next epoch waits for all of this one.
     assert set(seen) == ({0} if pretraining else {0, 1, 2})
     assert run.statistics.epochs_done == 0
     handled(run, report(A, **done(slow, loss=0.0)), 2.0)
-    while isinstance(work := work_for(run, B, 3.0), Range):
+    while isinstance(work := work_for(run, B, 3.0), TrainRange):
         handled(run, report(B, **done(work, loss=16.0 * work.epoch)), 3.0)
     assert [end.loss for end in run.statistics.epoch_ends] == [0.0, 1.0, 2.0]
     assert run.finished

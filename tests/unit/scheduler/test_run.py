@@ -14,7 +14,7 @@ from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted
 from paramserver.scheduler import snapshot
 from paramserver.scheduler.commands.events import PrimaryLost
-from paramserver.scheduler.commands.instructions import LetPull
+from paramserver.scheduler.commands.instructions import PermitPull
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.snapshot import RunState
 from paramserver.scheduler.statistics import Statistics
@@ -22,12 +22,12 @@ from paramserver.scheduler.step import BspStep
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.scheduler import (
-    Admit,
     Finished,
-    MakeWeights,
+    InitWeights,
     Microbatches,
-    Range,
+    RequestPull,
     SnapshotAt,
+    TrainRange,
 )
 from tests.harness.runs import (
     A,
@@ -47,11 +47,11 @@ def test_one_worker_makes_the_weights_and_another_does_when_it_dies() -> None:
     run = Run(spec(), 0.0)
     handled(run, report(A), 0.0)
     handled(run, report(B), 0.0)
-    assert work_for(run, A, 0.0) == MakeWeights(0)
+    assert work_for(run, A, 0.0) == InitWeights(0)
     assert work_for(run, B, 0.0) is None
-    assert work_for(run, A, 0.0) == MakeWeights(0), "a reply lost is given again"
+    assert work_for(run, A, 0.0) == InitWeights(0), "a reply lost is given again"
     run.drop(A, "gone", 0.0)
-    assert work_for(run, B, 0.0) == MakeWeights(0)
+    assert work_for(run, B, 0.0) == InitWeights(0)
 
 
 def test_microbatches_of_a_step_are_shared_and_a_lost_workers_are_done_by_others() -> None:
@@ -84,7 +84,7 @@ def test_a_snapshot_is_not_awaited_once_a_later_request_took_its_place() -> None
     later = run.request_snapshot(2)
     assert run.snapshot_at(step) is None
     handled(run, report(A, **done(work_for(run, A, 0.0))), 0.0)
-    assert run.snapshot_at(step) == SnapshotAt(step=step, state=None, over=True)
+    assert run.snapshot_at(step) == SnapshotAt(step=step, state=None, unavailable=True)
     assert run.snapshot_at(later) is None
 
 
@@ -106,7 +106,7 @@ def test_the_last_step_of_an_epoch_has_fewer_local_steps_and_not_smaller_ones() 
     for _ in range(4):
         work = work_for(run, A, 0.0)
         assert isinstance(work, Microbatches)
-        seen.append((work.examples, work.steps))
+        seen.append((work.examples, work.local_steps))
         handled(run, report(A, **done(work)), 0.0)
     assert seen == [(80, 5), (20, 2)] * 2
 
@@ -115,17 +115,17 @@ def test_a_lease_is_lent_again_only_when_every_primary_refuses_its_worker() -> N
     run = Run(spec("asp", microbatches=1), 0.0)
     started(run, A, B)
     mine = work_for(run, A, 0.0)
-    assert mine == Range(lease=1, epoch=0, start=0, stop=16, batch_size=16, step=0)
+    assert mine == TrainRange(lease=1, epoch=0, start=0, stop=16, batch_size=16, step=0)
     run.drop(A, "gone", 0.0)
     assert run.leases.withheld == [A]
     other = work_for(run, B, 0.0)
-    assert isinstance(other, Range)
+    assert isinstance(other, TrainRange)
     assert other.start == 16
     run.confirm_dropped(A, 0)
     assert run.statistics.repeated_examples == 16
     handled(run, report(B, ranges=[(other.lease, 32, 16, 1.0, 1)]), 0.0)
     again = work_for(run, B, 0.0)
-    assert isinstance(again, Range)
+    assert isinstance(again, TrainRange)
     assert (again.start, again.stop) == (0, 16)
 
 
@@ -143,8 +143,8 @@ def test_ssp_admits_within_the_bound_and_does_not_wait_for_workers_without_a_lea
     started(run, A, B)
     fast = work_for(run, A, 0.0)
     slow = work_for(run, B, 0.0)
-    assert isinstance(fast, Range)
-    assert isinstance(slow, Range)
+    assert isinstance(fast, TrainRange)
+    assert isinstance(slow, TrainRange)
     assert admitted(run, A, 2, 0.0) == 0
     assert admitted(run, A, 3, 0.0) is None
     run.drop(B, "gone", 0.0)
@@ -188,10 +188,10 @@ def test_a_run_without_workers_fails_after_a_while() -> None:
 def test_a_poisoned_worker_is_quarantined_and_two_in_short_order_mean_divergence() -> None:
     run = Run(spec(), 0.0)
     started(run, A, B, PeerId("c", 1))
-    handled(run, report(A, poisoned="NaN"), 0.0)
+    handled(run, report(A, non_finite_error="NaN"), 0.0)
     assert not run.finished
     assert run.workers.dropped[A] == "quarantined: NaN"
-    handled(run, report(B, poisoned="NaN"), 0.0)
+    handled(run, report(B, non_finite_error="NaN"), 0.0)
     assert run.finished
     assert "diverged" in str(run.error)
     assert "a: NaN; b: NaN" in str(run.error)
@@ -200,11 +200,11 @@ def test_a_poisoned_worker_is_quarantined_and_two_in_short_order_mean_divergence
 def test_one_faulty_machine_that_is_started_again_is_no_divergence() -> None:
     run = Run(spec(), 0.0)
     started(run, A, PeerId("box-worker-0a1b2c", 1), PeerId("c", 1))
-    handled(run, report(PeerId("box-worker-0a1b2c", 1), poisoned="NaN"), 1.0)
+    handled(run, report(PeerId("box-worker-0a1b2c", 1), non_finite_error="NaN"), 1.0)
     handled(run, report(PeerId("box-worker-3d4e5f", 2)), 2.0)
-    handled(run, report(PeerId("box-worker-3d4e5f", 2), poisoned="NaN"), 3.0)
+    handled(run, report(PeerId("box-worker-3d4e5f", 2), non_finite_error="NaN"), 3.0)
     assert not run.finished
-    handled(run, report(A, poisoned="NaN"), 4.0)
+    handled(run, report(A, non_finite_error="NaN"), 4.0)
     assert "diverged" in str(run.error)
 
 
@@ -212,7 +212,7 @@ def test_a_run_does_not_fail_while_others_may_still_load_their_data() -> None:
     run = Run(spec(workers=3), 0.0)
     for name in ("a", "b", "c"):
         assert not run.finished
-        handled(run, report(PeerId(name, 1), unable="no such file: x.csv"), 0.0)
+        handled(run, report(PeerId(name, 1), fatal_error="no such file: x.csv"), 0.0)
     assert run.exit_code == 2
 
 
@@ -221,7 +221,7 @@ def test_a_worker_with_other_data_is_dropped_and_without_another_the_run_fails()
     with pytest.raises(Evicted, match="other data"):
         handled(run, report(A, data="xyz"), 0.0)
     assert not run.finished
-    handled(run, report(B, unable="no such file: x.csv"), 0.0)
+    handled(run, report(B, fatal_error="no such file: x.csv"), 0.0)
     assert run.finished
     assert run.exit_code == 2
     assert "a: it has other data" in str(run.error)
@@ -232,7 +232,7 @@ def test_a_report_sent_again_counts_once() -> None:
     run = Run(spec("asp", microbatches=1), 0.0)
     started(run, A)
     work = work_for(run, A, 0.0)
-    assert isinstance(work, Range)
+    assert isinstance(work, TrainRange)
     said = report(A, ranges=[(work.lease, 16, 16, 1.0, 1)], pushes=(1, 0, 0), repeated=3)
     handled(run, said, 0.0)
     handled(run, said, 0.0)
@@ -247,7 +247,7 @@ def test_a_stopped_run_finishes_what_is_under_way() -> None:
     run = Run(spec("asp", microbatches=1), 0.0)
     started(run, A)
     work = work_for(run, A, 0.0)
-    assert isinstance(work, Range)
+    assert isinstance(work, TrainRange)
     run.stop("Ctrl-C", 0.0)
     assert not run.finished
     handled(run, report(A, ranges=[(work.lease, 16, 16, 1.0, 1)]), 0.0)
@@ -309,7 +309,7 @@ def test_every_example_is_counted_once_whichever_workers_die(
             said["microbatches"] = [
                 (work.step, microbatch, b - a, 1.0, 1) for microbatch, a, b in some
             ]
-        elif isinstance(work, Range):
+        elif isinstance(work, TrainRange):
             stop = min(work.start + work.batch_size, work.stop)
             trained.update((work.epoch, position) for position in range(work.start, stop))
         told = report(who, **said)
@@ -365,10 +365,10 @@ def test_ssp_admits_to_chains_that_have_all_pushes_which_count() -> None:
     run = Run(spec("ssp", microbatches=1), 0.0)
     started(run, A, B)
     lease = work_for(run, A, 0.0)
-    assert isinstance(lease, Range)
+    assert isinstance(lease, TrainRange)
     handled(run, report(A, ranges=[(lease.lease, 16, 16, 1.0, 1)], chain_version=7), 0.0)
     handled(run, report(B, chain_version=3), 0.0)
-    assert LetPull(B, 0, 7) in run.handle(Admit("run", *B, 0), 0.0)
+    assert PermitPull(B, 0, 7) in run.handle(RequestPull("run", *B, 0), 0.0)
 
 
 def test_an_epoch_ends_by_its_positions_also_without_results() -> None:

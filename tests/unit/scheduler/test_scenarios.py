@@ -25,28 +25,28 @@ from paramserver.scheduler.commands.events import (
     Tick,
 )
 from paramserver.scheduler.commands.instructions import (
-    Answer,
     Assign,
-    Drop,
+    EvictWorker,
     Instruction,
-    LetPull,
-    Refuse,
+    PermitPull,
+    Reject,
+    Respond,
 )
 from paramserver.scheduler.replicated import image
 from paramserver.scheduler.run import Run
 from paramserver.wire.frames import PROTOCOL
 from paramserver.wire.messages.scheduler import (
-    Admit,
+    BestModelSaved,
     Evaluate,
     Finished,
     Heartbeat,
-    Kept,
+    InitWeights,
     Leave,
-    MakeWeights,
     Microbatches,
-    Range,
-    Solved,
+    RequestPull,
+    SolverStepDone,
     StopRun,
+    TrainRange,
     Work,
 )
 from tests.harness import runs
@@ -55,7 +55,7 @@ from tests.harness.runs import done, report, spec
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "5ce28f52fb292d3f70cdf296551d76551fe035ffefd0ea6be49871e5cce0b914"
+STATES = 9, "ca398ba82fcef98dc7561bb47747266d60cde8e317a3fcc991713a7637cb7644"
 """The protocol, and the SHA-256 of the states that scenarios lead to: a new one changes it, too."""
 
 
@@ -91,10 +91,10 @@ def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
         case ["a", "shard", "is", "lost"]:
             return PrimaryLost(0)
         case ["the", "driver", "keeps", "the", "weights"]:
-            return Kept("run", run.evaluations.to_keep or 0)
+            return BestModelSaved("run", run.evaluations.to_keep or 0)
         case ["the", "solver", *words]:
-            over, moves = words == ["ends", "the", "run"], words == ["moves", "on"]
-            return Solved("run", run.step.number, moves, over)
+            over, next_minibatch = words == ["ends", "the", "run"], words == ["moves", "on"]
+            return SolverStepDone("run", run.step.number, next_minibatch, over)
         case ["the", "run", "is", "stopped"]:
             return StopRun("run", "Ctrl-C")
     name, did, *more = words
@@ -102,15 +102,15 @@ def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
     who = PeerId(base, int(incarnation or 1))
     match did, more:
         case "joins", []:
-            return report(who, wants=True)
+            return report(who, wants_work=True)
         case "asks", ["again"]:
-            return report(who, wants=True, number=0)
+            return report(who, wants_work=True, number=0)
         case "brings", []:
-            return report(who, wants=True, **done(held.pop(who, None)))
+            return report(who, wants_work=True, **done(held.pop(who, None)))
         case "fails:", _:
-            return report(who, wants=True, trouble=" ".join(more))
+            return report(who, wants_work=True, transient_error=" ".join(more))
         case "pulls", ["for", step]:
-            return Admit("run", *who, int(step))
+            return RequestPull("run", *who, int(step))
         case "is", ["alive"]:
             return Heartbeat("run", *who)
         case "leaves", []:
@@ -130,24 +130,24 @@ def describe(instructions: Iterable[Instruction]) -> Iterable[str]:
         match one:
             case Assign():
                 yield f"{one.worker.name} {_work(one.work)}"
-            case LetPull():
-                yield f"{one.worker.name} may pull; the least step is {one.least}"
-            case Drop():
+            case PermitPull():
+                yield f"{one.worker.name} may pull; the least step is {one.min_step}"
+            case EvictWorker():
                 yield f"drop {one.worker.name}: {one.refusal}"
-            case Refuse():
+            case Reject():
                 yield f"refuse: {one.error}"
-            case Answer():
+            case Respond():
                 pass
 
 
 def _work(work: Work) -> str:
     match work:
-        case MakeWeights():
+        case InitWeights():
             return "makes the weights"
         case Microbatches():
             spans = ", ".join(f"{start}-{stop}" for _, start, stop in work.microbatches)
             return f"trains {spans} in step {work.step}"
-        case Range():
+        case TrainRange():
             return f"trains {work.start}-{work.stop} of epoch {work.epoch} from step {work.step} on"
         case Evaluate():
             return f"evaluates {work.start}-{work.stop} of the {work.split} examples"

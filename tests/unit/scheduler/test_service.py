@@ -14,9 +14,9 @@ from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import Evicted, NotReady
-from paramserver.scheduler.replicated.chained_run import ChainedRun
+from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
+from paramserver.scheduler.serving.long_poll import Waiting
 from paramserver.scheduler.serving.service import SchedulerService
-from paramserver.scheduler.serving.waiting import Waiting
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.transport.inprocess import OwnChannel
@@ -40,7 +40,7 @@ def scheduler(
     if placed is not None:
         view.offer(placed)
     clock = virtual_loop().time
-    chained = ChainedRun(run, Position(1, ReplicaRole.PRIMARY, successor), clock(), lambda: None)
+    chained = ReplicatedRun(run, Position(1, ReplicaRole.PRIMARY, successor), clock(), lambda: None)
     return SchedulerService(chained, links, view, clock=clock)
 
 
@@ -109,7 +109,7 @@ async def answer_workers_that_wait() -> None:
     channel = channel_to(service)
 
     def ask(who: PeerId, **done: Any) -> asyncio.Task[Any]:
-        asked: Report = report(who, wants=True, **done)
+        asked: Report = report(who, wants_work=True, **done)
         return asyncio.create_task(channel.request(asked, timeout=D, attempt=1))
 
     started(service.run, A, B)
@@ -144,9 +144,9 @@ def test_a_worker_that_waits_gets_work_or_is_told_to_ask_again_or_why_it_was_dro
 async def report_to_a_scheduler_without_its_successor() -> None:
     service = scheduler(spec(timeout=D), successor=B)
     links = channel_to(service)
-    for wants in (True, False):
+    for wants_work in (True, False):
         with pytest.raises(NotReady, match="other members of run run do not answer"):
-            await links.request(report(A, wants=wants), timeout=D, attempt=1)
+            await links.request(report(A, wants_work=wants_work), timeout=D, attempt=1)
 
 
 def test_a_worker_reports_again_what_a_failover_could_forget() -> None:

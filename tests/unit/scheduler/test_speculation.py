@@ -16,7 +16,7 @@ from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import Phase
 from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.scheduler import Heartbeat, Microbatches, Solved
+from paramserver.wire.messages.scheduler import Heartbeat, Microbatches, SolverStepDone
 from tests.harness.runs import done, handled, report, spec
 
 D = 10.0
@@ -31,7 +31,7 @@ def passes(*workers: float, microbatches: int) -> list[float]:
     order, ends = count(), [0.0]
     events: list[tuple[float, int, Event]] = [(0.0, next(order), Tick())]
     for who in speeds:
-        heappush(events, (0.0, next(order), report(who, wants=True)))
+        heappush(events, (0.0, next(order), report(who, wants_work=True)))
     while len(ends) < 14:
         now, _, event = heappop(events)
         instructions = handled(run, event, now)
@@ -41,7 +41,7 @@ def passes(*workers: float, microbatches: int) -> list[float]:
                 handled(run, Heartbeat(run="run", worker=who.name, incarnation=1), now)
         if run.phase is Phase.SOLVE:
             ends.append(now)
-            instructions += handled(run, Solved("run", run.step.number, False, False), now)
+            instructions += handled(run, SolverStepDone("run", run.step.number, False, False), now)
         for one in instructions:
             if isinstance(one, Assign):
                 share = (
@@ -49,7 +49,7 @@ def passes(*workers: float, microbatches: int) -> list[float]:
                     if isinstance(one.work, Microbatches)
                     else 0.0
                 )
-                brings = report(one.worker, wants=True, **done(one.work))
+                brings = report(one.worker, wants_work=True, **done(one.work))
                 heappush(events, (now + speeds[one.worker] * share, next(order), brings))
     return [end - begin for begin, end in pairwise(ends)][1:]
 

@@ -8,11 +8,11 @@ from typing import Generic, TypeVar
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError
-from paramserver.wire.messages.scheduler import Ack, Asked, SnapshotAt
+from paramserver.wire.messages.scheduler import Ack, CheckpointRequested, SnapshotAt
 
 A = TypeVar("A")
 
-Reply = Ack | Asked | SnapshotAt | ParamserverError
+Reply = Ack | CheckpointRequested | SnapshotAt | ParamserverError
 """What the sender of an event is told."""
 
 

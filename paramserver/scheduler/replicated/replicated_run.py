@@ -24,7 +24,7 @@ class Handled(NamedTuple):
     instructions: list[Instruction]
 
 
-class ChainedRun:
+class ReplicatedRun:
     """A run's state machine, and what the members behind have of its commands.
 
     No peer may see what a failover could take back. So the primary's instructions wait until all
@@ -47,7 +47,7 @@ class ChainedRun:
         self._waiting: deque[Handled] = deque()
 
     def __repr__(self) -> str:
-        return f"<ChainedRun {self.run!r}, {self.replica!r}>"
+        return f"<ReplicatedRun {self.run!r}, {self.replica!r}>"
 
     def move(self, position: Position, now: float) -> None:
         """Take another position, by a newer map."""

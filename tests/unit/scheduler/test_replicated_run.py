@@ -9,7 +9,7 @@ from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.errors import BadMessage, Moved
 from paramserver.scheduler.commands.events import Event, Tick
 from paramserver.scheduler.commands.instructions import Assign, Instruction
-from paramserver.scheduler.replicated.chained_run import ChainedRun
+from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.wire.messages.scheduler import Microbatches, Work
 from tests.harness.runs import A, B, report, spec
 
@@ -21,19 +21,19 @@ def ignore() -> None:
     """Nothing is sent by itself here."""
 
 
-def primary(successor: PeerId | None = SECOND, *, fills: bool = False) -> ChainedRun:
-    return ChainedRun(SPEC, Position(1, ReplicaRole.PRIMARY, successor, fills), 1000.0, ignore)
+def primary(successor: PeerId | None = SECOND, *, fills: bool = False) -> ReplicatedRun:
+    return ReplicatedRun(SPEC, Position(1, ReplicaRole.PRIMARY, successor, fills), 1000.0, ignore)
 
 
-def backup(standing: ReplicaRole = ReplicaRole.BACKUP) -> ChainedRun:
-    return ChainedRun(SPEC, Position(1, standing), 7.0, ignore)
+def backup(standing: ReplicaRole = ReplicaRole.BACKUP) -> ReplicatedRun:
+    return ReplicatedRun(SPEC, Position(1, standing), 7.0, ignore)
 
 
-def said(member: ChainedRun) -> list[Instruction]:
+def said(member: ReplicatedRun) -> list[Instruction]:
     return [one for handled in member.settled() for one in handled.instructions]
 
 
-def pass_on(sender: ChainedRun, receiver: ChainedRun) -> None:
+def pass_on(sender: ReplicatedRun, receiver: ReplicatedRun) -> None:
     batch = sender.replica.next_batch(0.0)
     assert batch is not None
     receiver.take(batch, sender.image() if batch.after is None else None)
@@ -45,12 +45,12 @@ def work_of(who: PeerId, instructions: list[Instruction]) -> Work | None:
     return found[-1] if found else None
 
 
-def begin(member: ChainedRun, now: float) -> None:
+def begin(member: ReplicatedRun, now: float) -> None:
     """Let two workers join and training begin."""
     events: list[Event] = [
-        report(A, wants=True),
-        report(B, wants=True),
-        report(A, initialized=True, wants=True),
+        report(A, wants_work=True),
+        report(B, wants_work=True),
+        report(A, initialized=True, wants_work=True),
     ]
     for event in events:
         member.handle(event, now)
@@ -75,14 +75,14 @@ def test_the_next_scheduler_assigns_what_was_not_received_to_the_same_worker() -
     mine = work_of(A, said(first))
     assert isinstance(mine, Microbatches)
     (microbatch, start, stop) = mine.microbatches[0]
-    done = report(A, microbatches=[(mine.step, microbatch, stop - start, 1.0, 1)], wants=True)
+    done = report(A, microbatches=[(mine.step, microbatch, stop - start, 1.0, 1)], wants_work=True)
     first.handle(done, 1002.0)
     pass_on(first, second)  # and the first one dies before it answers
 
     second.move(Position(2, ReplicaRole.PRIMARY), 50.0)
     second.handle(done, 50.0)
     assert second.run.workers.active[A].examples == stop - start, "the report counts once"
-    second.handle(report(B, wants=True, number=0), 50.0)
+    second.handle(report(B, wants_work=True, number=0), 50.0)
     theirs = work_of(B, said(second))
     assert isinstance(theirs, Microbatches)
     assert theirs.step == mine.step
