@@ -71,7 +71,7 @@ class ParamserverError(Exception):
     def __str__(self) -> str:
         return self.text
 
-    def again(self) -> Self:
+    def copy(self) -> Self:
         """Return the same error anew. One that was raised keeps all that its callers had at hand."""
         return type(self)(self.text, **self.detail)
 
@@ -126,7 +126,7 @@ class Evicted(TryAgain):
     """The run dropped this incarnation, and refuses it from now on; the worker may join anew."""
 
 
-class Barred(Evicted):
+class Banned(Evicted):
     """The run dropped this worker for a fault of its own, or for its successor: it must stay away."""
 
 
@@ -166,43 +166,43 @@ class Unreachable(RequestFailed):
     """No connection could be made; the request was not sent."""
 
 
-class Refused(ParamserverError):
+class Rejected(ParamserverError):
     """The other side understood the request and refuses it."""
 
 
-class Moved(Refused):
+class Moved(Rejected):
     """The slice is on another peer, or its chain has another chain version; ``detail`` has the newer entry."""
 
 
-class NonFinite(Refused):
+class NonFinite(Rejected):
     """A push holds NaN or infinity, or would lead to them; nothing of it was applied."""
 
 
-class Quarantined(Refused):
+class Quarantined(Rejected):
     """The table takes no more updates, because one failed in an unforeseen way."""
 
 
-class StaleSequence(Refused):
+class StaleSequence(Rejected):
     """A push id is below the window in which repeated pushes are recognized."""
 
 
-class WrongAttempt(Refused):
+class WrongAttempt(Rejected):
     """The frame belongs to another attempt of the run."""
 
 
-class TableExists(Refused):
+class TableExists(Rejected):
     """There is a table of that name already."""
 
 
-class UnknownTable(Refused):
+class UnknownTable(Rejected):
     """The peer has no such table."""
 
 
-class Fenced(Refused):
+class Fenced(Rejected):
     """A leader or primary of an earlier term tried to write."""
 
 
-class Unsupported(Refused):
+class Unsupported(Rejected):
     """The peer does not serve this kind of request."""
 
 
@@ -210,7 +210,7 @@ class StoreError(ParamserverError):
     """The coordination store refused or failed."""
 
 
-class Unreadable(StoreError):
+class InvalidDocument(StoreError):
     """A document of another process is none that this release can read."""
 
 
@@ -253,8 +253,8 @@ class SessionExpired(StoreError):
 
 
 def from_wire(code: str, text: str, detail: dict[str, object]) -> ParamserverError:
-    """Rebuild an error from its code, text and detail; an unknown code becomes `Refused`."""
-    return ParamserverError.kinds.get(code, Refused)(text, **detail)
+    """Rebuild an error from its code, text and detail; an unknown code becomes `Rejected`."""
+    return ParamserverError.kinds.get(code, Rejected)(text, **detail)
 
 
 def error_class(exit_code: int) -> type[ParamserverError]:

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from nodes.recipe.loading import load_recipe
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 from paramserver.cli.commands import PlainCommand, group_app
 from paramserver.cli.config import get, print_values
 from paramserver.cli.options import ConfigFile, Sets, load_peer
@@ -30,7 +30,7 @@ RecipeArgument = Annotated[
 def check(recipe: RecipeArgument = None, config: ConfigFile = None, set_: Sets = None) -> None:
     """Check a configuration; one line for each fault."""
     _load(recipe, config, set_)
-    say("valid")
+    echo("valid")
 
 
 @app.command("show", cls=PlainCommand)

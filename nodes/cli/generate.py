@@ -10,7 +10,7 @@ import typer
 from nodes.cli.model import ModelArgument, load_run
 from nodes.inference.generation import generate as write
 from nodes.reports.evaluation import opened
-from paramserver.base.wording import visible
+from paramserver.base.wording import escape_controls
 
 
 def generate(
@@ -32,6 +32,6 @@ def generate(
         print(prompt, end="")
         at_terminal = sys.stdout is not None and sys.stdout.isatty()
         for character in text:
-            print(visible(character) if at_terminal else character, end="")
+            print(escape_controls(character) if at_terminal else character, end="")
             sys.stdout.flush()
     print()

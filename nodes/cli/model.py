@@ -23,8 +23,8 @@ from nodes.recipe.loading import SUFFIXES, shipped, title_of
 from nodes.reports.evaluation import layout_of, measure_model, opened
 from nodes.reports.metrics_text import as_text
 from paramserver.base.arrays import Floats
-from paramserver.base.files import write_whole
-from paramserver.base.wording import counted, say, visible
+from paramserver.base.files import write_atomic
+from paramserver.base.wording import echo, escape_controls, pluralize
 from paramserver.errors import UserError
 
 LINES = 1000
@@ -105,20 +105,20 @@ def predict(
     trained = _load("predict", model, data)
     x = read_features(data, *layout_of(trained, label, header))
     with opened(device, trained) as (forward, _):
-        say(f"predicting {counted(len(x), 'row')} of {data} with {trained!r}")
+        echo(f"predicting {pluralize(len(x), 'row')} of {data} with {trained!r}")
         found = trained.finish(trained.outputs(x, forward))
     files = list_images(data)
     if output is None:
         at_terminal = sys.stdout is not None and sys.stdout.isatty()
         for text in _lines(trained, found, files):
-            print(visible(text) if at_terminal else text, end="")
+            print(escape_controls(text) if at_terminal else text, end="")
         print(end="", flush=True)
     elif output.suffix.lower() == ".csv":
-        write_whole(output, "".join(_lines(trained, found, files)).encode())
+        write_atomic(output, "".join(_lines(trained, found, files)).encode())
     else:
         file = io.BytesIO()
         np.save(file, found)
-        write_whole(output, file.getvalue())
+        write_atomic(output, file.getvalue())
 
 
 def _load(command: str, model: Path, data: Path | None) -> TrainedModel:

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from nodes.recipe.loading import shipped, text_of
-from paramserver.base.wording import aligned_columns, did_you_mean
+from paramserver.base.wording import did_you_mean, format_columns
 from paramserver.errors import UserError
 
 
@@ -21,7 +21,7 @@ def recipes(
     names = shipped()
     if name is None:
         about = ((one, text_of(one).splitlines()[0].removeprefix("# ")) for one in names)
-        print("\n".join(aligned_columns(list(about))))
+        print("\n".join(format_columns(list(about))))
     elif name in names:
         print(text_of(name), end="")
     else:

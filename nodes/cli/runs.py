@@ -18,7 +18,7 @@ from nodes.driver.folder import LOCK_FILE, RUNS, is_at_work
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import AUTH_FILE, RECIPE_FILE
 from paramserver.base.files import open_file
-from paramserver.base.wording import aligned_columns, counted, say
+from paramserver.base.wording import echo, format_columns, pluralize
 from paramserver.checkpoint.files import CHECKPOINTS_DIR
 from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
 from paramserver.errors import ConfigurationError, UserError
@@ -84,8 +84,8 @@ def runs(
         found += [place for place in Path().glob("*/") if _changed(place / EVENTS_FILE)]
     rows = sorted(map(_row, found))
     if not rows:
-        say(f"there is no run in {folder}: `paramserver train digits` makes a first one")
-    for row, line in zip(rows, aligned_columns([row.cells for row in rows]), strict=True):
+        echo(f"there is no run in {folder}: `paramserver train digits` makes a first one")
+    for row, line in zip(rows, format_columns([row.cells for row in rows]), strict=True):
         print(line)
         if row.command is not None:
             print(f"    go on with: {row.command}")
@@ -111,7 +111,7 @@ def _row(place: Path) -> Row:
     cells = (
         time.strftime("%Y-%m-%d %H:%M", time.localtime(when)),
         outcome.recipe or str(recipe.get(("name",), "")),
-        outcome.status + (f" after {counted(outcome.epochs, 'epoch')}" if outcome.epochs else ""),
+        outcome.status + (f" after {pluralize(outcome.epochs, 'epoch')}" if outcome.epochs else ""),
         outcome.figure(),
         str(place),
     )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from paramserver.base.loop import run_loop
-from paramserver.base.wording import aligned_columns, counted
+from paramserver.base.wording import format_columns, pluralize
 from paramserver.cli.operate import operating, place_of
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.cli.tables import TableDocument, describe
@@ -70,7 +70,7 @@ def _lines(found: dict[str, Any]) -> list[str]:
         (f"  {peer['name']}", peer["address"], _work(peer), _page(peer, apart))
         for peer in sorted(peers, key=lambda peer: str(peer["name"]))
     ]
-    lines = [f"cluster {found['cluster']}: {counted(len(peers), 'peer')}", *aligned_columns(rows)]
+    lines = [f"cluster {found['cluster']}: {pluralize(len(peers), 'peer')}", *format_columns(rows)]
     if state is None:
         driver = next((peer for peer in peers if peer["driver"]), None)
         if driver is not None:
@@ -83,8 +83,8 @@ def _work(peer: dict[str, Any]) -> str:
     """Return what a peer does."""
     work = []
     if "shard" in peer["roles"]:
-        held = [counted(peer["slices"], "slice")] if peer["slices"] else []
-        held += [f"copies of {counted(peer['copies'], 'slice')}"] if peer["copies"] else []
+        held = [pluralize(peer["slices"], "slice")] if peer["slices"] else []
+        held += [f"copies of {pluralize(peer['copies'], 'slice')}"] if peer["copies"] else []
         work.append(f"holds weights ({', '.join(held) or 'none yet'})")
     if "worker" in peer["roles"]:
         work.append(f"computes on {peer['device'] or 'its device'}")

@@ -15,7 +15,7 @@ from nodes.models.file import MODEL_FILE
 from nodes.models.summary import rows_of
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.loading import load_recipe
-from paramserver.base.wording import aligned_columns, hushed
+from paramserver.base.wording import format_columns, suppress_echo
 from paramserver.cli.options import Sets
 
 HEADER = ("layer", "type", "takes", "output", "parameters")
@@ -46,7 +46,7 @@ def summary(
     extras = sum(one.size for one in found.extras if not one.state)
     if extras:
         table.append(("pretraining", "", "", "", f"{extras:,}"))
-    print("\n".join(aligned_columns(table)))
+    print("\n".join(format_columns(table)))
     print(f"{found.size - found.state:,} parameters learn", flush=True)
 
 
@@ -54,7 +54,7 @@ def _find(model: str, sets: list[str] | None) -> Model:
     path = Path(model)
     if path.suffix == Path(MODEL_FILE).suffix or (path / MODEL_FILE).is_file():
         return load(path).model
-    with hushed():
+    with suppress_echo():
         recipe = load_recipe(model, sets=sets or ()).config
         return Pretraining(recipe.model, recipe.pretrain, load_dataset(recipe.data)).model
 

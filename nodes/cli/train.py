@@ -11,7 +11,7 @@ from nodes.data.config import column_of
 from nodes.models.file import BEST_FILE, MODEL_FILE, validation_of
 from nodes.recipe.loading import load_recipe, title_of
 from paramserver.base.loop import run_loop
-from paramserver.base.wording import counted, hushed, say
+from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import at_end
 from paramserver.cli.options import Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
@@ -99,7 +99,7 @@ def train(
     result = Result(run=fresh_run(name), recipe=name)
     signals: list[Signals] = []
     try:
-        with recording(result), hushed(progress is Show.NONE):
+        with recording(result), suppress_echo(progress is Show.NONE):
             flags = {
                 "seed": seed,
                 "consistency": consistency,
@@ -144,7 +144,7 @@ def train(
             elif result.steps or any(one.got for one in signals):
                 _tell(result)
                 if result.status == "failed" and any(one.got for one in signals):
-                    say(str(result.error))  # the signal ends this process first
+                    echo(str(result.error))  # the signal ends this process first
         finally:
             for one in signals:  # even if the result cannot be printed, as after a hang-up
                 one.reraise()
@@ -183,10 +183,10 @@ def _tell(result: Result) -> None:
         if result.objective is not None:
             loss = f", objective {result.objective:.8g}"
         print(
-            f"{result.status} after {counted(result.epochs, 'epoch')}, "
-            f"{counted(result.steps, 'step')}{loss}"
+            f"{result.status} after {pluralize(result.epochs, 'epoch')}, "
+            f"{pluralize(result.steps, 'step')}{loss}"
         )
-        where = f" on {counted(result.peers, 'peer')}" if result.peers else ""
+        where = f" on {pluralize(result.peers, 'peer')}" if result.peers else ""
         device = f" ({result.device})" if result.device is not None else ""
         print(
             f"{result.seconds:.1f} s of training, {result.samples_per_second:,.0f} examples/s"

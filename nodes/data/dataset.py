@@ -15,7 +15,7 @@ from nodes.data.schema import Schema
 from nodes.data.transforms.scaling import Transform
 from nodes.data.types import Features, Labels
 from paramserver.base.arrays import Doubles, Floats
-from paramserver.base.wording import counted
+from paramserver.base.wording import pluralize
 
 PIXEL = 1.0 / 255.0
 
@@ -48,7 +48,7 @@ class Dataset:
         between = ", " if len(self.validation_x) else " and "
         return (
             f"<Dataset {self.name}: {len(self.train_x):,} training{between}{held}, "
-            f"{counted(self.features, 'feature')}, {counted(self.outputs, *what)}>"
+            f"{pluralize(self.features, 'feature')}, {pluralize(self.outputs, *what)}>"
         )
 
     @property

@@ -9,7 +9,7 @@ from pathlib import Path
 from nodes.driver.driver import Driver
 from nodes.driver.plan import Plan, Resume
 from nodes.driver.resume import read
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 from paramserver.checkpoint.files import CHECKPOINTS_DIR, list_checkpoints, load_latest
 from paramserver.errors import BadCheckpoint, SlicesLost
 from paramserver.training.result import Result
@@ -45,7 +45,7 @@ async def drive(
             raise SlicesLost(f"{lost}; {_advice(driver.plan, driver.output)}")
         result.restarts += 1
         place = f"going on from {resume.checkpoint.directory}" if resume else "beginning again"
-        say(f"{lost}; {place} (restart {result.restarts}/{restarts})")
+        echo(f"{lost}; {place} (restart {result.restarts}/{restarts})")
         driver = driver.next_attempt(resume)
 
 
@@ -61,7 +61,7 @@ def newest(plan: Plan, output: Path) -> Resume | None:
     since = plan.resume.attempt if plan.resume is not None else 0
     if list_checkpoints(output / CHECKPOINTS_DIR, since):
         try:
-            return read(load_latest(output, say, since), plan, output)
+            return read(load_latest(output, echo, since), plan, output)
         except BadCheckpoint:
             if plan.resume is None:
                 raise

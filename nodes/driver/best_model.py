@@ -12,8 +12,8 @@ import os
 from pathlib import Path
 
 from nodes.models.file import BEST_FILE, validation_of
-from paramserver.base.files import write_whole
-from paramserver.base.wording import say
+from paramserver.base.files import write_atomic
+from paramserver.base.wording import echo
 from paramserver.checkpoint.files import Checkpoint
 
 BEFORE = f".{BEST_FILE}"
@@ -46,7 +46,7 @@ def link(model: Path, place: Path) -> None:
     """Make ``place`` a second name of a model's file, or else a copy; nothing if there is no file.
 
     Raises:
-        NotReady: as `write_whole`.
+        NotReady: as `write_atomic`.
     """
     with contextlib.suppress(FileNotFoundError):
         try:
@@ -54,7 +54,7 @@ def link(model: Path, place: Path) -> None:
         except FileNotFoundError:
             raise
         except OSError:  # a file system without links
-            write_whole(place, model.read_bytes())
+            write_atomic(place, model.read_bytes())
 
 
 def bring_best(checkpoint: Checkpoint, own: Path, folder: Path) -> None:
@@ -70,7 +70,7 @@ def bring_best(checkpoint: Checkpoint, own: Path, folder: Path) -> None:
         epoch = f"epoch-{there['epoch']}" if there is not None else "unknown"
         aside = folder / f"best-{epoch}.safetensors"
         place.rename(aside)
-        say(f"{place} is of an attempt that was given up: renamed to {aside.name}")
+        echo(f"{place} is of an attempt that was given up: renamed to {aside.name}")
     for model in (own / BEST_FILE, checkpoint.directory / BEST_FILE):
         if wanted is not None and validation_of(model) == wanted:
             link(model, place)

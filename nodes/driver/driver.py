@@ -13,20 +13,20 @@ from nodes.driver.plan import Plan, Resume
 from nodes.driver.saver import RunSaver
 from nodes.driver.solving.run import Solving
 from nodes.reports.run_metrics import add_metrics
-from paramserver.base.clock import AwakeClock
+from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import PROBE_TIMEOUT
-from paramserver.base.waiting import first_error
-from paramserver.base.wording import counted, say
+from paramserver.base.waiting import root_cause
+from paramserver.base.wording import echo, pluralize
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE
 from paramserver.config.untrusted import parse_lenient
 from paramserver.errors import (
+    InvalidDocument,
     ParamserverError,
     RequestFailed,
     SlicesLost,
     StoreError,
     TryAgain,
     UnknownTable,
-    Unreadable,
     UserError,
 )
 from paramserver.peer.peer import Peer
@@ -83,7 +83,7 @@ class Driver:
         self.begun = False
         """True if the scheduler has answered once."""
         self._timeout = spec.timeout
-        self._awake = AwakeClock(time.monotonic(), 2 * spec.timeout)
+        self._awake = PauseAwareClock(time.monotonic(), 2 * spec.timeout)
 
     def __repr__(self) -> str:
         return f"<Driver of {self._spec.name}>"
@@ -170,7 +170,7 @@ class Driver:
                 folder, _ = await saver.checkpoint()
                 result.checkpoint = str(folder) if folder is not None else None
         except BaseExceptionGroup as several:
-            raise first_error(several) from several
+            raise root_cause(several) from several
         finally:
             await self._withdraw()
         return result
@@ -199,7 +199,7 @@ class Driver:
         try:
             config = await coordinator.records.get_config(self._spec.name)
             before = parse_lenient(RunSpec, config)[0] if config is not None else None
-        except Unreadable:
+        except InvalidDocument:
             before = None  # it is written over
         driver = before.driver if before is not None else None
         if driver is not None and driver != (*self._peer.me,):  # an earlier attempt's is no other
@@ -260,13 +260,13 @@ class Driver:
             try:
                 address = self._peer.runs.address(self._spec.name)
                 if self._stop_asked is not None and not stopping:
-                    await self._peer.links.request(
+                    await self._peer.pool.request(
                         address,
                         StopRun(run=self._spec.name, reason=self._stop_asked),
                         timeout=self._timeout,
                     )
                     stopping = True
-                directive = await self._peer.links.request(
+                directive = await self._peer.pool.request(
                     address,
                     AwaitDirective(run=self._spec.name, after=serial),
                     timeout=self._timeout,
@@ -318,7 +318,7 @@ class Driver:
         chains = self._peer.view.map.chains_of_run
         for holder in dict.fromkeys(one for chain in chains for one in chain.members):
             try:
-                found = await self._peer.links.request(
+                found = await self._peer.pool.request(
                     holder.address, Probe(), timeout=PROBE_TIMEOUT
                 )
             except ParamserverError:
@@ -362,7 +362,7 @@ class Driver:
         """Report once if a worker's kind of device computes other bits than the earlier attempt's."""
         here = {worker["kind"] for worker in state["workers"].values() if worker["kind"]}
         if self._kinds and here - self._kinds:
-            say(
+            echo(
                 f"another kind of device: {', '.join(sorted(here - self._kinds))}; the run began on "
                 f"{', '.join(sorted(self._kinds))}: its weights' last bits will differ from those of "
                 "a run that stayed there"
@@ -374,8 +374,8 @@ class Driver:
         there, microbatches = len(state["workers"]), self._spec.table.microbatches
         if state["consistency"] == "bsp" and there > microbatches and not self._told_idle:
             self._told_idle = True
-            has = f"{counted(there, 'worker')}, and {counted(microbatches, 'microbatch')} in each step"
-            say(
+            has = f"{pluralize(there, 'worker')}, and {pluralize(microbatches, 'microbatch')} in each step"
+            echo(
                 f"{has}: the others wait; a new run with `--set train.microbatches={there}` has work for all"
             )
 
@@ -400,7 +400,7 @@ class Driver:
         if run is not None and run.name != self._spec.name:
             if self._waits_for != run.name:
                 self._waits_for = run.name
-                say(f"the cluster trains run {run.name} now: this one begins when that has ended")
+                echo(f"the cluster trains run {run.name} now: this one begins when that has ended")
             return now
         self._out_of_reach |= self.begun
         if self._out_of_reach and not self._said_so and now - began >= SAID_AFTER:

@@ -14,7 +14,7 @@ from nodes.driver.folder import folder_of
 from nodes.driver.local_peers import peer_config
 from nodes.driver.plan import Plan
 from paramserver.base.identity import new_identity
-from paramserver.base.wording import counted, say
+from paramserver.base.wording import echo, pluralize
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady
@@ -71,7 +71,7 @@ def missing(plan: Plan, workers: int, shards: int) -> tuple[str, str]:
     lacks, commands = [], []
     if workers < cluster.min_workers:
         has = f", and has {workers}" if workers else ""
-        lacks.append(f"{counted(cluster.min_workers, 'worker')}{has}")
+        lacks.append(f"{pluralize(cluster.min_workers, 'worker')}{has}")
         commands.append(f"`{shlex.join(['paramserver', 'worker', *options])}`")
     if not shards:
         lacks.append("a shard")
@@ -115,5 +115,5 @@ async def _gather(peer: Peer, plan: Plan) -> None:
             raise NotReady(
                 f"{lacks} after {cluster.recovery_timeout:g} s (cluster.recovery_timeout): {remedy}"
             )
-        say(f"{lacks}: waiting for {left:.0f} s at most; {remedy}")
+        echo(f"{lacks}: waiting for {left:.0f} s at most; {remedy}")
         patience = min(left, SAID_EVERY)

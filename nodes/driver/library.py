@@ -20,7 +20,7 @@ from nodes.recipe.keys import Recipe, TrainConfig
 from nodes.recipe.loading import load_recipe, path_of, title_of
 from nodes.reports.evaluation import Labelled, measure_model
 from nodes.reports.notebook import as_html, said_as_in_notebooks
-from paramserver.base.wording import counted, did_you_mean, hushed
+from paramserver.base.wording import did_you_mean, pluralize, suppress_echo
 from paramserver.config.fields import list_keys, section_at
 from paramserver.config.layers import COMMAND_LINE
 from paramserver.errors import ConfigurationError, NotReady, UserError
@@ -47,7 +47,7 @@ class Trained(Result):
     def __repr__(self) -> str:
         accuracy = f", accuracy {self.accuracy:.4f}" if self.accuracy is not None else ""
         accuracy += f", R2 {self.r2:.4f}" if self.r2 is not None else ""
-        epochs = counted(self.epochs, "epoch")
+        epochs = pluralize(self.epochs, "epoch")
         return f"<Trained {self.run}: {self.status} after {epochs}{accuracy}, {self.output}>"
 
     def _repr_html_(self) -> str:
@@ -111,7 +111,7 @@ def train(
     result = Trained(run=fresh_run(name), recipe=name)
     session = TrainingSession(result, output=path_of(output) if output is not None else None)
     flags = {_key(given): value for given, value in overrides.items()}
-    with said_as_in_notebooks() if progress else hushed():
+    with said_as_in_notebooks() if progress else suppress_echo():
         try:
             with recording(result), session:
                 _prepare(session, recipe, data, model, flags)
@@ -151,7 +151,7 @@ def evaluate(
     """
     trained = model if isinstance(model, TrainedModel) else load(model)
     try:
-        with hushed():
+        with suppress_echo():
             return measure_model(trained, data, label=label, header=header, device=device)
     except KernelError as error:
         raise NotReady(str(error)) from error

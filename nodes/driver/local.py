@@ -11,7 +11,7 @@ from nodes.driver.driver import Driver, StateListener
 from nodes.driver.local_peers import LocalPeers, loopback_of
 from nodes.driver.plan import Plan
 from paramserver.base.identity import new_identity
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 from paramserver.config.sections import ClusterConfig, PeerConfig, StatusConfig
 from paramserver.errors import ParamserverError, TryAgain, error_class
 from paramserver.launch.children import Child
@@ -43,7 +43,7 @@ class ChildMonitor:
             return
         for child in self._children.all:
             for text in child.told():
-                say(f"{child.name}: {text}")
+                echo(f"{child.name}: {text}")
             if child.ended:
                 raise failure_of(child)
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import cycle
 
 from nodes.recipe.keys import Recipe
-from paramserver.base.wording import counted, say
+from paramserver.base.wording import echo, pluralize
 from paramserver.config.address import is_loopback
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import UserError
@@ -50,7 +50,7 @@ def _check_count(cluster: ClusterConfig) -> None:
     most = most_peers(cores, memory)
     if count > most:
         raise UserError(
-            f"{count:,} peers are too many for this machine: with {counted(cores, 'core')} and "
+            f"{count:,} peers are too many for this machine: with {pluralize(cores, 'core')} and "
             f"{memory / 2**30:.0f} GiB of memory it bears {most}: ask for fewer (--workers, --shards, "
             "--peers), or have other machines join a cluster"
         )
@@ -81,7 +81,7 @@ def start_peers(children: Children, recipe: Recipe) -> frozenset[str]:
     """
     cluster, select = recipe.cluster, recipe.device.select
     _check_count(cluster)
-    found = gpus(select, recipe.device.target_cpu, say) if cluster.worker_count > 1 else []
+    found = gpus(select, recipe.device.target_cpu, echo) if cluster.worker_count > 1 else []
     selects = cycle([str(info.index) for info in found] or [select])
     common = [
         f"--set=cluster.name={cluster.name}",

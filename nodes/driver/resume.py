@@ -22,7 +22,7 @@ from nodes.recipe.earlier import by_todays_names
 from nodes.recipe.keys import Recipe
 from nodes.recipe.loading import ALIASES, absolute, refuse_credentials, refuse_idle_momentum
 from paramserver.base.arrays import aligned
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 from paramserver.checkpoint.files import (
     CHECKPOINTS_DIR,
     MANIFEST,
@@ -60,7 +60,7 @@ def latest(folder: Path) -> Checkpoint:
         UserError: there is none yet, as the run is still under way.
     """
     try:
-        return load_latest(folder, say)
+        return load_latest(folder, echo)
     except BadCheckpoint:
         if is_at_work(folder):
             raise UserError(

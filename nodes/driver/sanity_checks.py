@@ -14,7 +14,7 @@ from nodes.models import Model
 from nodes.models.forward import HostForward
 from nodes.pretraining.config import PretrainConfig
 from paramserver.base.arrays import Floats
-from paramserver.base.wording import counted
+from paramserver.base.wording import pluralize
 from paramserver.scheduler.early_stopping import exploded, exploded_before
 from paramserver.wire.messages.run_document import RunDocument
 
@@ -113,7 +113,7 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
         few = np.flatnonzero((rows > 0) & (tested == 0))
         if len(few):
             named = _listed([dataset.schema.labels[code] for code in few])
-            most = counted(int(rows[few].max()), "training row")
+            most = pluralize(int(rows[few].max()), "training row")
             lines.append(
                 f"{name}: no test row is of class {named} ({most}): the test says nothing about it"
                 if len(few) == 1

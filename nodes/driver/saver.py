@@ -18,8 +18,8 @@ from nodes.driver.sanity_checks import LARGEST, try_weights
 from nodes.driver.solving.run import Solving
 from nodes.models.file import BEST_FILE, MODEL_FILE, validation_of, write_model
 from paramserver.base.arrays import Floats
-from paramserver.base.clock import AwakeClock
-from paramserver.base.timing import MIN_PAUSE
+from paramserver.base.clock import PauseAwareClock
+from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.checkpoint.checkpointer import Checkpointer, Snapshot
 from paramserver.checkpoint.files import CHECKPOINTS_DIR, list_checkpoints
 from paramserver.client.capture import CaptureClient
@@ -61,7 +61,7 @@ class RunSaver:
         )
         self._checkpointer = Checkpointer(
             spec,
-            peer.links,
+            peer.pool,
             self._client,
             self._scheduler,
             output / CHECKPOINTS_DIR,
@@ -121,7 +121,7 @@ class RunSaver:
             error=fault,
         )
         try:
-            await self._peer.links.request(self._scheduler(), made, timeout=self._timeout)
+            await self._peer.pool.request(self._scheduler(), made, timeout=self._timeout)
         except ParamserverError as error:
             log.debug("the scheduler was not told of the checkpoint: %s", error)
 
@@ -185,7 +185,7 @@ class RunSaver:
             )
         except NotReady as error:
             log.warning("the best model is not kept: %s", error)
-        await self._peer.links.request(
+        await self._peer.pool.request(
             self._scheduler(), BestModelSaved(self._spec.name, number), timeout=self._timeout
         )
         self._best_kept = number
@@ -198,7 +198,7 @@ class RunSaver:
         Raises:
             TryAgain: they did not come back.
         """
-        awake = AwakeClock(time.monotonic(), 2 * self._timeout)
+        awake = PauseAwareClock(time.monotonic(), 2 * self._timeout)
         began, told = time.monotonic(), False
         while True:
             try:
@@ -210,7 +210,7 @@ class RunSaver:
                 if not told:
                     log.warning("waiting for the run's last weights: %s", error)
                 told = True
-                await asyncio.sleep(MIN_PAUSE)
+                await asyncio.sleep(MIN_RETRY_DELAY)
         try:
             await self._keep_model(snapshot)
             result.model_file = str(self._output / MODEL_FILE)

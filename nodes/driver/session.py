@@ -22,9 +22,9 @@ from nodes.models.warm_start import adopt
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.keys import Recipe
 from nodes.recipe.loading import RECIPE_FILE
-from paramserver.base.files import write_whole
-from paramserver.base.line_writer import said_aside
-from paramserver.base.wording import counted, say
+from paramserver.base.files import write_atomic
+from paramserver.base.line_writer import nonblocking_echo
+from paramserver.base.wording import echo, pluralize
 from paramserver.checkpoint.files import Checkpoint
 from paramserver.cli.signals import Interrupted
 from paramserver.config.documents import to_toml
@@ -70,7 +70,7 @@ def recording(result: Result) -> Iterator[None]:
         try:
             result.write()
         except NotReady as error:
-            say(str(error))
+            echo(str(error))
 
 
 class TrainingSession:
@@ -159,7 +159,7 @@ class TrainingSession:
         except OSError:
             return
         text = to_toml(recipe.model_dump(mode="json", exclude_unset=True))
-        write_whole(path, f"{RECIPE_HEAD}{self.result.run}.\n{text}".encode())
+        write_atomic(path, f"{RECIPE_HEAD}{self.result.run}.\n{text}".encode())
 
     def _end(self, children: Children) -> None:
         children.kill()
@@ -169,7 +169,7 @@ class TrainingSession:
         """Open device, data and checkpoint, and report what they are."""
         result, checkpoint = self.result, self._checkpoint
         info = (
-            choose(recipe.device.select, recipe.device.target_cpu, say)
+            choose(recipe.device.select, recipe.device.target_cpu, echo)
             if self._peers is not None
             else None
         )
@@ -207,22 +207,22 @@ class TrainingSession:
             notes += [f"changed in this attempt: {changed}"] if changed else []
         if info is not None:
             result.device = info.label
-            say(f"device: {info}")
-        say(repr(plan.dataset))
+            echo(f"device: {info}")
+        echo(repr(plan.dataset))
         if plan.dataset.schema.target is not None:
             notes.append("losses are of the standardized target: always answering its mean gives 1")
         for note in notes:
-            say(note)
+            echo(note)
         before, epochs = pretraining.epochs, pretraining.epochs + recipe.train.epochs
-        say(
-            f"run {result.run}: {counted(model.size - model.state, 'parameter')}, "
-            f"{recipe.consistency}, {counted(epochs, 'epoch')}"
+        echo(
+            f"run {result.run}: {pluralize(model.size - model.state, 'parameter')}, "
+            f"{recipe.consistency}, {pluralize(epochs, 'epoch')}"
             + (f", the first {before} of them to pretrain" if before else "")
         )
         if checkpoint is not None:
             done = checkpoint.run["epochs_done"]
             over = ": all are done, give --epochs for more" if done >= epochs else ""
-            say(f"going on from {checkpoint.directory}, after {counted(done, 'epoch')}{over}")
+            echo(f"going on from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")
         return plan
 
     async def run(self, progress: Progress) -> None:
@@ -245,7 +245,7 @@ class TrainingSession:
         self._task = asyncio.current_task()
         page = self._page = RunPage(result)
         history = self._history()
-        with EventLog(self.folder / EVENTS_FILE) as events, progress, said_aside():
+        with EventLog(self.folder / EVENTS_FILE) as events, progress, nonblocking_echo():
             if not self._again:  # else it is the earlier attempt's until this one begins
                 (self.folder / RESULT_FILE).unlink(missing_ok=True)
 
@@ -305,7 +305,7 @@ class TrainingSession:
 
     def stop(self, reason: str) -> None:
         """End the run in good order: the step under way is finished, and the model kept."""
-        say("stopping in good order; once more to stop at once")
+        echo("stopping in good order; once more to stop at once")
         self._asked = True
         if self._driver is not None and self._driver.begun:
             self._driver.stop(reason)

@@ -27,7 +27,7 @@ from nodes.models.forward import ROWS, Forward, HostForward
 from nodes.models.model import Model
 from nodes.recipe.earlier import by_todays_names
 from paramserver.base.arrays import Doubles, Floats
-from paramserver.base.wording import counted, hushed, say
+from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.config.sections import expand_path
 
 Inputs = npt.ArrayLike | Sequence[Sequence[Any]] | ColumnsByName | TableFeatures
@@ -74,8 +74,8 @@ class TrainedModel:
     def __repr__(self) -> str:
         what = ("class", "classes") if self.schema.task == "classification" else ("target",)
         return (
-            f"<TrainedModel {self.path}: {counted(self.schema.features, 'feature')}, "
-            f"{counted(self.schema.outputs, *what)}, {counted(self.model.size, 'parameter')}>"
+            f"<TrainedModel {self.path}: {pluralize(self.schema.features, 'feature')}, "
+            f"{pluralize(self.schema.outputs, *what)}, {pluralize(self.model.size, 'parameter')}>"
         )
 
     def __getstate__(self) -> dict[str, Any]:
@@ -229,7 +229,7 @@ class TrainedModel:
 
     def _by_column(self, columns: ColumnsByName) -> TableFeatures:
         schema = self.schema
-        with hushed():
+        with suppress_echo():
             found = read_feature_table(
                 TableInMemory(columns),
                 schema.columns,
@@ -237,5 +237,5 @@ class TrainedModel:
                 fill=schema.transform.filling().fill is not None,
             )
         if schema.transform.fill is None and (empty := found.empty):
-            say(f"data: the column's mean in training stands for {counted(empty, 'empty cell')}")
+            echo(f"data: the column's mean in training stands for {pluralize(empty, 'empty cell')}")
         return found

@@ -68,7 +68,7 @@ from nodes.models.config import LOSSES_OF_LABELS, ModelConfig
 from nodes.models.layers import Weight
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
-from paramserver.base.files import size_of, write_whole
+from paramserver.base.files import regular_file_size, write_atomic
 from paramserver.config.sections import PositiveInt, Section, field_error
 
 FORMAT = "paramserver-model/6"
@@ -220,7 +220,7 @@ def unpack(path: Path) -> Saved:
         ModelError: it is missing, damaged, or no model of this package; one line that names it.
     """
     try:
-        size_of(path)
+        regular_file_size(path)
         with safe_open(path, "numpy") as file:
             return _unpack(path, file)
     except FileNotFoundError:
@@ -234,7 +234,7 @@ def unpack(path: Path) -> Saved:
 def validation_of(path: Path) -> dict[str, object] | None:
     """Return what validation found of a model; None if its file does not say, or does not exist."""
     try:
-        size_of(path)
+        regular_file_size(path)
         with safe_open(path, "numpy") as file:
             found = json.loads((file.metadata() or {}).get("validation", "null"))
     except (OSError, SafetensorError, ValueError, RecursionError):
@@ -324,6 +324,6 @@ def write_model(
     """Write a model's file, from flat ``weights`` and its recipe as JSON; see `nodes.models.file`.
 
     Raises:
-        NotReady: as `write_whole`.
+        NotReady: as `write_atomic`.
     """
-    write_whole(path, pack(weights, model, schema, recipe, validation))
+    write_atomic(path, pack(weights, model, schema, recipe, validation))

@@ -14,7 +14,7 @@ from nodes.models.file import FACTOR, MEAN
 from nodes.models.layers import Dense, Subset
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
-from paramserver.base.files import size_of
+from paramserver.base.files import regular_file_size
 
 MAX_NAMED = 6
 FARTHEST = 5.0
@@ -32,7 +32,7 @@ def adopt(model: Model, path: Path, weights: Floats, transform: Transform) -> st
         ModelError: the file cannot be read, or has nothing for this model.
     """
     try:
-        size_of(path)
+        regular_file_size(path)
         with safe_open(path, "numpy") as file:
             there = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118
             taken = [one for one in model.layout if there.get(one.name) == list(one.shape)]

@@ -27,7 +27,7 @@ from nodes.data.tables.labels import clean_labels
 from nodes.data.tables.load import counts_rows
 from nodes.data.tables.table import NAMELESS, Column, Numbers, Table, Texts
 from nodes.errors import DataError
-from paramserver.base.wording import counted, hushed, say
+from paramserver.base.wording import echo, pluralize, suppress_echo
 
 MAX_NUMBERED_CLASSES = 20
 """A label with more different numbers is taken for a quantity."""
@@ -55,7 +55,7 @@ def recipe_for(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
         raise DataError(f"{config.path}: a text needs another kind of model: {_with_text(config)}")
     if config.kind in TABLES:
         try:
-            with hushed():  # what is to be said of the file itself is said when it is loaded
+            with suppress_echo():  # what is to be said of the file itself is said when it is loaded
                 table, label = _read(config)
         except DataError as error:
             if config.source is None and config.path and config.path.suffix.lower() == ".txt":
@@ -69,14 +69,14 @@ def recipe_for(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
         data, rows = {"source": "images"}, max(len(list_images(config.path)), 1)
         if "data.image_size" not in given:
             data["image_size"] = IMAGE_SIZE
-            say(
+            echo(
                 f"{config.path}: images are brought to {IMAGE_SIZE} by {IMAGE_SIZE} pixels; "
                 "--set data.image_size=[HEIGHT,WIDTH] changes that"
             )
     else:
         open_task = config.kind == "npz" and not {"data.task", "data.classes"} & set(given)
         data = _choose_task(config) if open_task else {}
-        with hushed():
+        with suppress_echo():
             rows = load_dataset(config.model_copy(update=data)).examples
     batch_size = 16 if rows < 1000 else 32 if rows < 10_000 else 128 if rows < 100_000 else 512
     units = (32, 16) if rows < 10_000 else (128, 64)
@@ -131,7 +131,7 @@ def _choose(
         if chosen["task"] == "regression"
         else "(--set data.task=regression predicts numbers)"
     )
-    say(
+    echo(
         f"{table.path}: {chosen['task']} of {table.call(label)}{last}, which has "
         f"{_different(column)}{'' if isinstance(column, Texts) else f' {other}'}"
     )
@@ -146,7 +146,7 @@ def _choose(
         dates = (
             "" if DATES not in useless.values() else "; make numbers of dates to learn from them"
         )
-        say(
+        echo(
             f"{table.path}: left out {told}{dates}; --set data.columns=NAME,NAME chooses what to learn "
             "from"
         )
@@ -172,7 +172,7 @@ def _refuse_odd_numbers(table: Table, label: str) -> None:
 def _choose_task(config: DataConfig) -> dict[str, object]:
     """Return ``data.task`` for the arrays of an .npz file, and say it if they hold a quantity."""
     assert config.path is not None
-    with hushed():
+    with suppress_echo():
         (_, x), (what, y) = read_pair(config.path, [TRAINING])
     if y.dtype.kind not in "buif":
         return {}
@@ -180,7 +180,7 @@ def _choose_task(config: DataConfig) -> dict[str, object]:
     kinds = x.ndim > 2 and y.dtype.kind != "f"  # images may be of many kinds
     if kinds or not _is_quantity(column):
         return {}
-    say(
+    echo(
         f"{what} has {_different(column)}: regression "
         "(--set data.task=classification predicts classes)"
     )
@@ -197,8 +197,8 @@ def _is_quantity(column: Column) -> bool:
 
 def _different(column: Column) -> str:
     if isinstance(column, Texts):
-        return counted(len(column.texts), "different text")
-    return counted(len(np.unique(column.values[~column.empty])), "different number")
+        return pluralize(len(column.texts), "different text")
+    return pluralize(len(np.unique(column.values[~column.empty])), "different number")
 
 
 def _why_useless(name: str, column: Column) -> str:

@@ -28,7 +28,7 @@ from nodes.models.forward import ROWS, EngineForward, Forward
 from nodes.recipe.loading import path_of
 from paramserver.base.arrays import Doubles
 from paramserver.base.files import open_file
-from paramserver.base.wording import counted, say
+from paramserver.base.wording import echo, pluralize
 from paramserver.config.documents import MAX_DOCUMENT_BYTES
 from paramserver.config.error_messages import format_first_error
 from paramserver.training.events.progress_lines import RowsDone
@@ -68,7 +68,7 @@ def measure_model(
         own = _own_data(trained, data_root)
         answers, what = own.test_answers, f"the test rows of {own.name}"
     with opened(device, trained) as (forward, name):
-        say(f"evaluating {trained!r} on {counted(len(answers), 'row')}: {what}")
+        echo(f"evaluating {trained!r} on {pluralize(len(answers), 'row')}: {what}")
         if rows is not None:
             parts = trained.parts(rows.x, forward)
         else:
@@ -81,7 +81,7 @@ def measure_model(
             some = answers[start : start + len(outputs)]
             tallies.append(count(schema, outputs, some, len(answers)))
             if line := rows_done.news(start + len(some), time.monotonic()):
-                say(line)
+                echo(line)
     tally = merge(tallies)
     return {
         "model": str(trained.path),
@@ -121,7 +121,7 @@ def _rows(data: Labelled, schema: Schema, config: DataConfig) -> Rows:
 def opened(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
     """Yield the forward pass on a device (None for the host's numpy) and the device's name."""
     info = choose(select)
-    say(f"device: {info}")
+    echo(f"device: {info}")
     if info.type == "numpy":
         yield None, info.name
         return

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from html import escape
 
 from nodes.reports.metrics_text import summary
-from paramserver.base.wording import counted, said_through
+from paramserver.base.wording import pluralize, redirect_echo
 from paramserver.training.events.progress import number
 from paramserver.training.result import Result
 
@@ -23,7 +23,7 @@ def said_as_in_notebooks() -> contextlib.AbstractContextManager[None]:
 
     A notebook shows stderr in red, as if each line were an error.
     """
-    return said_through(print) if "ipykernel" in sys.modules else contextlib.nullcontext()
+    return redirect_echo(print) if "ipykernel" in sys.modules else contextlib.nullcontext()
 
 
 def as_html(result: Result) -> str:
@@ -40,7 +40,7 @@ def _figures(result: Result) -> Iterator[tuple[str, str]]:
     yield "run", result.run
     why = result.error or result.stopped_because
     yield "status", f"{result.status}: {why}" if why else result.status
-    yield "trained", f"{counted(result.epochs, 'epoch')} in {result.seconds:,.1f} s"
+    yield "trained", f"{pluralize(result.epochs, 'epoch')} in {result.seconds:,.1f} s"
     for name, value in (
         ("training loss", result.loss),
         ("test loss", result.test_loss),

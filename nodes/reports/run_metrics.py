@@ -41,7 +41,7 @@ async def _counted(start: int, spec: RunSpec, peer: Peer) -> bytes:
     found = b""
     while True:
         ask = FetchEvalStats(run=spec.name, start=start, offset=len(found))
-        answer = await peer.links.request(peer.runs.address(spec.name), ask, timeout=spec.timeout)
+        answer = await peer.pool.request(peer.runs.address(spec.name), ask, timeout=spec.timeout)
         if not answer.size:
             raise DataError(f"nothing was counted from test example {start:,} on")
         found += answer.chunk

@@ -17,13 +17,13 @@ from nodes.recipe.keys import Recipe
 from nodes.worker.compute import ModelCompute
 from nodes.worker.step import Clip, Local
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LOOK_AGAIN
-from paramserver.base.waiting import Changed, end
-from paramserver.base.wording import hushed
+from paramserver.base.timing import POLL_INTERVAL
+from paramserver.base.waiting import Notifier, cancel_and_wait
+from paramserver.base.wording import suppress_echo
 from paramserver.client.table import TableClient
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import (
-    Barred,
+    Banned,
     ConfigurationError,
     Evicted,
     NotReady,
@@ -79,7 +79,7 @@ class WorkerRole:
         self._engine: Engine | None = None
         self._worker: RunWorker | None = None
         self._useful = False
-        self._idle = Changed()
+        self._idle = Notifier()
         self._leaving = False
 
     def __repr__(self) -> str:
@@ -106,7 +106,7 @@ class WorkerRole:
         until = loop.time() + seconds
         if self._worker is not None:
             self._worker.leave()
-        while not await self._idle.until(lambda: self._worker is None, LOOK_AGAIN):
+        while not await self._idle.until(lambda: self._worker is None, POLL_INTERVAL):
             unheard = self._worker.unheard if self._worker is not None else False
             if unheard or loop.time() > until:
                 why = (
@@ -134,7 +134,7 @@ class WorkerRole:
                 if spec is not None:
                     try:
                         await self._work(peer, spec)
-                    except Barred as error:
+                    except Banned as error:
                         if "shard" not in peer.roles:
                             raise
                         log.error("computing no more for this run, still serving slices: %s", error)
@@ -170,7 +170,7 @@ class WorkerRole:
             try:
                 await self._work_as(me, peer, spec, compute, fingerprint)
                 return
-            except Barred:
+            except Banned:
                 raise
             except TryAgain as error:
                 futile = 0 if self._useful else min(futile + 1, MAX_FUTILE)
@@ -192,9 +192,9 @@ class WorkerRole:
             me,
             self.device,
             self._engine.info.kind if self._engine is not None else "",
-            peer.links,
+            peer.pool,
             TableClient(
-                peer.links,
+                peer.pool,
                 peer.maps,
                 spec.table_name,
                 spec.attempt,
@@ -218,7 +218,7 @@ class WorkerRole:
                 log.debug("run %s was withdrawn", spec.name)
         finally:
             for task in (working, withdrawn):
-                await end(task)
+                await cancel_and_wait(task)
             self._worker, self._useful = None, worker.useful
             self._idle.notify()
 
@@ -236,7 +236,7 @@ class WorkerRole:
         )
         for _ in range(ATTEMPTS):
             try:
-                await peer.links.request(
+                await peer.pool.request(
                     peer.runs.address(spec.name),
                     report,
                     timeout=spec.timeout,
@@ -257,7 +257,7 @@ class WorkerRole:
         data = recipe.data
         if self._data_root is not None:
             data = data.model_copy(update={"root": self._data_root})
-        with hushed():  # the driver says the same to the person who began the run
+        with suppress_echo():  # the driver says the same to the person who began the run
             dataset = load_dataset(data)
         fingerprint = dataset.fingerprint()
         if spec.data_fingerprint not in ("", fingerprint):

@@ -21,7 +21,7 @@ def aligned(count: int) -> Floats:
     return raw[skip : skip + count * 4].view(np.float32)
 
 
-def unboxed(value: Any) -> Any:
+def to_scalar(value: Any) -> Any:
     """Return Python's number for a scalar or an array without dimensions; others stay as they are.
 
     numpy, PyTorch and JAX have such scalars.

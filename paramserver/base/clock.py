@@ -8,7 +8,7 @@ Clock = Callable[[], float]
 """Returns the time in seconds: of a monotonic clock, unless a docstring names another."""
 
 
-class AwakeClock:
+class PauseAwareClock:
     """Counts the time in which this process ran.
 
     A process that is frozen, suspended or starved hears no other. So that time says nothing about
@@ -25,7 +25,7 @@ class AwakeClock:
         self.stalled = 0.0
 
     def __repr__(self) -> str:
-        return f"<AwakeClock, {self.stalled:.1f} s stalled>"
+        return f"<PauseAwareClock, {self.stalled:.1f} s stalled>"
 
     def read(self, now: float) -> float:
         """Return ``now`` less all stalls until then."""

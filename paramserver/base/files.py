@@ -19,7 +19,7 @@ _KINDS = {
 }
 
 
-def size_of(path: Path) -> int:
+def regular_file_size(path: Path) -> int:
     """Return the bytes of a regular file.
 
     Raises:
@@ -39,10 +39,10 @@ def open_file(path: Path) -> BufferedReader | BytesIO:
     """Open a regular file to read its bytes.
 
     Raises:
-        OSError: as `size_of`, or it is one of the system's own: those in /proc say that they have no
+        OSError: as `regular_file_size`, or it is one of the system's own: those in /proc say that they have no
             bytes, and may never end.
     """
-    if size_of(path):
+    if regular_file_size(path):
         return path.open("rb")
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
@@ -53,7 +53,7 @@ def open_file(path: Path) -> BufferedReader | BytesIO:
     return BytesIO()
 
 
-def write_whole(path: Path, data: bytes) -> None:
+def write_atomic(path: Path, data: bytes) -> None:
     """Write ``data`` to the file ``path``, which is afterwards whole or unchanged.
 
     Raises:

@@ -38,7 +38,7 @@ async def connect_to(host: str, port: int, *, timeout: float) -> socket.socket:
     errors: list[OSError] = []
     trials: set[asyncio.Task[socket.socket]] = set()
     async with asyncio.timeout(timeout):
-        left = [*await addresses_of(host, port)]
+        left = [*await resolve_host(host, port)]
         try:
             while left or trials:
                 if left:
@@ -79,7 +79,7 @@ async def _end(trials: set[asyncio.Task[socket.socket]]) -> None:
             connection.close()
 
 
-async def addresses_of(host: str, port: int = 0) -> Sequence[Address]:
+async def resolve_host(host: str, port: int = 0) -> Sequence[Address]:
     """Return a host's addresses, the preferred one first.
 
     A look-up cannot be cancelled, and takes long if no name server answers. An event loop has few

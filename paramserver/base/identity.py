@@ -35,7 +35,7 @@ def new_identity(name: str | None, role: str = "client") -> PeerId:
     return PeerId(name, time.time_ns())
 
 
-def lasting_name(name: str) -> str:
+def stable_name(name: str) -> str:
     """Return what a peer's name has in common with the one that it gets when it is started again."""
     return re.sub(r"-[0-9a-f]{6}$", "", name)
 

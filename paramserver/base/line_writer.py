@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
 
-from paramserver.base.wording import said_through, say
+from paramserver.base.wording import echo, redirect_echo
 
 MAX_LINES = 1000
 """Lines that wait at most; later ones are dropped."""
@@ -48,11 +48,11 @@ class LineWriter:
 
 
 @contextlib.contextmanager
-def said_aside() -> Iterator[None]:
-    """Write the lines of `say` in a thread while the context is open: no stream holds its work up."""
-    writer = LineWriter(say)
+def nonblocking_echo() -> Iterator[None]:
+    """Write the lines of `echo` in a thread while the context is open: no stream holds its work up."""
+    writer = LineWriter(echo)
     try:
-        with said_through(writer):
+        with redirect_echo(writer):
             yield
     finally:
         writer.close()

@@ -24,77 +24,77 @@ from __future__ import annotations
 
 MIN_TIMEOUT = 0.001
 """The least D in seconds: the shares of a shorter one would keep a peer busy looking at the clock."""
-BEATS_PER_TIMEOUT = 8
+HEARTBEATS_PER_TIMEOUT = 8
 """Heartbeats that a worker sends within D."""
-SILENT_SHARE = 0.8
+HEARTBEAT_TIMEOUT_FRACTION = 0.8
 """The share of D after which a silent worker is dropped."""
-CHECKS_PER_TIMEOUT = 40
+LIVENESS_CHECKS_PER_TIMEOUT = 40
 """Looks for silent workers within D."""
-STALL_CHECKS = 2
+MAX_MISSED_CHECKS = 2
 """Such looks that may be due until the scheduler itself counts as stalled: then it heard no worker."""
-WAIT_SHARE = 0.25
+LONG_POLL_FRACTION = 0.25
 """The share of D that a request may wait for its condition until the answer is "ask again"."""
-EVICTION_SHARE = 0.5
+EVICTION_TIMEOUT_FRACTION = 0.5
 """The share of D in which a shard must confirm an eviction."""
-LATE_TIMES = 3.0
+STRAGGLER_FACTOR = 3.0
 """The times as long as the slowest worker's last work that a worker may take before it is late, if that
 is more than D."""
 
 # Connections
 
-LINK_SHARE = 0.5
+IDLE_TIMEOUT_FRACTION = 0.5
 """The share of D after which a silent connection is given up if an answer is due: its patience."""
 MIN_IDLE_TIMEOUT = 1.0
 """The least seconds of a connection's patience, in clusters with a short timeout."""
 
 # The end of a worker's connection
 
-GRACE_BEATS = 1.5
+DISCONNECT_GRACE_HEARTBEATS = 1.5
 """Beats until a worker whose connection ended is dropped, unless it is heard of."""
-MIN_GRACE = 1.0
+MIN_DISCONNECT_GRACE = 1.0
 """The least seconds until it is dropped, in clusters with a short timeout."""
 
 # The session with the coordinator
 
 SESSION_TIMEOUT = 4.0
 """T in seconds, if D is long enough."""
-SESSION_SHARE = 0.4
+SESSION_TIMEOUT_FRACTION = 0.4
 """The most that T is of D by default."""
-LEASE_SHARE, ENSEMBLE_LEASE_SHARE = 2 / 3, 1 / 2
+LEASE_FRACTION, ENSEMBLE_LEASE_FRACTION = 2 / 3, 1 / 2
 """The share of T for which an answer proves the session. A server of an ensemble may learn of a sign of
 life half a tick late, T/4 at most, so the lease is shorter there."""
-RENEWAL_SHARE, ENSEMBLE_RENEWAL_SHARE = 1 / 3, 1 / 6
+KEEPALIVE_FRACTION, ENSEMBLE_KEEPALIVE_FRACTION = 1 / 3, 1 / 6
 """The share of T between two signs of life."""
-ANSWER_SHARE = 2 / 3
+STORE_REPLY_TIMEOUT_FRACTION = 2 / 3
 """The share of T in which the host of the coordination store must answer."""
-ATTACH_SHARE = 1 / 3
+STORE_CONNECT_TIMEOUT_FRACTION = 1 / 3
 """The share of T that one attempt to reach the host may take: it may be frozen, and another well."""
-MIN_ATTACH = 1.0
+MIN_STORE_CONNECT_TIMEOUT = 1.0
 """The least seconds of such an attempt, unless the session would end soon."""
-HURRY_SHARE = 1 / 6
+RECONNECT_BACKOFF_FRACTION = 1 / 6
 """The longest pause between two attempts, as a share of T, while the host still knows the session."""
-OPERATION_TIMEOUTS = 2.0
+STORE_RETRY_SESSIONS = 2.0
 """The session timeouts for which an operation survives interruptions of the store."""
-PREDECESSOR_TIMEOUTS = 2.0
+PREDECESSOR_WAIT_SESSIONS = 2.0
 """The session timeouts for which a peer waits until an earlier incarnation of its name is gone."""
-PREDECESSOR_SHARE = 0.25
+PREDECESSOR_POLL_FRACTION = 0.25
 """The share of T after which it looks again whether that incarnation is gone."""
-RETURN_GRACE = 3.0
+REJOIN_GRACE = 3.0
 """Seconds beyond T in which peers come back after an ensemble's absence."""
 
 # Failure detection
 
-REFUSED_FOR, LEADER_REFUSED_FOR = 0.5, 0.1
+SUSPECT_AFTER_REFUSED, SUSPECT_LEADER_AFTER_REFUSED = 0.5, 0.1
 """Seconds for which a peer's address must refuse connections before the peer is suspected. It is less
 for a leader: the map is not mended without one, and a leader that lives stands again at once."""
-PROBE_EVERY, PROBES_MISSED = 0.5, 4
+PROBE_INTERVAL, MAX_MISSED_PROBES = 0.5, 4
 """Seconds between two probes of a member by the leader, and for the answer; and the probes in a row
 without one after which others take over its slices."""
-UNREACHED_FOR = 2.0
+REPORT_UNREACHABLE_AFTER = 2.0
 """Seconds for which a member fails to reach the next one of its chains until that is passed over."""
-REFUSED_SHARE = 0.25
-"""The longest pause between two attempts at such an address, as a share of `REFUSED_FOR`."""
-COMES_BACK = 0.25
+REFUSED_BACKOFF_FRACTION = 0.25
+"""The longest pause between two attempts at such an address, as a share of `SUSPECT_AFTER_REFUSED`."""
+REREGISTER_TIMEOUT = 0.25
 """Seconds in which a removed peer that is alive has registered again."""
 PROBE_TIMEOUT = 2.0
 """Seconds that a scheduler has to tell the leader whether its run has ended, and a peer to answer a
@@ -102,27 +102,27 @@ peer that joins."""
 
 # The end of a peer
 
-LEAVES_WITHIN = 3.0
+LEAVE_TIMEOUT = 3.0
 """Seconds that a peer that was told to leave waits for another that does not answer."""
 
 # Looking again though nothing was reported
 
-LOOK_AGAIN = 1.0
+POLL_INTERVAL = 1.0
 """Seconds until the leader and the failure detector look again though nothing has changed."""
-VIEW_LOOK_AGAIN = 5.0
+STORE_POLL_INTERVAL = 5.0
 """Seconds until a view of the coordination store is read again though no watch fired."""
-MAP_ANSWER_WITHIN = 1.0
+MAP_REPLY_TIMEOUT = 1.0
 """Seconds that the answer to "any newer map?" may take beyond the wait that was asked for."""
-ASK_NEXT_AFTER = 0.25
+HEDGE_DELAY = 0.25
 """Seconds of silence after which a question that any peer can answer goes to the next peer too."""
-MAP_LAG = 0.5
+MAX_MAP_LAG = 0.5
 """Seconds that a peer's map may lag behind the leader's, before a table is said not to exist."""
 
 # Pauses between attempts: they double from the shortest to the longest
 
-MIN_PAUSE, MAX_PAUSE = 0.05, 1.0
+MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.05, 1.0
 """Between two attempts at one request to a peer."""
-MIN_BACKOFF, MAX_BACKOFF = 0.05, 2.0
+MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.05, 2.0
 """Between two attempts to reach the coordinator; each pause is drawn at random up to these."""
-STORE_PAUSE = 0.1
+STORE_RETRY_DELAY = 0.1
 """After a read of the coordination store that failed though the session is connected."""

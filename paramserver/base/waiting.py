@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, TypeVar
 
-from paramserver.errors import NotReady, ParamserverError, Refused, UserError
+from paramserver.errors import NotReady, ParamserverError, Rejected, UserError
 
 T = TypeVar("T")
 
 
-class Changed:
+class Notifier:
     """Tells that something has changed: waiters look again, subscribers are called at once."""
 
     def __init__(self) -> None:
@@ -19,7 +19,7 @@ class Changed:
         self._subscribers: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
-        return f"<Changed, {len(self._waiters)} waiters, {len(self._subscribers)} subscribers>"
+        return f"<Notifier, {len(self._waiters)} waiters, {len(self._subscribers)} subscribers>"
 
     def notify(self) -> None:
         """Let every waiter look again, the first to wait first, and call every subscriber."""
@@ -64,7 +64,7 @@ def _wake(waiter: asyncio.Future[None]) -> None:
         waiter.set_result(None)
 
 
-async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run coroutines at once and return their results in order.
 
     The first to fail cancels the others, and its error is raised as it is. (Not by a TaskGroup: in
@@ -92,7 +92,7 @@ def _went_well(task: asyncio.Task[Any]) -> bool:
     return task.done() and not task.cancelled() and task.exception() is None
 
 
-async def first_answer(asks: Iterable[Coroutine[Any, Any, T]], patience: float) -> T:
+async def hedged_request(asks: Iterable[Coroutine[Any, Any, T]], patience: float) -> T:
     """Ask one after another, and return the first answer, or raise it if it is a refusal.
 
     The next one is asked once an earlier one has failed in any way or is not ready, or has been silent
@@ -119,7 +119,7 @@ async def first_answer(asks: Iterable[Coroutine[Any, Any, T]], patience: float) 
             ended = {task: task.exception() for task in done}
             for task, error in ended.items():
                 if not isinstance(error, ParamserverError) or isinstance(
-                    error, Refused | UserError
+                    error, Rejected | UserError
                 ):
                     return task.result()
                 errors.append(error)
@@ -129,7 +129,7 @@ async def first_answer(asks: Iterable[Coroutine[Any, Any, T]], patience: float) 
         await asyncio.gather(*asking, return_exceptions=True)
 
 
-async def end(task: asyncio.Task[object]) -> None:
+async def cancel_and_wait(task: asyncio.Task[object]) -> None:
     """Cancel a task until it has ended.
 
     Once may not do: an `asyncio.TaskGroup` that is ending by an error swallows a cancellation, and a
@@ -146,7 +146,7 @@ async def end(task: asyncio.Task[object]) -> None:
         raise cancelled
 
 
-def first_error(several: BaseExceptionGroup[BaseException]) -> BaseException:
+def root_cause(several: BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the error of a group that says most: one of ours if there is one."""
     return _most_telling(list(_flatten(several)))
 

@@ -13,12 +13,12 @@ CONTROLS = {
 }
 
 
-def counted(number: int, noun: str, plural: str | None = None) -> str:
+def pluralize(number: int, noun: str, plural: str | None = None) -> str:
     """Return a number with its noun: 1 worker, 2 workers, 1,200 rows; ``plural`` if not by -s."""
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
-def visible(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Return a text with its control characters as escapes, such as \\x1b: they could drive a terminal.
 
     Ends of lines and tabs stay.
@@ -26,12 +26,12 @@ def visible(text: str) -> str:
     return text.translate(CONTROLS)
 
 
-def aligned_columns(rows: Sequence[Sequence[str]], align: str = "") -> list[str]:
-    """Return rows of cells as lines whose columns are as wide as their widest cell; see `visible`.
+def format_columns(rows: Sequence[Sequence[str]], align: str = "") -> list[str]:
+    """Return rows of cells as lines whose columns are as wide as their widest cell; see `escape_controls`.
 
     ``align`` has "<" or ">" for each column. Unless given, all are aligned to the left.
     """
-    rows = [[visible(cell) for cell in row] for row in rows]
+    rows = [[escape_controls(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     sides = align or "<" * len(widths)
     return [
@@ -52,12 +52,12 @@ def did_you_mean(word: str, known: Iterable[str] | Mapping[str, str]) -> str:
     return f" (did you mean {shown[close[0]]}?)" if close else ""
 
 
-def say(text: str) -> None:
-    """Print a line for a person, to stderr, as stdout is for results; see `said_through` and `visible`.
+def echo(text: str) -> None:
+    """Print a line for a person, to stderr, as stdout is for results; see `redirect_echo` and `escape_controls`.
 
     An error of the stream, such as a reader that has ended, is ignored.
     """
-    sink, text = _sink.get(), visible(text)
+    sink, text = _sink.get(), escape_controls(text)
     with contextlib.suppress(OSError, ValueError):
         if sink is not None:
             sink(text)
@@ -69,8 +69,8 @@ _sink: ContextVar[Callable[[str], None] | None] = ContextVar("sink", default=Non
 
 
 @contextlib.contextmanager
-def said_through(sink: Callable[[str], None]) -> Iterator[None]:
-    """Pass the lines of `say` in this task or thread to ``sink`` while the context is open."""
+def redirect_echo(sink: Callable[[str], None]) -> Iterator[None]:
+    """Pass the lines of `echo` in this task or thread to ``sink`` while the context is open."""
     token = _sink.set(sink)
     try:
         yield
@@ -79,7 +79,7 @@ def said_through(sink: Callable[[str], None]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def hushed(quiet: bool = True) -> Iterator[None]:
-    """Drop all lines of `say` while the context is open, if ``quiet``."""
-    with said_through(lambda text: None) if quiet else contextlib.nullcontext():
+def suppress_echo(quiet: bool = True) -> Iterator[None]:
+    """Drop all lines of `echo` while the context is open, if ``quiet``."""
+    with redirect_echo(lambda text: None) if quiet else contextlib.nullcontext():
         yield

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paramserver.base.arrays import Floats
-from paramserver.base.waiting import all_of
+from paramserver.base.waiting import gather_or_cancel
 from paramserver.checkpoint.files import Checkpoint, write
 from paramserver.client.capture import CaptureClient, TableState
 from paramserver.errors import (
@@ -17,7 +17,7 @@ from paramserver.errors import (
     NotReady,
     ParamserverError,
     Quarantined,
-    Refused,
+    Rejected,
     RequestFailed,
     TryAgain,
     UnknownTable,
@@ -61,7 +61,7 @@ class Checkpointer:
     def __init__(
         self,
         spec: RunSpec,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         client: CaptureClient,
         run_address: Callable[[], str],
         parent: Path,
@@ -70,7 +70,7 @@ class Checkpointer:
         keep: int,
     ) -> None:
         self._spec = spec
-        self._links = links
+        self._pool = pool
         self._client = client
         self._run_address = run_address
         self._parent = parent
@@ -118,7 +118,7 @@ class Checkpointer:
                 continue  # if training has ended, the next answer brings its last state
             except (NonFinite, Quarantined, UnknownTable):
                 raise  # there will be no later step
-            except Refused as error:
+            except Rejected as error:
                 log.debug("the snapshot at step %s was missed: %s", reply.step, error)
                 self._ahead = min(self._ahead * 2, FURTHEST)
                 continue
@@ -146,7 +146,7 @@ class Checkpointer:
 
         try:
             async with asyncio.timeout(None) as limit:
-                found, table = await all_of(
+                found, table = await gather_or_cancel(
                     [state(), self._client.capture(step, timeout=self._spec.recovery_timeout)]
                 )
         except TimeoutError:
@@ -190,7 +190,7 @@ class Checkpointer:
         """Restore a checkpoint's weights and state on the cluster, and let the run go on from it."""
         await self._client.restore(table, timeout=self._spec.recovery_timeout)
         go_on = ResumeRun(run=self._spec.name, state=dict(checkpoint.run), updates=table.updates)
-        await self._links.request(self._run_address(), go_on, timeout=self._spec.timeout)
+        await self._pool.request(self._run_address(), go_on, timeout=self._spec.timeout)
 
     async def warm_start(self, weights: Floats) -> None:
         """Begin a run with weights that the driver brings, in place of random ones."""
@@ -201,7 +201,7 @@ class Checkpointer:
         await self._client.restore(table, timeout=self._spec.recovery_timeout)
         fresh = take(Run(self._spec, 0.0), 0.0)
         go_on = ResumeRun(run=self._spec.name, state=fresh, updates=0)
-        await self._links.request(self._run_address(), go_on, timeout=self._spec.timeout)
+        await self._pool.request(self._run_address(), go_on, timeout=self._spec.timeout)
 
     def _write(self, snapshot: Snapshot) -> Path:
         return write(
@@ -229,7 +229,7 @@ class Checkpointer:
         while True:
             left = until - loop.time()
             try:
-                return await self._links.request(self._run_address(), message, timeout=left)
+                return await self._pool.request(self._run_address(), message, timeout=left)
             except (RequestFailed, NotReady, Unsupported):
                 if until - loop.time() < 2 * PAUSE:
                     raise

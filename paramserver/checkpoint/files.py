@@ -33,7 +33,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save_file
 
 from paramserver.base.arrays import Floats
-from paramserver.base.files import open_file, size_of
+from paramserver.base.files import open_file, regular_file_size
 from paramserver.checkpoint.earlier import FORMAT_1, from_format_1
 from paramserver.client.capture import TableState
 from paramserver.errors import BadCheckpoint, NotReady
@@ -150,7 +150,7 @@ def write(
             "run": dict(run),
             "versions": table.versions.tolist(),
             "files": {
-                name: {"bytes": size_of(part / name), "xxh3": _digest(part / name)}
+                name: {"bytes": regular_file_size(part / name), "xxh3": _digest(part / name)}
                 for name in (STATE_FILE, MODEL_FILE)
             },
         }
@@ -204,7 +204,7 @@ def load(folder: Path) -> Checkpoint:
     manifest = _manifest(folder)
     for name, described in manifest.files.items():
         try:
-            there = size_of(folder / name)
+            there = regular_file_size(folder / name)
             digest = _digest(folder / name) if there == described.bytes else "not read"
         except OSError as error:
             raise BadCheckpoint(

@@ -9,7 +9,7 @@ import typer
 
 from paramserver.base.identity import new_identity
 from paramserver.base.loop import run_loop
-from paramserver.base.wording import aligned_columns, say
+from paramserver.base.wording import echo, format_columns
 from paramserver.cli.operate import place_of
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.config.loading import LoadedConfig, list_values
@@ -18,7 +18,7 @@ from paramserver.errors import UserError
 
 def print_values(loaded: LoadedConfig[Any]) -> None:
     """Print a configuration as aligned lines: key, value, source."""
-    print("\n".join(aligned_columns(list_values(loaded))))
+    print("\n".join(format_columns(list_values(loaded))))
 
 
 def get(
@@ -56,7 +56,7 @@ def get(
     if run is None:
         print("".join(f"{name}\n" for name in names), end="")
         if not names:
-            say(f"cluster {cluster.name} has no run")
+            echo(f"cluster {cluster.name} has no run")
     elif found is not None:
         print(json.dumps(found, indent=2))
     else:

@@ -15,7 +15,7 @@ from typing import Any
 import typer
 
 from paramserver.base.line_writer import LineWriter
-from paramserver.base.wording import did_you_mean, say, visible
+from paramserver.base.wording import did_you_mean, echo, escape_controls
 from paramserver.cli.signals import Interrupted, end_by
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver_kernels.errors import KernelError
@@ -140,7 +140,7 @@ def _fail(program: str, text: str, code: int) -> None:
         if isinstance(handler, _LogWriter):
             handler.close()  # what was logged comes before the last lines
     for line in text.splitlines():
-        say(f"{program}: {line}")
+        echo(f"{program}: {line}")
     raise SystemExit(code)
 
 
@@ -167,7 +167,7 @@ class _LogWriter(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            self._writer(visible(self.format(record)))
+            self._writer(escape_controls(self.format(record)))
         except Exception:
             self.handleError(record)
 

@@ -8,8 +8,8 @@ from functools import partial
 
 from paramserver.base.identity import PeerId
 from paramserver.base.loop import run_loop
-from paramserver.base.waiting import first_error
-from paramserver.base.wording import say
+from paramserver.base.waiting import root_cause
+from paramserver.base.wording import echo
 from paramserver.cli.options import elsewhere, listening
 from paramserver.cli.signals import Signals
 from paramserver.config.address import is_loopback, parse_address
@@ -79,24 +79,24 @@ async def live(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
 
     def ready() -> None:
         roles = ", ".join(peer.roles) or "none"
-        say(
+        echo(
             f"peer {peer.me.name} of cluster {peer.config.cluster.name} serves at {peer.address} "
             f"(roles: {roles}), status page http://{peer.status_address}/"
         )
         if embedded:
-            say(
+            echo(
                 f"others join with --join {peer.address}; this peer hosts the coordinator: "
                 "if it ends for good, the cluster ends"
             )
         if peer.config.cluster.insecure and not is_loopback(peer.config.cluster.host):
-            say(
+            echo(
                 "warning: --insecure: any process that reaches this port can read and change the "
                 "weights"
             )
         zookeeper = peer.config.cluster.zookeeper.address
         afar = zookeeper and not all(is_loopback(one) for one, _ in parse_address(zookeeper).hosts)
         if afar and is_local(peer.address):
-            say(
+            echo(
                 f"warning: peers on other machines cannot reach {peer.address}: give "
                 "--listen 0.0.0.0:PORT, and cluster.advertise if the machine has another name there"
             )
@@ -126,5 +126,5 @@ async def live(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
                 if watching is not None:
                     watching.cancel()
     except BaseExceptionGroup as several:
-        raise first_error(several) from several
+        raise root_cause(several) from several
     return signals

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import typer
 
 from paramserver.base.loop import run_loop
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 from paramserver.cli.options import (
     ConfigFile,
     Join,
@@ -25,7 +25,7 @@ from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import (
     NotReady,
-    Refused,
+    Rejected,
     RequestFailed,
     Unsupported,
     UserError,
@@ -48,7 +48,7 @@ def checkpoint(
 
     async def ask() -> str:
         async with operator(local, join, zookeeper, secret_file, config, set_) as run:
-            say(f"run {run.run}")
+            echo(f"run {run.run}")
             return await run.checkpoint()
 
     print(run_loop(ask()))
@@ -81,7 +81,7 @@ def set_value(
     async def change() -> None:
         async with operator(local, join, zookeeper, secret_file, config, set_) as run:
             await run.set_batch_size(int(text))
-            say(f"run {run.run}: {key} = {int(text)} from the next step or lease on")
+            echo(f"run {run.run}: {key} = {int(text)} from the next step or lease on")
 
     run_loop(change())
 
@@ -156,5 +156,5 @@ async def operating(place: Place, addresses: Sequence[str]) -> AsyncIterator[Ope
             yield found
     except (RequestFailed, Unsupported) as error:
         raise NotReady(str(error)) from error
-    except Refused as error:
+    except Rejected as error:
         raise UserError(str(error)) from error

@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Iterator
 from types import FrameType
 
-from paramserver.base.loop import ENDING
-from paramserver.base.wording import say
+from paramserver.base.loop import TERMINATION_SIGNALS
+from paramserver.base.wording import echo
 
 TOGETHER = 0.5
 """Seconds in which the same signal twice is one request."""
@@ -56,7 +56,7 @@ def interruptible() -> Iterator[None]:
     raised again at the context's end. A second signal ends the process at once.
     """
     got: list[signal.Signals] = []
-    taken = [number for number in ENDING if signal.getsignal(number) is signal.SIG_DFL]
+    taken = [number for number in TERMINATION_SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
 
     def give_back() -> None:
         for number in taken:
@@ -107,7 +107,7 @@ class Signals:
         loop = asyncio.get_running_loop()
         # LLVM in PoCL handles SIGXFSZ, and removes our handlers too at the first file that is too big.
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
-        for number in ENDING:
+        for number in TERMINATION_SIGNALS:
             if signal.getsignal(number) is signal.SIG_IGN:
                 continue  # nohup ignores SIGHUP
             loop.add_signal_handler(number, self._handle, number)
@@ -117,7 +117,7 @@ class Signals:
             return
         if self.got is not None:
             self._forced()
-            say("ending at once")
+            echo("ending at once")
             self.reraise()
         self.got = number
         self._asked(number.name)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, TypedDict
 import typer
 
 from paramserver.base.loop import run_loop
-from paramserver.base.wording import aligned_columns, counted, say
+from paramserver.base.wording import echo, format_columns, pluralize
 from paramserver.cli.operate import operator
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.errors import UserError
@@ -39,7 +39,7 @@ def tables(
         async with operator(local, join, zookeeper, secret_file, config, set_) as client:
             for name in names:
                 await client.drop_table(name)
-                say(f"table {name} is dropped")
+                echo(f"table {name} is dropped")
             if names:
                 return
             found = describe(await client.cluster_map())
@@ -48,7 +48,7 @@ def tables(
             elif found:
                 _print(found)
             else:
-                say("the cluster has no table")
+                echo("the cluster has no table")
 
     run_loop(act())
 
@@ -112,7 +112,7 @@ def _print(found: dict[str, TableDocument]) -> None:
             for peer in table["peers"]
             if peer["slices"]
         )
-        copies = counted(table["copies"], "copy", "copies")
-        slices = f"{counted(table['slices'], 'slice')} in {copies}: {where}"
-        rows.append((name, counted(table["size"], "value"), table["optimizer"], slices))
-    print("\n".join(aligned_columns(rows)))
+        copies = pluralize(table["copies"], "copy", "copies")
+        slices = f"{pluralize(table['slices'], 'slice')} in {copies}: {where}"
+        rows.append((name, pluralize(table["size"], "value"), table["optimizer"], slices))
+    print("\n".join(format_columns(rows)))

@@ -72,7 +72,7 @@ class CaptureClient(TableClient):
 
         async def one(entry: TableEntry, group: SliceGroup, left: float) -> None:
             into = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
-            channel = await self._links.connection(group.member.address, left)
+            channel = await self._pool.connection(group.member.address, left)
             answer = await channel.request(
                 Capture(table=self.name, slices=slice_refs(entry, group), step=step),
                 timeout=timeout,
@@ -104,7 +104,7 @@ class CaptureClient(TableClient):
                 for n, step in state.versions[list(group.indices)]
             ]
             address = group.member.address
-            channel = await self._links.connection(address, min(left, self._timeout))
+            channel = await self._pool.connection(address, min(left, self._timeout))
             await channel.request(
                 Restore(table=self.name, slices=slice_refs(entry, group), versions=versions),
                 parts,

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from paramserver.base.identity import PeerId, new_identity
-from paramserver.base.timing import MAP_LAG
+from paramserver.base.timing import MAX_MAP_LAG
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import find_table
 from paramserver.client.table import TableClient
@@ -46,10 +46,10 @@ class Client:
     """
 
     def __init__(
-        self, cluster: str, links: ConnectionPool, maps: RemoteMap, me: PeerId, timeout: float
+        self, cluster: str, pool: ConnectionPool, maps: RemoteMap, me: PeerId, timeout: float
     ) -> None:
         self._cluster = cluster
-        self._links = links
+        self._pool = pool
         self._maps = maps
         self._me = me
         self._timeout = timeout
@@ -161,13 +161,13 @@ class Client:
             raise UserError(f"a table's name is text, not {name!r:.50}")
         placed = await self.cluster_map()
         if name not in placed.tables:
-            await self._maps.newer(placed.serial, MAP_LAG)
+            await self._maps.newer(placed.serial, MAX_MAP_LAG)
         return find_table(self._maps.view.map, name)
 
     def _open(self, name: str, entry: TableEntry) -> TableClient:
         """Return a table's client. Each counts its own pushes, so each needs its own incarnation."""
         me = new_identity(self._me.name)
-        return TableClient(self._links, self._maps, name, entry.attempt, me, timeout=self._timeout)
+        return TableClient(self._pool, self._maps, name, entry.attempt, me, timeout=self._timeout)
 
     async def _change(self, message: CreateTable | DropTable, until: float) -> None:
         """Have the leader change the tables, and wait for the map that says so."""
@@ -238,11 +238,11 @@ async def open_client(
     """Connect a client of some ``kind`` to the peers at ``addresses``: see `connect`."""
     me = new_identity(None)
     identity = Identity(cluster, me.name, me.incarnation, "client")
-    links = ConnectionPool(TcpNetwork(identity, secret, patience=idle_timeout_for(timeout)))
-    maps = RemoteMap(links, addresses)
+    pool = ConnectionPool(TcpNetwork(identity, secret, idle_timeout=idle_timeout_for(timeout)))
+    maps = RemoteMap(pool, addresses)
     try:
         await maps.refresh(timeout)
-        yield kind(cluster, links, maps, me, timeout)
+        yield kind(cluster, pool, maps, me, timeout)
     finally:
         await maps.close()
-        await links.close()
+        await pool.close()

@@ -101,7 +101,7 @@ class Operator(Client):
             scheduler = placed.scheduler()
             if placed.run is None or placed.run.name != run or scheduler is None:
                 return None
-            return await self._links.request(scheduler.address, message, timeout=left)
+            return await self._pool.request(scheduler.address, message, timeout=left)
 
         answer = await retry_until(self._maps, self._until(), once, SCHEDULER_UNAVAILABLE)
         if answer is None:

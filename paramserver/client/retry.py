@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from paramserver.base.timing import LOOK_AGAIN, MAX_PAUSE, MIN_PAUSE
-from paramserver.base.waiting import all_of
+from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY, POLL_INTERVAL
+from paramserver.base.waiting import gather_or_cancel
 from paramserver.client.routing import Router, SliceGroup
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
@@ -39,7 +39,7 @@ class RetryState:
         self._source = source
         self._until = until
         self._time = asyncio.get_running_loop().time
-        self._pause = MIN_PAUSE
+        self._pause = MIN_RETRY_DELAY
 
     def __repr__(self) -> str:
         return f"<Attempts, the next after {self._pause:g} s>"
@@ -55,26 +55,26 @@ class RetryState:
         Raises:
             ParamserverError: ``error``, if there is no time for another attempt.
         """
-        if self.left < 2 * MIN_PAUSE:
+        if self.left < 2 * MIN_RETRY_DELAY:
             raise error
         await self._source.newer(self._source.view.map.serial, min(self._pause, self.left / 2))
-        self._pause = min(self._pause * 2, MAX_PAUSE)
+        self._pause = min(self._pause * 2, MAX_RETRY_DELAY)
 
 
 class MapPoller:
-    """Looks for newer maps from `LOOK_AGAIN` after its beginning on, until its `end`."""
+    """Looks for newer maps from `POLL_INTERVAL` after its beginning on, until its `end`."""
 
     def __init__(self, source: MapSource) -> None:
         self._source = source
         self._loop = asyncio.get_running_loop()
-        self._alarm = self._loop.call_later(LOOK_AGAIN, self._look)
+        self._alarm = self._loop.call_later(POLL_INTERVAL, self._look)
 
     def __repr__(self) -> str:
         return f"<MapPoller over {self._source!r}>"
 
     def _look(self) -> None:
         self._source.look()
-        self._alarm = self._loop.call_later(LOOK_AGAIN, self._look)
+        self._alarm = self._loop.call_later(POLL_INTERVAL, self._look)
 
     def end(self) -> None:
         """Look no more."""
@@ -136,7 +136,7 @@ async def send_to_all(
 async def _deliver_all(
     router: Router, send: Send[T], until: float, groups: Sequence[SliceGroup]
 ) -> list[T]:
-    answers = await all_of(_deliver(router, send, until, group) for group in groups)
+    answers = await gather_or_cancel(_deliver(router, send, until, group) for group in groups)
     return [answer for some in answers for answer in some]
 
 

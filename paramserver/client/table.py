@@ -76,7 +76,7 @@ class TableClient:
 
     def __init__(
         self,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         source: MapSource,
         name: str,
         attempt: int,
@@ -84,7 +84,7 @@ class TableClient:
         *,
         timeout: float,
     ) -> None:
-        self._links = links
+        self._pool = pool
         self._router = Router(source, name, attempt, self._arrays)
         self._me = me
         self._timeout = timeout
@@ -166,7 +166,7 @@ class TableClient:
     async def vectors(self) -> AsyncIterator[TableVectors]:
         """Open vectors beside the weights, for an optimizer of one's own; they go at the end."""
         owner = new_identity(self._me.name).incarnation
-        found = TableVectors(self._links, self._router, self.name, owner, timeout=self._timeout)
+        found = TableVectors(self._pool, self._router, self.name, owner, timeout=self._timeout)
         try:
             yield found
         finally:
@@ -218,7 +218,7 @@ class TableClient:
 
         async def one(entry: TableEntry, group: SliceGroup, left: float) -> bool:
             nonlocal unready
-            answer = await self._links.request(
+            answer = await self._pool.request(
                 group.member.address,
                 Pull(table=self.name, slices=slice_refs(entry, group), step=step),
                 timeout=left,
@@ -251,7 +251,7 @@ class TableClient:
         values = flatten(self.name, weights, self._spec)
 
         async def one(entry: TableEntry, group: SliceGroup, left: float) -> int:
-            answer = await self._links.request(
+            answer = await self._pool.request(
                 group.member.address,
                 Initialize(table=self.name, slices=slice_refs(entry, group)),
                 [values[group.start : group.stop].data.cast("B")],
@@ -319,7 +319,7 @@ class TableClient:
                     first,
                 )
                 try:
-                    answer = await self._links.request(
+                    answer = await self._pool.request(
                         group.member.address,
                         message,
                         [values[group.start : group.stop].data.cast("B")],
@@ -419,7 +419,7 @@ class TableClient:
                 if on_received is not None and not missing:
                     on_received()
 
-            answer = await self._links.request(
+            answer = await self._pool.request(
                 group.member.address,
                 PushMicrobatch(
                     table=self.name,

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import Floats, aligned, unboxed
+from paramserver.base.arrays import Floats, aligned, to_scalar
 from paramserver.errors import NonFinite, UserError
 from paramserver.spec.shapes import DEEPEST, SEQUENCES, Shape, Shapes, at_index, at_key
 from paramserver.spec.table import TableSpec
@@ -219,7 +219,7 @@ def scale_of(number: Any) -> float:
     Raises:
         UserError: it is no number, or beyond float32.
     """
-    scale = unboxed(number)
+    scale = to_scalar(number)
     if not isinstance(scale, int | float) or not abs(scale) <= LARGEST_FLOAT32:
         raise UserError(f"a gradient cannot be scaled by {number!r:.50}, which is no float32")
     return float(scale)

@@ -13,7 +13,7 @@ from paramserver.client.retry import send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.values import flatten, put_together
 from paramserver.cluster.map import TableEntry
-from paramserver.errors import ParamserverError, Refused, UserError
+from paramserver.errors import ParamserverError, Rejected, UserError
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.vectors import Compute, Made, Pair, Term
 
@@ -44,9 +44,9 @@ class TableVectors:
     """
 
     def __init__(
-        self, links: ConnectionPool, router: Router, table: str, owner: int, *, timeout: float
+        self, pool: ConnectionPool, router: Router, table: str, owner: int, *, timeout: float
     ) -> None:
-        self._links = links
+        self._pool = pool
         self._router = router
         self._table = table
         self._owner = owner
@@ -164,7 +164,7 @@ class TableVectors:
     ) -> list[list[float]]:
         """Send a request to all slices; return the parts of the dot products, slice by slice."""
         if self._busy:
-            raise Refused(f"the vectors of table {self._table!r} have to be opened anew")
+            raise Rejected(f"the vectors of table {self._table!r} have to be opened anew")
         self._busy = True
         self._request += 1
         request, dropped = self._request, self._dropped
@@ -183,7 +183,7 @@ class TableVectors:
                 dots=[*dots],
                 wanted=wanted[0] if wanted is not None else None,
             )
-            answer = await self._links.request(
+            answer = await self._pool.request(
                 group.member.address,
                 message,
                 [given[1][span].data.cast("B")] if given is not None else (),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.base.clock import AwakeClock
+from paramserver.base.clock import PauseAwareClock
 from paramserver.cluster.failover import missed_by_run
 from paramserver.cluster.view import View, is_here
 
@@ -22,7 +22,7 @@ class Absences:
     def __init__(self, now: float, patience: float) -> None:
         self._patience = patience
         self._unclaimed_since: float | None = None
-        self._awake = AwakeClock(now, MAX_TURN)
+        self._awake = PauseAwareClock(now, MAX_TURN)
         self._since: dict[tuple[str, int], float] = {}
 
     def __repr__(self) -> str:

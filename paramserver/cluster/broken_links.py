@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import UNREACHED_FOR
+from paramserver.base.timing import REPORT_UNREACHABLE_AFTER
 from paramserver.errors import OutOfMemory, ParamserverError, RequestFailed
 
 
@@ -39,7 +39,10 @@ class BrokenLinks:
         """Note a request that failed, or for which the member has no memory; others prove it well."""
         if not isinstance(error, RequestFailed | OutOfMemory):
             self.forget(feed)
-        elif self._clock() - self._failing.setdefault(feed, self._clock()) >= UNREACHED_FOR:
+        elif (
+            self._clock() - self._failing.setdefault(feed, self._clock())
+            >= REPORT_UNREACHABLE_AFTER
+        ):
             self._cut_off[feed] = None
 
     def forget(self, feed: Feed) -> None:

@@ -16,7 +16,7 @@ from enum import Enum
 from typing import Generic, NamedTuple, TypeVar
 
 from paramserver.base.identity import PeerId
-from paramserver.errors import Moved, NotReady, Refused
+from paramserver.errors import Moved, NotReady, Rejected
 
 C = TypeVar("C")
 
@@ -112,7 +112,7 @@ class Replica(Generic[C]):
             self.number = self.settled = 0
             self._kept.clear()
         elif not self._whole:
-            raise Refused(f"{self!r} is not filled, so it cannot be the {position.standing.value}")
+            raise Rejected(f"{self!r} is not filled, so it cannot be the {position.standing.value}")
         self._follow(position)
 
     def _follow(self, position: Position) -> None:
@@ -165,7 +165,7 @@ class Replica(Generic[C]):
         if batch.chain_version > chain_version:
             raise NotReady(f"{self!r} has yet to learn of chain version {batch.chain_version}")
         if self.position.standing is ReplicaRole.PRIMARY:
-            raise Refused(f"a batch came to {self!r}, which takes none")
+            raise Rejected(f"a batch came to {self!r}, which takes none")
         if self._whole and batch.number <= self.number:
             return None
         if batch.after is None:
@@ -173,7 +173,7 @@ class Replica(Generic[C]):
             self.number = self.settled = batch.number
             return ()
         if not self._whole or batch.after > self.number:
-            raise Refused(f"{self!r} lacks changes before a batch that begins after {batch.after}")
+            raise Rejected(f"{self!r} lacks changes before a batch that begins after {batch.after}")
         new = batch.changes[self.number - batch.after :]
         self._add(batch.number, new)
         return new

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from paramserver.cluster.failover import lost_chains, mend
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.view import View, is_here, shards_of, workers_of
-from paramserver.errors import NotReady, Refused, SlicesLost, TableExists, UserError
+from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
 from paramserver.spec.table import TableSpec
 
 MAX_LISTED = 5
@@ -92,7 +92,7 @@ def add_table(
     placed = view.map.with_table(name, spec, shards, replicas=view.replicas, creation=creation)
     size = len(json.dumps(placed.dump()))
     if size > room:
-        raise Refused(
+        raise Rejected(
             f"there is no room for table {name!r}: the map of {len(placed.tables)} tables would take "
             f"{size} bytes, and the limit is {room}; drop tables with `paramserver tables drop NAME`"
         )
@@ -109,7 +109,7 @@ def drop_table(view: View, name: str, attempt: int) -> ClusterMap:
     if entry is None or entry.attempt != attempt:
         return view.map
     if run is not None and name == run.table:
-        raise Refused(
+        raise Rejected(
             f"table {name!r} is the model of run {run.name}, which needs it until it ends"
         )
     return view.map.without_table(name)

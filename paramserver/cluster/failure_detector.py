@@ -21,15 +21,15 @@ import logging
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import (
-    LEADER_REFUSED_FOR,
-    LOOK_AGAIN,
-    MIN_PAUSE,
-    PROBE_EVERY,
-    PROBES_MISSED,
-    REFUSED_FOR,
-    REFUSED_SHARE,
+    MAX_MISSED_PROBES,
+    MIN_RETRY_DELAY,
+    POLL_INTERVAL,
+    PROBE_INTERVAL,
+    REFUSED_BACKOFF_FRACTION,
+    SUSPECT_AFTER_REFUSED,
+    SUSPECT_LEADER_AFTER_REFUSED,
 )
-from paramserver.base.waiting import Changed
+from paramserver.base.waiting import Notifier
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator
 from paramserver.errors import Fenced, NotReady, ParamserverError, RequestFailed, StoreError
@@ -47,7 +47,7 @@ class PeerGone(Exception):
 class FailureDetector:
     """Holds a connection to each peer that this one may have to remove.
 
-    Nothing else may use the ``links``: a probe behind a large body would come too late. ``view`` has
+    Nothing else may use the ``pool``: a probe behind a large body would come too late. ``view`` has
     the map. A peer that ``hosts`` the coordinator is reached by all. ``changes`` is notified when
     other peers are `out`, and when one that was `unheard` answers: a chain may wait for it.
     """
@@ -55,7 +55,7 @@ class FailureDetector:
     def __init__(
         self,
         coordinator: Coordinator,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         view: MapView,
         me: PeerId,
         timeout: float,
@@ -63,12 +63,12 @@ class FailureDetector:
         hosts: bool,
     ) -> None:
         self._coordinator = coordinator
-        self._links = links
+        self._pool = pool
         self._view = view
         self._hosts = hosts
         self._me = me
         self._timeout = timeout
-        self._changes = Changed()
+        self._changes = Notifier()
         self._dirty = False
         self._watched: dict[PeerId, tuple[str, asyncio.Task[None]]] = {}
         self._seen: set[PeerId] = set()
@@ -76,7 +76,7 @@ class FailureDetector:
         self._refusing: set[PeerId] = set()
         self._missed: dict[PeerId, int] = {}  # probes in a row
         self._told: frozenset[PeerId] = frozenset()
-        self.changes = Changed()
+        self.changes = Notifier()
 
     def __repr__(self) -> str:
         return f"<FailureDetector of {self._me} over {len(self._watched)}>"
@@ -93,7 +93,9 @@ class FailureDetector:
     @property
     def silent(self) -> frozenset[PeerId]:
         """Those of them that may live: they answer nothing, and refuse no connection."""
-        found = set() if self._most_missed(PROBES_MISSED - 1) else self._silent(PROBES_MISSED)
+        found = (
+            set() if self._most_missed(MAX_MISSED_PROBES - 1) else self._silent(MAX_MISSED_PROBES)
+        )
         return frozenset(found - self._refusing)
 
     @property
@@ -160,9 +162,9 @@ class FailureDetector:
                     self._watch(peer, address)
                 for peer in suspects:
                     await self._remove(peer, there[peer])
-                if self._coordinator.election.leads and self._most_missed(PROBES_MISSED):
+                if self._coordinator.election.leads and self._most_missed(MAX_MISSED_PROBES):
                     await self._step_down()
-                await self._changes.until(lambda: self._dirty, LOOK_AGAIN)
+                await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
         finally:
             tasks = [task for _, task in self._watched.values()]
             for task in tasks:
@@ -206,11 +208,11 @@ class FailureDetector:
         asked: asyncio.Task[bool | None] | None = None
         try:
             while True:
-                next_at = loop.time() + PROBE_EVERY
+                next_at = loop.time() + PROBE_INTERVAL
                 if self._coordinator.election.leads:
                     if asked is None:
                         asked = asyncio.create_task(self._answers(peer, address))
-                    await asyncio.wait((asked,), timeout=PROBE_EVERY)
+                    await asyncio.wait((asked,), timeout=PROBE_INTERVAL)
                     answers = asked.result() if asked.done() else False
                     if asked.done():
                         asked = None
@@ -219,7 +221,7 @@ class FailureDetector:
                         self._missed[peer] = 0 if answers else (before or 0) + 1
                         if answers and before != 0:
                             self.changes.notify()
-                    if self._missed.get(peer) == PROBES_MISSED:
+                    if self._missed.get(peer) == MAX_MISSED_PROBES:
                         level = logging.WARNING if peer in self._seen else logging.DEBUG
                         log.log(level, "%s does not answer", peer.name)
                         self.look_again()
@@ -235,7 +237,7 @@ class FailureDetector:
     async def _answers(self, peer: PeerId, address: str) -> bool | None:
         """Return True if a peer answers a probe, None if it cannot be asked now."""
         try:
-            await self._links.request(address, Probe(), timeout=self._timeout)
+            await self._pool.request(address, Probe(), timeout=self._timeout)
         except RequestFailed:
             return False
         except ParamserverError as error:
@@ -246,7 +248,7 @@ class FailureDetector:
     async def _hold(self, peer: PeerId, address: str) -> None:
         """Hold a connection to a peer; suspect the peer if it is gone for a moment."""
         loop = asyncio.get_running_loop()
-        pause, since = MIN_PAUSE, None
+        pause, since = MIN_RETRY_DELAY, None
         while True:
             try:
                 connection = await self._connect(peer, address)
@@ -254,11 +256,15 @@ class FailureDetector:
                 self._refusing.add(peer)
                 self._tell()
                 since = loop.time() if since is None else since
-                enough = LEADER_REFUSED_FOR if peer in self._leader() else REFUSED_FOR
+                enough = (
+                    SUSPECT_LEADER_AFTER_REFUSED
+                    if peer in self._leader()
+                    else SUSPECT_AFTER_REFUSED
+                )
                 if loop.time() - since >= enough and peer not in self._suspects:
                     self._suspects.add(peer)
                     self.look_again()
-                pause = min(pause, REFUSED_SHARE * enough)
+                pause = min(pause, REFUSED_BACKOFF_FRACTION * enough)
             else:
                 since = None
                 self._refusing.discard(peer)
@@ -266,11 +272,11 @@ class FailureDetector:
                 if connection is not None:
                     began = loop.time()
                     await self._until_closed(connection)
-                    if loop.time() - began > MIN_PAUSE:
-                        pause = MIN_PAUSE
+                    if loop.time() - began > MIN_RETRY_DELAY:
+                        pause = MIN_RETRY_DELAY
                         continue  # if the peer has died, its address refuses connections already
             await asyncio.sleep(pause)
-            pause = min(2 * pause, LOOK_AGAIN)
+            pause = min(2 * pause, POLL_INTERVAL)
 
     async def _connect(self, peer: PeerId, address: str) -> Channel | None:
         """Return a connection to a peer, None if it cannot be told whether the peer is alive.
@@ -280,7 +286,7 @@ class FailureDetector:
                 connections or belongs to another peer. (A wrong address refuses connections, too.)
         """
         try:
-            connection = await self._links.connection(address, self._timeout)
+            connection = await self._pool.connection(address, self._timeout)
         except NotReady as error:
             log.debug("%s is not watched now: %s", peer, error)
             return None

@@ -16,8 +16,8 @@ from dataclasses import replace
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LOOK_AGAIN, PROBE_TIMEOUT
-from paramserver.base.waiting import Changed
+from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
+from paramserver.base.waiting import Notifier
 from paramserver.cluster.absences import Absences
 from paramserver.cluster.decisions import add_table, decide, drop_table
 from paramserver.cluster.failover import join, out_of_reach, pass_over
@@ -34,10 +34,10 @@ from paramserver.coordination.store.interface import LARGEST_VALUE
 from paramserver.errors import (
     BadVersion,
     Fenced,
+    InvalidDocument,
     NotReady,
     ParamserverError,
     StoreError,
-    Unreadable,
     ValueTooLarge,
 )
 from paramserver.spec.run import RunSpec
@@ -64,7 +64,7 @@ class Leader:
     def __init__(
         self,
         coordinator: Coordinator,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         view: MapView,
         stored: StoredMap,
         detector: FailureDetector,
@@ -83,8 +83,8 @@ class Leader:
         self._stored = stored
         self._detector = detector
         self._coordinator = coordinator
-        self._links = links
-        self._changes = Changed()
+        self._pool = pool
+        self._changes = Notifier()
         self._specs = RunSpecs()
         self._dirty = True
         self._said = ""
@@ -109,7 +109,7 @@ class Leader:
     async def run(self) -> None:
         """Do a leader's duties while this peer leads, until cancelled."""
         while True:
-            await self._changes.until(lambda: self._dirty, LOOK_AGAIN)
+            await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
             self._dirty = False
             if not self.leads:
                 self._coordinator.records.report("the leader", {})
@@ -119,7 +119,7 @@ class Leader:
                 self._said = ""
             except (Fenced, BadVersion) as error:
                 log.debug("not written: %s", error)
-            except Unreadable as error:
+            except InvalidDocument as error:
                 log.debug("nothing is decided: %s", error)  # who follows the map has reported it
             except ParamserverError as error:
                 if str(error) != self._said:
@@ -320,7 +320,7 @@ class Leader:
         records = self._coordinator.records
         found = await records.outcomes()
         strange = {
-            name: str(value) for name, value in found.items() if isinstance(value, Unreadable)
+            name: str(value) for name, value in found.items() if isinstance(value, InvalidDocument)
         }
         faults = {f"outcomes/{name}": f"passed over: {why}" for name, why in strange.items()}
         faults |= {
@@ -350,7 +350,7 @@ class Leader:
         assert placed.run is not None
         assert scheduler is not None
         try:
-            answer = await self._links.request(
+            answer = await self._pool.request(
                 scheduler.address, WatchRun(run=placed.run.name, after=-1), timeout=PROBE_TIMEOUT
             )
         except ParamserverError as error:
@@ -401,7 +401,7 @@ class Leader:
             elif not known and len(answered) == len(new) and self._clock() >= self._all_back_at:
                 with contextlib.suppress(StoreError):
                     await self._coordinator.records.begin_map(first_map(time.time()).dump())
-            await asyncio.sleep(LOOK_AGAIN)
+            await asyncio.sleep(POLL_INTERVAL)
 
     def _here(self) -> dict[PeerId, MemberInfo]:
         members = self._coordinator.members.current.values()
@@ -413,7 +413,7 @@ class Leader:
 
         async def ask(member: MemberInfo) -> None:
             try:
-                answer = await self._links.request(
+                answer = await self._pool.request(
                     member.address, GetMap(after=0, wait=0.0), timeout=PROBE_TIMEOUT
                 )
                 if answer.document is not None:

@@ -20,7 +20,7 @@ from paramserver.base.identity import PeerId
 from paramserver.cluster.placement import place
 from paramserver.config.documents import Key
 from paramserver.config.untrusted import parse_lenient
-from paramserver.errors import Unreadable, VersionMismatch
+from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import Attempt, RunSpec
 from paramserver.spec.slicing import slice_bounds
@@ -366,7 +366,7 @@ def parse_map(document: object) -> ClusterMap:
     """
     try:
         return read_map(document)[0]
-    except Unreadable as error:
+    except InvalidDocument as error:
         raise VersionMismatch(
             f"the cluster's map cannot be read ({error}): use the release that its peers run"
         ) from error
@@ -381,7 +381,7 @@ def read_map(document: object) -> tuple[ClusterMap, dict[Key, object]]:
     placed, unknown = parse_lenient(ClusterMap, document)
     for key in REQUIRED:
         if key not in placed.model_fields_set:
-            raise Unreadable(f"{key}: missing")
+            raise InvalidDocument(f"{key}: missing")
     if placed.serial == MAX_SAFE_INTEGER:
-        raise Unreadable("serial: there is none after it")
+        raise InvalidDocument("serial: there is none after it")
     return placed, unknown

@@ -9,12 +9,12 @@ from typing import Any, Protocol, TypeVar
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import (
-    ASK_NEXT_AFTER,
-    MAP_ANSWER_WITHIN,
-    MAX_PAUSE,
-    MIN_PAUSE,
+    HEDGE_DELAY,
+    MAP_REPLY_TIMEOUT,
+    MAX_RETRY_DELAY,
+    MIN_RETRY_DELAY,
 )
-from paramserver.base.waiting import Changed, end, first_answer
+from paramserver.base.waiting import Notifier, cancel_and_wait, hedged_request
 from paramserver.cluster.map import ClusterMap, departed, parse_map
 from paramserver.errors import ClientClosed, NotReady, ParamserverError
 from paramserver.transport.pool import ConnectionPool
@@ -35,7 +35,7 @@ class MapView:
     def __init__(self) -> None:
         self.map = ClusterMap()
         self.lost = False
-        self.changes = Changed()
+        self.changes = Notifier()
 
     def __repr__(self) -> str:
         return f"<MapView of {self.map.serial}: {sorted(self.map.tables)}, run {self.map.run}>"
@@ -100,12 +100,12 @@ class RemoteMap:
     """The map as other peers know it, for clients that do not follow the coordinator.
 
     Any peer will do: those at ``addresses``, then the members of the last map. The next one is asked
-    once a peer fails or is silent for `ASK_NEXT_AFTER`. Close it when it is no longer needed: all else
+    once a peer fails or is silent for `HEDGE_DELAY`. Close it when it is no longer needed: all else
     raises `ClientClosed` from then on.
     """
 
-    def __init__(self, links: ConnectionPool, addresses: Sequence[str]) -> None:
-        self._links = links
+    def __init__(self, pool: ConnectionPool, addresses: Sequence[str]) -> None:
+        self._pool = pool
         self._addresses = tuple(addresses)
         self._view = MapView()
         self._looking: asyncio.Task[None] | None = None
@@ -128,7 +128,7 @@ class RemoteMap:
         """Ask no more."""
         self._closed = True
         if self._looking is not None:
-            await end(self._looking)
+            await cancel_and_wait(self._looking)
 
     async def ask(self, message: RequestMessage[A], timeout: float) -> A:
         """Return the answer of the first peer that has one, within ``timeout`` seconds.
@@ -174,7 +174,7 @@ class RemoteMap:
             await self._ask(self._newer_of)
         except ParamserverError as error:
             log.debug("no newer map: %s", error)
-            await asyncio.sleep(MIN_PAUSE)
+            await asyncio.sleep(MIN_RETRY_DELAY)
 
     async def _newer_of(self, address: str) -> None:
         """Take a peer's map if it is newer.
@@ -182,19 +182,19 @@ class RemoteMap:
         Raises:
             NotReady: the peer has no newer one; its map may even be older.
         """
-        ask = GetMap(after=self._view.map.serial, wait=MAX_PAUSE)
-        answer = await self._request(address, ask, MAX_PAUSE + MAP_ANSWER_WITHIN)
+        ask = GetMap(after=self._view.map.serial, wait=MAX_RETRY_DELAY)
+        answer = await self._request(address, ask, MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT)
         if answer.document is None:
             raise NotReady(f"{address} has no map beyond {ask.after}")
         placed, known = parse_map(answer.document), self._view.map
         if self._view.offer(placed):
             gone = [member.address for member in departed(known, placed)]
-            await asyncio.gather(*map(self._links.drop, gone))
+            await asyncio.gather(*map(self._pool.drop, gone))
 
     async def _request(self, address: str, message: RequestMessage[A], timeout: float) -> A:
-        return await self._links.request(address, message, timeout=timeout)
+        return await self._pool.request(address, message, timeout=timeout)
 
     async def _ask(self, ask: Callable[[str], Coroutine[Any, Any, T]]) -> T:
         members = (member.address for member in self.view.map.members)
         known = dict.fromkeys((*self._addresses, *members))
-        return await first_answer(map(ask, known), ASK_NEXT_AFTER)
+        return await hedged_request(map(ask, known), HEDGE_DELAY)

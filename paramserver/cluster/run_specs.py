@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from paramserver.config.untrusted import parse_strict
 from paramserver.coordination.documents import Document
-from paramserver.errors import Unreadable
+from paramserver.errors import InvalidDocument
 from paramserver.spec.run import RunSpec
 
 
@@ -14,7 +14,7 @@ class RunSpecs:
     """The parsed configurations of the runs that were asked for at the last look."""
 
     def __init__(self) -> None:
-        self._parsed: dict[str, tuple[tuple[int, str], RunSpec | Unreadable]] = {}
+        self._parsed: dict[str, tuple[tuple[int, str], RunSpec | InvalidDocument]] = {}
 
     def __repr__(self) -> str:
         return f"<RunSpecs of {sorted(self._parsed)}>"
@@ -36,7 +36,7 @@ class RunSpecs:
         return {
             name: spec
             for name, (_, spec) in self._parsed.items()
-            if not isinstance(spec, Unreadable)
+            if not isinstance(spec, InvalidDocument)
         }
 
     @property
@@ -45,7 +45,7 @@ class RunSpecs:
         return {
             name: str(spec)
             for name, (_, spec) in self._parsed.items()
-            if isinstance(spec, Unreadable)
+            if isinstance(spec, InvalidDocument)
         }
 
 
@@ -57,14 +57,14 @@ def read_spec(name: str, config: object) -> RunSpec:
     """
     spec = parse_strict(RunSpec, config)
     if spec.name != name:
-        raise Unreadable(f"name: must be that of its node, not {spec.name}")
+        raise InvalidDocument(f"name: must be that of its node, not {spec.name}")
     return spec
 
 
-def _parse(name: str, document: Document) -> RunSpec | Unreadable:
-    if isinstance(document.value, Unreadable):
+def _parse(name: str, document: Document) -> RunSpec | InvalidDocument:
+    if isinstance(document.value, InvalidDocument):
         return document.value
     try:
         return read_spec(name, document.value)
-    except Unreadable as error:
-        return Unreadable(str(error))
+    except InvalidDocument as error:
+        return InvalidDocument(str(error))

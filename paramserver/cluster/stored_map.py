@@ -13,7 +13,7 @@ from paramserver.config.documents import Key
 from paramserver.config.untrusted import restore_unknown_keys
 from paramserver.coordination.documents import Document
 from paramserver.coordination.records import Records
-from paramserver.errors import Unreadable
+from paramserver.errors import InvalidDocument
 
 
 class StoredMap:
@@ -22,7 +22,7 @@ class StoredMap:
     def __init__(self, records: Records, view: MapView) -> None:
         self._records = records
         self._view = view
-        self._read: tuple[tuple[int, str], ClusterMap | Unreadable] | None = None
+        self._read: tuple[tuple[int, str], ClusterMap | InvalidDocument] | None = None
         self._newest = ClusterMap()
         self._unknown: dict[Key, object] = {}
 
@@ -40,17 +40,17 @@ class StoredMap:
         if self._read is None or self._read[0] != document.written:
             self._read = document.written, self._parse(document.value)
         found = self._read[1]
-        if isinstance(found, Unreadable):
-            raise Unreadable(f"the map cannot be read: {found}")
+        if isinstance(found, InvalidDocument):
+            raise InvalidDocument(f"the map cannot be read: {found}")
         return found
 
-    def _parse(self, value: object) -> ClusterMap | Unreadable:
-        if isinstance(value, Unreadable):
+    def _parse(self, value: object) -> ClusterMap | InvalidDocument:
+        if isinstance(value, InvalidDocument):
             return value
         try:
             placed, unknown = read_map(value)
-        except Unreadable as error:
-            return Unreadable(str(error))
+        except InvalidDocument as error:
+            return InvalidDocument(str(error))
         if placed.serial >= self._newest.serial:
             self._newest, self._unknown = placed, unknown
         return placed
@@ -66,7 +66,7 @@ class StoredMap:
         known = self._view.map.serial
         try:
             placed = self.read(document)
-        except Unreadable as error:
+        except InvalidDocument as error:
             force = f"Map {known} stays in force, and no run begins" if known else "No run begins"
             self._report(
                 f"{error}. {force}. Unless a newer release wrote this node, delete it: the leader then "

@@ -22,7 +22,7 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError
 
-from paramserver.base.timing import MIN_TIMEOUT, SESSION_SHARE, SESSION_TIMEOUT
+from paramserver.base.timing import MIN_TIMEOUT, SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver_kernels.device.target_cpu import check_name
@@ -162,7 +162,9 @@ class ClusterConfig(Section):
         if self.peers is None and self.shards is None and self.workers is None:
             self.__dict__["peers"] = 2
         self._set_default("timeout", max(TIMEOUT, self.session_timeout))
-        self._set_default("session_timeout", min(SESSION_TIMEOUT, SESSION_SHARE * self.timeout))
+        self._set_default(
+            "session_timeout", min(SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION * self.timeout)
+        )
         if self.peers is not None and (self.shards is not None or self.workers is not None):
             raise field_error("peers", "give either peers, or shards and workers, not both")
         if self.workers is not None and self.shards is None:

@@ -12,7 +12,7 @@ from pydantic import BaseModel, ValidationError
 
 from paramserver.config.documents import Key
 from paramserver.config.error_messages import format_first_error
-from paramserver.errors import Unreadable
+from paramserver.errors import InvalidDocument
 
 Model = TypeVar("Model", bound=BaseModel)
 
@@ -76,7 +76,7 @@ def _copied(document: object) -> object:
     try:
         return copy.deepcopy(document)
     except RecursionError:
-        raise Unreadable("it is nested too deeply") from None
+        raise InvalidDocument("it is nested too deeply") from None
 
 
 def _section(document: Any, place: Key) -> Any:
@@ -85,10 +85,10 @@ def _section(document: Any, place: Key) -> Any:
     return document
 
 
-def _unreadable(error: ValidationError, model: type[BaseModel]) -> Unreadable:
+def _unreadable(error: ValidationError, model: type[BaseModel]) -> InvalidDocument:
     words = format_first_error(error, model).removeprefix(": ").split()
     line = " ".join(words).encode(errors="replace").decode()
     if len(line) > MAX_FAULT:
         line = f"{line[:MAX_FAULT]}..."
     others = error.error_count() - 1
-    return Unreadable(f"{line} (and {others} more)" if others else line)
+    return InvalidDocument(f"{line} (and {others} more)" if others else line)

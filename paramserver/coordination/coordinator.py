@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from paramserver.base.waiting import Changed, first_error
+from paramserver.base.waiting import Notifier, root_cause
 from paramserver.coordination.documents import ABSENT, Documents
 from paramserver.coordination.election import Election, LeaderInfo
 from paramserver.coordination.layout import Folders, Layout
@@ -32,7 +32,7 @@ class Coordinator:
         self._layout = Layout(cluster, generation)
         self._folders = Folders(store, self._layout)
         self._watching = Watching(store)
-        self.changes = Changed()
+        self.changes = Notifier()
         self._reader = reader = NodeReader()
         self.members = Members(store, self._layout, self._folders, reader)
         self.election = Election(store, self._layout, self._folders, reader)
@@ -86,7 +86,7 @@ class Coordinator:
                 group.create_task(self.election.run())
                 group.create_task(self._keep_looking())
         except BaseExceptionGroup as several:
-            raise first_error(several) from several
+            raise root_cause(several) from several
         finally:
             for end in leave:
                 end()

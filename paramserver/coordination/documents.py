@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paramserver.base.timing import OPERATION_TIMEOUTS, STORE_PAUSE
+from paramserver.base.timing import STORE_RETRY_DELAY, STORE_RETRY_SESSIONS
 from paramserver.coordination.layout import Folders
 from paramserver.coordination.node_data import NodeReader, encode
 from paramserver.coordination.store.interface import (
@@ -29,13 +29,13 @@ from paramserver.coordination.watching import INTERRUPTIONS, Watching, patiently
 from paramserver.errors import (
     BadVersion,
     Forbidden,
+    InvalidDocument,
     NodeExists,
     NoNode,
     OutcomeUnknown,
     SessionExpired,
     StoreError,
     Unavailable,
-    Unreadable,
 )
 
 ABSENT = -1
@@ -52,7 +52,7 @@ class Document:
 
     ``written`` is another one after each write, also in a coordinator that began anew.
 
-    The value is an `Unreadable` error if the node holds no document. If this peer may not even read the
+    The value is an `InvalidDocument` error if the node holds no document. If this peer may not even read the
     node, its version is `ABSENT`.
     """
 
@@ -114,7 +114,7 @@ class Documents:
         data = encode({"request": request, "value": value})
         op: Op = Create(path, data) if version == ABSENT else Set(path, data, version)
         write = through if through is not None else self._store.multi
-        end = self._store.session.clock() + OPERATION_TIMEOUTS * self._store.session.timeout
+        end = self._store.session.clock() + STORE_RETRY_SESSIONS * self._store.session.timeout
         while True:
             try:
                 await self._folders.ready()
@@ -134,7 +134,7 @@ class Documents:
 
         Returns its new version.
         """
-        end = self._store.session.clock() + OPERATION_TIMEOUTS * self._store.session.timeout
+        end = self._store.session.clock() + STORE_RETRY_SESSIONS * self._store.session.timeout
         while True:
             document = await self.get(path)
             version = document.version if document is not None else ABSENT
@@ -176,14 +176,14 @@ class Documents:
         except NoNode:
             return None
         except Forbidden as error:
-            return Document(Unreadable(str(error)), ABSENT, "", 0)
+            return Document(InvalidDocument(str(error)), ABSENT, "", 0)
         try:
             content = self._reader.decode(data)
             value, request = content["value"], str(content["request"])
-        except Unreadable as error:
-            value, request = Unreadable(str(error)), ""
+        except InvalidDocument as error:
+            value, request = InvalidDocument(str(error)), ""
         except KeyError as error:
-            value, request = Unreadable(f"it has no {error}"), ""
+            value, request = InvalidDocument(f"it has no {error}"), ""
         return Document(value, stat.version, request, stat.mzxid)
 
     async def _find_outcome(
@@ -243,7 +243,7 @@ class Following:
                     found = await self._read(self._path)
                 except INTERRUPTIONS:
                     self._watching.look_again()
-                    await asyncio.sleep(STORE_PAUSE)
+                    await asyncio.sleep(STORE_RETRY_DELAY)
                     continue
                 written = found.written if found is not None else None
                 if self._first or written != self._shown:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from paramserver.base.identity import PeerId
-from paramserver.base.waiting import Changed
+from paramserver.base.waiting import Notifier
 from paramserver.coordination.layout import Folders, Layout
 from paramserver.coordination.members import MemberInfo
 from paramserver.coordination.node_data import NodeReader, encode
@@ -33,7 +33,7 @@ from paramserver.coordination.store.interface import (
     Stat,
 )
 from paramserver.coordination.watching import Watching
-from paramserver.errors import BadVersion, Fenced, Forbidden, NoNode, Unreadable
+from paramserver.errors import BadVersion, Fenced, Forbidden, InvalidDocument, NoNode
 
 log = logging.getLogger(__name__)
 
@@ -102,7 +102,7 @@ class Election:
     def __init__(
         self, store: CoordinationStore, layout: Layout, folders: Folders, reader: NodeReader
     ) -> None:
-        self.changes = Changed()
+        self.changes = Notifier()
         self._store = store
         self._layout = layout
         self._folders = folders
@@ -314,7 +314,7 @@ class Election:
             return _Candidate(path, UNREAD, b"", None, str(error))
         try:
             return _Candidate(path, stat, data, MemberInfo.read(self._reader, data, stat))
-        except Unreadable as error:
+        except InvalidDocument as error:
             return _Candidate(path, stat, data, None, str(error))
 
     async def _delete(self, path: str) -> None:

@@ -13,8 +13,8 @@ from typing import Annotated
 from pydantic import AfterValidator, BaseModel, Field
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import PREDECESSOR_SHARE, PREDECESSOR_TIMEOUTS
-from paramserver.base.waiting import Changed
+from paramserver.base.timing import PREDECESSOR_POLL_FRACTION, PREDECESSOR_WAIT_SESSIONS
+from paramserver.base.waiting import Notifier
 from paramserver.config.address import is_peer_address
 from paramserver.config.untrusted import parse_strict
 from paramserver.coordination.layout import Folders, Layout, is_name
@@ -24,10 +24,10 @@ from paramserver.coordination.watching import INTERRUPTIONS, Watching, patiently
 from paramserver.errors import (
     BadVersion,
     Forbidden,
+    InvalidDocument,
     NodeExists,
     NoNode,
     Unavailable,
-    Unreadable,
 )
 
 log = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ class MemberInfo:
             Unreadable: it describes none, or no session holds the node.
         """
         if not stat.owner:
-            raise Unreadable("no session holds it, so no peer made it")
+            raise InvalidDocument("no session holds it, so no peer made it")
         return cls(**parse_strict(_Described, reader.decode(data, LARGEST)).model_dump())
 
 
@@ -119,7 +119,7 @@ class Members:
         self, store: CoordinationStore, layout: Layout, folders: Folders, reader: NodeReader
     ) -> None:
         self.current: dict[str, MemberInfo] = {}
-        self.changes = Changed()
+        self.changes = Notifier()
         self._store = store
         self._layout = layout
         self._folders = folders
@@ -273,8 +273,8 @@ class Members:
         try:
             info = MemberInfo.read(self._reader, data, stat)
             if info.name != name:
-                raise Unreadable(f"it describes {info.name!r:.100}")
-        except Unreadable as error:
+                raise InvalidDocument(f"it describes {info.name!r:.100}")
+        except InvalidDocument as error:
             same = before is not None and before.owner == stat.owner
             return _Node(stat.owner, before.info if same and before else None, str(error))
         return _Node(stat.owner, info)
@@ -285,7 +285,7 @@ class Members:
         """Make this peer's node in this session; replace that of a dead incarnation."""
         async with self._registering:
             session = self._store.session
-            seconds = PREDECESSOR_TIMEOUTS * session.timeout
+            seconds = PREDECESSOR_WAIT_SESSIONS * session.timeout
             end = session.clock() + seconds
             while True:
                 try:
@@ -334,7 +334,7 @@ class Members:
             if not stat.owner or stat.owner in store.session.past:
                 await store.delete(path, stat.version)
                 return False, None
-            await asyncio.wait([gone], timeout=PREDECESSOR_SHARE * store.session.timeout)
+            await asyncio.wait([gone], timeout=PREDECESSOR_POLL_FRACTION * store.session.timeout)
             return False, node.info or replace(info, incarnation=-1, address="an unknown address")
         except NoNode:
             self._folders.forget()  # it may be the folder that is gone

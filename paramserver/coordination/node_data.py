@@ -20,7 +20,7 @@ from itertools import islice
 from typing import Any
 
 from paramserver.coordination.store.interface import LARGEST_VALUE
-from paramserver.errors import Unreadable
+from paramserver.errors import InvalidDocument
 
 log = logging.getLogger(__name__)
 
@@ -59,15 +59,15 @@ class NodeReader:
             Unreadable: it holds none, or one that is too large or nested too deeply.
         """
         if len(data) > largest:
-            raise Unreadable(f"it has {len(data)} bytes; the limit is {largest}")
+            raise InvalidDocument(f"it has {len(data)} bytes; the limit is {largest}")
         try:
             content = json.loads(data, parse_constant=_refuse)
         except RecursionError:
-            raise Unreadable("it is nested too deeply") from None
+            raise InvalidDocument("it is nested too deeply") from None
         except ValueError as error:  # also for bytes that are no text
-            raise Unreadable(f"it is no JSON: {error}") from None
+            raise InvalidDocument(f"it is no JSON: {error}") from None
         if not isinstance(content, dict):
-            raise Unreadable("it is no JSON object")
+            raise InvalidDocument("it is no JSON object")
         _check_depth(content)
         version = content.get("version", VERSION)
         if isinstance(version, int) and version > self._newest:
@@ -115,7 +115,7 @@ def _check_depth(content: dict[str, object]) -> None:
         ]
         if not level:
             return
-    raise Unreadable(f"it is nested deeper than {DEEPEST} levels")
+    raise InvalidDocument(f"it is nested deeper than {DEEPEST} levels")
 
 
 def _printable(text: str) -> str:

@@ -9,13 +9,13 @@ from paramserver.coordination.documents import ABSENT, Document, Documents
 from paramserver.coordination.election import Election
 from paramserver.coordination.layout import Layout, is_name
 from paramserver.coordination.node_data import NodeReader
-from paramserver.errors import Unreadable
+from paramserver.errors import InvalidDocument
 
 
 class Records:
     """The documents of one cluster by their meaning; ``election`` fences a leader's writes.
 
-    A document that cannot be read is an `Unreadable` error: raised where it is asked for by its name,
+    A document that cannot be read is an `InvalidDocument` error: raised where it is asked for by its name,
     a value among others.
     """
 
@@ -111,7 +111,7 @@ class Records:
         found = await self._documents.get(self._layout.outcome(run))
         return found.value if found is not None and isinstance(found.value, dict) else None
 
-    async def outcomes(self) -> dict[str, dict[str, object] | Unreadable]:
+    async def outcomes(self) -> dict[str, dict[str, object] | InvalidDocument]:
         """Return how runs ended, by name.
 
         Raises:
@@ -119,7 +119,9 @@ class Records:
         """
         found = _values(await self._documents_in(self._layout.outcomes))
         return {
-            name: value if isinstance(value, dict | Unreadable) else Unreadable("it is no outcome")
+            name: value
+            if isinstance(value, dict | InvalidDocument)
+            else InvalidDocument("it is no outcome")
             for name, value in found.items()
         }
 
@@ -180,7 +182,7 @@ class Records:
         found: dict[str, Document] = {}
         for name in await self._documents.names(folder):
             if not is_name(name):
-                found[name] = Document(Unreadable("no run can have this name"), ABSENT, "", 0)
+                found[name] = Document(InvalidDocument("no run can have this name"), ABSENT, "", 0)
             elif (document := await self._documents.get(f"{folder}/{name}")) is not None:
                 found[name] = document
         return found
@@ -196,6 +198,6 @@ def _read(document: Document, path: str) -> Any:
     Raises:
         Unreadable
     """
-    if isinstance(document.value, Unreadable):
-        raise Unreadable(f"{path} cannot be read: {document.value}")
+    if isinstance(document.value, InvalidDocument):
+        raise InvalidDocument(f"{path} cannot be read: {document.value}")
     return document.value

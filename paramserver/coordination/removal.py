@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from paramserver.base.timing import COMES_BACK
-from paramserver.base.waiting import Changed
+from paramserver.base.timing import REREGISTER_TIMEOUT
+from paramserver.base.waiting import Notifier
 from paramserver.coordination.election import Election
 from paramserver.coordination.members import Members
 from paramserver.errors import BadVersion, NoNode, Unavailable
@@ -22,7 +22,7 @@ class Removals:
     ``changes`` is notified when a suspect has not come back in time.
     """
 
-    def __init__(self, members: Members, election: Election, changes: Changed) -> None:
+    def __init__(self, members: Members, election: Election, changes: Notifier) -> None:
         self._members = members
         self._election = election
         self._changes = changes
@@ -54,14 +54,14 @@ class Removals:
             raise Unavailable(f"{name} has changed meanwhile") from error
         finally:
             self.close()
-            self._due = loop.call_later(COMES_BACK, self._changes.notify)
+            self._due = loop.call_later(REREGISTER_TIMEOUT, self._changes.notify)
         log.debug("%s was seen dead: removed from the members", name)
         return True
 
     @property
     def removed(self) -> frozenset[tuple[str, int]]:
         """The peers removed that did not come back in time, so they are dead."""
-        latest = asyncio.get_running_loop().time() - COMES_BACK
+        latest = asyncio.get_running_loop().time() - REREGISTER_TIMEOUT
         return frozenset(one for one, at in self._removed_at.items() if at <= latest)
 
     @property

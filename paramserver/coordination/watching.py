@@ -12,9 +12,9 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from paramserver.base.clock import AwakeClock
-from paramserver.base.timing import OPERATION_TIMEOUTS, STORE_PAUSE, VIEW_LOOK_AGAIN
-from paramserver.base.waiting import Changed
+from paramserver.base.clock import PauseAwareClock
+from paramserver.base.timing import STORE_POLL_INTERVAL, STORE_RETRY_DELAY, STORE_RETRY_SESSIONS
+from paramserver.base.waiting import Notifier
 from paramserver.coordination.store.interface import (
     CoordinationStore,
     SessionState,
@@ -42,7 +42,7 @@ async def try_again(session: StoreSession, end: float) -> bool:
     """Wait until the store may answer again, or until ``end``; return True to try again."""
     left = max(end - session.clock(), 0)
     if session.state is SessionState.CONNECTED:
-        await asyncio.sleep(min(STORE_PAUSE, left))
+        await asyncio.sleep(min(STORE_RETRY_DELAY, left))
         return session.clock() < end
     return await session.connected(left)
 
@@ -53,8 +53,8 @@ async def patiently(session: StoreSession, path: str, work: Callable[[], Awaitab
     Raises:
         Unavailable: the store could not be reached for two session timeouts, in which this process ran.
     """
-    end = session.clock() + OPERATION_TIMEOUTS * session.timeout
-    awake = AwakeClock(session.clock(), session.timeout)
+    end = session.clock() + STORE_RETRY_SESSIONS * session.timeout
+    awake = PauseAwareClock(session.clock(), session.timeout)
     while True:
         try:
             return await work()
@@ -70,7 +70,7 @@ class Watching:
     def __init__(self, store: CoordinationStore) -> None:
         self._store = store
         self._stale = True
-        self._changes = Changed()
+        self._changes = Notifier()
         self._armed: dict[tuple[str, WatchKind], asyncio.Future[None]] = {}
 
     def __repr__(self) -> str:
@@ -110,7 +110,7 @@ class Watching:
         self._stale = True
         self._changes.notify()
 
-    async def stale(self, seconds: float = VIEW_LOOK_AGAIN) -> None:
+    async def stale(self, seconds: float = STORE_POLL_INTERVAL) -> None:
         """Wait until the view is stale, at most ``seconds``; a new look begins then."""
         await self._changes.until(lambda: self._stale, seconds)
         self._stale = False
@@ -133,7 +133,7 @@ class Watching:
         try:
             while session.state is not SessionState.CLOSED:
                 await self.stale()
-                if not await session.connected(VIEW_LOOK_AGAIN):
+                if not await session.connected(STORE_POLL_INTERVAL):
                     self.look_again()
                     continue
                 try:
@@ -141,12 +141,12 @@ class Watching:
                 except INTERRUPTIONS as error:
                     log.debug("looking again soon: %s", error)
                     self.look_again()
-                    await asyncio.sleep(STORE_PAUSE)
+                    await asyncio.sleep(STORE_RETRY_DELAY)
                 except NoNode as error:
                     log.warning("a part of the cluster's tree was deleted: %s", error)
                     wiped()
                     self.look_again()
-                    await asyncio.sleep(STORE_PAUSE)
+                    await asyncio.sleep(STORE_RETRY_DELAY)
                 except (Forbidden, AuthenticationFailed) as error:
                     closed(str(error))
         finally:

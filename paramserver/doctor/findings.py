@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from paramserver.base.wording import aligned_columns
+from paramserver.base.wording import format_columns
 
 INDENT = "  "
 WIDEST = 100
@@ -52,7 +52,7 @@ class Findings:
 
     def table(self, rows: Sequence[Sequence[str]], align: str) -> None:
         """Print rows in columns; ``align`` has "<" or ">" for each column."""
-        for line in aligned_columns(rows, align):
+        for line in format_columns(rows, align):
             self._say(f"{INDENT}{line}")
 
     def end(self) -> int:

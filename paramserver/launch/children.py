@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 from paramserver.launch.lifeline import BootstrapInfo
 
 TAIL = 4000
@@ -84,7 +84,7 @@ class Child:
 
 def tell_launcher(text: str) -> None:
     """Tell a person why this child takes long to get ready; its launcher passes the text on."""
-    say(f"{TOLD}{text}")
+    echo(f"{TOLD}{text}")
 
 
 def core_shares(count: int) -> list[set[int]]:

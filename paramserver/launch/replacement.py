@@ -8,9 +8,9 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from paramserver.base.loop import ENDING
-from paramserver.base.waiting import end
-from paramserver.base.wording import say
+from paramserver.base.loop import TERMINATION_SIGNALS
+from paramserver.base.waiting import cancel_and_wait
+from paramserver.base.wording import echo
 from paramserver.launch.children import Child, Children
 
 LOOK_EVERY = 0.1
@@ -28,7 +28,7 @@ class Replacer:
     One that ends in good order, as after SIGTERM, stays away.
     """
 
-    def __init__(self, children: Children, tell: Callable[[str], None] = say) -> None:
+    def __init__(self, children: Children, tell: Callable[[str], None] = echo) -> None:
         self._children = children
         self._tell = tell
         self._started: dict[str, float] = {}
@@ -48,7 +48,7 @@ class Replacer:
 
     async def __aexit__(self, *_: object) -> None:
         if self._task is not None:
-            await end(self._task)
+            await cancel_and_wait(self._task)
 
     @property
     def begun(self) -> bool:
@@ -78,7 +78,7 @@ class Replacer:
     def _notice(self, child: Child, what: str, now: float) -> None:
         """Decide when a child that died is started again, and say so."""
         code = child.process.returncode
-        if code == 0 or -code in ENDING:
+        if code == 0 or -code in TERMINATION_SIGNALS:
             self.gone[child.name] = child
             return
         if now - self._started.get(child.name, -math.inf) >= SHORT_LIFE:

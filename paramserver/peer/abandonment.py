@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 
-from paramserver.base.clock import AwakeClock
-from paramserver.base.timing import LOOK_AGAIN, PROBE_TIMEOUT
+from paramserver.base.clock import PauseAwareClock
+from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.errors import TryAgain
 from paramserver.peer.peer import Peer
 
@@ -21,10 +21,10 @@ async def until_abandoned(peer: Peer) -> None:
         TryAgain: it was gone for ``cluster.recovery_timeout``, and no run was under way meanwhile.
     """
     loop, patience = asyncio.get_running_loop(), peer.config.cluster.recovery_timeout
-    awake = AwakeClock(loop.time(), PROBE_TIMEOUT + 2 * LOOK_AGAIN)
+    awake = PauseAwareClock(loop.time(), PROBE_TIMEOUT + 2 * POLL_INTERVAL)
     since, over = awake.read(loop.time()), False
     while True:
-        await asyncio.sleep(min(LOOK_AGAIN, patience))
+        await asyncio.sleep(min(POLL_INTERVAL, patience))
         now = awake.read(loop.time())
         if peer.coordinator.state == "connected":
             since, over = now, False

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LEAVES_WITHIN, LOOK_AGAIN
+from paramserver.base.timing import LEAVE_TIMEOUT, POLL_INTERVAL
 from paramserver.cluster.map import Chain, ClusterMap, RunEntry
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator, MemberInfo
@@ -27,7 +27,7 @@ class Drain:
     """Makes one peer ready to leave.
 
     ``patience`` is the seconds that other peers may take to get its slices, and a run to end and to be
-    saved. If one that is needed for that is out of reach, the peer waits `LEAVES_WITHIN` at most.
+    saved. If one that is needed for that is out of reach, the peer waits `LEAVE_TIMEOUT` at most.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class Drain:
         role: Role | None,
         view: MapView,
         runs: SchedulerHost,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         coordinator: Coordinator,
         *,
         patience: float,
@@ -45,7 +45,7 @@ class Drain:
         self._role = role
         self._view = view
         self._runs = runs
-        self._links = links
+        self._pool = pool
         self._coordinator = coordinator
         self._patience = patience
 
@@ -85,7 +85,7 @@ class Drain:
         elif self._coordinator.state != "connected":
             return
         try:
-            async with asyncio.timeout(LEAVES_WITHIN if can_give else LOOK_AGAIN):
+            async with asyncio.timeout(LEAVE_TIMEOUT if can_give else POLL_INTERVAL):
                 await members.register(replace(mine, leaving=True))
         except (ParamserverError, TimeoutError) as error:
             why: str | None = str(error) or "the coordinator is out of reach"
@@ -103,11 +103,11 @@ class Drain:
         """
         loop = asyncio.get_running_loop()
         until, seen = loop.time() + self._patience, loop.time()
-        while not await self._view.changes.until(condition, LOOK_AGAIN):
+        while not await self._view.changes.until(condition, POLL_INTERVAL):
             who = await missing()
             if who is None:
                 seen = loop.time()
-            if loop.time() > min(seen + LEAVES_WITHIN, until):
+            if loop.time() > min(seen + LEAVE_TIMEOUT, until):
                 return f"{who} is out of reach" if who else f"not within {self._patience:g} s"
         return None
 
@@ -131,10 +131,10 @@ class Drain:
         log.info("stopping run %s: this peer holds a part of it", run.name)
         reason = f"{self._me.name}, which holds slices, is leaving"
         try:
-            await self._links.request(
+            await self._pool.request(
                 self._runs.address(run.name),
                 StopRun(run=run.name, reason=reason),
-                timeout=LEAVES_WITHIN,
+                timeout=LEAVE_TIMEOUT,
             )
         except ParamserverError as error:
             log.warning("run %s was not stopped: %s", run.name, error)
@@ -146,7 +146,7 @@ class Drain:
         spec = None
         if self._coordinator.state == "connected":
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_AGAIN):
+                async with asyncio.timeout(POLL_INTERVAL):
                     spec = await self._runs.spec(run)
         driver = spec.driver if spec is not None else None
         why = await self._until(lambda: self._is_over(run), lambda: self._missing_to_save(driver))
@@ -177,7 +177,7 @@ class Drain:
 
     async def _answers(self, member: MemberInfo) -> bool:
         with contextlib.suppress(ParamserverError):
-            await self._links.request(member.address, Probe(), timeout=LOOK_AGAIN)
+            await self._pool.request(member.address, Probe(), timeout=POLL_INTERVAL)
             return True
         return False
 

@@ -33,7 +33,7 @@ def announced_address(bound: str, host: str, advertise: str | None) -> str:
 
 
 async def prove_membership(
-    me: PeerId, members: Members, links: ConnectionPool, *, timeout: float
+    me: PeerId, members: Members, pool: ConnectionPool, *, timeout: float
 ) -> None:
     """Connect to the newest members until one accepts this peer.
 
@@ -48,7 +48,7 @@ async def prove_membership(
     refusal: NotReady | None = None
     for other in others[-MAX_ASKED:]:
         try:
-            await links.connection(other.address, min(PROBE_TIMEOUT, timeout))
+            await pool.connection(other.address, min(PROBE_TIMEOUT, timeout))
         except RequestFailed as error:
             log.debug("%s does not answer: %s", other.name, error)
         except NotReady as error:

@@ -9,8 +9,13 @@ from collections.abc import AsyncIterator, Callable
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import ATTACH_SHARE, HURRY_SHARE, RETURN_GRACE, WAIT_SHARE
-from paramserver.base.waiting import first_error
+from paramserver.base.timing import (
+    LONG_POLL_FRACTION,
+    RECONNECT_BACKOFF_FRACTION,
+    REJOIN_GRACE,
+    STORE_CONNECT_TIMEOUT_FRACTION,
+)
+from paramserver.base.waiting import root_cause
 from paramserver.cluster.broken_links import BrokenLinks
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.leader import Leader
@@ -37,7 +42,7 @@ from paramserver.shard.applier import Applier
 from paramserver.shard.service import Shard
 from paramserver.shard.store import SliceStore
 from paramserver.status.server import OpenPage, StatusServer
-from paramserver.transport.inprocess import OwnChannel
+from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.network import Listener, Network
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.receive_budget import ReceiveBudget
@@ -92,13 +97,13 @@ class Peer:
         self.roles = (*(("shard",) if shard else ()), *((role.name,) if role is not None else ()))
         """The roles of this peer; a spare has none."""
         self._network = network or TcpNetwork(
-            self._identity, secret, patience=idle_timeout_for(timeout)
+            self._identity, secret, idle_timeout=idle_timeout_for(timeout)
         )
-        self.links = ConnectionPool(self._network)
-        self._probed = ConnectionPool(self._network)  # on `links` a probe would wait behind bodies
+        self.pool = ConnectionPool(self._network)
+        self._probed = ConnectionPool(self._network)  # on `pool` a probe would wait behind bodies
         self.bulk_links = ConnectionPool(self._network)
-        """For whole models: what is asked on `links` does not wait behind them."""
-        self.requests = Requests(me, self.roles, self.view, self.links, timeout=timeout)
+        """For whole models: what is asked on `pool` does not wait behind them."""
+        self.requests = Requests(me, self.roles, self.view, self.pool, timeout=timeout)
         self.store = SliceStore()
         broken = BrokenLinks(clock)
         self._applier: Applier | None = None
@@ -108,13 +113,13 @@ class Peer:
             if open_optimizers is None:
                 raise ValueError("a shard needs open_optimizers")
             self._applier = Applier(open_optimizers)
-            self._shard = Shard(me, self._applier, self.store, wait=WAIT_SHARE * timeout)
+            self._shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
             self.requests.add(self._shard.handlers)
             self._forwarder = Forwarder(
                 me,
                 self.store,
                 self._applier,
-                self.links,
+                self.pool,
                 self.view,
                 self._leader_address,
                 timeout=timeout,
@@ -125,7 +130,7 @@ class Peer:
             self.requests.add(self._forwarder.handlers)
         self.runs = SchedulerHost(
             me,
-            self.links,
+            self.pool,
             self.view,
             self.requests.handlers,
             self._config_of,
@@ -173,7 +178,7 @@ class Peer:
                         for task in tasks:
                             task.cancel()
             except BaseExceptionGroup as several:
-                raise first_error(several) from several
+                raise root_cause(several) from several
 
     def show_run(self, document: Callable[[], dict[str, object]]) -> None:
         """Show in the status document the run that this process drives, as ``document`` returns it."""
@@ -186,7 +191,7 @@ class Peer:
             self._role,
             self.view,
             self.runs,
-            self.links,
+            self.pool,
             self.coordinator,
             patience=self.config.cluster.recovery_timeout,
         ).run()
@@ -194,7 +199,7 @@ class Peer:
     async def _prepare(self, stack: contextlib.AsyncExitStack) -> None:
         """Open the device, listen, join: in this order, so that a peer can serve once it is seen."""
         raise_limit()
-        stack.push_async_callback(self.links.close)
+        stack.push_async_callback(self.pool.close)
         stack.push_async_callback(self._probed.close)
         stack.push_async_callback(self.bulk_links.close)
         if self._applier is not None:
@@ -223,7 +228,7 @@ class Peer:
         # An address that the operator gave may lead through a proxy, which a Unix socket would bypass.
         if cluster.host in WILDCARDS or self.address == bound:
             await self._listener.announce(self.address)
-        self.links.add(self.address, OwnChannel(self._identity, answer, budget))
+        self.pool.add(self.address, LoopbackChannel(self._identity, answer, budget))
         self._status.address = self.address
         shown = self._open_page(self._status.document, self._status.ready)
         name = self.address.rpartition(":")[0].strip("[]")
@@ -249,8 +254,10 @@ class Peer:
         """Seconds in which peers may come back from an earlier life of the coordinator here."""
         if not self._hosts_coordinator or not self._candidate or not self.config.cluster.port:
             return 0.0
-        slowest = (ATTACH_SHARE + HURRY_SHARE) * self.config.cluster.session_timeout
-        return max(RETURN_GRACE, slowest)
+        slowest = (
+            STORE_CONNECT_TIMEOUT_FRACTION + RECONNECT_BACKOFF_FRACTION
+        ) * self.config.cluster.session_timeout
+        return max(REJOIN_GRACE, slowest)
 
     def _begin(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
         """Start all tasks of this peer; they belong to ``group``."""
@@ -272,7 +279,7 @@ class Peer:
             )
             leader = Leader(
                 coordinator,
-                self.links,
+                self.pool,
                 self.view,
                 stored,
                 detector,
@@ -299,7 +306,7 @@ class Peer:
 
     async def _join_members(self) -> None:
         members = self.coordinator.members
-        await prove_membership(self.me, members, self.links, timeout=self._timeout)
+        await prove_membership(self.me, members, self.pool, timeout=self._timeout)
         info = MemberInfo(
             name=self.me.name,
             incarnation=self.me.incarnation,
@@ -322,7 +329,7 @@ class Peer:
                 self._forwarder.adopt(placed)
             for member in departed(self.view.map, placed):
                 if member.id != self.me:  # what it does not answer is asked of the next member
-                    group.create_task(self.links.drop(member.address))
+                    group.create_task(self.pool.drop(member.address))
             self.view.offer(placed)
             self.runs.reconcile(placed, group)
 

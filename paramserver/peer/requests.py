@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import WAIT_SHARE
+from paramserver.base.timing import LONG_POLL_FRACTION
 from paramserver.cluster.leader import Leader
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator
@@ -13,11 +13,11 @@ from paramserver.errors import NotReady, Unsupported
 from paramserver.spec.table import parse_table_spec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import (
-    Answered,
     Handler,
+    HandlerResult,
     Request,
     Response,
-    handlers_of,
+    collect_handlers,
     handles,
 )
 from paramserver.wire.messages.cluster import (
@@ -25,7 +25,7 @@ from paramserver.wire.messages.cluster import (
     CreateTable,
     DropTable,
     GetMap,
-    MapIs,
+    MapReply,
     Probe,
     TablesChanged,
 )
@@ -44,18 +44,18 @@ class Requests:
         me: PeerId,
         roles: Sequence[str],
         view: MapView,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         *,
         timeout: float,
     ) -> None:
         self._me = me
         self._roles = roles
         self._view = view
-        self._links = links
+        self._pool = pool
         self._timeout = timeout
         self._coordinator: Coordinator | None = None
         self._leader: Leader | None = None
-        self.handlers: dict[type, Handler] = handlers_of(self)
+        self.handlers: dict[type, Handler] = collect_handlers(self)
 
     def __repr__(self) -> str:
         return f"<Requests of {self._me}: {', '.join(one.__name__ for one in self.handlers)}>"
@@ -68,7 +68,7 @@ class Requests:
         """Serve what needs the coordinator; ``leader`` is None if this peer never leads."""
         self._coordinator, self._leader = coordinator, leader
 
-    def answer(self, request: Request[object]) -> Answered:
+    def answer(self, request: Request[object]) -> HandlerResult:
         """Answer one request.
 
         Raises:
@@ -90,9 +90,10 @@ class Requests:
     async def _get_map(self, request: Request[GetMap]) -> Response:
         ask = request.message
         newer = await self._view.changes.until(
-            lambda: self._view.map.serial > ask.after, min(ask.wait, WAIT_SHARE * self._timeout)
+            lambda: self._view.map.serial > ask.after,
+            min(ask.wait, LONG_POLL_FRACTION * self._timeout),
         )
-        return Response(MapIs(document=self._view.map.dump() if newer else None))
+        return Response(MapReply(document=self._view.map.dump() if newer else None))
 
     @handles(CreateTable)
     async def _create_table(self, request: Request[CreateTable]) -> Response:
@@ -147,5 +148,7 @@ class Requests:
         if leader is None or leader.name == self._me.name or passed_on:
             raise NotReady("the cluster has no leader now: ask again in a moment")
         return Response(
-            await self._links.request(leader.address, ask, timeout=WAIT_SHARE * self._timeout)
+            await self._pool.request(
+                leader.address, ask, timeout=LONG_POLL_FRACTION * self._timeout
+            )
         )

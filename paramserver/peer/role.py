@@ -22,7 +22,7 @@ class RoleHost(Protocol):
         """The names of all roles of the peer."""
 
     @property
-    def links(self) -> ConnectionPool:
+    def pool(self) -> ConnectionPool:
         """The peer's connections to other peers."""
 
     @property

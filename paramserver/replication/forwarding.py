@@ -12,7 +12,7 @@ import numpy as np
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LOOK_AGAIN, MIN_PAUSE, WAIT_SHARE
+from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL
 from paramserver.cluster.broken_links import BrokenLinks, Feed
 from paramserver.cluster.chain import Filling, Position, Replica
 from paramserver.cluster.map import ClusterMap
@@ -22,7 +22,7 @@ from paramserver.errors import (
     NotReady,
     OutOfMemory,
     ParamserverError,
-    Refused,
+    Rejected,
     UnknownTable,
     WrongAttempt,
 )
@@ -32,7 +32,7 @@ from paramserver.replication.packing import OutgoingBatch, PackWork, pack_backup
 from paramserver.shard.applier import Applier
 from paramserver.shard.store import SliceStore
 from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Handler, Request, Response, handlers_of, handles
+from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.wire.messages.replication import Forward, Forwarded, Join, ReportUnreachable
 
 log = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class Forwarder:
         me: PeerId,
         store: SliceStore,
         applier: Applier,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         view: MapView,
         leader: Callable[[], str | None],
         *,
@@ -80,7 +80,7 @@ class Forwarder:
         self._me = me
         self._store = store
         self._applier = applier
-        self._links = links
+        self._pool = pool
         self._view = view
         self._leader = leader
         self._timeout = timeout
@@ -98,7 +98,7 @@ class Forwarder:
     @property
     def handlers(self) -> dict[type, Handler]:
         """The handlers of this service, by message."""
-        return handlers_of(self)
+        return collect_handlers(self)
 
     def adopt(self, placed: ClusterMap) -> None:
         """Take the positions that a map gives this peer; its shard has adopted the map before."""
@@ -155,7 +155,7 @@ class Forwarder:
         except ParamserverError as error:
             log.debug("changes of table %r wait: %s", way.table, error)
             self._due[way] = None
-            await asyncio.sleep(MIN_PAUSE)
+            await asyncio.sleep(MIN_RETRY_DELAY)
         finally:
             self._busy.discard(way)
             self._wake.set()
@@ -190,7 +190,7 @@ class Forwarder:
         # Nothing waits for images: over a slow link they may take as long as they need.
         extra = sum(map(len, body)) / SLOWEST_LINK if way.images else 0.0
         try:
-            answer = await self._links.request(
+            answer = await self._pool.request(
                 self._view.address(successor),
                 Forward(copies.name, [parcel.message for parcel in parcels]),
                 body,
@@ -214,7 +214,7 @@ class Forwarder:
         Tell it of members that are cut off from this one, too: a chain would wait for them for ever.
         """
         while True:
-            await asyncio.sleep(LOOK_AGAIN)
+            await asyncio.sleep(POLL_INTERVAL)
             filled: dict[tuple[PeerId, int], list[str | None]] = {}
             for one in self._newcomers():
                 if one.is_filled:
@@ -243,7 +243,7 @@ class Forwarder:
         if leader is None:
             return False
         try:
-            await self._links.request(leader, message, timeout=self._timeout)
+            await self._pool.request(leader, message, timeout=self._timeout)
         except ParamserverError as error:
             log.debug("the leader has yet to hear this: %s: %s", message, error)
             return False
@@ -269,7 +269,7 @@ class Forwarder:
 
     @handles(Forward)
     async def _forward(self, request: Request[Forward]) -> Response:
-        ask, wait = request.message, WAIT_SHARE * self._timeout
+        ask, wait = request.message, LONG_POLL_FRACTION * self._timeout
         newest = max((batch.chain_version for batch in ask.batches), default=0)
         await self._view.changes.until(lambda: self._view.map.serial >= newest, wait)
         copies = self._tables.get(ask.table)
@@ -280,7 +280,7 @@ class Forwarder:
                 f"table {ask.table!r} is at attempt {copies.attempt}, not {request.attempt}",
                 attempt=copies.attempt,
             )
-        body = request.lasting()
+        body = request.retain_floats()
         lasts = body is not None
         if body is None:
             body = np.frombuffer(request.body, dtype=np.float32)
@@ -291,7 +291,7 @@ class Forwarder:
                 waiting[batch.slice] = copies.take(batch, given, lasts=lasts)
             except OutOfMemory:
                 raise  # the chain goes on without this member, if that lasts
-            except (Refused, NotReady) as error:
+            except (Rejected, NotReady) as error:
                 log.debug("a batch is refused: %s", error)
         answered: list[int] = []
 
@@ -301,7 +301,7 @@ class Forwarder:
                     if not is_answered():
                         continue
                     answered.append(index)
-                except Refused as error:
+                except Rejected as error:
                     log.debug("a batch is not answered: %s", error)
                 del waiting[index]
             return not waiting

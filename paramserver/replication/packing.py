@@ -113,7 +113,7 @@ class PackWork(Work):
         for parcel in self.parcels:
             parcel.end(answered=False)
         assert isinstance(error, ParamserverError)
-        return error.again()
+        return error.copy()
 
 
 def pack_backups(copies: Iterable[ChainedSlice], now: float) -> list[OutgoingBatch]:

@@ -5,7 +5,7 @@ device hangs. If another worker waits for that work, it is lent to others and it
 bsp and in evaluations two workers may do the same work: the first result counts. In ssp and asp the
 holder is dropped, because no other may push its minibatches before the shards refuse it.
 
-A slow device and large work are no fault. A worker may take `LATE_TIMES` as long as the slowest one
+A slow device and large work are no fault. A worker may take `STRAGGLER_FACTOR` as long as the slowest one
 took for the work that it brought last, and the run's timeout at least. A worker for which no other
 waits, such as one that works alone, is never late.
 """
@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LATE_TIMES
+from paramserver.base.timing import STRAGGLER_FACTOR
 from paramserver.scheduler.commands.instructions import Assign, PermitPull
 from paramserver.scheduler.state import Worker
 from paramserver.spec.run import Phase
@@ -143,7 +143,7 @@ def _patience(run: Run) -> float:
     """Return the seconds that a worker may take for its work."""
     workers = run.workers
     slowest = max((workers.pace.get(who.name, 0.0) for who in workers.reliable()), default=0.0)
-    return max(run.spec.timeout, LATE_TIMES * slowest)
+    return max(run.spec.timeout, STRAGGLER_FACTOR * slowest)
 
 
 def _take_back(run: Run, worker: Worker, why: str, now: float) -> None:

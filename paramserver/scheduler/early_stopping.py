@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from paramserver.base.wording import counted
+from paramserver.base.wording import pluralize
 from paramserver.scheduler.state import EPOCH_ENDS_KEPT, Tally
 from paramserver.scheduler.statistics import Statistics
 from paramserver.spec.run import EarlyStoppingSpec
@@ -69,7 +69,7 @@ class EarlyStopping:
         patience = self._limits.patience
         if patience is None or self._since < patience or self.best is None:
             return None
-        times = counted(self._since, "validation")
+        times = pluralize(self._since, "validation")
         return (
             f"early stopping: validation {self._limits.metric} not better by more than "
             f"{self._limits.threshold:g} in {times}, since epoch {self.best['epoch']}"
@@ -135,7 +135,7 @@ def divergence(statistics: Statistics, untrained: float | None, *, over: bool) -
         if not before or not exploded(before[0], untrained) or loss < (before[0] or 0.0):
             return None
     what = (
-        f"training diverged: after {counted(statistics.epochs_done, 'epoch')} the loss is "
+        f"training diverged: after {pluralize(statistics.epochs_done, 'epoch')} the loss is "
         f"{loss:,.4g}, and an untrained model's is {untrained:,.4g}"
     )
     if exploded_before(((end.pretraining, end.loss) for end in statistics.epoch_ends), untrained):

@@ -16,7 +16,7 @@ from pydantic import Field, field_validator, model_validator
 from paramserver.base.histogram import Histogram
 from paramserver.base.identity import Consistency
 from paramserver.config.untrusted import parse_strict
-from paramserver.errors import BadCheckpoint, Unreadable
+from paramserver.errors import BadCheckpoint, InvalidDocument
 from paramserver.scheduler.state import MAX_POINTS, Curve, Tally
 from paramserver.spec.run import MAX_EXAMPLES
 from paramserver.spec.table import FrozenModel
@@ -177,7 +177,7 @@ def restore(run: Run, state: Mapping[str, object], updates: int, now: float) -> 
     """
     try:
         found = parse_strict(RunState, state)
-    except Unreadable as error:
+    except InvalidDocument as error:
         raise BadCheckpoint(f"the run's state in the checkpoint is damaged: {error}") from error
     ours = (run.spec.table.consistency, run.spec.examples)
     theirs = (found.consistency, found.examples_an_epoch)

@@ -7,9 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paramserver.base.identity import PeerId, lasting_name
-from paramserver.base.timing import GRACE_BEATS, MIN_GRACE, SILENT_SHARE
-from paramserver.errors import Barred, Evicted
+from paramserver.base.identity import PeerId, stable_name
+from paramserver.base.timing import (
+    DISCONNECT_GRACE_HEARTBEATS,
+    HEARTBEAT_TIMEOUT_FRACTION,
+    MIN_DISCONNECT_GRACE,
+)
+from paramserver.errors import Banned, Evicted
 from paramserver.scheduler.state import Journal, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.spec.run import RunSpec
@@ -57,7 +61,7 @@ class Workers:
         """Return the error for an incarnation that was dropped; Barred if that was its own fault."""
         text = f"{who.name} was dropped from run {self._spec.name} ({self.dropped[who]})"
         if who in self._barred:
-            return Barred(f"{text}: start it again to join anew")
+            return Banned(f"{text}: start it again to join anew")
         return Evicted(text)
 
     def hear(self, who: PeerId, now: float) -> None:
@@ -78,7 +82,7 @@ class Workers:
         """
         other = self._named.get(who.name)
         if other is not None and other.incarnation > who.incarnation:
-            raise Barred(f"{who} was replaced by the later incarnation {other}")
+            raise Banned(f"{who} was replaced by the later incarnation {other}")
         return other
 
     def add(
@@ -141,11 +145,13 @@ class Workers:
     @property
     def silence(self) -> float:
         """The seconds of silence after which a worker is dropped."""
-        return SILENT_SHARE * self._spec.timeout
+        return HEARTBEAT_TIMEOUT_FRACTION * self._spec.timeout
 
     def silent(self, now: float) -> Iterable[tuple[PeerId, str]]:
         """Yield the workers that were silent for too long, with the reason to drop them."""
-        grace = max(MIN_GRACE, GRACE_BEATS * self._spec.heartbeat_interval)
+        grace = max(
+            MIN_DISCONNECT_GRACE, DISCONNECT_GRACE_HEARTBEATS * self._spec.heartbeat_interval
+        )
         for who, worker in list(self.active.items()):
             ended, departed = worker.disconnected, worker.departed
             if ended is not None and now - ended > (0 if departed else grace):
@@ -197,7 +203,7 @@ class Workers:
         started again after its first is no other: its device may be at fault.
         """
         step, section = statistics.steps, "train" if statistics.pretrained is None else "pretrain"
-        name, told = lasting_name(worker.id.name), f"{worker.id.name}: {reason}"
+        name, told = stable_name(worker.id.name), f"{worker.id.name}: {reason}"
         others = [
             why
             for at, when, other, why in self._strikes

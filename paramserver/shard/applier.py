@@ -8,15 +8,15 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from paramserver.base.timing import MIN_PAUSE
-from paramserver.base.waiting import Changed
+from paramserver.base.timing import MIN_RETRY_DELAY
+from paramserver.base.waiting import Notifier
 from paramserver.errors import (
     ConnectionLost,
     NotReady,
     OutOfMemory,
     ParamserverError,
     Quarantined,
-    Refused,
+    Rejected,
 )
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.table import ShardTable, Work
@@ -59,7 +59,7 @@ class Applier:
         self._queue: list[_Queued] = []
         self._short: set[ShardTable] = set()  # of memory, until they are tried again
         self._wake = asyncio.Event()
-        self.published = Changed()
+        self.published = Notifier()
 
     async def prepare(self) -> None:
         """Open the device. An optimizer's kernel is built when a table first needs it."""
@@ -112,7 +112,7 @@ class Applier:
         table = queued.work.table
         try:
             if table.stopped is not None:
-                raise table.stopped.again()
+                raise table.stopped.copy()
             job = queued.job = queued.job or queued.work.begin()
             if job.cost > SMALL:
                 return False
@@ -175,7 +175,7 @@ class Applier:
                 log.warning("table %r waits for memory: %s", work.table.name, error)
             queued.waits = True
             self._short.add(work.table)
-            asyncio.get_running_loop().call_later(MIN_PAUSE, self._try_again, work.table)
+            asyncio.get_running_loop().call_later(MIN_RETRY_DELAY, self._try_again, work.table)
             return
         self._queue.remove(queued)
         queued.release()
@@ -205,7 +205,7 @@ def _settle(queued: _Queued, error: Exception | None) -> ParamserverError | None
         if error is None and job is not None:
             work.finish(job)
             return None
-        if isinstance(error, Refused | NotReady | NoMemory | NotFinite):
+        if isinstance(error, Rejected | NotReady | NoMemory | NotFinite):
             return work.fail(error)
     except Exception as unforeseen:
         error = unforeseen
@@ -215,4 +215,4 @@ def _settle(queued: _Queued, error: Exception | None) -> ParamserverError | None
         f"table {name!r} is quarantined, because an update failed by {type(error).__name__}: {error}; "
         "its weights can still be pulled: put them into another table, and see the log of its peer"
     )
-    return work.table.stopped.again()
+    return work.table.stopped.copy()

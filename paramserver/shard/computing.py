@@ -11,7 +11,7 @@ from paramserver.errors import (
     NotReady,
     OutOfMemory,
     ParamserverError,
-    Refused,
+    Rejected,
 )
 from paramserver.shard.jobs import Combine, Dot, Job, Step
 from paramserver.shard.slice import Slice
@@ -45,7 +45,7 @@ class ComputeWork(Work):
             raise BadMessage("weights are pushed and pulled, not put and got as vectors")
         solves = table.spec.combine == "solver"
         if table.has_steps and not solves and any(one.vector == WEIGHTS for one in message.made):
-            raise Refused(f"the weights of table {table.name!r} change with its steps alone (bsp)")
+            raise Rejected(f"the weights of table {table.name!r} change with its steps alone (bsp)")
         self._message = message
         self._slices = slices
         self._given = given
@@ -98,7 +98,7 @@ class ComputeWork(Work):
     def _until_closed(self, held: Slice) -> None:
         """Raise NotReady while the step at which a slice is has no gradient, Refused if none will."""
         if self.table.spec.combine != "solver":
-            raise Refused(
+            raise Rejected(
                 f"table {self.table.name!r} has no gradient: only a run with a solver has"
             )
         if held.vectors.closed <= held.step:
@@ -112,7 +112,7 @@ class ComputeWork(Work):
             if number != WEIGHTS and (
                 number in made or number in held.vectors or number == GRADIENT
             ):
-                raise Refused(f"vector {number} was made before: a vector never changes")
+                raise Rejected(f"vector {number} was made before: a vector never changes")
             (out,) = self.table.spares.take([held.size])
             steps.append(Combine(terms, out))
             made[number] = out
@@ -134,7 +134,7 @@ class ComputeWork(Work):
         kept = len(held.vectors) - sum(number in held.vectors for number in message.dropped)
         most = min(MOST, LARGEST_COPY // (4 * held.size) - RESERVED)
         if kept + len(made) > most:
-            raise Refused(f"table {self.table.name!r} has {most} vectors at most: drop some")
+            raise Rejected(f"table {self.table.name!r} has {most} vectors at most: drop some")
         return made
 
     def finish(self, job: Job) -> None:
@@ -150,7 +150,7 @@ class ComputeWork(Work):
 
     def fail(self, error: Exception) -> ParamserverError:
         """Return what is told of a failure, which has changed nothing."""
-        if isinstance(error, Refused | NotReady):
-            return error.again()
+        if isinstance(error, Rejected | NotReady):
+            return error.copy()
         kind = NonFinite if isinstance(error, NotFinite) else OutOfMemory
         return kind(f"vectors of table {self.table.name!r}: {error}")

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paramserver.base.arrays import Floats
-from paramserver.errors import BadMessage, NonFinite, Refused
+from paramserver.errors import BadMessage, NonFinite, Rejected
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import reserve
 from paramserver.shard.slice import Slice, SliceCopy
@@ -34,7 +34,7 @@ class CopyWork(Work):
             table.refuse_step()
         for held in slices:
             if step is not None and held.closed > step:
-                raise Refused(f"slice {held.name} is at step {held.closed}, beyond {step}")
+                raise Rejected(f"slice {held.name} is at step {held.closed}, beyond {step}")
         self.copies = [
             SliceCopy(
                 held.closed if step is None else step,

@@ -13,7 +13,7 @@ from typing import cast
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
-from paramserver.errors import BadMessage, NonFinite, OutOfMemory, ParamserverError, Refused
+from paramserver.errors import BadMessage, NonFinite, OutOfMemory, ParamserverError, Rejected
 from paramserver.shard.jobs import Job, Step, Sum
 from paramserver.shard.ledger import Seen
 from paramserver.shard.optimizing import Change, steps_of
@@ -132,7 +132,7 @@ class SequencedPush(PushWork):
     def _judge(self, slices: Sequence[Slice]) -> Seen:
         push, table = self._message, self.table
         if table.has_steps:
-            raise Refused(
+            raise Rejected(
                 f"table {table.name!r} is updated in steps (bsp): push it a microbatch of one, by "
                 "push_microbatch()"
             )
@@ -173,7 +173,7 @@ class SequencedPush(PushWork):
             self.table.spares.give(change.out)
         self.table.refused += 1
         self._end(())
-        if isinstance(error, Refused):
+        if isinstance(error, Rejected):
             return super().fail(error)
         kind = NonFinite if isinstance(error, NotFinite) else OutOfMemory
         return kind(f"the push of {self.worker} to table {self.table.name!r}: {error}")
@@ -197,7 +197,7 @@ class MicrobatchPush(PushWork):
         push, table = self._message, self.table
         table.ledger.refuse_evicted(self.worker)
         if not table.has_steps:
-            raise Refused(
+            raise Rejected(
                 f"table {table.name!r} takes whole updates ({table.spec.consistency}), not microbatches of "
                 "a step: push them by push()"
             )
@@ -207,7 +207,7 @@ class MicrobatchPush(PushWork):
             )
         for held in slices:
             if push.step > held.step:
-                raise Refused(
+                raise Rejected(
                     f"a push for step {push.step} to slice {held.name} which is at {held.step}"
                 )
         return Seen(

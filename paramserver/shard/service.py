@@ -20,13 +20,13 @@ from paramserver.shard.slice import Slice, SliceCopy
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import Chains, ShardTable
 from paramserver.transport.requests import (
-    Answered,
     Handler,
+    HandlerResult,
     Request,
     Response,
-    handlers_of,
+    await_response,
+    collect_handlers,
     handles,
-    response_of,
 )
 from paramserver.wire.messages.replication import EVICTED, LedgerEntry
 from paramserver.wire.messages.shard import (
@@ -55,7 +55,7 @@ from paramserver_kernels.optimizer import state_count
 INLINE_CHECK = 1 << 20
 """Elements at most that are measured on the event loop: some 0.2 ms."""
 
-Answer = Callable[[bool], Answered]
+Answer = Callable[[bool], HandlerResult]
 """Answers a request; it is told whether what the request waited for is there."""
 
 
@@ -74,7 +74,7 @@ class Shard:
     @property
     def handlers(self) -> dict[type, Handler]:
         """The handlers of this service, by message."""
-        return handlers_of(self)
+        return collect_handlers(self)
 
     def adopt(self, placed: ClusterMap) -> None:
         """Hold the slices that a map gives this peer, and no others."""
@@ -108,7 +108,7 @@ class Shard:
         table = self._table(request, name)
         return table, self._store.find(table, wanted)
 
-    def _once(self, table: ShardTable, ready: Callable[[], bool], answer: Answer) -> Answered:
+    def _once(self, table: ShardTable, ready: Callable[[], bool], answer: Answer) -> HandlerResult:
         """Answer once updates have brought what a request waits for: at once if that is there."""
         return answer(True) if ready() else self._later(table, ready, answer)
 
@@ -125,11 +125,11 @@ class Shard:
         found = ready()
         if not found:
             table.refuse_stopped()
-        return await response_of(answer(found))
+        return await await_response(answer(found))
 
     def _settled(
         self, table: ShardTable, slices: Sequence[Slice], answer: Callable[[], Response]
-    ) -> Answered:
+    ) -> HandlerResult:
         """Answer once every copy of some slices holds what they hold now."""
         if table.chains is None:
             return answer()
@@ -144,14 +144,14 @@ class Shard:
     # Pulls
 
     @handles(Pull)
-    def _pull(self, request: Request[Pull]) -> Answered:
+    def _pull(self, request: Request[Pull]) -> HandlerResult:
         ask = request.message
         table, slices = self._find(request, ask.table, ask.slices)
         if ask.step is not None:
             table.refuse_step()
         step, chains = ask.step or 0, table.chains if ask.step is None else None
 
-        def answer(ready: bool) -> Answered:
+        def answer(ready: bool) -> HandlerResult:
             if not ready or chains is None or chains.may_show(slices):
                 return _pulled(slices if ready else (), ask.step, ready=ready)
             return self._pull_confirmed(chains, slices)
@@ -180,7 +180,7 @@ class Shard:
         return np.frombuffer(request.body, dtype=np.float32)
 
     @handles(Push)
-    def _push(self, request: Request[Push]) -> Answered:
+    def _push(self, request: Request[Push]) -> HandlerResult:
         table, slices = self._find(request, request.message.table, request.message.slices)
         push = SequencedPush(table, request.message, slices, self._body(request, slices))
         if push.due:
@@ -201,11 +201,11 @@ class Shard:
         self, push: SequencedPush, slices: Sequence[Slice], done: asyncio.Future[None]
     ) -> Response:
         await asyncio.wait((done,))
-        return await response_of(self._applied(push, slices, done))
+        return await await_response(self._applied(push, slices, done))
 
     def _applied(
         self, push: SequencedPush, slices: Sequence[Slice], done: asyncio.Future[None]
-    ) -> Answered:
+    ) -> HandlerResult:
         try:
             done.result()
         except NonFinite as error:
@@ -213,7 +213,7 @@ class Shard:
         return self._settled(push.table, slices, lambda: _pushed(push, committed=not push.joined))
 
     @handles(PushMicrobatch)
-    def _push_microbatch(self, request: Request[PushMicrobatch]) -> Answered:
+    def _push_microbatch(self, request: Request[PushMicrobatch]) -> HandlerResult:
         _, slices = self._find(request, request.message.table, request.message.slices)
         microbatch = self._body(request, slices)
         if microbatch.size > INLINE_CHECK:
@@ -225,11 +225,11 @@ class Shard:
     ) -> Response:
         """Measure a microbatch beside the event loop, and take it."""
         norm = await asyncio.get_running_loop().run_in_executor(None, norm_of, microbatch)
-        return await response_of(self._take_microbatch(request, microbatch, norm))
+        return await await_response(self._take_microbatch(request, microbatch, norm))
 
     def _take_microbatch(
         self, request: Request[PushMicrobatch], microbatch: Floats, norm: float
-    ) -> Answered:
+    ) -> HandlerResult:
         """Take a microbatch, say that it is held, and answer once its step has closed."""
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
@@ -265,7 +265,7 @@ class Shard:
         return NonFinite(f"{why}: {self._me.name} applied none of it")
 
     @handles(Initialize)
-    def _initialize(self, request: Request[Initialize]) -> Answered:
+    def _initialize(self, request: Request[Initialize]) -> HandlerResult:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         taken = copies.initialize(table, slices, self._body(request, slices))
@@ -285,7 +285,7 @@ class Shard:
         def answer() -> Response:
             return Response(Computed(work.dots), [one.data.cast("B") for one in work.wanted])
 
-        return await response_of(self._settled(table, slices, answer))
+        return await await_response(self._settled(table, slices, answer))
 
     # Checkpoints
 
@@ -309,7 +309,7 @@ class Shard:
             work.forget()
 
     @handles(Restore)
-    def _restore(self, request: Request[Restore]) -> Answered:
+    def _restore(self, request: Request[Restore]) -> HandlerResult:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         arrays = 1 + state_count(table.optimizer.name)
@@ -325,7 +325,7 @@ class Shard:
         return self._settled(table, slices, lambda: Response(Initialized(taken=taken)))
 
     @handles(Evict)
-    def _evict(self, request: Request[Evict]) -> Answered:
+    def _evict(self, request: Request[Evict]) -> HandlerResult:
         message = request.message
         table = self._table(request, message.table)
         worker, slices = PeerId(message.worker, message.incarnation), [*table.slices.values()]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
 from paramserver.base.histogram import Histogram
-from paramserver.errors import ParamserverError, Refused
+from paramserver.errors import ParamserverError, Rejected
 from paramserver.shard.jobs import Job
 from paramserver.shard.ledger import Ledger
 from paramserver.shard.memory import BufferPool
@@ -60,7 +60,7 @@ class ShardTable:
         self.applied = 0
         self.repeated = 0
         self.refused = 0
-        self.stopped: Refused | None = None
+        self.stopped: Rejected | None = None
         """Why the table takes no more updates; its weights can still be pulled."""
 
     def __repr__(self) -> str:
@@ -99,12 +99,12 @@ class ShardTable:
     def refuse_stopped(self) -> None:
         """Raise the error for which the table takes no more updates, if there is one."""
         if self.stopped is not None:
-            raise self.stopped.again()
+            raise self.stopped.copy()
 
     def refuse_step(self) -> None:
         """Raise Refused if the table has no steps."""
         if not self.has_steps:
-            raise Refused(
+            raise Rejected(
                 f"table {self.name!r} has no steps ({self.spec.consistency}): ask for it without one"
             )
 
@@ -130,7 +130,7 @@ class Work(ABC):
         table.refuse_stopped()
         for held in slices:
             if held.current is None:
-                raise Refused(f"slice {held.name} has no weights yet")
+                raise Rejected(f"slice {held.name} has no weights yet")
         self.table = table
         self.notable = True
 
@@ -148,5 +148,5 @@ class Work(ABC):
 
     def fail(self, error: Exception) -> ParamserverError:
         """Take back what was noted of the work, and return what is told of its failure."""
-        assert isinstance(error, Refused)
-        return error.again()
+        assert isinstance(error, Rejected)
+        return error.copy()

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from paramserver.base.arrays import Floats
-from paramserver.errors import Refused, StaleSequence
+from paramserver.errors import Rejected, StaleSequence
 from paramserver.wire.frames import Limits
 from paramserver.wire.messages.replication import VectorCopy, VectorsCopy
 
@@ -57,7 +57,7 @@ class Vectors:
             Refused: there is no such vector.
         """
         if number not in self._held:
-            raise Refused(f"there is no vector {number}: it was dropped, or never made")
+            raise Rejected(f"there is no vector {number}: it was dropped, or never made")
         return self._held[number].array
 
     def open(self, owner: int) -> None:
@@ -67,7 +67,7 @@ class Vectors:
             Refused: it is an earlier one.
         """
         if owner < self.owner:
-            raise Refused("another program has opened the vectors of this table: one can use them")
+            raise Rejected("another program has opened the vectors of this table: one can use them")
         if owner > self.owner:
             self.owner, self.done = owner, 0
             self._held = {one: held for one, held in self._held.items() if one == GRADIENT}
@@ -84,7 +84,7 @@ class Vectors:
                 f"request {request} for vectors comes again after request {self.done}"
             )
         if request > self.done + 1:
-            raise Refused(f"request {request} for vectors came after request {self.done}")
+            raise Rejected(f"request {request} for vectors came after request {self.done}")
         return request > self.done
 
     def take(self, request: int, dropped: Iterable[int], made: Mapping[int, Floats]) -> None:
@@ -118,7 +118,7 @@ class Vectors:
         """Raise Refused if a copy has vectors that neither are here nor come with it."""
         missing = [one.vector for one in copy.vectors if not one.here and one.vector not in self]
         if missing:
-            raise Refused(f"a copy lacks the vectors {missing}, which are not here")
+            raise Rejected(f"a copy lacks the vectors {missing}, which are not here")
 
     def follow(self, copy: VectorsCopy, ranges: Sequence[Floats]) -> None:
         """Hold the vectors of a copy, and no others; the ``ranges`` of new ones came with it."""

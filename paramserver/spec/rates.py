@@ -17,7 +17,7 @@ from typing import Annotated, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 from pydantic_core import InitErrorDetails, PydanticCustomError
 
-from paramserver.base.arrays import unboxed
+from paramserver.base.arrays import to_scalar
 
 LARGEST = 1e30
 """The largest rate."""
@@ -127,7 +127,7 @@ def _read_momentum(value: object) -> float | Pairs:
 
 
 def _number(value: object) -> float:
-    value = unboxed(value)
+    value = to_scalar(value)
     if not isinstance(value, int | float) or isinstance(value, bool):
         raise ValueError(
             "must be a number, a list of [update, rate] pairs, or keys with a kind "
@@ -141,7 +141,7 @@ def _number(value: object) -> float:
 
 
 def _momentum(value: object) -> float:
-    value = unboxed(value)
+    value = to_scalar(value)
     if not isinstance(value, int | float) or isinstance(value, bool):
         raise ValueError(
             f"must be a number or a list of [update, momentum] pairs, not {value!r:.50}"
@@ -163,7 +163,7 @@ def _table(
     for pair in value:
         if not isinstance(pair, list | tuple) or len(pair) != 2:
             raise ValueError(f"must be a list of [update, {noun}] pairs; {pair!r} is none")
-        update, one = unboxed(pair[0]), pair[1]
+        update, one = to_scalar(pair[0]), pair[1]
         if not isinstance(update, int) or isinstance(update, bool) or update > MAX_SAFE_INTEGER:
             raise ValueError(f"an update must be a whole number up to 2^53, not {update!r:.50}")
         pairs.append((update, number(one)))
@@ -193,7 +193,7 @@ def _kind(value: Mapping[str, object]) -> BaseModel:
             kind.__name__,
             [InitErrorDetails(type=text, loc=(str(key),), input=value[key]) for key in unknown],
         )
-    return kind.model_validate({key: unboxed(one) for key, one in value.items()})
+    return kind.model_validate({key: to_scalar(one) for key, one in value.items()})
 
 
 Rate = Annotated[

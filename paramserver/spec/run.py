@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from paramserver.base.timing import BEATS_PER_TIMEOUT, MIN_TIMEOUT
+from paramserver.base.timing import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.table import RUN_TABLE_SUFFIX, FrozenModel, Optimizer, TableSpec
 
@@ -132,7 +132,7 @@ class RunSpec(FrozenModel):
     @property
     def heartbeat_interval(self) -> float:
         """The seconds between two heartbeats of a worker."""
-        return self.timeout / BEATS_PER_TIMEOUT
+        return self.timeout / HEARTBEATS_PER_TIMEOUT
 
     @property
     def table_name(self) -> str:

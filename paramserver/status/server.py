@@ -15,7 +15,7 @@ import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from paramserver.base.waiting import end
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.config.address import join_address
 from paramserver.errors import AddressInUse, NotReady
 
@@ -142,7 +142,7 @@ class StatusServer:
             if self._admitting is not None:
                 await asyncio.wait({self._admitting}, timeout=ADMITS_WITHIN)
             if self._admitting is not None:
-                await end(self._admitting)
+                await cancel_and_wait(self._admitting)
             asyncio.get_running_loop().remove_reader(listening)
             if self._visits is not None:
                 await self._visits.close()

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from paramserver.base.files import write_whole
+from paramserver.base.files import write_atomic
 from paramserver.errors import TryAgain
 from paramserver.status.document import encode
 from paramserver.wire.messages.run_document import RunDocument, Validations
@@ -135,4 +135,4 @@ class Result:
         If there is one, it is an earlier attempt's, and this one never began: it stays.
         """
         if self.output is not None and not (Path(self.output) / RESULT_FILE).exists():
-            write_whole(Path(self.output) / RESULT_FILE, self.line().encode() + b"\n")
+            write_atomic(Path(self.output) / RESULT_FILE, self.line().encode() + b"\n")

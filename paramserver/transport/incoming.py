@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from paramserver.errors import OutOfMemory, ParamserverError
-from paramserver.transport.requests import Handler, Request, Response, failure_of
+from paramserver.transport.requests import Handler, Request, Response, to_failure
 from paramserver.wire.receiver import Frame
 from paramserver.wire.registry import decode
 
@@ -109,7 +109,7 @@ class IncomingRequests:
         elif not isinstance(error, ParamserverError):
             log.error("while serving %s", request, exc_info=error)
             error = ParamserverError(f"internal error while serving {name}: see that peer's log")
-        self._respond(request.number, Response(failure_of(error)))
+        self._respond(request.number, Response(to_failure(error)))
 
     def cancel(self) -> None:
         """Cancel every answer under way: the connection has closed."""

@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from paramserver.base.waiting import Changed
+from paramserver.base.waiting import Notifier
 from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded
 from paramserver.transport.incoming import IncomingRequests
 from paramserver.transport.receive_budget import ReceiveBudget, ReceiveBuffer
-from paramserver.transport.requests import Buffer, Handler, Request, Response, error_of, flat
+from paramserver.transport.requests import Buffer, Handler, Request, Response, flat, from_failure
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.handshake import Failure
 from paramserver.wire.registry import RequestMessage
@@ -26,7 +26,7 @@ class _Pending:
     on_interim: Callable[[object], None] | None
 
 
-class OwnChannel:
+class LoopbackChannel:
     """A `paramserver.transport.network.Channel` to ``handler``, which is of this very process.
 
     A body is copied into memory of ``budget``, as if it had arrived: the handler may keep it for longer
@@ -38,15 +38,15 @@ class OwnChannel:
         self._incoming = IncomingRequests(
             asyncio.get_running_loop(), handler, self._respond, lambda: None
         )
-        self._room = Changed()
+        self._room = Notifier()
         self._share = budget.share(self._room.notify)
         self._pending: dict[int, _Pending] = {}
         self._number = 0
-        self._changes = Changed()
+        self._changes = Notifier()
         self.closed = False
 
     def __repr__(self) -> str:
-        return f"<OwnChannel of {self.remote.name}, {len(self._pending)} requests under way>"
+        return f"<LoopbackChannel of {self.remote.name}, {len(self._pending)} requests under way>"
 
     async def request(
         self,
@@ -124,7 +124,7 @@ class OwnChannel:
             if pending is None or pending.future.done():
                 return
             if isinstance(answer.message, Failure):
-                pending.future.set_exception(error_of(answer.message))
+                pending.future.set_exception(from_failure(answer.message))
             elif not _fill(pending.into, answer.body):
                 name = type(answer.message).__name__
                 pending.future.set_exception(BadMessage(f"{name} has a body of another length"))

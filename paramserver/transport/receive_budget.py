@@ -37,7 +37,7 @@ class ArrivedBody(abc.ABC):
     def release(self) -> None:
         """Give the memory back; the second time does nothing."""
 
-    def lasting(self) -> Floats | None:
+    def retain_floats(self) -> Floats | None:
         """Return the body as numbers that may be kept for as long as they are needed.
 
         Their memory is free once nothing refers to them. None if others wait for it: then copy it.
@@ -196,7 +196,7 @@ class ReceiveBudget:
         return raw[skip : skip + size].data
 
 
-class Arrival(NamedTuple):
+class BodyProgress(NamedTuple):
     """A body on its way: its request's number, the bytes that it lacks, when the last ones came."""
 
     request: int
@@ -204,7 +204,9 @@ class Arrival(NamedTuple):
     last_heard: float
 
 
-def slowest_first(before: Mapping[T, Arrival], now: Mapping[T, Arrival], seconds: float) -> list[T]:
+def slowest_first(
+    before: Mapping[T, BodyProgress], now: Mapping[T, BodyProgress], seconds: float
+) -> list[T]:
     """Return the bodies that would not be whole within `MAX_ARRIVAL`, the slowest first.
 
     The pace of a body is what it brought in the ``seconds`` between two looks. Of those that brought

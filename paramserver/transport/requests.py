@@ -24,7 +24,7 @@ MAX_WORD = 1024
 NOTHING = memoryview(b"")
 
 
-class Asker(Protocol):
+class Requester(Protocol):
     """The side that made a request, as its handler sees it."""
 
     @property
@@ -54,7 +54,7 @@ class Request(Generic[M_co]):
 
     def __init__(
         self,
-        connection: Asker,
+        connection: Requester,
         message: M_co,
         sink: BodySink | None,
         number: int,
@@ -85,11 +85,11 @@ class Request(Generic[M_co]):
         self._kept = True
         return self._sink if self._sink is not None else Discard(0)
 
-    def lasting(self) -> Floats | None:
+    def retain_floats(self) -> Floats | None:
         """Return the body as numbers that may be kept, None if it must be copied for that."""
         if not isinstance(self._sink, ArrivedBody):
             return None
-        numbers = self._sink.lasting()
+        numbers = self._sink.retain_floats()
         self._kept = self._kept or numbers is not None
         return numbers
 
@@ -99,12 +99,12 @@ class Request(Generic[M_co]):
             self._sink.release()
 
 
-Answered = Response | Awaitable[Response]
+HandlerResult = Response | Awaitable[Response]
 """What a handler returns: a response, or one that is still to come."""
-Handler = Callable[[Request[Any]], Answered]
+Handler = Callable[[Request[Any]], HandlerResult]
 
 
-async def response_of(answered: Answered) -> Response:
+async def await_response(answered: HandlerResult) -> Response:
     """Return a response once it is there."""
     return answered if isinstance(answered, Response) else await answered
 
@@ -112,7 +112,7 @@ async def response_of(answered: Answered) -> Response:
 def handles(
     message: type[M],
 ) -> Callable[[Callable[[S, Request[M]], R]], Callable[[S, Request[M]], R]]:
-    """Mark the method that answers a message; see `handlers_of`."""
+    """Mark the method that answers a message; see `collect_handlers`."""
 
     def mark(method: Callable[[S, Request[M]], R]) -> Callable[[S, Request[M]], R]:
         method.__dict__[_HANDLES] = message
@@ -124,7 +124,7 @@ def handles(
 _HANDLES = "handles"
 
 
-def handlers_of(service: object) -> dict[type, Handler]:
+def collect_handlers(service: object) -> dict[type, Handler]:
     """Return a service's methods that `handles` marked, by the message that each answers."""
     return {
         method.__dict__[_HANDLES]: getattr(service, name)
@@ -133,26 +133,26 @@ def handlers_of(service: object) -> dict[type, Handler]:
     }
 
 
-def failure_of(error: ParamserverError) -> Failure:
+def to_failure(error: ParamserverError) -> Failure:
     """Return an error as a message, with the values of its detail that are plain and short."""
     detail = {key: value for key, value in error.detail.items() if _plain(value)}
     text = str(error)[:MAX_TEXT].encode(errors="backslashreplace").decode()
     return Failure(code=type(error).__name__, text=text, detail=detail)
 
 
-def error_of(failure: Failure) -> ParamserverError:
+def from_failure(failure: Failure) -> ParamserverError:
     """Return the error that a message holds."""
     detail = {key: value for key, value in failure.detail.items() if key not in ("self", "text")}
     return from_wire(failure.code, failure.text, detail)
 
 
-def refusal_of(failure: Failure) -> ParamserverError:
+def handshake_error(failure: Failure) -> ParamserverError:
     """Return the error with which the other side ended the handshake; a stranger may send no other.
 
     Its text is made one line of printable characters: it goes into this peer's log.
     """
     text = "".join(one if one.isprintable() else " " for one in failure.text)
-    error = error_of(Failure(failure.code, text, failure.detail))
+    error = from_failure(Failure(failure.code, text, failure.detail))
     if isinstance(error, NotReady | ProtocolError | Unreachable):
         return error
     return Unreachable(f"refused: {error}")

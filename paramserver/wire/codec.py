@@ -16,7 +16,7 @@ import numpy as np
 
 from paramserver.errors import BadMessage
 
-LONGEST = 1 << 20
+MAX_MESSAGE_SIZE = 1 << 20
 """The most bytes of a packed value."""
 TRUSTED = 1024
 """Up to so many bytes a value cannot take much memory, whatever lengths it announces."""
@@ -44,15 +44,15 @@ def pack(value: object) -> bytes:
     return packed
 
 
-def unpack(data: bytes | memoryview, *, longest: int = LONGEST) -> Any:
-    """Read what `pack` wrote, of ``longest`` bytes at most; sizes are checked before memory is taken.
+def unpack(data: bytes | memoryview, *, max_size: int = MAX_MESSAGE_SIZE) -> Any:
+    """Read what `pack` wrote, of ``max_size`` bytes at most; sizes are checked before memory is taken.
 
     Raises:
         BadMessage: the bytes are malformed, too long, or describe an array that is not allowed.
     """
     size = len(data)
-    if size > longest:
-        raise BadMessage(f"a message of {size} bytes; the limit is {longest}")
+    if size > max_size:
+        raise BadMessage(f"a message of {size} bytes; the limit is {max_size}")
     try:
         if size > TRUSTED:
             _walk(data, size)

@@ -6,7 +6,7 @@ of the 36 bytes before. The checksum is the xxh3-64 of the meta, and of the body
 ``CHECKED_BODY`` is set. The first three bytes are the same in every version of the protocol, so that a
 mismatch of versions is always reported as one.
 
-After the handshake a keyed hash takes the checksum's place (`Seal`): only the two ends of the
+After the handshake a keyed hash takes the checksum's place (`FrameMac`): only the two ends of the
 connection can make frames.
 """
 
@@ -59,7 +59,7 @@ class Limits:
     body: int = 256 << 20
 
 
-BEFORE_HANDSHAKE = Limits(meta=4096, body=0)
+HANDSHAKE_LIMITS = Limits(meta=4096, body=0)
 
 
 class Header(NamedTuple):
@@ -140,7 +140,7 @@ def check_size(meta: int, body: int, limits: Limits) -> None:
         )
 
 
-def checksum_of(meta: bytes, body: Sequence[memoryview] = ()) -> int:
+def compute_checksum(meta: bytes, body: Sequence[memoryview] = ()) -> int:
     """Return the xxh3-64 of a meta and of the pieces of a body behind it."""
     if not body:
         return xxhash.xxh3_64_intdigest(meta)
@@ -150,7 +150,7 @@ def checksum_of(meta: bytes, body: Sequence[memoryview] = ()) -> int:
     return digest.intdigest()
 
 
-class Seal:
+class FrameMac:
     """Makes and verifies the headers of one direction of a connection after the handshake.
 
     Their checksum is the 8-byte BLAKE2b, under ``key``, of the 28 bytes before it, the meta, and the
@@ -186,5 +186,5 @@ class Seal:
         digest = self._begin()
         digest.update(fields + meta)
         if body:
-            digest.update(checksum_of(b"", body).to_bytes(8, "little"))
+            digest.update(compute_checksum(b"", body).to_bytes(8, "little"))
         return digest.digest()

@@ -12,7 +12,7 @@ messages and return the answer to send; they raise if the other side is not to b
 patience with a silent connection holds for both sides.
 
 Both sides derive a key for each direction in the same way, and seal every frame after Welcome with it
-(`paramserver.wire.frames.Seal`). So a process that passed the handshake on without the secret can
+(`paramserver.wire.frames.FrameMac`). So a process that passed the handshake on without the secret can
 neither make a frame nor send one back to where it came from. It can still read frames, hold them back,
 repeat them, and change their bodies: for that the network itself must be trusted.
 """
@@ -61,13 +61,13 @@ def _derive(secret: bytes, use: str, client: Hello, server: Identity, nonce: byt
 
 
 class ClientHandshake:
-    """The connecting side. Once ``done``, it has both keys, and ``patience`` is the one agreed on."""
+    """The connecting side. Once ``done``, it has both keys, and ``idle_timeout`` is the one agreed on."""
 
     def __init__(
-        self, me: Identity, secret: bytes, patience: float, nonce: bytes | None = None
+        self, me: Identity, secret: bytes, idle_timeout: float, nonce: bytes | None = None
     ) -> None:
         self._secret = secret
-        self.patience = patience
+        self.idle_timeout = idle_timeout
         self.hello = Hello(
             cluster=me.cluster,
             name=me.name,
@@ -101,23 +101,23 @@ class ClientHandshake:
             said = (self.hello, server, message.nonce)
             self.sending_key = _derive(self._secret, "client's key", *said)
             self.receiving_key = _derive(self._secret, "server's key", *said)
-            return Proof(_derive(self._secret, "client", *said), self.patience)
+            return Proof(_derive(self._secret, "client", *said), self.idle_timeout)
         if isinstance(message, Welcome) and self.remote is not None:
-            self.patience = _agreed(self.patience, message.patience)
+            self.idle_timeout = _agreed(self.idle_timeout, message.idle_timeout)
             self.done = True
             return None
         raise BadMessage(f"{type(message).__name__} in the middle of a handshake")
 
 
 class ServerHandshake:
-    """The listening side. Once ``done``, it has both keys, and ``patience`` is the one agreed on."""
+    """The listening side. Once ``done``, it has both keys, and ``idle_timeout`` is the one agreed on."""
 
     def __init__(
-        self, me: Identity, secret: bytes, patience: float, nonce: bytes | None = None
+        self, me: Identity, secret: bytes, idle_timeout: float, nonce: bytes | None = None
     ) -> None:
         self._me = me
         self._secret = secret
-        self.patience = patience
+        self.idle_timeout = idle_timeout
         self._nonce = nonce if nonce is not None else os.urandom(NONCE)
         self._hello: Hello | None = None
         self.remote: Identity | None = None
@@ -155,8 +155,8 @@ class ServerHandshake:
             self.receiving_key = _derive(self._secret, "client's key", hello, self._me, self._nonce)
             self.remote = Identity(hello.cluster, hello.name, hello.incarnation, hello.role)
             self.done = True
-            mine = self.patience
-            self.patience = _agreed(mine, message.patience)
+            mine = self.idle_timeout
+            self.idle_timeout = _agreed(mine, message.idle_timeout)
             return Welcome(mine)
         raise BadMessage(f"{type(message).__name__} in the middle of a handshake")
 

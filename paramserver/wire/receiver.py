@@ -18,10 +18,10 @@ from paramserver.errors import BadFrame
 from paramserver.wire.frames import (
     HEADER_SIZE,
     Flags,
+    FrameMac,
     Header,
     Limits,
-    Seal,
-    checksum_of,
+    compute_checksum,
     parse_header,
 )
 
@@ -90,7 +90,7 @@ class Receiver:
         self._views: list[memoryview] = []
         self._filled = 0
         self._closed = False
-        self.seal: Seal | None = None
+        self.seal: FrameMac | None = None
         self.stalled = False
 
     def __repr__(self) -> str:
@@ -198,7 +198,7 @@ class Receiver:
         """Return True if the checksum of the frame that is whole now is right."""
         body = () if sink is None or not header.flags & _CHECKED_BODY else sink.views
         if self.seal is None:
-            return checksum_of(self._meta, body) == header.checksum
+            return compute_checksum(self._meta, body) == header.checksum
         return self.seal.verify(self._raw, self._meta, body)
 
     def _next_header(self) -> Header | None:

@@ -34,7 +34,7 @@ from pydantic import (
 from pydantic_core import core_schema
 
 from paramserver.errors import BadMessage
-from paramserver.wire.codec import LONGEST, pack, unpack
+from paramserver.wire.codec import MAX_MESSAGE_SIZE, pack, unpack
 
 T = TypeVar("T")
 A_co = TypeVar("A_co", covariant=True)
@@ -47,7 +47,7 @@ class RequestMessage(Generic[A_co]):
     """
 
 
-class Answers(NamedTuple):
+class ReplyKinds(NamedTuple):
     """The kinds that may answer a request: at the end, and before it."""
 
     final: tuple[int, ...]
@@ -57,7 +57,7 @@ class Answers(NamedTuple):
 class _MessageKind:
     """A kind of message: its class, the validator of its fields once needed, and its answers."""
 
-    def __init__(self, cls: type, answers: Answers) -> None:
+    def __init__(self, cls: type, answers: ReplyKinds) -> None:
         self.cls = cls
         self.answers = answers
 
@@ -120,7 +120,7 @@ def message(kind: int, *, interim: tuple[type, ...] = ()) -> Callable[[type[T]],
         made.__hash__ = None  # type: ignore[assignment]
         made.__repr__ = _repr  # type: ignore[method-assign]
         _KINDS[kind] = _MessageKind(
-            made, Answers((*_kinds(_answers_of(cls)), FAILURE), _kinds(interim))
+            made, ReplyKinds((*_kinds(_answers_of(cls)), FAILURE), _kinds(interim))
         )
         _NUMBERS[made] = kind
         return made
@@ -172,7 +172,7 @@ def encode(value: object) -> tuple[int, bytes]:
     return _NUMBERS[type(value)], pack([*value.__dict__.values()])
 
 
-def answers_to(cls: type) -> Answers:
+def reply_kinds(cls: type) -> ReplyKinds:
     """Return the kinds that may answer a request of a class.
 
     Raises:
@@ -181,8 +181,8 @@ def answers_to(cls: type) -> Answers:
     return _KINDS[_NUMBERS[cls]].answers
 
 
-def decode(kind: int, meta: bytes | memoryview, *, longest: int = LONGEST) -> Any:
-    """Read a message, whose meta has ``longest`` bytes at most.
+def decode(kind: int, meta: bytes | memoryview, *, max_size: int = MAX_MESSAGE_SIZE) -> Any:
+    """Read a message, whose meta has ``max_size`` bytes at most.
 
     Raises:
         BadMessage: the kind is unknown, or the meta does not hold its fields.
@@ -190,7 +190,7 @@ def decode(kind: int, meta: bytes | memoryview, *, longest: int = LONGEST) -> An
     known = _KINDS.get(kind)
     if known is None:
         raise BadMessage(f"unknown kind of message {kind}: install the same release on every peer")
-    values = unpack(meta, longest=longest)
+    values = unpack(meta, max_size=max_size)
     cls = known.cls
     if not isinstance(values, list):
         raise BadMessage(f"the meta of {cls.__name__} (kind {kind}) is no list")

@@ -69,7 +69,7 @@ async def test_the_only_shard_waits_for_the_driver_to_save_though_the_coordinato
         await keep_last(self, *how)
 
     monkeypatch.setattr(RunSaver, "keep_last", keep_late)
-    monkeypatch.setattr(drain, "LEAVES_WITHIN", 0.9)
+    monkeypatch.setattr(drain, "LEAVE_TIMEOUT", 0.9)
     plan = plan_of(recipe_of(train__epochs=100_000, cluster__timeout=1.0))
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
     async with cluster(both=1, timeout=1.0) as running:

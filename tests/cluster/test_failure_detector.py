@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import new_identity
-from paramserver.base.timing import PROBE_EVERY, PROBES_MISSED, REFUSED_FOR
+from paramserver.base.timing import MAX_MISSED_PROBES, PROBE_INTERVAL, SUSPECT_AFTER_REFUSED
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.leader import Leader
 from paramserver.config.sections import ClusterConfig, PeerConfig
@@ -77,8 +77,8 @@ async def test_an_address_that_refuses_for_a_moment_removes_no_peer(
     async with watched() as (leader, _, way):
         await until(lambda: "watching over spare" in caplog.text)
         for _ in range(3):
-            await away(way, REFUSED_FOR / 2)
-            await asyncio.sleep(2 * REFUSED_FOR)
+            await away(way, SUSPECT_AFTER_REFUSED / 2)
+            await asyncio.sleep(2 * SUSPECT_AFTER_REFUSED)
         assert removals(caplog) == 0
         assert "spare" in leader.coordinator.members.current
 
@@ -92,14 +92,14 @@ async def test_a_living_peer_registers_again_and_is_not_counted_as_lost(
         await way.close()
         await until(lambda: removals(caplog) > 0)
         await until(lambda: "spare" in leader.coordinator.members.current)
-        await asyncio.sleep(2 * REFUSED_FOR)
+        await asyncio.sleep(2 * SUSPECT_AFTER_REFUSED)
         # A peer that cannot be reached from here is not counted as lost while it registers again.
         assert leader.coordinator.removals.removed == frozenset()
         way.refuses = False
         await way.start()
-        await asyncio.sleep(2 * REFUSED_FOR)
+        await asyncio.sleep(2 * SUSPECT_AFTER_REFUSED)
         made = removals(caplog)
-        await asyncio.sleep(4 * REFUSED_FOR)
+        await asyncio.sleep(4 * SUSPECT_AFTER_REFUSED)
         assert removals(caplog) == made
         assert "spare" in leader.coordinator.members.current
 
@@ -110,7 +110,7 @@ async def test_a_frozen_peer_is_not_removed(caplog: pytest.LogCaptureFixture) ->
         await until(lambda: "watching over spare" in caplog.text)
         way.frozen = True
         way.cut(refuse=False)
-        await asyncio.sleep(4 * REFUSED_FOR)
+        await asyncio.sleep(4 * SUSPECT_AFTER_REFUSED)
         assert removals(caplog) == 0
         assert "spare" in leader.coordinator.members.current
         way.frozen = False
@@ -134,9 +134,9 @@ async def test_a_peer_that_a_large_body_is_on_its_way_to_is_in_reach(
     async with watched() as (leader, spare, way):
         await until(lambda: "watching over spare" in caplog.text)
         way.rate = 4e6
-        body = bytes(int(1.5 * PROBE_EVERY * PROBES_MISSED * way.rate))
+        body = bytes(int(1.5 * PROBE_INTERVAL * MAX_MISSED_PROBES * way.rate))
         with pytest.raises(Unsupported):
-            await leader.links.request(spare.address, Forward("t", []), [body], timeout=SESSION)
+            await leader.pool.request(spare.address, Forward("t", []), [body], timeout=SESSION)
         assert "out of reach" not in caplog.text
 
 

@@ -23,7 +23,7 @@ from paramserver.errors import (
     DeadlineExceeded,
     NonFinite,
     ParamserverError,
-    Refused,
+    Rejected,
     TableExists,
     UnknownTable,
     UserError,
@@ -152,11 +152,11 @@ def test_a_creation_that_fails_leaves_nothing_behind(
     client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(size: int) -> Any:
-        raise Refused("this peer has no memory")
+        raise Rejected("this peer has no memory")
 
     with monkeypatch.context() as patch:
         patch.setattr("paramserver.shard.copies.reserve", full)
-        with pytest.raises(Refused, match="no memory"):
+        with pytest.raises(Rejected, match="no memory"):
             client.create_table("t", MODEL)
     assert client.tables() == {}
     client.create_table("t", MODEL)
@@ -178,7 +178,7 @@ def test_workers_in_step_take_the_mean_of_their_microbatches(client: SyncClient)
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(work, range(2))) == [[[8.0, 8.0], [7.5, 6.0], [7.0, 4.0]]] * 2
         assert list(pool.map(work, range(2))) == [[], []], "the program was started again"
-    with pytest.raises(Refused, match="push"):
+    with pytest.raises(Rejected, match="push"):
         client.open_table("t").push([1, 1])
 
 

@@ -51,7 +51,7 @@ def is_whole(running: Cluster) -> bool:
 
 def cut_link(one: Peer, other: Peer, kind: type = object) -> None:
     """Let no request of a peer, of one kind or any, reach another one, which others reach."""
-    ask = one.links.request
+    ask = one.pool.request
 
     async def request(address: str, message: object, *body: Any, **how: Any) -> Any:
         if address == other.address and isinstance(message, kind):
@@ -59,7 +59,7 @@ def cut_link(one: Peer, other: Peer, kind: type = object) -> None:
             raise Unreachable("the link is cut")
         return await ask(address, message, *body, **how)
 
-    one.links.request = request  # type: ignore[method-assign]
+    one.pool.request = request  # type: ignore[method-assign]
 
 
 async def push(table: TableClient, half: asyncio.Event) -> None:

@@ -166,7 +166,7 @@ async def test_an_attempt_that_died_in_the_cluster_before_its_first_checkpoint_i
         await host.coordinator.records.put_config(dead.name, dead.model_dump(mode="json"))
         assert await host.view.changes.until(lambda: host.view.map.run is not None, 5.0)
         client = CaptureClient(
-            host.links, host.maps, dead.table_name, dead.attempt, host.me, timeout=5.0
+            host.pool, host.maps, dead.table_name, dead.attempt, host.me, timeout=5.0
         )
         other = TableState.empty(dead.table.size, dead.table.optimizer.name)
         for array in other.arrays:

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.driver.resume import recipe_of as resumed_recipe
 from nodes.driver.session import TrainingSession, recording
-from paramserver.base.wording import said_through
+from paramserver.base.wording import redirect_echo
 from paramserver.checkpoint.files import load_latest
 from paramserver.errors import NotReady
 from paramserver.training.events.progress import Progress
@@ -52,7 +52,7 @@ async def test_a_resume_that_cannot_begin_names_what_lacks_and_changes_nothing(
     sets = [f"cluster.secret_file={secret}", "train.epochs=3"]
     async with cluster(workers=1) as running:
         address = running.host.address
-        with said_through(said.append), pytest.raises(NotReady) as caught:
+        with redirect_echo(said.append), pytest.raises(NotReady) as caught:
             await resume(folder, address, *sets, "cluster.recovery_timeout=0.6")
     options = ["--join", address, "--set", f"cluster.secret_file={secret}"]
     for text in (str(caught.value), next(line for line in said if "waiting" in line)):

@@ -22,7 +22,7 @@ from paramserver.errors import (
     OutOfMemory,
     ParamserverError,
     Quarantined,
-    Refused,
+    Rejected,
     StaleSequence,
     UserError,
     WrongAttempt,
@@ -61,7 +61,7 @@ class Bench:
     async def send(self, message: Any, *body: Floats, later: int = 0) -> Any:
         """Send a message to the shard, as if for an attempt so much later than the table's."""
         entry = self.shard.view.map.tables.get(getattr(message, "table", ""))
-        return await self.client._links.request(
+        return await self.client._pool.request(
             self.shard.address,
             message,
             [array.data.cast("B") for array in body],
@@ -194,7 +194,7 @@ async def test_requests_that_fail_leave_nothing_behind(bench: Bench) -> None:
         for _ in range(3):
             with pytest.raises(ParamserverError) as caught:
                 await bench.send(message, body)
-            assert isinstance(caught.value, BadMessage | Refused), (message, caught.value)
+            assert isinstance(caught.value, BadMessage | Rejected), (message, caught.value)
             assert "internal error" not in str(caught.value)
         assert bench.held == 0, message
     assert (await table.pull() == 0).all()
@@ -268,8 +268,8 @@ async def test_a_push_that_is_recovery_timeout_its_client_was_forgotten_is_not_r
     table = await bench.table()
     await table.push(ONE)
     await (await bench.client.open_table("t")).push(ONE)
-    links, lost = table._links, []
-    real = links.request
+    pool, lost = table._pool, []
+    real = pool.request
 
     async def request(address: str, message: Any, *body: Any, **how: Any) -> Any:
         if isinstance(message, Push) and not lost:
@@ -279,7 +279,7 @@ async def test_a_push_that_is_recovery_timeout_its_client_was_forgotten_is_not_r
             raise ConnectionLost("the answer is lost")
         return await real(address, message, *body, **how)
 
-    monkeypatch.setattr(links, "request", request)
+    monkeypatch.setattr(pool, "request", request)
     with pytest.raises(StaleSequence, match="may have been applied before"):
         await table.push(ONE)
     monkeypatch.undo()

@@ -57,7 +57,7 @@ class Whole(Client):
     async def open(self, name: str) -> CaptureClient:
         entry = await self._find(name)
         return CaptureClient(
-            self._links, self._maps, name, entry.attempt, self._me, timeout=self._timeout
+            self._pool, self._maps, name, entry.attempt, self._me, timeout=self._timeout
         )
 
     async def create_empty(self, name: str) -> None:

@@ -19,7 +19,7 @@ from paramserver import Optimizer
 from paramserver.base.arrays import Doubles
 from paramserver.client.connect import Client, open_client
 from paramserver.client.vectors import TableVectors
-from paramserver.errors import NonFinite, Refused, UserError
+from paramserver.errors import NonFinite, Rejected, UserError
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.messages.vectors import Compute
@@ -65,7 +65,7 @@ async def test_a_program_computes_with_vectors_that_stay_on_the_shards(
             assert vectors.names == ["c", "d"]
             with pytest.raises(NonFinite, match="NaN or infinity"):
                 await vectors.compute({"e": {"c": 1e300}})
-            with pytest.raises(Refused, match="have to be opened anew"):
+            with pytest.raises(Rejected, match="have to be opened anew"):
                 await vectors.compute()
 
 
@@ -81,7 +81,7 @@ async def test_the_program_that_opens_vectors_last_has_them() -> None:
             await first.compute({"a": {"weights": 1.0}})
             await last.compute({"a": {"weights": 2.0}})
             assert await last.compute(dots=[("a", "a")]) == [4.0 * SIZE]
-            with pytest.raises(Refused, match="another program has opened"):
+            with pytest.raises(Rejected, match="another program has opened"):
                 await first.compute(dots=[("a", "a")])
 
 
@@ -128,9 +128,9 @@ async def test_an_operation_takes_some_hundred_bytes_whatever_the_size(
     ask = ConnectionPool.request
 
     async def request(
-        links: ConnectionPool, address: str, message: Any, *rest: Any, **how: Any
+        pool: ConnectionPool, address: str, message: Any, *rest: Any, **how: Any
     ) -> Any:
-        answer = await ask(links, address, message, *rest, **how)
+        answer = await ask(pool, address, message, *rest, **how)
         if isinstance(message, Compute):
             sizes.append(sum(HEADER_SIZE + len(encode(one)[1]) for one in (message, answer)))
         return answer

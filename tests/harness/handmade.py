@@ -12,7 +12,7 @@ from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.server import Server
-from paramserver.wire.messages.cluster import GetMap, MapIs
+from paramserver.wire.messages.cluster import GetMap, MapReply
 from tests.harness.wire import SECRET, YOU, serving
 
 
@@ -39,7 +39,7 @@ class HandmadePeer:
         message = request.message
         if isinstance(message, GetMap):
             newer = self.map.serial > message.after
-            return Response(MapIs(self.map.dump() if newer else None))
+            return Response(MapReply(self.map.dump() if newer else None))
         self.asked.append(message)
         return Response(self.answer(message))
 
@@ -58,10 +58,10 @@ async def handmade(count: int) -> AsyncIterator[list[HandmadePeer]]:
 @contextlib.asynccontextmanager
 async def asking(*addresses: str) -> AsyncIterator[tuple[ConnectionPool, RemoteMap]]:
     """Be a client that knows the peers at these addresses."""
-    links = ConnectionPool(TcpNetwork(YOU, SECRET))
-    maps = RemoteMap(links, addresses)
+    pool = ConnectionPool(TcpNetwork(YOU, SECRET))
+    maps = RemoteMap(pool, addresses)
     try:
-        yield links, maps
+        yield pool, maps
     finally:
         await maps.close()
-        await links.close()
+        await pool.close()

@@ -14,16 +14,16 @@ import pytest
 from paramserver.errors import ProtocolError, Unsupported, VersionMismatch
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Handler, Request, Response
-from paramserver.transport.tcp.connection import PATIENCE, Connection
+from paramserver.transport.tcp.connection import IDLE_TIMEOUT, Connection
 from paramserver.transport.tcp.dial import connect
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.frames import (
     HEADER_SIZE,
     Flags,
+    FrameMac,
     Header,
     Limits,
-    Seal,
-    checksum_of,
+    compute_checksum,
     parse_header,
 )
 from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake
@@ -198,11 +198,13 @@ def framed(
     """Return the bytes of a frame with any meta."""
     covered = [memoryview(body)] if flags & Flags.CHECKED_BODY else []
     length = len(body) if announce is None else announce
-    header = Header(kind, flags, request, 0, len(meta), length, checksum_of(meta, covered) ^ damage)
+    header = Header(
+        kind, flags, request, 0, len(meta), length, compute_checksum(meta, covered) ^ damage
+    )
     return header.serialize() + meta + body
 
 
-def sealed(seal: Seal, data: bytes) -> bytes:
+def sealed(seal: FrameMac, data: bytes) -> bytes:
     """Return ``data`` with the seal on each frame in it; damage stays, as does what is no frame."""
     found = b""
     while len(data) >= HEADER_SIZE:
@@ -214,7 +216,7 @@ def sealed(seal: Seal, data: bytes) -> bytes:
         end = begin + header.body
         meta = data[HEADER_SIZE:begin]
         body = [memoryview(data)[begin:end]] if header.flags & Flags.CHECKED_BODY else []
-        damage = header.checksum ^ checksum_of(meta, body)
+        damage = header.checksum ^ compute_checksum(meta, body)
         whole = parse_header(seal.serialize(*header[:4], meta, header.body, body), Limits())
         header = header._replace(checksum=whole.checksum ^ damage)
         found += header.serialize() + data[HEADER_SIZE:end]
@@ -228,7 +230,7 @@ class Raw:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
-        self.seal: Seal | None = None
+        self.seal: FrameMac | None = None
 
     def send(self, data: bytes) -> None:
         """Write bytes; frames in them are sealed after the handshake."""
@@ -268,13 +270,13 @@ async def raw_client(address: str, *, shake: bool = True) -> AsyncIterator[Raw]:
     raw = Raw(*await asyncio.open_connection(host, int(port), limit=1 << 16))
     try:
         if shake:
-            handshake = ClientHandshake(YOU, SECRET, PATIENCE)
+            handshake = ClientHandshake(YOU, SECRET, IDLE_TIMEOUT)
             raw.send(frame(handshake.hello))
             while not handshake.done:
                 answer = handshake.receive((await raw.read())[1])
                 if answer is not None:
                     raw.send(frame(answer))
-            raw.seal = Seal(handshake.sending_key)
+            raw.seal = FrameMac(handshake.sending_key)
         yield raw
     finally:
         await raw.close()
@@ -292,10 +294,10 @@ async def raw_server(
         open_ones.add(raw)
         try:
             if shake:
-                handshake = ServerHandshake(ME, SECRET, PATIENCE)
+                handshake = ServerHandshake(ME, SECRET, IDLE_TIMEOUT)
                 while not handshake.done:
                     raw.send(frame(handshake.receive((await raw.read())[1])))
-                raw.seal = Seal(handshake.sending_key)
+                raw.seal = FrameMac(handshake.sending_key)
             await serve(raw)
         except (ConnectionError, asyncio.IncompleteReadError):
             pass

@@ -105,7 +105,7 @@ async def test_requests_under_way_are_bounded() -> None:
     assert most == MAX_IN_FLIGHT
 
 
-@pytest.mark.parametrize("sent", [Failure("Refused", "x", {}), Ask("x")], ids=["failure", "other"])
+@pytest.mark.parametrize("sent", [Failure("Rejected", "x", {}), Ask("x")], ids=["failure", "other"])
 @both_loops
 async def test_a_frame_outside_of_a_request_leaks_no_memory(sent: Any) -> None:
     budget = ReceiveBudget(16 * MIB)

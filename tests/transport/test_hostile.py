@@ -14,7 +14,7 @@ from paramserver.errors import (
     ConnectionLost,
     NotReady,
     ParamserverError,
-    Refused,
+    Rejected,
     Unreachable,
     VersionMismatch,
 )
@@ -342,7 +342,7 @@ async def test_replies_that_nobody_waits_for_do_no_harm() -> None:
 
     async with raw_server(replies(stray, failure)) as address, connected(address) as connection:
         assert (await connection.request(Ask("x"), timeout=5)) == Told("good")
-        with pytest.raises(Refused, match="no") as found:
+        with pytest.raises(Rejected, match="no") as found:
             await connection.request(Ask("x"), timeout=5)
         assert found.value.detail == {"x": 3}
 

@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 
 from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded, Moved, ParamserverError
-from paramserver.transport.inprocess import OwnChannel
+from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Handler, Request, Response
 from tests.harness.wire import ME, Ask, Told, both_loops, echo, tell, until
 
 
-def channel_to(handler: Handler, total: int = 1 << 20) -> tuple[OwnChannel, ReceiveBudget]:
+def channel_to(handler: Handler, total: int = 1 << 20) -> tuple[LoopbackChannel, ReceiveBudget]:
     budget = ReceiveBudget(total)
-    return OwnChannel(ME, handler, budget), budget
+    return LoopbackChannel(ME, handler, budget), budget
 
 
 @both_loops

@@ -265,7 +265,7 @@ async def test_memory_comes_back_from_a_connection_that_ends_half_way() -> None:
 @both_loops
 async def test_a_peer_that_stops_in_the_middle_of_a_frame_is_dropped() -> None:
     budget = ReceiveBudget(1 << 20)
-    async with serving(tell, budget=budget, patience=0.5) as server:
+    async with serving(tell, budget=budget, idle_timeout=0.5) as server:
         async with raw_client(server.address) as raw, connected(server.address) as idle:
             raw.send(frame(Ask("x"), 1, body=b"half", announce=1 << 20))
             await until(lambda: budget.held > 0)
@@ -286,7 +286,7 @@ async def test_a_peer_that_reads_nothing_is_dropped() -> None:
     def handler(request: Request) -> Response:
         return Response(Told("x"), [body], on_sent=lambda: sent.append(1))
 
-    async with serving(handler, patience=0.1) as server, raw_client(server.address) as raw:
+    async with serving(handler, idle_timeout=0.1) as server, raw_client(server.address) as raw:
         raw.send(frame(Ask("x"), 1))
         await until(lambda: sent == [1])
         assert server.connections == []
@@ -298,7 +298,10 @@ async def test_a_server_that_stops_in_the_middle_of_a_reply_is_left() -> None:
     def half(number: int) -> bytes:
         return frame(Told("x"), number, Flags.REPLY, b"half", announce=1000)
 
-    async with raw_server(replies(half)) as address, connected(address, patience=0.5) as connection:
+    async with (
+        raw_server(replies(half)) as address,
+        connected(address, idle_timeout=0.5) as connection,
+    ):
         with pytest.raises(ConnectionLost, match=r"nothing came from .*, not even an answer"):
             await connection.request(Ask("x"), timeout=5, into=[memoryview(bytearray(1000))])
 

@@ -9,7 +9,7 @@ from paramserver.transport.receive_budget import (
     ALIGNMENT,
     MAX_ARRIVAL,
     SMALLEST,
-    Arrival,
+    BodyProgress,
     ReceiveBudget,
     ReceiveBuffer,
     ReceiveShare,
@@ -208,19 +208,19 @@ def _no_memory(*_: object) -> None:
 
 def test_the_body_that_stood_still_for_longest_is_named_first() -> None:
     before = {
-        "fast": Arrival(1, 60 * MIB, 9.9),
-        "slow": Arrival(1, 60 * MIB, 9.9),
-        "stuck": Arrival(1, 60 * MIB, 5.0),
-        "stuck longer": Arrival(1, 60 * MIB, 4.0),
-        "next": Arrival(1, 1, 9.9),
+        "fast": BodyProgress(1, 60 * MIB, 9.9),
+        "slow": BodyProgress(1, 60 * MIB, 9.9),
+        "stuck": BodyProgress(1, 60 * MIB, 5.0),
+        "stuck longer": BodyProgress(1, 60 * MIB, 4.0),
+        "next": BodyProgress(1, 1, 9.9),
     }
     now = {
-        "fast": Arrival(1, 58 * MIB, 10.4),
-        "slow": Arrival(1, 60 * MIB - 100, 10.4),
-        "stuck": Arrival(1, 60 * MIB, 5.0),
-        "stuck longer": Arrival(1, 60 * MIB, 4.0),
-        "next": Arrival(2, 60 * MIB, 10.4),
-        "new": Arrival(1, 60 * MIB, 10.4),
+        "fast": BodyProgress(1, 58 * MIB, 10.4),
+        "slow": BodyProgress(1, 60 * MIB - 100, 10.4),
+        "stuck": BodyProgress(1, 60 * MIB, 5.0),
+        "stuck longer": BodyProgress(1, 60 * MIB, 4.0),
+        "next": BodyProgress(2, 60 * MIB, 10.4),
+        "new": BodyProgress(1, 60 * MIB, 10.4),
     }
     assert slowest_first(before, now, 0.5) == ["stuck longer", "stuck", "slow"]
 
@@ -228,6 +228,6 @@ def test_the_body_that_stood_still_for_longest_is_named_first() -> None:
 def test_a_slow_body_is_let_be_if_it_will_come() -> None:
     size = 10 * MIB
     pace = size // int(MAX_ARRIVAL - 2)
-    before = {"slow": Arrival(1, size, 1.0)}
-    assert slowest_first(before, {"slow": Arrival(1, size - pace, 2.0)}, 1.0) == []
-    assert slowest_first(before, {"slow": Arrival(1, size - pace // 2, 2.0)}, 1.0) == ["slow"]
+    before = {"slow": BodyProgress(1, size, 1.0)}
+    assert slowest_first(before, {"slow": BodyProgress(1, size - pace, 2.0)}, 1.0) == []
+    assert slowest_first(before, {"slow": BodyProgress(1, size - pace // 2, 2.0)}, 1.0) == ["slow"]

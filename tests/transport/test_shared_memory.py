@@ -12,20 +12,27 @@ import pytest
 from paramserver.errors import BadMessage, ConnectionLost
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp import connection as connections
-from paramserver.transport.tcp.shared_memory import BLOCK, LASTING, MOST, Inbox, Outbox, SharedBody
+from paramserver.transport.tcp.shared_memory import (
+    BLOCK,
+    LASTING,
+    MOST,
+    SharedBody,
+    ShmReader,
+    ShmWriter,
+)
 from tests.harness.wire import Ask, Told, both_loops, connected, echo, serving
 
 LARGE = 100_000
 
 
-def pair(size: int) -> tuple[Outbox, Inbox]:
-    outbox = Outbox(size)
-    inbox = Inbox.open(os.getpid(), outbox.descriptor)
+def pair(size: int) -> tuple[ShmWriter, ShmReader]:
+    outbox = ShmWriter(size)
+    inbox = ShmReader.open(os.getpid(), outbox.descriptor)
     assert inbox is not None
     return outbox, inbox
 
 
-def send(outbox: Outbox, inbox: Inbox, body: bytes) -> SharedBody | None:
+def send(outbox: ShmWriter, inbox: ShmReader, body: bytes) -> SharedBody | None:
     place = outbox.put([memoryview(body)[:1], memoryview(body)[1:]], len(body))
     return None if place is None else inbox.body(memoryview(place), len(body))
 
@@ -54,7 +61,7 @@ def test_numbers_keep_the_memory_of_their_body() -> None:
     outbox, inbox = pair(LARGE + 2 * BLOCK)
     body = send(outbox, inbox, b"\1" * LARGE)
     assert body is not None
-    numbers = body.lasting()
+    numbers = body.retain_floats()
     assert numbers is not None
     piece = numbers[-2:]
     del body, numbers
@@ -69,7 +76,7 @@ def test_a_large_body_is_not_kept() -> None:
     outbox, inbox = pair(LASTING + 2 * BLOCK + 4)
     body = send(outbox, inbox, bytes(LASTING + 4))
     assert body is not None
-    assert body.lasting() is None
+    assert body.retain_floats() is None
 
 
 def test_no_other_place_is_read() -> None:
@@ -88,12 +95,12 @@ def test_memory_that_the_other_side_could_shrink_is_not_opened() -> None:
     descriptor = os.memfd_create("loose", os.MFD_ALLOW_SEALING)
     try:
         os.ftruncate(descriptor, 1 << 20)
-        assert Inbox.open(os.getpid(), descriptor) is None
+        assert ShmReader.open(os.getpid(), descriptor) is None
         fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
-        assert Inbox.open(os.getpid(), descriptor) is None
+        assert ShmReader.open(os.getpid(), descriptor) is None
     finally:
         os.close(descriptor)
-    assert Inbox.open(0, 3) is None, "a process in a container of its own has no number here"
+    assert ShmReader.open(0, 3) is None, "a process in a container of its own has no number here"
 
 
 @both_loops
@@ -121,8 +128,8 @@ async def test_large_bodies_of_a_unix_connection_lie_there_both_ways() -> None:
 
 
 def test_all_connections_of_a_process_take_so_much_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
-    before = Outbox.all_taken
-    monkeypatch.setattr(Outbox, "all_taken", MOST - 2 * LARGE)
+    before = ShmWriter.all_taken
+    monkeypatch.setattr(ShmWriter, "all_taken", MOST - 2 * LARGE)
     (one, inbox), (other, _) = pair(1 << 20), pair(1 << 20)
     held = send(one, inbox, bytes(LARGE))
     assert held is not None
@@ -132,8 +139,8 @@ def test_all_connections_of_a_process_take_so_much_at_most(monkeypatch: pytest.M
     one.close()
     assert other.put([memoryview(bytes(LARGE))], LARGE) is not None
     other.close()
-    assert Outbox.all_taken == MOST - 2 * LARGE
-    monkeypatch.setattr(Outbox, "all_taken", before)
+    assert ShmWriter.all_taken == MOST - 2 * LARGE
+    monkeypatch.setattr(ShmWriter, "all_taken", before)
 
 
 @both_loops
@@ -166,7 +173,7 @@ async def test_a_closed_connection_leaves_no_memory_and_no_descriptor() -> None:
 
 @both_loops
 async def test_what_finds_no_room_goes_through_the_socket(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "Outbox", lambda: Outbox(2 * LARGE))
+    monkeypatch.setattr(connections, "ShmWriter", lambda: ShmWriter(2 * LARGE))
     kept = []
 
     def keep(request: Request[Ask]) -> Response:
@@ -190,6 +197,6 @@ async def test_what_finds_no_room_goes_through_the_socket(monkeypatch: pytest.Mo
 async def test_a_place_without_memory_ends_the_connection() -> None:
     async with serving(echo) as server, connected(server.address) as connection:
         assert connection._sender is not None
-        connection._sender.outbox = Outbox(1 << 20)
+        connection._sender.outbox = ShmWriter(1 << 20)
         with pytest.raises(ConnectionLost):
             await connection.request(Ask("x"), [bytes(LARGE)], timeout=5)

@@ -16,7 +16,7 @@ from paramserver.errors import ConnectionLost, Unreachable
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.liveness import REST, TICKS
+from paramserver.transport.tcp.liveness import CLIENT_IDLE_TICKS, TICKS
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.frames import Flags
@@ -39,8 +39,8 @@ from tests.harness.wire import (
     until,
 )
 
-PATIENCE = 0.5
-TIMEOUT = 2 * PATIENCE
+IDLE_TIMEOUT = 0.5
+TIMEOUT = 2 * IDLE_TIMEOUT
 """That of a cluster whose connections have this patience."""
 
 
@@ -55,9 +55,9 @@ async def way_to(address: str) -> AsyncIterator[tuple[str, Proxy]]:
 
 
 @contextlib.asynccontextmanager
-async def pooled(patience: float = PATIENCE) -> AsyncIterator[ConnectionPool]:
+async def pooled(idle_timeout: float = IDLE_TIMEOUT) -> AsyncIterator[ConnectionPool]:
     """Give a pool, and close it."""
-    pool = ConnectionPool(TcpNetwork(YOU, SECRET, patience=patience))
+    pool = ConnectionPool(TcpNetwork(YOU, SECRET, idle_timeout=idle_timeout))
     try:
         yield pool
     finally:
@@ -74,7 +74,7 @@ async def test_a_retry_takes_a_new_connection_within_the_timeout(
     to_clients: bool, size: int
 ) -> None:
     async with (
-        serving(tell, patience=PATIENCE) as server,
+        serving(tell, idle_timeout=IDLE_TIMEOUT) as server,
         way_to(server.address) as (address, way),
         pooled() as pool,
     ):
@@ -92,9 +92,9 @@ async def test_a_retry_takes_a_new_connection_within_the_timeout(
 @both_loops
 async def test_an_idle_connection_that_is_half_dead_ends_on_both_sides(to_clients: bool) -> None:
     async with (
-        serving(tell, patience=PATIENCE / 2) as server,
+        serving(tell, idle_timeout=IDLE_TIMEOUT / 2) as server,
         way_to(server.address) as (address, way),
-        connected(address, patience=PATIENCE / 2) as connection,
+        connected(address, idle_timeout=IDLE_TIMEOUT / 2) as connection,
     ):
         way.lose(to_clients=to_clients)
         await until(lambda: connection.closed and not server.connections)
@@ -119,8 +119,8 @@ async def test_a_connection_that_dies_in_the_handshake_leaves_time_for_another()
 @both_loops
 async def test_a_mute_peer_behind_a_unix_socket_is_left_too(tmp_path: Path) -> None:
     async with (
-        serving(tell, host=f"unix:{tmp_path / 'peer.sock'}", patience=PATIENCE) as server,
-        connected(server.address, patience=PATIENCE) as connection,
+        serving(tell, host=f"unix:{tmp_path / 'peer.sock'}", idle_timeout=IDLE_TIMEOUT) as server,
+        connected(server.address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
         await connection.request(Ask("x"), timeout=5)
         transport = server.connections[0]._transport
@@ -136,12 +136,12 @@ async def test_a_mute_peer_behind_a_unix_socket_is_left_too(tmp_path: Path) -> N
 @both_loops
 async def test_a_request_that_takes_long_keeps_its_connection() -> None:
     async def slow(request: Request) -> Response:
-        await asyncio.sleep(3 * PATIENCE)
+        await asyncio.sleep(3 * IDLE_TIMEOUT)
         return tell(request)
 
     async with (
-        serving(slow, patience=PATIENCE) as server,
-        connected(server.address, patience=PATIENCE) as connection,
+        serving(slow, idle_timeout=IDLE_TIMEOUT) as server,
+        connected(server.address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
         assert (await connection.request(Ask("x"), timeout=5)) == Told("x")
 
@@ -158,14 +158,14 @@ async def test_a_body_that_waits_for_room_keeps_its_connection() -> None:
         return tell(request)
 
     async with (
-        serving(hold, budget=budget, patience=PATIENCE) as server,
+        serving(hold, budget=budget, idle_timeout=IDLE_TIMEOUT) as server,
         connected(server.address) as holder,
-        connected(server.address, patience=PATIENCE) as connection,
+        connected(server.address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
         await holder.request(Ask("hold"), [bytes(1 << 20)], timeout=5)
         asked = asyncio.create_task(connection.request(Ask("x"), [bytes(1 << 20)], timeout=5))
         await until(lambda: budget.missing > 0)
-        await asyncio.sleep(3 * PATIENCE)
+        await asyncio.sleep(3 * IDLE_TIMEOUT)
         assert not asked.done()
         kept[0].release()
         assert (await asked) == Told("x", 1 << 20)
@@ -179,7 +179,7 @@ async def test_a_slow_body_keeps_its_connection_either_way() -> None:
     async def send_slowly(raw: Raw, data: bytes) -> None:
         for start in range(0, len(data), 100):
             raw.send(data[start : start + 100])
-            await asyncio.sleep(3 * PATIENCE / 20)
+            await asyncio.sleep(3 * IDLE_TIMEOUT / 20)
 
     async def serve(raw: Raw) -> None:
         header, _, _ = await raw.read()
@@ -190,13 +190,19 @@ async def test_a_slow_body_keeps_its_connection_either_way() -> None:
         await raw.rest()
 
     answered = asyncio.Event()
-    async with serving(tell, patience=PATIENCE) as server, raw_client(server.address) as raw:
+    async with (
+        serving(tell, idle_timeout=IDLE_TIMEOUT) as server,
+        raw_client(server.address) as raw,
+    ):
         await send_slowly(raw, frame(Ask("x"), 1, body=body))
         heard = [(await raw.read(signs=True))[1]]
         while heard[-1] != Told("x", len(body)):
             heard.append((await raw.read(signs=True))[1])
         assert Pong() in heard
-    async with raw_server(serve) as address, connected(address, patience=PATIENCE) as connection:
+    async with (
+        raw_server(serve) as address,
+        connected(address, idle_timeout=IDLE_TIMEOUT) as connection,
+    ):
         await connection.request(Ask("x"), timeout=5, into=[memoryview(bytearray(len(body)))])
         await answered.wait()
 
@@ -204,13 +210,13 @@ async def test_a_slow_body_keeps_its_connection_either_way() -> None:
 @both_loops
 async def test_who_was_frozen_blames_nobody_when_it_wakes() -> None:
     async with (
-        serving(tell, patience=PATIENCE) as server,
-        connected(server.address, patience=PATIENCE) as connection,
+        serving(tell, idle_timeout=IDLE_TIMEOUT) as server,
+        connected(server.address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
         for _ in range(3):
             asked = asyncio.create_task(connection.request(Ask("x"), timeout=60))
-            await asyncio.sleep(PATIENCE / TICKS)
-            time.sleep(2 * PATIENCE)  # noqa: ASYNC251
+            await asyncio.sleep(IDLE_TIMEOUT / TICKS)
+            time.sleep(2 * IDLE_TIMEOUT)  # noqa: ASYNC251
             assert (await asked) == Told("x")
 
 
@@ -245,7 +251,10 @@ async def test_closing_while_a_ping_is_under_way_leaves_nothing_behind() -> None
         pinged.set()
         await raw.rest()
 
-    async with raw_server(serve) as address, connected(address, patience=PATIENCE) as connection:
+    async with (
+        raw_server(serve) as address,
+        connected(address, idle_timeout=IDLE_TIMEOUT) as connection,
+    ):
         asked = asyncio.create_task(connection.request(Ask("x"), timeout=5))
         await pinged.wait()
         await connection.close()
@@ -257,13 +266,13 @@ async def test_closing_while_a_ping_is_under_way_leaves_nothing_behind() -> None
 
 
 @contextlib.contextmanager
-def serving_elsewhere(patience: float) -> Any:
+def serving_elsewhere(idle_timeout: float) -> Any:
     """Serve from another thread; gives the address and the server."""
     ready = threading.Event()
     found: list[Any] = []
 
     async def serve() -> None:
-        server = Server(ME, SECRET, tell, patience=patience)
+        server = Server(ME, SECRET, tell, idle_timeout=idle_timeout)
         stop = asyncio.Event()
         found[:] = [await server.listen("127.0.0.1", 0), server, asyncio.get_running_loop(), stop]
         ready.set()
@@ -282,9 +291,9 @@ def serving_elsewhere(patience: float) -> Any:
 
 @both_loops
 async def test_a_program_that_was_busy_for_long_asks_over_a_new_connection() -> None:
-    patience = PATIENCE / 5
-    with serving_elsewhere(patience) as (address, server):
-        async with pooled(patience) as pool:
+    idle_timeout = IDLE_TIMEOUT / 5
+    with serving_elsewhere(idle_timeout) as (address, server):
+        async with pooled(idle_timeout) as pool:
             for _ in range(3):
                 await pool.request(address, Ask("x"), timeout=5)
                 connection = await pool.connection(address, 5)
@@ -304,8 +313,8 @@ def _compute_until(condition: Callable[[], bool]) -> None:
 @both_loops
 async def test_one_ping_in_a_while_does_for_both_sides_of_an_idle_connection() -> None:
     async with (
-        serving(tell, patience=PATIENCE / 2) as server,
-        connected(server.address, patience=PATIENCE / 2) as connection,
+        serving(tell, idle_timeout=IDLE_TIMEOUT / 2) as server,
+        connected(server.address, idle_timeout=IDLE_TIMEOUT / 2) as connection,
     ):
         there = server.connections[0]
         assert connection._sender is not None
@@ -313,6 +322,6 @@ async def test_one_ping_in_a_while_does_for_both_sides_of_an_idle_connection() -
         before = connection._sender._written, there._sender._written
         heard = connection.last_heard
         await until(lambda: connection.last_heard > heard)
-        assert connection.last_heard - heard > REST * PATIENCE / 2 / TICKS
+        assert connection.last_heard - heard > CLIENT_IDLE_TICKS * IDLE_TIMEOUT / 2 / TICKS
         after = connection._sender._written, there._sender._written
         assert after == (before[0] + len(frame(Ping())), before[1] + len(frame(Pong())))

@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from nodes.data.readers.unpacking import most_unpacked
 from nodes.errors import DataError
-from paramserver.base.files import open_file, size_of
+from paramserver.base.files import open_file, regular_file_size
 
 UNSIGNED_BYTES = 0x08
 LARGEST = 4 << 30
@@ -32,7 +32,7 @@ def read_idx(path: Path, dimensions: int) -> npt.NDArray[np.uint8]:
     """
     gzipped = path.suffix == ".gz"
     try:
-        size = size_of(path)
+        size = regular_file_size(path)
         with open_file(path) as raw, gzip.open(raw) if gzipped else raw as file:
             return _read(file, path, dimensions, most_unpacked(size) if gzipped else size)
     except FileNotFoundError:

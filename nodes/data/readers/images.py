@@ -20,7 +20,7 @@ from nodes.data.readers.npz import MAX_LISTED, PARTS, TEST, TRAINING, VALIDATION
 from nodes.data.schema import Schema
 from nodes.errors import DataError
 from paramserver.base.files import open_file
-from paramserver.base.wording import counted, say
+from paramserver.base.wording import echo, pluralize
 
 FORMATS = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM")
 """What Pillow may read. Others start programs of the system, such as Ghostscript for EPS."""
@@ -125,8 +125,8 @@ def images_by_class(folder: Path) -> list[tuple[str, Path]]:
         )
     if others := sorted(set(files) - {file for _, file in found}):
         names = ", ".join(str(file.relative_to(folder)) for file in others[:MAX_LISTED])
-        say(
-            f"{folder}: {counted(len(others), 'file')} passed over, outside the classes' folders or no "
+        echo(
+            f"{folder}: {pluralize(len(others), 'file')} passed over, outside the classes' folders or no "
             f"images by name: {names}{', …' if len(others) > MAX_LISTED else ''}"
         )
     return found
@@ -211,7 +211,7 @@ def read_images(
             )
         if len(files) * image.nbytes > LARGEST:
             raise DataError(
-                f"{counted(len(files), 'image')} of {height} by {width} pixels take over "
+                f"{pluralize(len(files), 'image')} of {height} by {width} pixels take over "
                 f"{LARGEST >> 30} GiB: set data.image_size to make them smaller"
             )
         found.append(image)

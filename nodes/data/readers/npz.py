@@ -17,7 +17,7 @@ from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
 from nodes.data.readers.numpy_files import array_names, read_npz
 from nodes.errors import DataError
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 
 TRAINING, TEST, VALIDATION = "", "_test", "_validation"
 """The parts of a data set, by what follows x and y in the roles of their arrays."""
@@ -77,7 +77,7 @@ def load_npz(config: DataConfig) -> Dataset:
         train, rows[TEST] = split(train, config.task, config.test, seed=config.split_seed)
     pixels = config.pixels if config.pixels is not None else holds_pixels(x.values)
     if pixels and config.pixels is None:
-        say(f"{x.what} holds pixels: they are divided by 255, unless data.pixels = false")
+        echo(f"{x.what} holds pixels: they are divided by 255, unless data.pixels = false")
     names = codes.names if codes is not None else ()
     data = assemble(
         config.path.stem,
@@ -149,7 +149,7 @@ def _read(path: Path, parts: Sequence[str], kinds: str) -> list[Named]:
                 "labels as y"
             )
     if part != TRAINING and f"x{TRAINING}" in found and TRAINING in parts:
-        say(f"{path}: array {found[f'x{part}']!r} is taken, not {found['x']!r}")
+        echo(f"{path}: array {found[f'x{part}']!r} is taken, not {found['x']!r}")
     names = [found[f"{kind}{part}"] for kind in kinds]
     arrays = read_npz(path, names)
     return [Named(f"{path}: array {name!r}", arrays[name]) for name in names]

@@ -22,7 +22,7 @@ from numpy.lib import format as npy
 
 from nodes.data.readers.unpacking import most_unpacked
 from nodes.errors import DataError
-from paramserver.base.files import open_file, size_of
+from paramserver.base.files import open_file, regular_file_size
 
 MAX_HEADER = 1000
 """Characters; numpy writes fewer than 800 for numbers in as many dimensions as it can have."""
@@ -72,7 +72,7 @@ def read_npy(path: Path) -> npt.NDArray[Any]:
     """Read a file that holds one array; errors as in `read_npz`."""
     try:
         with open_file(path) as file:
-            return _array(str(path), file, size_of(path))
+            return _array(str(path), file, regular_file_size(path))
     except FileNotFoundError:
         raise DataError(f"{path}: no such file") from None
     except OSError as error:
@@ -86,7 +86,7 @@ def _member(path: Path, archive: zipfile.ZipFile, name: str) -> npt.NDArray[Any]
         raise DataError(
             f"{what} is packed in a way that numpy never does: save it with numpy.savez"
         )
-    packed = min(info.compress_size, size_of(path))
+    packed = min(info.compress_size, regular_file_size(path))
     if info.compress_type == zipfile.ZIP_STORED and info.file_size > packed:
         raise DataError(
             f"{what} is truncated: it says {info.file_size:,} bytes, and has {packed:,}"

@@ -14,7 +14,7 @@ from nodes.data.readers.unpacking import most_unpacked
 from nodes.data.tables.column_reader import ColumnReader
 from nodes.data.tables.table import Column, Numbers, Table, unreadable
 from nodes.errors import DataError
-from paramserver.base.files import open_file, size_of
+from paramserver.base.files import open_file, regular_file_size
 
 BATCH = 1024
 """Rows that are read together where their size is not known before."""
@@ -101,7 +101,7 @@ class ParquetFile:
         self._check(max(unpacked, metadata.num_rows * width))
 
     def _check(self, grown: int) -> None:
-        size = size_of(self.path)
+        size = regular_file_size(self.path)
         if grown > most_unpacked(size):
             raise DataError(
                 f"{self.path}: would grow from {size:,} to {grown:,} bytes: save it as .npz if it is "

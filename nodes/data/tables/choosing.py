@@ -11,7 +11,7 @@ from nodes.data.config import DataConfig
 from nodes.data.schema import InputColumn, TableLayout
 from nodes.data.tables.table import Table
 from nodes.errors import DataError
-from paramserver.base.wording import counted, say
+from paramserver.base.wording import echo, pluralize
 
 
 class TableFile(Protocol):
@@ -50,7 +50,7 @@ def find_column(file: TableFile, wanted: str | int, key: str) -> str:
     if isinstance(wanted, int):
         if not -len(file.names) <= wanted < len(file.names):
             raise DataError(
-                f"{file.path}: has {counted(len(file.names), 'column')}, none with the index {wanted} "
+                f"{file.path}: has {pluralize(len(file.names), 'column')}, none with the index {wanted} "
                 f"that {key} names"
             )
         return file.names[wanted]
@@ -117,7 +117,7 @@ def match_features(
             place = _place(file, label)
             others = [name for name in file.names if name not in known and name != place]
             if others:
-                say(
+                echo(
                     f"{file.path}: passed over, as the model does not know them: {list_names(others)}"
                 )
             return wanted, place if place not in known else None
@@ -131,20 +131,20 @@ def match_features(
     if len(file.names) not in (layout.width, layout.width + 1):
         also = ", those that training left out among them" if layout.width > len(wanted) else ""
         raise DataError(
-            f"{file.path}: has {counted(len(file.names), 'column')}, but the model takes "
+            f"{file.path}: has {pluralize(len(file.names), 'column')}, but the model takes "
             f"{layout.width}{also}, with or without a label column"
         )
     place = find_column(file, label, "data.label") if len(file.names) > layout.width else None
     others = [name for name in file.names if name != place]
     found = [others[one] for one in layout.places]
     if all(wanted):
-        say(
+        echo(
             f"{file.path}: does not name its columns: they are taken in the order of training "
             f"({list_names(wanted)})"
         )
     if len(found) < len(others):
-        say(
-            f"{file.path}: of its {counted(len(file.names), 'column')}, the model takes those with the "
+        echo(
+            f"{file.path}: of its {pluralize(len(file.names), 'column')}, the model takes those with the "
             f"indices {', '.join(found)}, as they stood in training"
         )
     return found, place

@@ -9,7 +9,7 @@ import numpy as np
 from nodes.data.config import Missing
 from nodes.data.tables.table import Table
 from nodes.errors import DataError
-from paramserver.base.wording import counted, say
+from paramserver.base.wording import echo, pluralize
 
 
 def treat_empty(
@@ -36,8 +36,8 @@ def treat_empty(
                 f"leave out columns with data.drop ({_told(counts)})"
             )
         gone = len(table) - len(whole)
-        say(
-            f"{table.path}: {gone:,} of {counted(len(table), 'row')} left out, as a cell is empty "
+        echo(
+            f"{table.path}: {gone:,} of {pluralize(len(table), 'row')} left out, as a cell is empty "
             f"(data.missing)"
         )
         return table.take(whole)
@@ -50,9 +50,9 @@ def treat_empty(
             'data.missing = "mean" (of its column) or "drop" (the row)'
         )
     if counts:
-        cells = counted(sum(counts.values()), "empty cell")
+        cells = pluralize(sum(counts.values()), "empty cell")
         mean = "mean (data.missing)" if label is not None else "mean in training"
-        say(f"{table.path}: {cells} ({_told(counts)}) count as their column's {mean}")
+        echo(f"{table.path}: {cells} ({_told(counts)}) count as their column's {mean}")
     return table
 
 

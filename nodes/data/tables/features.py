@@ -16,7 +16,7 @@ from nodes.data.tables.cells import TRUTH, are_dates, is_empty, number_of
 from nodes.data.tables.table import EMPTY, Column, Table, Texts
 from nodes.errors import DataError
 from paramserver.base.arrays import Doubles
-from paramserver.base.wording import counted, say
+from paramserver.base.wording import echo, pluralize
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
 MAX_CATEGORIES = 1000
@@ -163,8 +163,8 @@ def _categories(table: Table, name: str, categories: Sequence[str]) -> _Categori
     strange = (places[codes] < 0) & (codes != EMPTY)
     if strange.any():
         example = column.texts[codes[strange.argmax()]]
-        say(
-            f"{table.path}: {table.call(name)} has {counted(int(strange.sum()), 'row')} of a category "
+        echo(
+            f"{table.path}: {table.call(name)} has {pluralize(int(strange.sum()), 'row')} of a category "
             f"that the model does not know, such as {example!r}: they count as none"
         )
     return _Categories(codes, places, len(categories))

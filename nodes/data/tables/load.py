@@ -25,7 +25,7 @@ from nodes.data.tables.features import TableFeatures, know_columns, make_feature
 from nodes.data.tables.labels import clean_labels, find_classes, read_labels
 from nodes.data.tables.table import Column, Numbers, Table, Texts
 from nodes.errors import DataError
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 
 MAX_TOLD = 10
 FEWEST_COUNTED = 10
@@ -136,11 +136,11 @@ def _tell(table: Table, names: Sequence[str], dropped: Sequence[str | int]) -> N
     told = [f"{name!r} ({len(one.texts)})" for name, one in texts.items() if isinstance(one, Texts)]
     if told:
         more = f" and {len(told) - MAX_TOLD} more" if len(told) > MAX_TOLD else ""
-        say(f"{table.path}: texts are categories: {', '.join(told[:MAX_TOLD])}{more}")
+        echo(f"{table.path}: texts are categories: {', '.join(told[:MAX_TOLD])}{more}")
     counting = [name for name in names if counts_rows(table.columns[name])]
     option = leave_out([*dropped, *map(table.key, counting)])
     for name in counting:
-        say(
+        echo(
             f"{table.path}: {table.call(name)} only counts the rows, but is trained on: leave it out "
             f"with {option}"
         )

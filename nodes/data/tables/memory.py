@@ -13,7 +13,7 @@ from nodes.data.tables.choosing import list_names
 from nodes.data.tables.column_reader import ColumnReader
 from nodes.data.tables.table import Column, Numbers, Table
 from nodes.errors import DataError
-from paramserver.base.wording import counted
+from paramserver.base.wording import pluralize
 
 
 class ColumnsByName(Protocol):
@@ -58,7 +58,7 @@ def columns_of(rows: object, known: Sequence[InputColumn]) -> dict[str, object]:
         DataError: these are no rows, or one has another number of values; the text names the columns.
     """
     names = [column.name for column in known]
-    wanted = counted(len(names), "value") + (f": {list_names(names)}" if all(names) else "")
+    wanted = pluralize(len(names), "value") + (f": {list_names(names)}" if all(names) else "")
     if isinstance(rows, np.ndarray):
         rows = rows.tolist()
     kinds = (list, tuple, np.ndarray)
@@ -67,7 +67,7 @@ def columns_of(rows: object, known: Sequence[InputColumn]) -> dict[str, object]:
     for number, row in enumerate(rows):
         if len(row) != len(names):
             raise DataError(
-                f"row {number} has {counted(len(row), 'value')}, but the model takes {wanted}"
+                f"row {number} has {pluralize(len(row), 'value')}, but the model takes {wanted}"
             )
     return {name or str(place): [row[place] for row in rows] for place, name in enumerate(names)}
 

@@ -12,7 +12,7 @@ import xxhash
 from nodes.data.dataset import Dataset
 from nodes.data.sampling import draws
 from paramserver.base.arrays import Floats
-from paramserver.base.wording import counted
+from paramserver.base.wording import pluralize
 
 BLOCK = 1 << 20
 """Characters that are counted at once."""
@@ -40,7 +40,7 @@ class TextDataset(Dataset):
         ]
         return (
             f"<Dataset {self.name}: a text of {self.outputs:,} different characters, "
-            f"{len(self._text) + self.features:,} to train on; {counted(self.windows, 'window')} of "
+            f"{len(self._text) + self.features:,} to train on; {pluralize(self.windows, 'window')} of "
             f"{self.features} an epoch{''.join(held)}>"
         )
 

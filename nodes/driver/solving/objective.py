@@ -126,7 +126,7 @@ class RunObjective:
         async def ask(left: float) -> A:
             address = self._peer.runs.address(self._spec.name)
             timeout = min(left, self._spec.timeout)
-            return await self._peer.links.request(address, message, timeout=timeout)
+            return await self._peer.pool.request(address, message, timeout=timeout)
 
         until = asyncio.get_running_loop().time() + PATIENCE * self._spec.recovery_timeout
         return await retry_until(self._peer.maps, until, ask, SCHEDULER_UNAVAILABLE)

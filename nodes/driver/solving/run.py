@@ -67,7 +67,7 @@ class Solving:
         """
         spec, resume = self._spec, self._plan.resume
         table = TableClient(
-            self._peer.links,
+            self._peer.pool,
             self._peer.maps,
             spec.table_name,
             spec.attempt,

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from paramserver.base.clock import Clock
-from paramserver.base.files import size_of
+from paramserver.base.files import regular_file_size
 from paramserver.base.hosts import connect_to
 from paramserver.config.address import EnsembleAddress, parse_address
 from paramserver.config.secrets import read_private_file
@@ -164,7 +164,7 @@ def _tls(given: ZooKeeperConfig) -> ssl.SSLContext:
     for key in ("ca_file", "cert_file", "key_file"):
         if (path := getattr(given, key)) is not None:
             try:
-                size_of(path)
+                regular_file_size(path)
             except OSError as error:
                 raise ConfigurationError(
                     f"cluster.zookeeper.{key}: {path}: {error.strerror}"

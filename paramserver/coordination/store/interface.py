@@ -20,8 +20,8 @@ from enum import Enum
 from typing import Literal, NamedTuple, Protocol
 
 from paramserver.base.clock import Clock
-from paramserver.base.timing import ENSEMBLE_LEASE_SHARE, LEASE_SHARE, RETURN_GRACE
-from paramserver.base.waiting import Changed
+from paramserver.base.timing import ENSEMBLE_LEASE_FRACTION, LEASE_FRACTION, REJOIN_GRACE
+from paramserver.base.waiting import Notifier
 from paramserver.errors import ValueTooLarge
 
 ANY = -1
@@ -154,14 +154,14 @@ class StoreSession:
         self.timeout = timeout
         self.clock = clock
         self.single = single
-        self.lease = LEASE_SHARE if single else ENSEMBLE_LEASE_SHARE
+        self.lease = LEASE_FRACTION if single else ENSEMBLE_LEASE_FRACTION
         self._connected_at = float("inf")
         self._left_at = float("-inf")
         self.id = 0
         self.state = SessionState.SUSPENDED
         self.lease_deadline = float("-inf")
         self.past: deque[int] = deque(maxlen=64)
-        self.changes = Changed()
+        self.changes = Notifier()
 
     def __repr__(self) -> str:
         return f"<StoreSession {self.id:x} {self.state.value}>"
@@ -185,7 +185,7 @@ class StoreSession:
         nodes, in its own time. So no peer counts as gone for T and a little more. An interruption of
         this peer alone, shorter than its lease, says nothing about the others.
         """
-        return self.single or self.clock() - self._connected_at > self.timeout + RETURN_GRACE
+        return self.single or self.clock() - self._connected_at > self.timeout + REJOIN_GRACE
 
     async def connected(self, seconds: float) -> bool:
         """Wait until connected or closed, at most ``seconds``; return True if connected."""

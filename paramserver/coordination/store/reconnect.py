@@ -15,18 +15,18 @@ from collections.abc import Callable
 from typing import NoReturn, TypeVar, cast
 
 from paramserver.base.timing import (
-    ANSWER_SHARE,
-    ATTACH_SHARE,
-    ENSEMBLE_RENEWAL_SHARE,
-    HURRY_SHARE,
-    MAX_BACKOFF,
-    MIN_ATTACH,
-    MIN_BACKOFF,
-    RENEWAL_SHARE,
-    STORE_PAUSE,
+    ENSEMBLE_KEEPALIVE_FRACTION,
+    KEEPALIVE_FRACTION,
+    MAX_RECONNECT_DELAY,
+    MIN_RECONNECT_DELAY,
+    MIN_STORE_CONNECT_TIMEOUT,
+    RECONNECT_BACKOFF_FRACTION,
+    STORE_CONNECT_TIMEOUT_FRACTION,
+    STORE_REPLY_TIMEOUT_FRACTION,
+    STORE_RETRY_DELAY,
 )
-from paramserver.base.waiting import first_error
-from paramserver.base.wording import say
+from paramserver.base.waiting import root_cause
+from paramserver.base.wording import echo
 from paramserver.coordination.store.interface import SessionState, StoreSession, WatchKind
 from paramserver.coordination.store.link import Dial, Link
 from paramserver.coordination.store.messages import (
@@ -107,7 +107,9 @@ class SessionKeeper:
         while True:
             left = end - self.session.clock()
             # Not all the time for one host: it may be frozen, and another well.
-            share = max(ATTACH_SHARE * self.session.timeout, MIN_ATTACH)
+            share = max(
+                STORE_CONNECT_TIMEOUT_FRACTION * self.session.timeout, MIN_STORE_CONNECT_TIMEOUT
+            )
             try:
                 link = await self._attach(max(min(left, share), 0.001))
                 break
@@ -116,7 +118,7 @@ class SessionKeeper:
                     why = error
                 pause = backoff(attempt)
                 if not attempt:
-                    say(f"waiting for the coordinator at {self.host}, {timeout:g} s at most")
+                    echo(f"waiting for the coordinator at {self.host}, {timeout:g} s at most")
                 attempt += 1
                 if self.session.clock() + pause >= end:
                     raise Unavailable(
@@ -158,10 +160,17 @@ class SessionKeeper:
             lag, timeout = self.session.lag, self.session.timeout
             # The host has not missed the session yet: be back before it does.
             hurry = lag is not None and lag < timeout
-            pause = backoff(attempt, HURRY_SHARE * timeout if hurry else MAX_BACKOFF)
+            pause = backoff(
+                attempt, RECONNECT_BACKOFF_FRACTION * timeout if hurry else MAX_RECONNECT_DELAY
+            )
             try:
                 if link is None:
-                    link = await self._attach(max(ATTACH_SHARE * self.session.timeout, MIN_BACKOFF))
+                    link = await self._attach(
+                        max(
+                            STORE_CONNECT_TIMEOUT_FRACTION * self.session.timeout,
+                            MIN_RECONNECT_DELAY,
+                        )
+                    )
                 attempt, pause = 0, backoff(0)
                 await self._serve(link)
             except SessionExpired as error:
@@ -230,17 +239,19 @@ class SessionKeeper:
                 group.create_task(self._take_events(link))
                 group.create_task(self._until_broken())
         except BaseExceptionGroup as several:
-            raise first_error(several) from several
+            raise root_cause(several) from several
 
     async def _stay_alive(self, link: Link) -> None:
         session = self.session
         while True:
             sent = session.clock()
             await link.request(
-                StayAlive(caller=self._caller), timeout=RENEWAL_SHARE * session.timeout
+                StayAlive(caller=self._caller), timeout=KEEPALIVE_FRACTION * session.timeout
             )
             session.acknowledge(self._caller.session, sent)
-            pause = session.timeout * (RENEWAL_SHARE if session.single else ENSEMBLE_RENEWAL_SHARE)
+            pause = session.timeout * (
+                KEEPALIVE_FRACTION if session.single else ENSEMBLE_KEEPALIVE_FRACTION
+            )
             await asyncio.sleep(max(sent + pause - session.clock(), 0))
 
     async def _take_events(self, link: Link) -> None:
@@ -283,7 +294,9 @@ class SessionKeeper:
             raise Unavailable(f"the coordinator at {self.host} cannot be reached now")
         sent = session.clock()
         try:
-            answer = await link.request(make(caller), timeout=ANSWER_SHARE * session.timeout)
+            answer = await link.request(
+                make(caller), timeout=STORE_REPLY_TIMEOUT_FRACTION * session.timeout
+            )
         except Unreachable as error:
             self._break(link, error)
             raise Unavailable(
@@ -303,7 +316,7 @@ class SessionKeeper:
             raise
         except ParamserverError as error:
             # It is no answer of a store: the host lacks memory, or has a fault.
-            await asyncio.sleep(STORE_PAUSE)
+            await asyncio.sleep(STORE_RETRY_DELAY)
             self._raise_lost(error, writes)
         if proves:
             session.acknowledge(caller.session, sent)
@@ -340,10 +353,10 @@ class SessionKeeper:
             self.session.move(SessionState.EXPIRED)
 
 
-def backoff(attempt: int, longest: float = MAX_BACKOFF) -> float:
+def backoff(attempt: int, longest: float = MAX_RECONNECT_DELAY) -> float:
     """Return a pause in seconds: full jitter under a ceiling that doubles up to 2 s or less.
 
     Source: Brooker 2015, "Exponential Backoff and Jitter", AWS Architecture Blog.
     """
-    ceiling = min(MIN_BACKOFF * 2 ** min(attempt, 10), MAX_BACKOFF, longest)
-    return random.uniform(0, max(ceiling, MIN_BACKOFF))
+    ceiling = min(MIN_RECONNECT_DELAY * 2 ** min(attempt, 10), MAX_RECONNECT_DELAY, longest)
+    return random.uniform(0, max(ceiling, MIN_RECONNECT_DELAY))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from paramserver.base.waiting import Changed
+from paramserver.base.waiting import Notifier
 from paramserver.coordination.store.interface import (
     ANY,
     SEQUENCE_DIGITS,
@@ -76,7 +76,7 @@ class _TreeSession:
     watches: set[WatchKey] = field(default_factory=set)
     fired: dict[WatchKey, int] = field(default_factory=dict)
     events: int = 0
-    changes: Changed = field(default_factory=Changed)
+    changes: Notifier = field(default_factory=Notifier)
 
 
 class Tree:
@@ -167,7 +167,7 @@ class Tree:
                 self._fire_entry(path)
         found.changes.notify()
 
-    def changes(self, session: int) -> Changed:
+    def changes(self, session: int) -> Notifier:
         """Return what is notified at a session's events, at another attachment, and at its end.
 
         Raises:

@@ -20,7 +20,7 @@ from typing import Any, TypeVar, cast
 from aiozk import protocol
 from aiozk.exc import ResponseError
 
-from paramserver.base.waiting import Changed
+from paramserver.base.waiting import Notifier
 from paramserver.coordination.store.interface import Fired, OpResult, Stat, Written
 from paramserver.coordination.store.messages import (
     ArmWatch,
@@ -123,7 +123,7 @@ class ZooKeeperLink:
         self._credentials = credentials
         self._acl = [protocol.AUTHED_UNRESTRICTED if credentials else protocol.UNRESTRICTED_ACCESS]
         self._events: deque[Fired] = deque()
-        self._changes = Changed()
+        self._changes = Notifier()
         self._connection = ZooKeeperConnection(
             reader,
             writer,

@@ -7,7 +7,7 @@ import contextlib
 import socket
 from collections.abc import Sequence
 
-from paramserver.base.hosts import addresses_of
+from paramserver.base.hosts import resolve_host
 from paramserver.config.address import is_loopback
 from paramserver.doctor.findings import Findings
 
@@ -41,7 +41,7 @@ async def look_up(name: str) -> Sequence[str]:
     """Return the addresses of a name; empty if it has none, or if the resolver is too slow."""
     with contextlib.suppress(OSError):  # TimeoutError is one
         async with asyncio.timeout(WITHIN):
-            return [str(one.name[0]) for one in await addresses_of(name)]
+            return [str(one.name[0]) for one in await resolve_host(name)]
     return []
 
 

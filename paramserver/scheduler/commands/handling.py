@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, assert_never
 
 from paramserver.base.identity import PeerId
-from paramserver.errors import NotReady, ParamserverError, Refused, UserError
+from paramserver.errors import NotReady, ParamserverError, Rejected, UserError
 from paramserver.scheduler import assignment, snapshot
 from paramserver.scheduler.commands.events import (
     Departed,
@@ -240,10 +240,10 @@ def _set_batch_size(run: Run, size: int, now: float) -> None:
     if run.statistics.pretrained is not None:
         raise NotReady("the minibatch stays while layers are pretrained")
     if run.spec.uses_solver:
-        raise Refused("the minibatch stays in a run with train.solver, which compares its passes")
+        raise Rejected("the minibatch stays in a run with train.solver, which compares its passes")
     low, high = run.spec.table.microbatches, run.spec.examples
     if not low <= size <= high:
-        raise Refused(
+        raise Rejected(
             f"batch size {size}: must be {low} (train.microbatches) to {high} (the training examples)"
         )
     run.batch_size = size

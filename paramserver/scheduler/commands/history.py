@@ -38,7 +38,7 @@ class Command(NamedTuple):
         version, number, at, kind, meta = values
         if version != VERSION:
             raise BadMessage(f"command {number} is of version {version}, not {VERSION}")
-        event = registry.decode(kind, meta, longest=len(meta))  # a body may be in it
+        event = registry.decode(kind, meta, max_size=len(meta))  # a body may be in it
         if not isinstance(event, Event):
             raise BadMessage(f"command {number} is a {type(event).__name__}, which is no event")
         return cls(number, at, event)

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LOOK_AGAIN, PROBE_TIMEOUT
+from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.cluster.broken_links import BrokenLinks
 from paramserver.cluster.chain import Filling, Position
 from paramserver.cluster.map import ClusterMap, Member, RunEntry
@@ -44,7 +44,7 @@ class SchedulerHost:
     def __init__(
         self,
         me: PeerId,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         view: MapView,
         handlers: dict[type, Handler],
         config: Config,
@@ -55,7 +55,7 @@ class SchedulerHost:
     ) -> None:
         self._me = me
         self._clock = clock
-        self._links = links
+        self._pool = pool
         self._view = view
         self._handlers = handlers
         self._config = config
@@ -110,13 +110,11 @@ class SchedulerHost:
             if not self._names(run):
                 return
             # The coordinator has lost the run's configuration; the driver will publish it again.
-            await asyncio.sleep(LOOK_AGAIN)
+            await asyncio.sleep(POLL_INTERVAL)
         position = self._position(self._view.map)
         if position is None:
             return
-        member = RunReplica(
-            spec, position, self._links, self._view, self._broken, clock=self._clock
-        )
+        member = RunReplica(spec, position, self._pool, self._view, self._broken, clock=self._clock)
         self._member = member
         self._handlers.update(member.handlers)
         try:
@@ -134,7 +132,7 @@ class SchedulerHost:
 
     async def _serve(self, member: RunReplica, *, takes_over: bool) -> None:
         """Serve a run as its scheduler until cancelled."""
-        service = SchedulerService(member.chained, self._links, self._view, clock=self._clock)
+        service = SchedulerService(member.chained, self._pool, self._view, clock=self._clock)
         self._service = service
         self._handlers.update(service.handlers)
         leave = member.changes.subscribe(service.go_on)
@@ -182,11 +180,11 @@ class SchedulerHost:
                     log.warning(
                         "cannot read the configuration of run %s, trying again: %s", run.name, said
                     )
-                await asyncio.sleep(LOOK_AGAIN)
+                await asyncio.sleep(POLL_INTERVAL)
                 continue
             table = self._view.map.tables.get(run.table)
             if spec is not None and table is not None and table.spec != spec.table:
-                await asyncio.sleep(LOOK_AGAIN)  # the leader is about to place the run anew
+                await asyncio.sleep(POLL_INTERVAL)  # the leader is about to place the run anew
                 continue
             return spec if spec is not None and spec.attempt == run.attempt else None
         return None
@@ -239,7 +237,7 @@ class SchedulerHost:
         if run is None:
             return None
         try:
-            answer = await self._links.request(
+            answer = await self._pool.request(
                 self.address(run.name), WatchRun(run=run.name, after=-1), timeout=PROBE_TIMEOUT
             )
             return parse_strict(RunSummary, answer.state).model_dump()

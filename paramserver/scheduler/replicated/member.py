@@ -6,8 +6,8 @@ import asyncio
 import logging
 
 from paramserver.base.clock import Clock
-from paramserver.base.timing import MIN_PAUSE, WAIT_SHARE
-from paramserver.base.waiting import Changed, end
+from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY
+from paramserver.base.waiting import Notifier, cancel_and_wait
 from paramserver.cluster.broken_links import BrokenLinks, Feed
 from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
@@ -16,7 +16,7 @@ from paramserver.scheduler.commands.history import Command
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Handler, Request, Response, handlers_of, handles
+from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.wire.codec import pack, unpack
 from paramserver.wire.messages.replication import CommandsHeld, ForwardCommands
 
@@ -34,7 +34,7 @@ class RunReplica:
         self,
         spec: RunSpec,
         position: Position,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         view: MapView,
         broken: BrokenLinks,
         *,
@@ -42,8 +42,8 @@ class RunReplica:
     ) -> None:
         self._due = asyncio.Event()
         self.chained = ReplicatedRun(spec, position, clock(), self._due.set)
-        self.changes = Changed()
-        self._links = links
+        self.changes = Notifier()
+        self._pool = pool
         self._view = view
         self._broken = broken
         self._clock = clock
@@ -60,7 +60,7 @@ class RunReplica:
     @property
     def handlers(self) -> dict[type, Handler]:
         """The handlers of this service, by message."""
-        return handlers_of(self)
+        return collect_handlers(self)
 
     def follow(self, position: Position) -> None:
         """Take this peer's position by a newer map."""
@@ -82,7 +82,7 @@ class RunReplica:
                 try:
                     await asyncio.wait((delivery,))
                 finally:
-                    await end(delivery)
+                    await cancel_and_wait(delivery)
                 if delivery.cancelled():
                     continue  # this peer has another position
                 if delivery.result():
@@ -90,7 +90,7 @@ class RunReplica:
                     self.changes.notify()
                 else:
                     replica.failed(batch)
-                    await asyncio.sleep(MIN_PAUSE)
+                    await asyncio.sleep(MIN_RETRY_DELAY)
 
     def _body_of(self, batch: Batch[Command]) -> bytes:
         """Return a batch's commands, or the image of the run after the last one."""
@@ -104,7 +104,7 @@ class RunReplica:
         assert successor is not None
         feed = Feed(successor, None, batch.after is None)
         try:
-            await self._links.request(
+            await self._pool.request(
                 self._view.address(successor),
                 ForwardCommands(spec.name, batch.chain_version, batch.after, batch.number),
                 [body],
@@ -128,9 +128,9 @@ class RunReplica:
                 f"run {ask.run} is at attempt {spec.attempt}, not {request.attempt}",
                 attempt=spec.attempt,
             )
-        wait = WAIT_SHARE * spec.timeout
+        wait = LONG_POLL_FRACTION * spec.timeout
         await self.changes.until(lambda: replica.position.chain_version >= ask.chain_version, wait)
-        brought = unpack(request.body, longest=len(request.body))
+        brought = unpack(request.body, max_size=len(request.body))
         image = brought if ask.after is None else None
         changes = () if ask.after is None else tuple(map(Command.decode, brought))
         turn = self.chained.take(Batch(ask.chain_version, 0, ask.after, ask.number, changes), image)

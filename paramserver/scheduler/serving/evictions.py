@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import EVICTION_SHARE
+from paramserver.base.timing import EVICTION_TIMEOUT_FRACTION
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import ParamserverError
 from paramserver.scheduler.commands.events import EvictionConfirmed
@@ -28,14 +28,14 @@ class Evictions:
     def __init__(
         self,
         chained: ReplicatedRun,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         view: MapView,
         confirm: Callable[[EvictionConfirmed], None],
         pause: float,
     ) -> None:
         self._spec = chained.spec
         self._chained = chained
-        self._links = links
+        self._pool = pool
         self._view = view
         self._confirm = confirm
         self._pause = pause
@@ -72,10 +72,10 @@ class Evictions:
         highest = -1
         try:
             for address in sorted(primaries):
-                answer = await self._links.request(
+                answer = await self._pool.request(
                     address,
                     message,
-                    timeout=EVICTION_SHARE * spec.timeout,
+                    timeout=EVICTION_TIMEOUT_FRACTION * spec.timeout,
                     attempt=spec.attempt,
                 )
                 highest = max(highest, answer.highest)

@@ -9,15 +9,15 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import TypeVar, get_args
 
-from paramserver.base.clock import AwakeClock, Clock
+from paramserver.base.clock import Clock, PauseAwareClock
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import (
-    CHECKS_PER_TIMEOUT,
-    PROBE_EVERY,
-    STALL_CHECKS,
-    WAIT_SHARE,
+    LIVENESS_CHECKS_PER_TIMEOUT,
+    LONG_POLL_FRACTION,
+    MAX_MISSED_CHECKS,
+    PROBE_INTERVAL,
 )
-from paramserver.base.waiting import Changed
+from paramserver.base.waiting import Notifier
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import NotReady, ParamserverError, UnknownTable, WrongAttempt
@@ -48,14 +48,14 @@ from paramserver.scheduler.serving.evictions import Evictions
 from paramserver.scheduler.serving.long_poll import Reply, Waiting
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import (
-    Answered,
-    Asker,
     Handler,
+    HandlerResult,
     Request,
+    Requester,
     Response,
-    handlers_of,
+    await_response,
+    collect_handlers,
     handles,
-    response_of,
 )
 from paramserver.wire.messages.cluster import Probe
 from paramserver.wire.messages.run_document import RunDocument
@@ -116,7 +116,7 @@ class SchedulerService:
     def __init__(
         self,
         chained: ReplicatedRun,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         view: MapView,
         *,
         clock: Clock = time.monotonic,
@@ -124,19 +124,19 @@ class SchedulerService:
         self.spec = spec = chained.spec
         self._chained = chained
         self._senders: dict[int, Callable[[Reply], None]] = {}
-        self._settled = Changed()
+        self._settled = Notifier()
         self._clock = clock
-        self._check = spec.timeout / CHECKS_PER_TIMEOUT
-        self._awake = AwakeClock(clock(), STALL_CHECKS * self._check)
+        self._check = spec.timeout / LIVENESS_CHECKS_PER_TIMEOUT
+        self._awake = PauseAwareClock(clock(), MAX_MISSED_CHECKS * self._check)
         self._idle = Waiting[Work]()
         self._pulling = Waiting[PullPermit]()
-        self._followers = Changed()
-        self._snapshots = Changed()
-        self._evictions = Evictions(chained, links, view, self.handle, self._check)
-        self._links = links
+        self._followers = Notifier()
+        self._snapshots = Notifier()
+        self._evictions = Evictions(chained, pool, view, self.handle, self._check)
+        self._pool = pool
         self._view = view
-        self._wait = WAIT_SHARE * spec.timeout
-        self._watched: set[tuple[Asker, PeerId]] = set()
+        self._wait = LONG_POLL_FRACTION * spec.timeout
+        self._watched: set[tuple[Requester, PeerId]] = set()
         self._primaries = self._primaries_in(view.map)
 
     def __repr__(self) -> str:
@@ -151,7 +151,7 @@ class SchedulerService:
     def handlers(self) -> dict[type, Handler]:
         """The handlers of this service, by message."""
         return {
-            **handlers_of(self),
+            **collect_handlers(self),
             **dict.fromkeys((Heartbeat, Leave), self._notice),
             **dict.fromkeys(get_args(Order), self._order),
         }
@@ -222,7 +222,7 @@ class SchedulerService:
                     self._evictions.notify()
         return reply
 
-    def _answer(self, event: Event) -> Answered:
+    def _answer(self, event: Event) -> HandlerResult:
         """Have the run handle an event, and answer its sender.
 
         Raises:
@@ -293,7 +293,7 @@ class SchedulerService:
     async def _look_for(self, peer: Member) -> None:
         """Note if a worker's peer does not answer."""
         try:
-            answer = await self._links.request(peer.address, Probe(), timeout=PROBE_EVERY)
+            answer = await self._pool.request(peer.address, Probe(), timeout=PROBE_INTERVAL)
         except ParamserverError as error:
             log.debug("%s does not answer: %s", peer.id, error)
         else:
@@ -339,7 +339,7 @@ class SchedulerService:
                 attempt=self.spec.attempt,
             )
 
-    def _watch(self, connection: Asker, who: PeerId) -> None:
+    def _watch(self, connection: Requester, who: PeerId) -> None:
         """Note the end of a worker's connection: it is a sign that the worker died."""
         watched = (connection, who)
         if watched in self._watched:
@@ -365,7 +365,7 @@ class SchedulerService:
             self.handle(EvalStatsReceived(report.evaluated[0].lease, bytes(request.body)))
         self._watch(request.connection, who)
         if not report.wants_work:
-            return await response_of(self._answer(report))
+            return await await_response(self._answer(report))
         work = await self._wait_for(self._idle, report)
         return Response(work or Ack())
 
@@ -376,7 +376,7 @@ class SchedulerService:
         found = await self._wait_for(self._pulling, ask)
         return Response(found or PullPermit(ready=False, min_step=0))
 
-    def _notice(self, request: Request[Heartbeat | Leave]) -> Answered:
+    def _notice(self, request: Request[Heartbeat | Leave]) -> HandlerResult:
         self._check_worker(request)
         return self._answer(request.message)
 
@@ -425,7 +425,7 @@ class SchedulerService:
         chunk = found[max(ask.offset, 0) :][:MAX_CHUNK_BYTES]
         return Response(EvalStatsChunk(size=len(found), chunk=chunk))
 
-    def _order(self, request: Request[Order]) -> Answered:
+    def _order(self, request: Request[Order]) -> HandlerResult:
         self._check_run(request.message.run)
         return self._answer(request.message)
 

@@ -30,7 +30,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from paramserver.base.clock import Clock
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 from paramserver.status.document import encode
 from paramserver.training.events.progress import State, WorkerWatch
 from paramserver.training.result import Result
@@ -50,7 +50,7 @@ class EventLog:
     def __init__(
         self,
         path: Path,
-        warn: Callable[[str], None] = say,
+        warn: Callable[[str], None] = echo,
         clock: Clock = time.time,
     ) -> None:
         self._path = path

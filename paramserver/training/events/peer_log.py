@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeGuard
 
-from paramserver.base.timing import LOOK_AGAIN, RETURN_GRACE
-from paramserver.base.wording import counted
+from paramserver.base.timing import POLL_INTERVAL, REJOIN_GRACE
+from paramserver.base.wording import pluralize
 from paramserver.coordination.members import MemberInfo
 from paramserver.peer.peer import Peer
 from paramserver.status.epochs import EpochLines
@@ -70,7 +70,7 @@ async def keep_logbook(peer: Peer) -> None:
         )
         for line in book.look(sight, loop.time()):
             log.info("%s", line)
-        await view.changes.until(moved, LOOK_AGAIN)  # a run may be shorter than that
+        await view.changes.until(moved, POLL_INTERVAL)  # a run may be shorter than that
 
 
 class Logbook:
@@ -83,7 +83,7 @@ class Logbook:
     def __init__(self, me: str, coordinator: str, session_timeout: float) -> None:
         self._me = me
         self._coordinator = coordinator
-        self._settling = session_timeout + RETURN_GRACE
+        self._settling = session_timeout + REJOIN_GRACE
         self._settled_at = 0.0
         self._absence = _Conditions()
         self._members: Mapping[str, MemberInfo] | None = None
@@ -115,7 +115,7 @@ class Logbook:
         if now < self._settled_at or self._me not in here:
             return
         before, self._members = self._members, here
-        total = f"({counted(len(here), 'peer')})"
+        total = f"({pluralize(len(here), 'peer')})"
         if before is None:
             if len(here) > 1:
                 others = [one for name, one in here.items() if name != self._me]
@@ -196,7 +196,7 @@ class _RunLines:
             return
         yield from self._epochs.news(state, now)
         yield from self._epochs.last()
-        after = f"after {counted(state['epochs'], 'epoch')}"
+        after = f"after {pluralize(state['epochs'], 'epoch')}"
         if state["status"] == "done":
             loss = f", loss {state['loss']:.4f}" if state["loss"] is not None else ""
             yield f"{run} is done {after}{loss}"
@@ -234,7 +234,7 @@ def _restarted(before: MemberInfo | None, now: MemberInfo) -> bool:
 def _listed(members: Sequence[MemberInfo]) -> str:
     """Return peers by role and name; many as a number."""
     if len(members) > MAX_NAMED:
-        return counted(len(members), "peer")
+        return pluralize(len(members), "peer")
     return ", ".join(map(_called, members))
 
 

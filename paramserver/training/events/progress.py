@@ -6,7 +6,7 @@ import os
 import sys
 from typing import NamedTuple
 
-from paramserver.base.wording import counted
+from paramserver.base.wording import pluralize
 from paramserver.training.result import Result
 from paramserver.wire.messages.run_document import RunDocument
 
@@ -120,7 +120,7 @@ def number(value: float | None) -> str:
 
 def workers(state: State) -> str:
     """Return how many workers there are, as text."""
-    return counted(len(state["workers"]), "worker")
+    return pluralize(len(state["workers"]), "worker")
 
 
 def epoch(state: State) -> str:

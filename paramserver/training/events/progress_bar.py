@@ -16,7 +16,7 @@ from rich.segment import ControlType, Segment
 from rich.table import Table
 from rich.text import Text
 
-from paramserver.base.wording import said_through, say
+from paramserver.base.wording import echo, redirect_echo
 from paramserver.status.epochs import EpochLines
 from paramserver.training.events.progress import (
     Progress,
@@ -64,7 +64,7 @@ class TerminalProgress(Progress):
         self._display = _Display(self._content, self._console)
         self._workers = WorkerWatch()
         self._epochs = EpochLines()
-        self._said = said_through(self._print)
+        self._said = redirect_echo(self._print)
 
     def __enter__(self) -> TerminalProgress:
         with contextlib.suppress(OSError):
@@ -85,14 +85,14 @@ class TerminalProgress(Progress):
         """Take a run's state; see `paramserver.scheduler.report.describe`. It is drawn in a moment."""
         self._content.state = state
         for news in self._workers.news(state):
-            say(str(news))
+            echo(str(news))
         for line in self._epochs.news(state, time.monotonic()):
-            say(line)
+            echo(line)
 
     def end(self, result: Result) -> None:
         """Take how the run ended."""
         for line in self._epochs.last():
-            say(line)
+            echo(line)
         self._content.result = result
 
     def _print(self, text: str) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from enum import StrEnum
 
 from paramserver.base.clock import Clock
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 from paramserver.status.epochs import WIDTH, EpochLines
 from paramserver.training.events.progress import (
     Progress,
@@ -54,8 +54,8 @@ def open_progress(show: Show) -> Progress:
 class ProgressLines(Progress):
     """Prints a line for each epoch, for each other phase, and in a long epoch every few seconds."""
 
-    def __init__(self, say: Callable[[str], None] = say, clock: Clock = time.monotonic) -> None:
-        self._say = say
+    def __init__(self, echo: Callable[[str], None] = echo, clock: Clock = time.monotonic) -> None:
+        self._say = echo
         self._clock = clock
         self._last = clock()
         self._phase: str | None = None

@@ -8,8 +8,8 @@ import os
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 
-from paramserver.base.loop import ENDING, run_loop
-from paramserver.base.wording import counted, say
+from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
+from paramserver.base.wording import echo, pluralize
 from paramserver.config.sections import PeerConfig
 from paramserver.coordination.coordinator import MemberInfo
 from paramserver.errors import ParamserverError
@@ -47,7 +47,7 @@ class RunPage:
         self._config = peer.config
         self._port = int(peer.status_address.rpartition(":")[2])
         peer.show_run(self.document)
-        say(f"status page: http://{peer.status_address}/")
+        echo(f"status page: http://{peer.status_address}/")
         try:
             yield
         except asyncio.CancelledError:
@@ -78,7 +78,7 @@ class RunPage:
         try:
             run_loop(self._serve(self._config, seconds))
         except ParamserverError as error:
-            say(f"the status page is over: {error}")
+            echo(f"the status page is over: {error}")
 
     async def _serve(self, config: PeerConfig, seconds: float) -> None:
         cluster = config.cluster
@@ -87,9 +87,11 @@ class RunPage:
         address = await server.start(config.status.host, self._port, cluster.advertise)
         ended = asyncio.Event()
         loop = asyncio.get_running_loop()
-        for number in ENDING:
+        for number in TERMINATION_SIGNALS:
             loop.add_signal_handler(number, ended.set)
-        say(f"the status page stays for {seconds:g} s: http://{address}/ (Enter or Ctrl-C ends it)")
+        echo(
+            f"the status page stays for {seconds:g} s: http://{address}/ (Enter or Ctrl-C ends it)"
+        )
         typed = os.isatty(0)
         if typed:  # a line ends it, and is left for the shell: it may be the next command
             loop.add_reader(0, ended.set)
@@ -106,7 +108,7 @@ def missing_peers(members: Iterable[MemberInfo], workers: int, shards: int) -> s
     """Return which peers a run waits for, and how many are there; None if there are enough."""
     here = Counter(role for member in members for role in member.roles)
     lacking = [
-        f"{counted(wanted, role)}, has {here[role]}"
+        f"{pluralize(wanted, role)}, has {here[role]}"
         for role, wanted in (("worker", workers), ("shard", shards))
         if here[role] < wanted
     ]

@@ -12,8 +12,8 @@ from typing import TypeVar
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
-from paramserver.base.timing import LEAVES_WITHIN, MAX_PAUSE, MIN_PAUSE
-from paramserver.base.waiting import first_error
+from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
+from paramserver.base.waiting import root_cause
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
 from paramserver.errors import DeadlineExceeded, Evicted, NonFinite, ParamserverError, TryAgain
@@ -54,7 +54,7 @@ class RunWorker:
         me: PeerId,
         device: str,
         kind: str,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         table: TableClient,
         run_address: Callable[[], str],
         compute: Compute,
@@ -66,7 +66,7 @@ class RunWorker:
         self._table = table
         self._compute = compute
         self._executor = executor
-        self._reporter = Reporter(spec, me, device, kind, fingerprint, links, run_address)
+        self._reporter = Reporter(spec, me, device, kind, fingerprint, pool, run_address)
         admission = self._admission if spec.table.consistency == "ssp" else None
         self._pulling = WeightPrefetcher(table, spec.table.size, spec.timeout, admission)
         self._downpour: Downpour | None = None
@@ -94,7 +94,7 @@ class RunWorker:
     @property
     def unheard(self) -> bool:
         """True if the scheduler has not answered for a while, not even to heartbeats."""
-        return self._reporter.silence > max(LEAVES_WITHIN, 2 * self._spec.heartbeat_interval)
+        return self._reporter.silence > max(LEAVE_TIMEOUT, 2 * self._spec.heartbeat_interval)
 
     def leave(self) -> None:
         """Finish the step under way, report it, and leave the run."""
@@ -116,7 +116,7 @@ class RunWorker:
             TryAgain: the scheduler could not be reached for ``recovery_timeout`` seconds.
             ParamserverError: a peer refused a request for good, or failed at it; the scheduler knows.
         """
-        pause, said = MIN_PAUSE, ""
+        pause, said = MIN_RETRY_DELAY, ""
         while True:
             try:
                 return await self._work()
@@ -134,7 +134,7 @@ class RunWorker:
                     ) from error
                 await asyncio.sleep(pause)
                 recent = self._reporter.silence < 2 * pause
-                pause = MIN_PAUSE if recent else min(pause * 2, MAX_PAUSE)
+                pause = MIN_RETRY_DELAY if recent else min(pause * 2, MAX_RETRY_DELAY)
                 self._pulling.forget()
             except Evicted as error:
                 # It may have been a shard that said so: the scheduler knows why it dropped this worker.
@@ -168,7 +168,7 @@ class RunWorker:
                         push.cancel()
                     self._pushes.clear()
         except BaseExceptionGroup as several:
-            raise first_error(several) from several
+            raise root_cause(several) from several
         finally:
             self._group = None
 
@@ -230,7 +230,7 @@ class RunWorker:
             if not pulling.front.is_at_step(work.step):
                 pulling.forget()
                 # Other workers had our microbatches, and the scheduler has yet to hear of them.
-                await asyncio.sleep(MIN_PAUSE)
+                await asyncio.sleep(MIN_RETRY_DELAY)
                 return
         for microbatch, start, stop in work.microbatches:
             gradient = self._gradients.get(microbatch)

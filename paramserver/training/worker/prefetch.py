@@ -7,8 +7,8 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from paramserver.base.arrays import Floats
-from paramserver.base.timing import MIN_PAUSE, WAIT_SHARE
-from paramserver.base.waiting import end
+from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.errors import ParamserverError
 
@@ -136,8 +136,8 @@ class WeightPrefetcher:
         After a failover they may need microbatches that are done again, perhaps by us: the scheduler knows. It
         may hear of the failover a moment later than we do.
         """
-        patience = WAIT_SHARE * self._timeout
-        done, _ = await asyncio.wait({weights}, timeout=min(MIN_PAUSE, patience))
+        patience = LONG_POLL_FRACTION * self._timeout
+        done, _ = await asyncio.wait({weights}, timeout=min(MIN_RETRY_DELAY, patience))
         if not done:
             moved = asyncio.create_task(
                 self._table.wait_for_new_chains(self._chain_version, patience)
@@ -145,10 +145,10 @@ class WeightPrefetcher:
             try:
                 await asyncio.wait({weights, moved}, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                await end(moved)
+                await cancel_and_wait(moved)
             if not weights.done():
                 self._chain_version = self._table.chain_version
-                await asyncio.sleep(MIN_PAUSE)
+                await asyncio.sleep(MIN_RETRY_DELAY)
         return weights.done()
 
     async def fresh(self) -> None:

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from paramserver.base.clock import AwakeClock
+from paramserver.base.clock import PauseAwareClock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import MIN_PAUSE
+from paramserver.base.timing import MIN_RETRY_DELAY
 from paramserver.client.push_result import PushResult
 from paramserver.errors import (
     Moved,
@@ -104,7 +104,7 @@ class Reporter:
         device: str,
         kind: str,
         fingerprint: str,
-        links: ConnectionPool,
+        pool: ConnectionPool,
         run_address: Callable[[], str],
     ) -> None:
         self._spec = spec
@@ -112,12 +112,12 @@ class Reporter:
         self._device = device
         self._kind = kind
         self._fingerprint = fingerprint
-        self._links = links
+        self._pool = pool
         self._run_address = run_address
         self.pending = PendingReport()
         self.useful = False
         now = asyncio.get_running_loop().time()
-        self._awake = AwakeClock(now, 2 * spec.timeout)  # beats and their answers
+        self._awake = PauseAwareClock(now, 2 * spec.timeout)  # beats and their answers
         self._answered = now
         self._unsent: list[tuple[Report, bytes]] = []
         self._reports = 0
@@ -198,7 +198,7 @@ class Reporter:
                 pause = self._spec.heartbeat_interval
             except (RequestFailed, NotReady) as error:
                 log.debug("heartbeat: %s", error)
-                pause = min(MIN_PAUSE, self._spec.heartbeat_interval)
+                pause = min(MIN_RETRY_DELAY, self._spec.heartbeat_interval)
 
     async def leave(self) -> None:
         """Send the last report, and leave the run."""
@@ -221,7 +221,7 @@ class Reporter:
                 return answer.chain_version
 
     async def _ask(self, message: RequestMessage[A], body: bytes = b"") -> A:
-        answer = await self._links.request(
+        answer = await self._pool.request(
             self._run_address(),
             message,
             [body] if body else (),

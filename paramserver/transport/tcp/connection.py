@@ -21,23 +21,33 @@ from paramserver.errors import (
     Unreachable,
 )
 from paramserver.transport.incoming import IncomingRequests
-from paramserver.transport.receive_budget import Arrival, ReceiveBudget, ReceiveShare
+from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, ReceiveShare
 from paramserver.transport.requests import (
     Buffer,
     Handler,
     Request,
     Response,
-    error_of,
     flat,
-    refusal_of,
+    from_failure,
+    handshake_error,
 )
 from paramserver.transport.tcp.frame_stream import FrameStream
-from paramserver.transport.tcp.liveness import LONG_REST, REST, idle_timeout_for
+from paramserver.transport.tcp.liveness import (
+    CLIENT_IDLE_TICKS,
+    SERVER_IDLE_TICKS,
+    idle_timeout_for,
+)
 from paramserver.transport.tcp.pending import PendingRequest, PendingRequests, RequesterMemory
 from paramserver.transport.tcp.same_host import is_of_same_user, process_of
-from paramserver.transport.tcp.shared_memory import HAS_MEMORY, PLACE_SIZE, Inbox, Outbox, Place
+from paramserver.transport.tcp.shared_memory import (
+    HAS_MEMORY,
+    PLACE_SIZE,
+    ShmReader,
+    ShmRef,
+    ShmWriter,
+)
 from paramserver.transport.tcp.sockets import unix_socket
-from paramserver.wire.frames import Flags, Header, Limits, Seal
+from paramserver.wire.frames import Flags, FrameMac, Header, Limits
 from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake
 from paramserver.wire.messages.handshake import Failure, MemoryOpened, OfferMemory, Ping, Pong
 from paramserver.wire.receiver import BodySink, Frame
@@ -50,7 +60,7 @@ MAX_UNSENT = 64 << 20
 MAX_IN_FLIGHT = 256
 """The most requests of the other side that may be under way at once."""
 HANDSHAKE_TIMEOUT = 5.0
-PATIENCE = idle_timeout_for(10.0)
+IDLE_TIMEOUT = idle_timeout_for(10.0)
 FLUSH_TIMEOUT = 0.25
 """The most seconds that the body of a cancelled request may take to leave."""
 TRANSPORT_KINDS = 16
@@ -90,8 +100,8 @@ class Connection(FrameStream):
         if handler is not None and budget is not None:
             self._incoming = IncomingRequests(self._loop, handler, self._respond, self._answered)
             self._share = budget.share(self._wake)
-        self._outbox: Outbox | None = None
-        self._inbox: Inbox | None = None
+        self._outbox: ShmWriter | None = None
+        self._inbox: ShmReader | None = None
         self._refusal: ParamserverError | None = None
         self._unread = False
         self.opened: asyncio.Future[None] = self._loop.create_future()
@@ -124,7 +134,7 @@ class Connection(FrameStream):
     def _shake(self, frame: Frame) -> None:
         message = _decode_own(frame)
         if isinstance(message, Failure):
-            self._abandon(refusal_of(message))
+            self._abandon(handshake_error(message))
             return
         answer = self._handshake.receive(message)
         if answer is not None:
@@ -133,10 +143,13 @@ class Connection(FrameStream):
             assert self._handshake.remote is not None
             assert self._sender is not None
             self.remote = self._handshake.remote
-            self._sender.seal = Seal(self._handshake.sending_key)
-            self._receiver.seal = Seal(self._handshake.receiving_key)
+            self._sender.seal = FrameMac(self._handshake.sending_key)
+            self._receiver.seal = FrameMac(self._handshake.receiving_key)
             self._receiver.open(self._limits)
-            self._watch(self._handshake.patience, REST if self._incoming is None else LONG_REST)
+            self._watch(
+                self._handshake.idle_timeout,
+                CLIENT_IDLE_TICKS if self._incoming is None else SERVER_IDLE_TICKS,
+            )
             self.opened.set_result(None)
             self._offer_memory()
 
@@ -163,14 +176,14 @@ class Connection(FrameStream):
             return
         with unix_socket(self._transport) as raw, contextlib.suppress(OSError):
             if raw is not None:
-                self._outbox = Outbox()
+                self._outbox = ShmWriter()
                 self._send(OfferMemory(self._outbox.descriptor), _NONE, 0)
 
     def _open_memory(self, descriptor: int) -> None:
         assert self._transport is not None
         with unix_socket(self._transport) as raw:
             if raw is not None:
-                self._inbox = Inbox.open(process_of(raw), descriptor)
+                self._inbox = ShmReader.open(process_of(raw), descriptor)
         if self._inbox is not None:
             self._send(MemoryOpened(), _NONE, 0)
 
@@ -204,7 +217,7 @@ class Connection(FrameStream):
         if header.flags & _SHARED_BODY:
             if header.body != PLACE_SIZE:
                 raise BadMessage(f"no place of a body: {header}")
-            return Place()
+            return ShmRef()
         if header.flags & _REPLY:
             return self._pending.choose_sink(header, self.remote.name)
         if self._share is None or header.request == 0:
@@ -212,12 +225,12 @@ class Connection(FrameStream):
         return self._share.take(header.body)
 
     @property
-    def arrival(self) -> Arrival | None:
+    def arrival(self) -> BodyProgress | None:
         """The body of a request that is on its way into memory; None if there is none."""
         header = self._receiver.arriving
         if header is None or not self._reading or header.flags & _REPLY:
             return None
-        return Arrival(header.request, self._receiver.body_left, self.last_heard)
+        return BodyProgress(header.request, self._receiver.body_left, self.last_heard)
 
     def _wake(self) -> None:
         """Ask for memory again in the loop's next turn: there may be room for the body that waits."""
@@ -245,7 +258,7 @@ class Connection(FrameStream):
         if isinstance(message, Ping):
             self._say_alive()
         elif isinstance(message, Failure):
-            error = error_of(message)
+            error = from_failure(message)
             self._unread = isinstance(error, Unreachable)
             self._abandon(error)
         elif isinstance(message, OfferMemory):
@@ -340,7 +353,7 @@ class Connection(FrameStream):
             if unsent:
                 self.abort(ConnectionLost(f"{type(message).__name__} was only partly sent"))
         if isinstance(answer, Failure):
-            raise error_of(answer)
+            raise from_failure(answer)
         found: A = answer  # its kind was checked when it came
         return found
 

@@ -7,7 +7,7 @@ import asyncio
 from paramserver.base.hosts import connect_to
 from paramserver.errors import ConnectionLost, ProtocolError, Unreachable, VersionMismatch
 from paramserver.transport.tcp import same_host
-from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, PATIENCE, Connection
+from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
 from paramserver.wire.frames import Limits
 from paramserver.wire.handshake import ClientHandshake, Identity
 
@@ -18,13 +18,13 @@ async def connect(
     secret: bytes,
     *,
     timeout: float,
-    patience: float = PATIENCE,
+    idle_timeout: float = IDLE_TIMEOUT,
     limits: Limits | None = None,
     checksum: bool | None = None,
 ) -> Connection:
     """Connect to ``address`` (host:port, or unix:/path) and shake hands within ``timeout`` seconds.
 
-    ``patience`` is the seconds of silence after which the connection is given up. ``checksum`` says if
+    ``idle_timeout`` is the seconds of silence after which the connection is given up. ``checksum`` says if
     bodies carry a checksum: by default between hosts only.
 
     Raises:
@@ -36,10 +36,10 @@ async def connect(
 
     def make() -> Connection:
         return Connection(
-            ClientHandshake(identity, secret, patience),
+            ClientHandshake(identity, secret, idle_timeout),
             limits if limits is not None else Limits(),
             checksum,
-            handshake_timeout=min(patience, HANDSHAKE_TIMEOUT),
+            handshake_timeout=min(idle_timeout, HANDSHAKE_TIMEOUT),
         )
 
     connection: Connection | None = None

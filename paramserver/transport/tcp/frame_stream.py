@@ -17,7 +17,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import cast
 
-from paramserver.base.waiting import Changed
+from paramserver.base.waiting import Notifier
 from paramserver.errors import (
     AuthenticationFailed,
     ConnectionLost,
@@ -26,11 +26,11 @@ from paramserver.errors import (
     Unreachable,
     VersionMismatch,
 )
-from paramserver.transport.requests import Buffer, failure_of
-from paramserver.transport.tcp.liveness import TICKS, Liveness, Step
+from paramserver.transport.requests import Buffer, to_failure
+from paramserver.transport.tcp.liveness import TICKS, Liveness, LivenessAction
 from paramserver.transport.tcp.sender import Sender
 from paramserver.transport.tcp.sockets import is_local, peer_address, tune
-from paramserver.wire.frames import BEFORE_HANDSHAKE, Flags, Header, Limits
+from paramserver.wire.frames import HANDSHAKE_LIMITS, Flags, Header, Limits
 from paramserver.wire.messages.handshake import Ping, Pong
 from paramserver.wire.receiver import BodySink, Frame, Receiver
 
@@ -56,7 +56,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self._limits = limits
         self._checksum = checksum
         self._loop = asyncio.get_running_loop()
-        self._receiver = Receiver(BEFORE_HANDSHAKE, self._choose_sink)
+        self._receiver = Receiver(HANDSHAKE_LIMITS, self._choose_sink)
         self._transport: asyncio.Transport | None = None
         self._sender: Sender | None = None
         self._reading = True
@@ -68,7 +68,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self._liveness = Liveness()
         self._interval = self._rest = 0.0
         self._rests = False
-        self.changes = Changed()
+        self.changes = Notifier()
         self.closed = False
 
     # What a subclass decides
@@ -203,9 +203,9 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
 
     # Signs of life
 
-    def _watch(self, patience: float, rest: int) -> None:
+    def _watch(self, idle_timeout: float, rest: int) -> None:
         """Look from now on if the other side is alive; see `paramserver.transport.tcp.liveness`."""
-        self._interval = patience / TICKS
+        self._interval = idle_timeout / TICKS
         self._rest = rest * self._interval
         self._call_later(self._interval, self._tick)
 
@@ -221,15 +221,15 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             incomplete=self._receiver.incomplete,
             expecting=self._expects(),
         )
-        self._rests = step is Step.REST
+        self._rests = step is LivenessAction.CLIENT_IDLE_TICKS
         self._call_later(self._rest if self._rests else self._interval, self._tick)
-        if step is Step.PING:
+        if step is LivenessAction.PING:
             self._send(Ping(), _NONE, 0)
-        elif step is Step.PONG:
+        elif step is LivenessAction.PONG:
             self._say_alive()
-        elif step is Step.GIVE_UP_SILENT:
+        elif step is LivenessAction.GIVE_UP_SILENT:
             self._give_up()
-        elif step is Step.GIVE_UP_UNREAD:
+        elif step is LivenessAction.GIVE_UP_UNREAD:
             self.abort(ConnectionLost(f"{self.address} takes nothing of what is sent to it"))
         if self._receiver.stalled:
             self._take()
@@ -273,7 +273,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         """
         try:
             if self._transport is not None and not self._transport.is_closing():
-                self._send(failure_of(error), _NONE, 0)
+                self._send(to_failure(error), _NONE, 0)
         finally:
             self._abandon(error)
 

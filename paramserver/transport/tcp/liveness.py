@@ -14,13 +14,13 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from paramserver.base.timing import LINK_SHARE, MIN_IDLE_TIMEOUT
+from paramserver.base.timing import IDLE_TIMEOUT_FRACTION, MIN_IDLE_TIMEOUT
 
 TICKS = 5
 """Ticks within the patience: one that was begun, one of silence, and those that an answer may take."""
 ANSWER_TICKS = 3
 """Ticks that the answer to a ping may take."""
-REST, LONG_REST = 20, 25
+CLIENT_IDLE_TICKS, SERVER_IDLE_TICKS = 20, 25
 """Ticks that pass unseen while nothing is due either way; then a ping is sent. They are many, so that
 a thousand idle connections keep no peer busy. The listening side rests for longer: one ping does for
 both."""
@@ -30,14 +30,14 @@ UNREAD_TICKS = 30
 
 def idle_timeout_for(timeout: float) -> float:
     """Return the patience, in seconds, with connections whose requests have ``timeout``."""
-    return max(LINK_SHARE * timeout, MIN_IDLE_TIMEOUT)
+    return max(IDLE_TIMEOUT_FRACTION * timeout, MIN_IDLE_TIMEOUT)
 
 
-class Step(Enum):
+class LivenessAction(Enum):
     """What a connection has to do at a tick."""
 
     NOTHING = auto()
-    REST = auto()
+    CLIENT_IDLE_TICKS = auto()
     """Nothing, and the next tick may come after a rest, unless something happens before."""
     PING = auto()
     """Ask if the other side is alive."""
@@ -62,7 +62,7 @@ class Liveness:
 
     def tick(
         self, *, heard: bool, taken: bool, reading: bool, incomplete: bool, expecting: bool
-    ) -> Step:
+    ) -> LivenessAction:
         """Return what is to be done, from what happened since the last tick.
 
         ``heard`` is True if bytes came. ``taken`` is False if bytes wait for the other side and it took
@@ -72,16 +72,20 @@ class Liveness:
         rested, self._rests = self._rests, False
         self._unread = 0 if taken else self._unread + 1
         if self._unread >= UNREAD_TICKS:
-            return Step.GIVE_UP_UNREAD
+            return LivenessAction.GIVE_UP_UNREAD
         if heard or not reading:
             self._asked = 0
             if incomplete or not reading:
-                return Step.PONG
+                return LivenessAction.PONG
         elif self._asked:
             self._asked += 1
-            return Step.GIVE_UP_SILENT if self._asked > ANSWER_TICKS else Step.NOTHING
+            return (
+                LivenessAction.GIVE_UP_SILENT
+                if self._asked > ANSWER_TICKS
+                else LivenessAction.NOTHING
+            )
         elif expecting or incomplete or rested:
             self._asked = 1
-            return Step.PING
+            return LivenessAction.PING
         self._rests = taken and not expecting
-        return Step.REST if self._rests else Step.NOTHING
+        return LivenessAction.CLIENT_IDLE_TICKS if self._rests else LivenessAction.NOTHING

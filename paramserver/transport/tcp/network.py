@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Handler
-from paramserver.transport.tcp.connection import PATIENCE, Connection
+from paramserver.transport.tcp.connection import IDLE_TIMEOUT, Connection
 from paramserver.transport.tcp.dial import connect
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.handshake import Identity
@@ -13,13 +13,15 @@ from paramserver.wire.handshake import Identity
 class TcpNetwork:
     """A `paramserver.transport.network.Network` for the process that is ``identity``.
 
-    A connection that is silent for ``patience`` seconds though an answer is due is given up.
+    A connection that is silent for ``idle_timeout`` seconds though an answer is due is given up.
     """
 
-    def __init__(self, identity: Identity, secret: bytes, *, patience: float = PATIENCE) -> None:
+    def __init__(
+        self, identity: Identity, secret: bytes, *, idle_timeout: float = IDLE_TIMEOUT
+    ) -> None:
         self._identity = identity
         self._secret = secret
-        self._patience = patience
+        self._patience = idle_timeout
 
     def __repr__(self) -> str:
         return f"<TcpNetwork of {self._identity.name}>"
@@ -27,7 +29,7 @@ class TcpNetwork:
     async def connect(self, address: str, timeout: float) -> Connection:
         """Connect; see `paramserver.transport.tcp.dial.connect`."""
         return await connect(
-            address, self._identity, self._secret, timeout=timeout, patience=self._patience
+            address, self._identity, self._secret, timeout=timeout, idle_timeout=self._patience
         )
 
     async def listen(
@@ -35,6 +37,6 @@ class TcpNetwork:
     ) -> tuple[str, Server]:
         """Listen; see `paramserver.transport.tcp.server.Server.listen`."""
         server = Server(
-            self._identity, self._secret, handler, budget=budget, patience=self._patience
+            self._identity, self._secret, handler, budget=budget, idle_timeout=self._patience
         )
         return await server.listen(host, port), server

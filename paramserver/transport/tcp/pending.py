@@ -11,7 +11,7 @@ from typing import Any
 from paramserver.errors import BadMessage, ParamserverError
 from paramserver.wire.frames import Flags, Header
 from paramserver.wire.receiver import BodySink, Discard, Frame
-from paramserver.wire.registry import Answers, answers_to, decode
+from paramserver.wire.registry import ReplyKinds, decode, reply_kinds
 
 HIGHEST_NUMBER = 0xFFFFFFFF
 
@@ -38,7 +38,7 @@ class PendingRequest:
     into: Sequence[memoryview] | None
     on_interim: Callable[[object], None] | None
     name: str
-    answers: Answers
+    answers: ReplyKinds
     timeout: float
     until: float
 
@@ -82,7 +82,7 @@ class PendingRequests:
         Raises:
             KeyError: the class is no message.
         """
-        answers = answers_to(message)
+        answers = reply_kinds(message)
         number = self._number % HIGHEST_NUMBER + 1
         while number in self._pending:
             number = number % HIGHEST_NUMBER + 1

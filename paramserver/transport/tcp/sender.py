@@ -16,8 +16,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from paramserver.transport.requests import Buffer, flat
-from paramserver.transport.tcp.shared_memory import Outbox
-from paramserver.wire.frames import Flags, Limits, Seal, check_size, checksum_of, serialize
+from paramserver.transport.tcp.shared_memory import ShmWriter
+from paramserver.wire.frames import Flags, FrameMac, Limits, check_size, compute_checksum, serialize
 from paramserver.wire.registry import encode
 
 log = logging.getLogger(__name__)
@@ -38,8 +38,8 @@ class Sender:
     def __init__(self, transport: asyncio.Transport, checksum: bool) -> None:
         self._transport = transport
         self._checksum = checksum
-        self.outbox: Outbox | None = None
-        self.seal: Seal | None = None
+        self.outbox: ShmWriter | None = None
+        self.seal: FrameMac | None = None
         self._unsent: deque[tuple[int, Callable[[], None]]] = deque()
         self._written = 0
         self._taken_before = 0
@@ -93,7 +93,7 @@ class Sender:
             if covered:
                 flags |= _CHECKED_BODY
             if self.seal is None:
-                checksum = checksum_of(meta, covered)
+                checksum = compute_checksum(meta, covered)
                 header = serialize(kind, flags, number, attempt, size, length, checksum)
             else:
                 header = self.seal.serialize(kind, flags, number, attempt, meta, length, covered)

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from paramserver.config.address import join_address
 from paramserver.errors import AddressInUse, ConnectionLost, NotReady
-from paramserver.transport.receive_budget import Arrival, ReceiveBudget, slowest_first
+from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, slowest_first
 from paramserver.transport.requests import Handler
 from paramserver.transport.tcp import same_host
-from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, PATIENCE, Connection
+from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
 from paramserver.wire.frames import Limits
 from paramserver.wire.handshake import Identity, ServerHandshake
 
@@ -37,7 +37,7 @@ class Server:
         budget: ReceiveBudget | None = None,
         most_connections: int = MAX_CONNECTIONS,
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
-        patience: float = PATIENCE,
+        idle_timeout: float = IDLE_TIMEOUT,
     ) -> None:
         self._identity = identity
         self._secret = secret
@@ -46,10 +46,10 @@ class Server:
         self._budget = budget if budget is not None else ReceiveBudget()
         self._most = most_connections
         self._handshake_timeout = handshake_timeout
-        self._patience = patience
+        self._patience = idle_timeout
         self._servers: list[asyncio.Server] = []
         self._timer: asyncio.TimerHandle | None = None
-        self._arriving: dict[Connection, Arrival] = {}
+        self._arriving: dict[Connection, BodyProgress] = {}
         self._path: Path | None = None
         self._connections: dict[Connection, None] = {}
         self.address = ""

@@ -42,7 +42,7 @@ HAS_MEMORY = hasattr(os, "memfd_create") and hasattr(fcntl, "F_SEAL_SHRINK")
 _SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL if HAS_MEMORY else 0
 
 
-class Outbox:
+class ShmWriter:
     """Memory for the bodies that one side sends. ``descriptor`` is its number in this process.
 
     It takes room from the system as it is needed, and keeps that until it is closed.
@@ -68,7 +68,7 @@ class Outbox:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<Outbox with {len(self._held)} bodies>"
+        return f"<ShmWriter with {len(self._held)} bodies>"
 
     def put(self, pieces: Sequence[memoryview], length: int) -> bytes | None:
         """Copy a body of ``length`` bytes, and return its place; None if there is no room."""
@@ -94,14 +94,14 @@ class Outbox:
         """Take room up to ``end``; return False if there is none: to write there would be fatal."""
         more = end - self._taken
         if more > 0:
-            if self.descriptor < 0 or Outbox.all_taken + more > MOST:
+            if self.descriptor < 0 or ShmWriter.all_taken + more > MOST:
                 return False
             try:
                 os.posix_fallocate(self.descriptor, self._taken, more)
             except OSError:
                 return False
             self._taken = end
-            Outbox.all_taken += more
+            ShmWriter.all_taken += more
         return True
 
     def close(self) -> None:
@@ -109,10 +109,10 @@ class Outbox:
         if self.descriptor >= 0:
             os.close(self.descriptor)
             self.descriptor = -1
-            Outbox.all_taken -= self._taken
+            ShmWriter.all_taken -= self._taken
 
 
-class Place:
+class ShmRef:
     """What a frame has in place of its body: where that lies in the shared memory."""
 
     def __init__(self) -> None:
@@ -136,7 +136,7 @@ class SharedBody(ArrivedBody):
     def __del__(self) -> None:
         self.release()
 
-    def lasting(self) -> Floats | None:
+    def retain_floats(self) -> Floats | None:
         """Return the body as numbers if it is small: then others have room beside it."""
         if len(self.view) > LASTING:
             return None
@@ -158,23 +158,23 @@ class _Numbers:
         self.__array_interface__ = {**whole.__array_interface__}
 
 
-class Inbox:
+class ShmReader:
     """The memory that the other side writes its bodies to."""
 
     def __init__(self, memory: memoryview) -> None:
         self._memory = memory
 
     def __repr__(self) -> str:
-        return f"<Inbox of {len(self._memory)} bytes>"
+        return f"<ShmReader of {len(self._memory)} bytes>"
 
     @staticmethod
-    def open(process: int, descriptor: int) -> Inbox | None:
+    def open(process: int, descriptor: int) -> ShmReader | None:
         """Open the memory that a process has under a descriptor; None if this one cannot."""
         with contextlib.suppress(OSError, ValueError):
             opened = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)
             try:
                 if fcntl.fcntl(opened, fcntl.F_GET_SEALS) & _SEALS == _SEALS:
-                    return Inbox(memoryview(mmap.mmap(opened, 0)))
+                    return ShmReader(memoryview(mmap.mmap(opened, 0)))
             finally:
                 os.close(opened)
         return None

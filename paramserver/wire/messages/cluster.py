@@ -10,14 +10,14 @@ from paramserver.wire.registry import RequestMessage, message
 
 
 @message(129)
-class MapIs:
+class MapReply:
     """Answer to `GetMap`: see `paramserver.cluster.map.ClusterMap`; None if there is no newer map."""
 
     document: dict[str, object] | None
 
 
 @message(128)
-class GetMap(RequestMessage[MapIs]):
+class GetMap(RequestMessage[MapReply]):
     """Ask for the map: once its serial is beyond ``after``, but after ``wait`` seconds at most."""
 
     after: int

@@ -30,20 +30,20 @@ class Challenge:
 
 @message(3)
 class Proof:
-    """The client's answer to `Challenge`; ``patience`` is as in `Welcome`."""
+    """The client's answer to `Challenge`; ``idle_timeout`` is as in `Welcome`."""
 
     proof: bytes
-    patience: float
+    idle_timeout: float
 
 
 @message(4)
 class Welcome:
     """The server's answer to `Proof`: the handshake is done.
 
-    If this side hears nothing for ``patience`` seconds though an answer is due, it ends the connection.
+    If this side hears nothing for ``idle_timeout`` seconds though an answer is due, it ends the connection.
     """
 
-    patience: float
+    idle_timeout: float
 
 
 @message(FAILURE)

@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from benchmarks.harness.rows import Row, geomean
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 
 WIDTH = 100
 """Columns of a table outside a terminal."""
@@ -74,7 +74,7 @@ class Sheet:
     def _tell(self, text: str, style: str = "") -> None:
         self._clear()
         if self._as_json:
-            say(f"bench: {text.strip()}")  # stdout is for rows
+            echo(f"bench: {text.strip()}")  # stdout is for rows
         else:
             self._console.print(Text(text, style=style))
 

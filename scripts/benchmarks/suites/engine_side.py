@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from benchmarks.harness.conversation import Conversation, Measured
-from paramserver.base.wording import counted
+from paramserver.base.wording import pluralize
 from paramserver_kernels.open import open_engine
 
 
@@ -15,7 +15,7 @@ def on_engine(make: Callable[..., Measured]) -> Callable[[Conversation], Awaitab
     async def answer(conversation: Conversation) -> None:
         settings = conversation.settings
         engine = open_engine(settings["device"])
-        about = f"{engine.info}, {counted(settings['threads'], 'thread')}"
+        about = f"{engine.info}, {pluralize(settings['threads'], 'thread')}"
         await conversation.answer(about, make(engine, quick=settings["quick"]))
 
     return answer

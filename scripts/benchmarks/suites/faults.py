@@ -39,7 +39,7 @@ from benchmarks.suites.running import (
 )
 from nodes.data import load_dataset
 from nodes.data.config import DataConfig
-from paramserver.base.wording import counted
+from paramserver.base.wording import pluralize
 from paramserver.errors import NotReady
 from tests.harness.faults.pause import children_of, peers_of
 
@@ -117,7 +117,7 @@ class Killer:
         return f"<Killer, {self}>"
 
     def __str__(self) -> str:
-        return f"{counted(self._kills, 'kill')} in {counted(self._runs, 'run')}"
+        return f"{pluralize(self._kills, 'kill')} in {pluralize(self._runs, 'run')}"
 
     async def disturb(self, victims: Callable[[], list[int]]) -> None:
         """Kill one of ``victims()`` at a time, from a run's first step on, until this is cancelled."""

@@ -27,7 +27,7 @@ from nodes.data import load_dataset, permutation
 from nodes.data.config import DataConfig
 from nodes.worker.learner import Learner
 from paramserver.base.arrays import aligned
-from paramserver.base.wording import counted
+from paramserver.base.wording import pluralize
 from paramserver_kernels.open import open_engine
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update
 
@@ -169,7 +169,7 @@ class Alone:
     def __init__(self, settings: dict[str, Any]) -> None:
         self._engine = open_engine(settings["device"])
         self._settings = settings
-        self.about = f"no server, {counted(settings['threads'], 'thread')} on {self._engine.info}"
+        self.about = f"no server, {pluralize(settings['threads'], 'thread')} on {self._engine.info}"
         self._next = 0
 
     async def prepare(self) -> Ready:

@@ -18,7 +18,7 @@ from benchmarks.harness.rows import Case, Ready
 from benchmarks.harness.suite import Settings, Suite
 from benchmarks.suites.cluster import create, on_client, pull, shard_side
 from paramserver.base.arrays import aligned
-from paramserver.base.waiting import first_error
+from paramserver.base.waiting import root_cause
 from paramserver.client.connect import Client
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.doctor.network_pair import receive
@@ -143,7 +143,7 @@ class Ours:
                     await held.wait()
                     took += time.perf_counter() - start
         except BaseExceptionGroup as several:
-            raise first_error(several) from several
+            raise root_cause(several) from several
         return took
 
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.base.identity import PeerId
-from paramserver.base.waiting import end
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.connect import Client, connect
 from paramserver.client.table import TableClient
 from paramserver.coordination.store.tree import TICK
@@ -162,7 +162,7 @@ class Trial:
                 first = await load.first_after(struck)
                 await asyncio.sleep(struck + AFTER - time.monotonic())
         finally:
-            await end(pushing)
+            await cancel_and_wait(pushing)
         await self._clients[0].drop_table(TABLE)
         before = load.acknowledged(struck - BEFORE, struck) / BEFORE
         after = load.acknowledged(struck, struck + AFTER) / AFTER

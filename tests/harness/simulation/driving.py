@@ -90,7 +90,7 @@ class RunDriver:
         )
         checkpointer = Checkpointer(
             spec,
-            peer.links,
+            peer.pool,
             client,
             lambda: peer.runs.address(spec.name),
             self._folder,
@@ -105,7 +105,7 @@ class RunDriver:
             serial = -1
             while True:
                 try:
-                    answer = await peer.links.request(
+                    answer = await peer.pool.request(
                         peer.runs.address(spec.name),
                         WatchRun(run=spec.name, after=serial),
                         timeout=spec.timeout,
@@ -154,7 +154,7 @@ class RunDriver:
         """Make the weights as SGD would with learning rate 1, by vectors on the shards."""
         spec, peer = self._spec, self._peer
         table = TableClient(
-            peer.links,
+            peer.pool,
             peer.maps,
             spec.table_name,
             spec.attempt,

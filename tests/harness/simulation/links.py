@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from paramserver.base.waiting import Changed
+from paramserver.base.waiting import Notifier
 from paramserver.errors import (
     BadMessage,
     ConnectionLost,
@@ -22,11 +22,17 @@ from paramserver.errors import (
 )
 from paramserver.transport.incoming import IncomingRequests
 from paramserver.transport.receive_budget import ReceiveBuffer
-from paramserver.transport.requests import Buffer, Request, Response, error_of, flat
-from paramserver.transport.tcp.liveness import LONG_REST, REST, TICKS, Liveness, Step
+from paramserver.transport.requests import Buffer, Request, Response, flat, from_failure
+from paramserver.transport.tcp.liveness import (
+    CLIENT_IDLE_TICKS,
+    SERVER_IDLE_TICKS,
+    TICKS,
+    Liveness,
+    LivenessAction,
+)
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.handshake import Failure
-from paramserver.wire.registry import RequestMessage, answers_to, decode, encode
+from paramserver.wire.registry import RequestMessage, decode, encode, reply_kinds
 from tests.harness.simulation.loop import Process
 
 if TYPE_CHECKING:
@@ -49,7 +55,7 @@ class End:
         """True if nothing that it sends arrives any more."""
         self.why: Exception | None = None
         self.unread = False
-        self.changes = Changed()
+        self.changes = Notifier()
         self._loop = link.fabric.loop
         self._arrives = 0.0
         self._heard = True
@@ -85,7 +91,7 @@ class End:
     def watch(self) -> None:
         """Look from now on if the other end is alive."""
         self._rests = False
-        self._call_later(self.link.patience / TICKS)
+        self._call_later(self.link.idle_timeout / TICKS)
 
     def _call_later(self, seconds: float) -> None:
         if self._timer is not None:
@@ -112,11 +118,11 @@ class End:
         step = self._liveness.tick(
             heard=heard, taken=True, reading=True, incomplete=False, expecting=self.expects()
         )
-        self._rests = step is Step.REST
-        self._call_later(self.link.patience / TICKS * (self._rest if self._rests else 1))
-        if step is Step.PING:
+        self._rests = step is LivenessAction.CLIENT_IDLE_TICKS
+        self._call_later(self.link.idle_timeout / TICKS * (self._rest if self._rests else 1))
+        if step is LivenessAction.PING:
             self.send(self.other.say_alive)
-        elif step is Step.GIVE_UP_SILENT:
+        elif step is LivenessAction.GIVE_UP_SILENT:
             text = f"nothing came from {self.other.process.name}, not even an answer to a ping"
             why = ConnectionLost(text) if self.answers() else Unreachable(text)
             self.link.fabric.trace.add(
@@ -174,10 +180,10 @@ class Link:
         me: Identity,
         process: Process,
         listener: SimulatedListener,
-        patience: float,
+        idle_timeout: float,
     ) -> None:
         self.fabric = fabric
-        self.patience = patience
+        self.idle_timeout = idle_timeout
         self.client = ClientEnd(self, process, listener.identity)
         self.server = ServerEnd(self, listener, me)
         self.client.other, self.server.other = self.server, self.client
@@ -207,7 +213,7 @@ class ClientEnd(End):
     """The end that asks: a `paramserver.transport.network.Channel`."""
 
     def __init__(self, link: Link, process: Process, remote: Identity) -> None:
-        super().__init__(link, process, REST)
+        super().__init__(link, process, CLIENT_IDLE_TICKS)
         self.remote = remote
         self._pending: dict[int, _Pending] = {}
         self._number = 0
@@ -238,7 +244,7 @@ class ClientEnd(End):
         self._number = number = self._number + 1
         future = self._loop.create_future()
         self._pending[number] = _Pending(
-            future, [*map(flat, into or ())], on_interim, answers_to(type(message)).final
+            future, [*map(flat, into or ())], on_interim, reply_kinds(type(message)).final
         )
         alarm = self._loop.call_later(max(timeout, 0), self._late, number, message, timeout)
         kind, meta = encode(message)
@@ -276,7 +282,7 @@ class ClientEnd(End):
             if pending.on_interim is not None:
                 pending.on_interim(message)
         elif isinstance(message, Failure):
-            pending.future.set_exception(error_of(message))
+            pending.future.set_exception(from_failure(message))
         elif kind not in pending.kinds or (body and len(body) != sum(map(len, pending.into))):
             self.stop(BadMessage(f"{type(message).__name__} is no answer to that"))
         else:
@@ -305,10 +311,10 @@ class ClientEnd(End):
 
 
 class ServerEnd(End):
-    """The end that answers: a `paramserver.transport.requests.Asker`."""
+    """The end that answers: a `paramserver.transport.requests.Requester`."""
 
     def __init__(self, link: Link, listener: SimulatedListener, remote: Identity) -> None:
-        super().__init__(link, listener.process, LONG_REST)
+        super().__init__(link, listener.process, SERVER_IDLE_TICKS)
         self.remote = remote
         self._listener = listener
         self._share = listener.budget.share(_nothing)

@@ -147,12 +147,12 @@ class SimulatedNetwork:
     """The `paramserver.transport.network.Network` of one simulated process."""
 
     def __init__(
-        self, fabric: Fabric, process: Process, identity: Identity, patience: float
+        self, fabric: Fabric, process: Process, identity: Identity, idle_timeout: float
     ) -> None:
         self._fabric = fabric
         self._process = process
         self._identity = identity
-        self._patience = patience
+        self._patience = idle_timeout
 
     def __repr__(self) -> str:
         return f"<SimulatedNetwork of {self._identity.name}>"

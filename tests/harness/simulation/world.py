@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from paramserver.base.wording import hushed
+from paramserver.base.wording import suppress_echo
 from paramserver.wire.messages.run_document import RunDocument
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.driving import RunDriver
@@ -67,7 +67,7 @@ def simulate(seed: int) -> Verdict:
     fault = None
     with (
         tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as folder,
-        hushed(),
+        suppress_echo(),
         _errors_in(loop, trace),
     ):
         try:

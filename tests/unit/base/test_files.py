@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.base.files import open_file, size_of
+from paramserver.base.files import open_file, regular_file_size
 
 
 def test_a_regular_file_is_read_and_a_link_followed(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"text")
     (tmp_path / "link").symlink_to("file")
     for name in ("file", "link"):
-        assert size_of(tmp_path / name) == 4
+        assert regular_file_size(tmp_path / name) == 4
         with open_file(tmp_path / name) as file:
             assert file.read() == b"text"
 

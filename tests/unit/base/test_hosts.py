@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from paramserver.base.hosts import addresses_of, connect_to
+from paramserver.base.hosts import connect_to, resolve_host
 
 HERE, FULL = "127.0.0.1", "127.0.0.2"
 NAMES = {"two": [FULL, HERE], "one": [HERE]}
@@ -45,15 +45,15 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
 
 
 async def test_an_address_is_its_own() -> None:
-    assert [one.name[0] for one in await addresses_of("127.0.0.1")] == ["127.0.0.1"]
-    assert [one.name[0] for one in await addresses_of("::1")] == ["::1"]
+    assert [one.name[0] for one in await resolve_host("127.0.0.1")] == ["127.0.0.1"]
+    assert [one.name[0] for one in await resolve_host("::1")] == ["::1"]
 
 
 async def test_a_name_without_an_answer_holds_up_no_other(resolver: Resolver) -> None:
-    silent = [asyncio.create_task(addresses_of("silent")) for _ in range(20)]
+    silent = [asyncio.create_task(resolve_host("silent")) for _ in range(20)]
     await asyncio.sleep(0)
     async with asyncio.timeout(5):
-        assert [one.name[0] for one in await addresses_of("one")] == [HERE]
+        assert [one.name[0] for one in await resolve_host("one")] == [HERE]
     silent.pop().cancel()
     assert resolver.asked.count("silent") == 1, "all wait for one look-up"
     resolver.answers.set()

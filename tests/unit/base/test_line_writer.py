@@ -8,15 +8,15 @@ import time
 from types import FrameType
 from typing import Any
 
-from paramserver.base.line_writer import MAX_LINES, PATIENCE, LineWriter, said_aside
-from paramserver.base.wording import said_through, say
+from paramserver.base.line_writer import MAX_LINES, PATIENCE, LineWriter, nonblocking_echo
+from paramserver.base.wording import echo, redirect_echo
 
 
 def test_lines_are_written_in_order_through_the_outer_sink() -> None:
     lines: list[str] = []
-    with said_through(lines.append), said_aside():
+    with redirect_echo(lines.append), nonblocking_echo():
         for number in range(100):
-            say(str(number))
+            echo(str(number))
     assert lines == [str(number) for number in range(100)]
 
 

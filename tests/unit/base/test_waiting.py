@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from paramserver.base.waiting import Changed, all_of, end, first_answer
-from paramserver.errors import NotReady, ParamserverError, Refused, Unreachable
+from paramserver.base.waiting import Notifier, cancel_and_wait, gather_or_cancel, hedged_request
+from paramserver.errors import NotReady, ParamserverError, Rejected, Unreachable
 
 
 async def fail() -> None:
@@ -13,7 +13,7 @@ async def fail() -> None:
 
 
 async def test_waiters_look_again_and_subscribers_are_called_at_once() -> None:
-    changed, seen, value = Changed(), [], 0
+    changed, seen, value = Notifier(), [], 0
     leave = changed.subscribe(lambda: seen.append(value))
     waiting = asyncio.create_task(changed.until(lambda: value == 2, 3600))
     await asyncio.sleep(0)
@@ -30,7 +30,7 @@ async def test_waiters_look_again_and_subscribers_are_called_at_once() -> None:
 
 
 async def test_waiters_look_in_the_order_in_which_they_came() -> None:
-    changed, order = Changed(), list[int]()
+    changed, order = Notifier(), list[int]()
 
     async def wait(number: int) -> None:
         assert await changed.until(lambda: ready, 3600)
@@ -46,9 +46,9 @@ async def test_waiters_look_in_the_order_in_which_they_came() -> None:
 
 
 async def test_a_wait_ends_at_its_timeout_and_leaves_no_waiter() -> None:
-    changed = Changed()
+    changed = Notifier()
     assert await changed.until(lambda: False, 0.001) is False
-    assert repr(changed) == "<Changed, 0 waiters, 0 subscribers>"
+    assert repr(changed) == "<Notifier, 0 waiters, 0 subscribers>"
 
 
 async def test_the_first_error_is_raised_as_it_is_and_ends_the_others() -> None:
@@ -61,20 +61,20 @@ async def test_the_first_error_is_raised_as_it_is_and_ends_the_others() -> None:
             ended.set()
 
     with pytest.raises(Unreachable, match="it failed"):
-        await all_of([other(), fail()])
+        await gather_or_cancel([other(), fail()])
     assert ended.is_set()
 
     async def give(value: int) -> int:
         return value
 
-    assert await all_of(give(number) for number in range(3)) == [0, 1, 2]
+    assert await gather_or_cancel(give(number) for number in range(3)) == [0, 1, 2]
 
 
 async def test_a_failure_leaves_no_cancellation_behind() -> None:
     async def late() -> None:
         async with asyncio.timeout(0.01):
             with pytest.raises(Unreachable):
-                await all_of([asyncio.sleep(3600), fail()])
+                await gather_or_cancel([asyncio.sleep(3600), fail()])
             await asyncio.sleep(3600)
 
     with pytest.raises(TimeoutError):
@@ -91,7 +91,7 @@ async def test_a_cancellation_ends_all() -> None:
         finally:
             ended.append(number)
 
-    task = asyncio.create_task(all_of(one(number) for number in range(2)))
+    task = asyncio.create_task(gather_or_cancel(one(number) for number in range(2)))
     await begun.wait()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -121,7 +121,7 @@ async def test_a_task_is_ended_though_its_group_swallows_a_cancellation() -> Non
 
     task = asyncio.create_task(again())
     await ending.wait()
-    await end(task)
+    await cancel_and_wait(task)
     assert task.cancelled()
 
 
@@ -137,14 +137,14 @@ async def test_the_next_is_asked_after_a_failure_or_silence_and_the_first_answer
             finally:
                 ended.set()
         if what != "well":
-            kinds = {"busy": NotReady, "no": Refused, "broken": ParamserverError}
+            kinds = {"busy": NotReady, "no": Rejected, "broken": ParamserverError}
             raise kinds.get(what, Unreachable)(what)
         return what
 
-    assert await first_answer(map(ask, ("gone", "silent", "well", "never")), 0.01) == "well"
+    assert await hedged_request(map(ask, ("gone", "silent", "well", "never")), 0.01) == "well"
     assert asked == ["gone", "silent", "well"]
-    assert await first_answer(map(ask, ("broken", "well")), 0.01) == "well"
+    assert await hedged_request(map(ask, ("broken", "well")), 0.01) == "well"
     assert ended.is_set()
     for words, told in [("gone gone", "gone"), ("gone busy gone", "busy"), ("gone no well", "no")]:
         with pytest.raises(ParamserverError, match=told):
-            await first_answer(map(ask, words.split()), 0.01)
+            await hedged_request(map(ask, words.split()), 0.01)

@@ -12,19 +12,19 @@ import pytest
 
 from paramserver.base.loop import run_loop
 from paramserver.cli.console import run_app, start_logging
-from paramserver.cli.signals import ENDING, Interrupted, Signals, interruptible
+from paramserver.cli.signals import TERMINATION_SIGNALS, Interrupted, Signals, interruptible
 from paramserver.errors import NotReady
 
 
 def test_the_loop_gives_signals_back() -> None:
-    before = [signal.getsignal(number) for number in ENDING]
+    before = [signal.getsignal(number) for number in TERMINATION_SIGNALS]
 
     async def install() -> None:
         Signals(lambda _: None).install()
         assert signal.getsignal(signal.SIGTERM) not in before
 
     run_loop(install())
-    assert [signal.getsignal(number) for number in ENDING] == before
+    assert [signal.getsignal(number) for number in TERMINATION_SIGNALS] == before
 
 
 def test_a_signal_before_the_loop_undoes_what_was_begun() -> None:

@@ -45,14 +45,14 @@ def taken(message: Push) -> Pushed:
     return Pushed(committed=True, repeats=0, staleness=0, slices=len(message.slices))
 
 
-def table(links: ConnectionPool, maps: RemoteMap, timeout: float) -> TableClient:
-    return TableClient(links, maps, "t", 1, ME, timeout=timeout)
+def table(pool: ConnectionPool, maps: RemoteMap, timeout: float) -> TableClient:
+    return TableClient(pool, maps, "t", 1, ME, timeout=timeout)
 
 
 @pytest.mark.parametrize("refusal", [Moved("it is elsewhere"), WrongAttempt("it is another")])
 @both_loops
 async def test_a_push_follows_slices_that_move_under_its_own_id(refusal: Exception) -> None:
-    async with handmade(2) as (old, new), asking(old.address) as (links, maps):
+    async with handmade(2) as (old, new), asking(old.address) as (pool, maps):
         old.map = placed(1, old)
         await maps.refresh(2.0)
 
@@ -62,7 +62,7 @@ async def test_a_push_follows_slices_that_move_under_its_own_id(refusal: Excepti
             raise refusal
 
         old.answer, new.answer = move, taken
-        result = await table(links, maps, 2.0).push(np.ones(SIZE, np.float32))
+        result = await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
         assert result.slices == SLICES
         first, second, third = *old.asked, *new.asked
         assert {one.sequence for one in (first, second, third)} == {0}
@@ -72,7 +72,7 @@ async def test_a_push_follows_slices_that_move_under_its_own_id(refusal: Excepti
 
 @both_loops
 async def test_a_push_that_a_moved_slice_may_have_is_not_called_its_first() -> None:
-    async with handmade(2) as (old, new), asking(old.address) as (links, maps):
+    async with handmade(2) as (old, new), asking(old.address) as (pool, maps):
         old.map = placed(1, old)
         await maps.refresh(2.0)
 
@@ -86,13 +86,13 @@ async def test_a_push_that_a_moved_slice_may_have_is_not_called_its_first() -> N
 
         old.answer, new.answer = work, taken
         with pytest.raises(StaleSequence):
-            await table(links, maps, 2.0).push(np.ones(SIZE, np.float32))
+            await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
         assert [one.first for one in old.asked] == [False, False]
 
 
 @both_loops
 async def test_a_dropped_table_is_told_of_at_once() -> None:
-    async with handmade(1) as (peer,), asking(peer.address) as (links, maps):
+    async with handmade(1) as (peer,), asking(peer.address) as (pool, maps):
         peer.map = placed(1, peer)
         await maps.refresh(2.0)
 
@@ -105,14 +105,14 @@ async def test_a_dropped_table_is_told_of_at_once() -> None:
         began = time.monotonic()
         for text in ("no table 't' in the cluster; there are none", "dropped and made anew"):
             with pytest.raises(UnknownTable, match=text):
-                await table(links, maps, 60.0).push(np.ones(SIZE, np.float32))
+                await table(pool, maps, 60.0).push(np.ones(SIZE, np.float32))
             maps.view.map = placed(2, peer)
         assert time.monotonic() - began < 5
 
 
 @both_loops
 async def test_a_peer_that_does_not_know_its_slices_is_named_at_the_timeout() -> None:
-    async with handmade(1) as (peer,), asking(peer.address) as (links, maps):
+    async with handmade(1) as (peer,), asking(peer.address) as (pool, maps):
         peer.map = placed(1, peer)
         await maps.refresh(2.0)
 
@@ -122,16 +122,16 @@ async def test_a_peer_that_does_not_know_its_slices_is_named_at_the_timeout() ->
         peer.answer = refuse
         began = time.monotonic()
         with pytest.raises(DeadlineExceeded, match=f"peer at {peer.address} .*started anew"):
-            await table(links, maps, 0.4).pull()
+            await table(pool, maps, 0.4).pull()
         assert 0.2 < time.monotonic() - began < 0.9
         assert len(peer.asked) > 1
 
 
 async def test_a_reader_waits_for_the_chains_that_it_is_told_of() -> None:
-    async with handmade(1) as (peer,), asking(peer.address) as (links, maps):
+    async with handmade(1) as (peer,), asking(peer.address) as (pool, maps):
         peer.map = placed(1, peer)
         await maps.refresh(2.0)
-        reader = table(links, maps, 0.3)
+        reader = table(pool, maps, 0.3)
         await reader.wait_for_chain_version(1)
         with pytest.raises(NotReady, match="other primaries"):
             await reader.wait_for_chain_version(2)

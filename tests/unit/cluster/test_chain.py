@@ -6,7 +6,7 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import CONFIRMED_FOR, Batch, Position, Replica, ReplicaRole
-from paramserver.errors import Moved, NotReady, Refused
+from paramserver.errors import Moved, NotReady, Rejected
 
 A, B, C = (PeerId(name, 1) for name in "abc")
 
@@ -92,9 +92,9 @@ def test_a_repeat_brings_nothing_and_a_gap_is_refused() -> None:
     second.take(Batch(1, 1, 0, 2, ("x", "y")))
     assert second.take(Batch(1, 1, 0, 1, ("x",))) is None
     assert second.take(Batch(1, 2, 1, 3, ("y", "z"))) == ("z",)
-    with pytest.raises(Refused, match="lacks changes before a batch that begins after 4"):
+    with pytest.raises(Rejected, match="lacks changes before a batch that begins after 4"):
         second.take(Batch(1, 3, 4, 5, ("v",)))
-    with pytest.raises(Refused, match="which takes none"):
+    with pytest.raises(Rejected, match="which takes none"):
         primary().take(Batch(1, 1, 0, 1, ("x",)))
 
 
@@ -107,9 +107,9 @@ def test_a_newcomer_is_waited_for_from_its_image_on_and_joins_once_it_lacks_noth
     assert (image.after, image.number, image.changes) == (None, 1, ())
     first.record("y")
     assert first.settled == 2, "the newcomer is not waited for yet"
-    with pytest.raises(Refused, match="is not filled, so it cannot be the primary"):
+    with pytest.raises(Rejected, match="is not filled, so it cannot be the primary"):
         newcomer.move(Position(3, ReplicaRole.PRIMARY))
-    with pytest.raises(Refused, match="lacks changes"):
+    with pytest.raises(Rejected, match="lacks changes"):
         newcomer.take(Batch(2, 1, 0, 1, ("x",)))
     assert newcomer.take(image) == ()
     first.answered(image)

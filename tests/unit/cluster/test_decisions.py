@@ -9,7 +9,7 @@ import pytest
 from paramserver.cluster.decisions import add_table, decide, drop_table
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.view import Present, View
-from paramserver.errors import NotReady, Refused, TableExists
+from paramserver.errors import NotReady, Rejected, TableExists
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
 
@@ -205,7 +205,7 @@ def test_a_table_that_the_map_has_no_room_for_is_refused_with_the_limit() -> Non
     here, spec = present(a="shard"), TableSpec(size=3)
     one = add_table(View(here, ClusterMap(), {}), "t", spec, 210)
     with pytest.raises(
-        Refused, match=r"the limit is 210; drop tables with `paramserver tables drop"
+        Rejected, match=r"the limit is 210; drop tables with `paramserver tables drop"
     ):
         add_table(View(here, one, {}), "u", spec, 210)
 
@@ -220,5 +220,5 @@ def test_only_the_very_table_is_dropped_and_never_that_of_the_run_under_way() ->
     assert drop_table(view, "t", attempt + 1) is placed, "a later table of that name stays"
     assert drop_table(view, "u", attempt) is placed
     assert list(drop_table(view, "t", attempt).tables) == ["r/model"]
-    with pytest.raises(Refused, match="table 'r/model' is the model of run r, which needs it"):
+    with pytest.raises(Rejected, match="table 'r/model' is the model of run r, which needs it"):
         drop_table(view, "r/model", RUN.attempt)

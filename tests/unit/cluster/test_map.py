@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from paramserver.cluster.leader import ROOM_FOR_TABLES
 from paramserver.cluster.map import Chain, ClusterMap, Member, departed, parse_map, read_map
-from paramserver.errors import Unreadable, VersionMismatch
+from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import Optimizer, TableSpec
@@ -95,7 +95,7 @@ def changed(*place: Any, to: Any) -> dict[str, Any]:
 def test_a_map_whose_parts_do_not_fit_is_refused_by_its_first_fault(
     document: object, fault: str
 ) -> None:
-    with pytest.raises(Unreadable) as caught:
+    with pytest.raises(InvalidDocument) as caught:
         read_map(document)
     assert fault in str(caught.value)
     with pytest.raises(VersionMismatch, match="use the release that its peers run"):
@@ -132,7 +132,7 @@ def spoilt(document: dict[str, Any]) -> st.SearchStrategy[object]:
 def test_whatever_stands_in_a_map_it_is_read_or_unreadable(document: object) -> None:
     try:
         placed, _ = read_map(document)
-    except Unreadable:
+    except InvalidDocument:
         return
     # What was read can be used without a check.
     placed.scheduler()

@@ -10,7 +10,7 @@ import pytest
 from paramserver.cluster import run_specs
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.coordination.documents import Document
-from paramserver.errors import Unreadable
+from paramserver.errors import InvalidDocument
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import TableSpec
 
@@ -72,7 +72,7 @@ def test_a_configuration_that_cannot_be_used_is_refused_with_a_reason(parsed: li
         "b": document("b", 0, "y"),
         "c": document("c", 0, "z", colour="red"),
         "d": document("b", 0, "z"),
-        "e": Document(Unreadable("it is no JSON"), 0, "", 0),
+        "e": Document(InvalidDocument("it is no JSON"), 0, "", 0),
         "f": document("f", 0, "z", recovery_timeout=math.inf),
         "g": document("g", 0, "z", attempt=1 << 32),
     }

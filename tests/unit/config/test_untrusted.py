@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from paramserver.config.untrusted import parse_lenient, parse_strict, restore_unknown_keys
-from paramserver.errors import Unreadable
+from paramserver.errors import InvalidDocument
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
 
@@ -31,7 +31,7 @@ def newer(document: dict[str, Any]) -> dict[str, Any]:
 
 def test_an_unknown_key_is_refused_or_set_aside() -> None:
     with pytest.raises(
-        Unreadable,
+        InvalidDocument,
         match=r"^table\.optimizer\.learning_rate\.restarts: unknown key .* \(and 3 more\)$",
     ):
         parse_strict(RunSpec, newer(SPEC))
@@ -60,7 +60,7 @@ def test_what_belongs_to_a_changed_section_is_dropped_with_it() -> None:
 @pytest.mark.parametrize("learning_rate", [10**400, [[0, 10**400]], float("nan"), "\ud800", None])
 def test_no_other_error_than_one_of_a_line_gets_out(learning_rate: object) -> None:
     optimizer = {"learning_rate": learning_rate}
-    with pytest.raises(Unreadable) as caught:
+    with pytest.raises(InvalidDocument) as caught:
         parse_strict(TableSpec, {"size": 1, "optimizer": optimizer})
     text = str(caught.value)
     assert text.startswith("optimizer.learning_rate: must be")
@@ -70,5 +70,5 @@ def test_no_other_error_than_one_of_a_line_gets_out(learning_rate: object) -> No
 
 def test_a_document_that_is_nested_too_deeply_is_refused() -> None:
     deep = functools.reduce(lambda inner, _: {"": inner}, range(900), {})
-    with pytest.raises(Unreadable, match="nested too deeply"):
+    with pytest.raises(InvalidDocument, match="nested too deeply"):
         parse_lenient(TableSpec, {"size": 1, "later": deep})

@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from paramserver.base.timing import VIEW_LOOK_AGAIN
-from paramserver.base.waiting import Changed
+from paramserver.base.timing import STORE_POLL_INTERVAL
+from paramserver.base.waiting import Notifier
 from paramserver.coordination.documents import ABSENT
 from paramserver.coordination.election import Term
 from paramserver.errors import BadVersion, Fenced, StoreError
@@ -87,7 +87,7 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
         wins: list[tuple[Term, int]] = []
         counting = [asyncio.create_task(count(peer, wins)) for peer in peers]
         shown: dict[str, object] = {}
-        news = Changed()
+        news = Notifier()
 
         async def follow(peer: Peer) -> None:
             async for found in peer.coordinator.records.follow_map():
@@ -135,7 +135,7 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
         assert await news.until(
             lambda: all(shown.get(name) == {"last": True} for name in NAMES), 10.0
         )
-        async with asyncio.timeout(VIEW_LOOK_AGAIN - 1.0):
+        async with asyncio.timeout(STORE_POLL_INTERVAL - 1.0):
             await all_stand(leader)
         for task in following:
             task.cancel()

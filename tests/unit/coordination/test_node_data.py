@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from paramserver.coordination.node_data import MAX_NAMED, VERSION, NodeReader, encode
 from paramserver.coordination.store.interface import LARGEST_VALUE
-from paramserver.errors import Unreadable
+from paramserver.errors import InvalidDocument
 
 
 def test_what_was_written_is_read_with_its_version() -> None:
@@ -34,14 +34,14 @@ def test_what_was_written_is_read_with_its_version() -> None:
     ],
 )
 def test_what_is_no_document_is_refused_with_the_reason(data: bytes, fault: str) -> None:
-    with pytest.raises(Unreadable) as caught:
+    with pytest.raises(InvalidDocument) as caught:
         NodeReader().decode(data)
     assert fault in str(caught.value)
 
 
 @given(st.binary(max_size=50))
 def test_no_bytes_make_another_error(data: bytes) -> None:
-    with contextlib.suppress(Unreadable):
+    with contextlib.suppress(InvalidDocument):
         assert isinstance(NodeReader().decode(data), dict)
 
 

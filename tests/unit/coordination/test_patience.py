@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from paramserver.base.timing import OPERATION_TIMEOUTS
+from paramserver.base.timing import STORE_RETRY_SESSIONS
 from paramserver.coordination.store.interface import SessionState, StoreSession
 from paramserver.coordination.watching import patiently
 from paramserver.errors import Unavailable
@@ -52,4 +52,4 @@ def test_a_machine_that_slept_tries_again() -> None:
 
 def test_a_store_that_is_gone_is_given_up() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        assert runner.run(never_reached()) == pytest.approx(OPERATION_TIMEOUTS * TIMEOUT, abs=0.1)
+        assert runner.run(never_reached()) == pytest.approx(STORE_RETRY_SESSIONS * TIMEOUT, abs=0.1)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from nodes.reports.notebook import as_html, said_as_in_notebooks
-from paramserver.base.wording import say
+from paramserver.base.wording import echo
 from paramserver.status.epochs import EpochLines, EpochResult
 from paramserver.training.events.event_log import EVENTS_FILE, EventLog
 from paramserver.training.events.history import History, earlier_epochs
@@ -163,8 +163,8 @@ def test_a_notebook_shows_no_line_as_an_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with said_as_in_notebooks():
-        say("in a terminal")
+        echo("in a terminal")
     monkeypatch.setitem(sys.modules, "ipykernel", sys)
     with said_as_in_notebooks():
-        say("in a notebook")
+        echo("in a notebook")
     assert capsys.readouterr() == ("in a notebook\n", "in a terminal\n")

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 from rich.console import Console
 
-from paramserver.base.wording import hushed, said_through, say
+from paramserver.base.wording import echo, redirect_echo, suppress_echo
 from paramserver.training.events.progress_bar import TerminalProgress, _Content
 from paramserver.training.events.progress_lines import ProgressLines, RowsDone, Show, open_progress
 from paramserver.training.result import Result
@@ -176,12 +176,12 @@ def test_one_display_at_a_time_draws(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_what_is_said_can_be_led_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:
     heard: list[str] = []
-    with said_through(heard.append):
-        say("one")
-        with hushed():
-            say("two")
-        with hushed(False):
-            say("three")
-    say("four")
+    with redirect_echo(heard.append):
+        echo("one")
+        with suppress_echo():
+            echo("two")
+        with suppress_echo(False):
+            echo("three")
+    echo("four")
     assert heard == ["one", "three"]
     assert capsys.readouterr().err == "four\n"

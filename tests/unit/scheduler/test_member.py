@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.base.waiting import end
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.broken_links import BrokenLinks
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import ClusterMap, Member
@@ -18,9 +18,9 @@ from paramserver.cluster.map_view import MapView
 from paramserver.errors import UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.events import EvalStatsReceived, Tick
 from paramserver.scheduler.replicated.member import RunReplica
-from paramserver.transport.inprocess import OwnChannel
+from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.receive_budget import ReceiveBudget
-from paramserver.wire.codec import LONGEST
+from paramserver.wire.codec import MAX_MESSAGE_SIZE
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.replication import ForwardCommands
 from paramserver.wire.messages.scheduler import RequestCheckpoint
@@ -48,7 +48,7 @@ class Links:
         def answer(request: Any) -> Any:
             return member.handlers[type(request.message)](request)
 
-        return await OwnChannel(ME, answer, ReceiveBudget()).request(message, body, **how)
+        return await LoopbackChannel(ME, answer, ReceiveBudget()).request(message, body, **how)
 
 
 def position(chain_version: int, *chain: str, me: str, fills: bool = False) -> Position:
@@ -81,7 +81,7 @@ async def chain(*names: str, fills: bool = False) -> AsyncIterator[Links]:
         yield links
     finally:
         for task in tasks:
-            await end(task)
+            await cancel_and_wait(task)
 
 
 async def until_settled(member: RunReplica) -> None:
@@ -92,7 +92,7 @@ async def until_settled(member: RunReplica) -> None:
 async def test_commands_go_down_the_chain_however_large_they_are() -> None:
     async with chain(*NAMES) as links:
         first, *others = links.members.values()
-        first.chained.handle(EvalStatsReceived(1, bytes(2 * LONGEST)), 0.0)
+        first.chained.handle(EvalStatsReceived(1, bytes(2 * MAX_MESSAGE_SIZE)), 0.0)
         first.chained.handle(Tick(), 0.0)
         assert not [*first.chained.settled()]
         await until_settled(first)

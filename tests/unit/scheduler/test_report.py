@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.errors import Refused
+from paramserver.errors import Rejected
 from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.workers import LEFT
@@ -62,5 +62,5 @@ def test_a_run_trains_on_while_its_solver_makes_weights_and_keeps_its_minibatch(
     bring(run, A, 1.0)
     assert run.phase is Phase.SOLVE
     assert describe(run, 1.0)["phase"] == "train"
-    with pytest.raises(Refused, match="the minibatch stays in a run with train.solver"):
+    with pytest.raises(Rejected, match="the minibatch stays in a run with train.solver"):
         handled(run, SetBatchSize("run", 8), 1.0)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.base.waiting import end
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.map_view import MapView
@@ -19,7 +19,7 @@ from paramserver.scheduler.serving.long_poll import Waiting
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.spec.table import TableSpec
-from paramserver.transport.inprocess import OwnChannel
+from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request
@@ -36,12 +36,12 @@ D = 10.0
 def scheduler(
     run: RunSpec, placed: ClusterMap | None = None, successor: PeerId | None = None
 ) -> SchedulerService:
-    links, view = ConnectionPool(TcpNetwork(ME, b"secret")), MapView()
+    pool, view = ConnectionPool(TcpNetwork(ME, b"secret")), MapView()
     if placed is not None:
         view.offer(placed)
     clock = virtual_loop().time
     chained = ReplicatedRun(run, Position(1, ReplicaRole.PRIMARY, successor), clock(), lambda: None)
-    return SchedulerService(chained, links, view, clock=clock)
+    return SchedulerService(chained, pool, view, clock=clock)
 
 
 async def freeze_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
@@ -77,11 +77,11 @@ def test_a_scheduler_that_was_frozen_itself_drops_nobody(
         runner.run(freeze_the_scheduler(caplog))
 
 
-def channel_to(service: SchedulerService) -> OwnChannel:
+def channel_to(service: SchedulerService) -> LoopbackChannel:
     def answer(request: Request[Any]) -> Any:
         return service.handlers[type(request.message)](request)
 
-    return OwnChannel(ME, answer, ReceiveBudget())
+    return LoopbackChannel(ME, answer, ReceiveBudget())
 
 
 async def lose_a_worker_after_the_run(caplog: pytest.LogCaptureFixture) -> None:
@@ -90,7 +90,7 @@ async def lose_a_worker_after_the_run(caplog: pytest.LogCaptureFixture) -> None:
     started(service.run, A, B)
     watching = asyncio.create_task(service.watch_workers())
     await channel.request(report(A), timeout=D, attempt=1)
-    await end(watching)
+    await cancel_and_wait(watching)
     await elapse(60.0)
     await channel.close()
     assert A in service.run.workers.active
@@ -143,10 +143,10 @@ def test_a_worker_that_waits_gets_work_or_is_told_to_ask_again_or_why_it_was_dro
 
 async def report_to_a_scheduler_without_its_successor() -> None:
     service = scheduler(spec(timeout=D), successor=B)
-    links = channel_to(service)
+    pool = channel_to(service)
     for wants_work in (True, False):
         with pytest.raises(NotReady, match="other members of run run do not answer"):
-            await links.request(report(A, wants_work=wants_work), timeout=D, attempt=1)
+            await pool.request(report(A, wants_work=wants_work), timeout=D, attempt=1)
 
 
 def test_a_worker_reports_again_what_a_failover_could_forget() -> None:

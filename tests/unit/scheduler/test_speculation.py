@@ -10,7 +10,7 @@ import pytest
 
 from nodes.driver.plan import MICROBATCHES_OF_PASS
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import CHECKS_PER_TIMEOUT
+from paramserver.base.timing import LIVENESS_CHECKS_PER_TIMEOUT
 from paramserver.scheduler.commands.events import Event, Tick
 from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
@@ -36,7 +36,7 @@ def passes(*workers: float, microbatches: int) -> list[float]:
         now, _, event = heappop(events)
         instructions = handled(run, event, now)
         if isinstance(event, Tick):
-            heappush(events, (now + D / CHECKS_PER_TIMEOUT, next(order), event))
+            heappush(events, (now + D / LIVENESS_CHECKS_PER_TIMEOUT, next(order), event))
             for who in speeds:
                 handled(run, Heartbeat(run="run", worker=who.name, incarnation=1), now)
         if run.phase is Phase.SOLVE:

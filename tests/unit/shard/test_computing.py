@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from paramserver.base.arrays import Floats
-from paramserver.errors import BadMessage, NonFinite, NotReady, OutOfMemory, Refused, StaleSequence
+from paramserver.errors import BadMessage, NonFinite, NotReady, OutOfMemory, Rejected, StaleSequence
 from paramserver.shard import memory as shard_memory
 from paramserver.shard.computing import ComputeWork
 from paramserver.shard.vectors import MOST
@@ -68,29 +68,29 @@ def test_a_repeated_request_makes_nothing_again_and_gets_the_same_answer() -> No
     assert (bench.weights() == 1.5).all()
     with pytest.raises(StaleSequence):
         ask(bench, 1, (4, {})).begin()
-    with pytest.raises(Refused, match="request 4 for vectors came after request 2"):
+    with pytest.raises(Rejected, match="request 4 for vectors came after request 2"):
         ask(bench, 4).begin()
 
 
 def test_vectors_are_dropped_before_others_are_made() -> None:
     bench = Bench()
     do(bench, ask(bench, 1, *((number, {}) for number in range(2, MOST + 2))))
-    with pytest.raises(Refused, match=f"{MOST} vectors at most"):
+    with pytest.raises(Rejected, match=f"{MOST} vectors at most"):
         ask(bench, 2, (MOST + 2, {})).begin()
     do(bench, ask(bench, 2, (MOST + 2, {}), dropped=[2]))
-    with pytest.raises(Refused, match="no vector 2"):
+    with pytest.raises(Rejected, match="no vector 2"):
         ask(bench, 3, dots=[(2, 3)]).begin()
-    with pytest.raises(Refused, match="never changes"):
+    with pytest.raises(Rejected, match="never changes"):
         ask(bench, 3, (3, {})).begin()
 
 
 def test_a_later_program_begins_without_vectors_and_keeps_the_earlier_out() -> None:
     bench = Bench()
     do(bench, ask(bench, 1, given=9))
-    with pytest.raises(Refused, match="no vector 2"):
+    with pytest.raises(Rejected, match="no vector 2"):
         ask(bench, 1, dots=[(2, 2)], owner=6).begin()
     do(bench, ask(bench, 1, (2, {}), owner=6))
-    with pytest.raises(Refused, match="another program"):
+    with pytest.raises(Rejected, match="another program"):
         ask(bench, 2).begin()
 
 
@@ -159,9 +159,9 @@ def test_a_request_that_no_client_of_ours_sends_is_refused() -> None:
         ask(bench, 1, given=0)
     with pytest.raises(BadMessage, match="1024 terms at most"):
         ask(bench, 1, *((number, {0: 1.0}) for number in range(2, 1027)))
-    with pytest.raises(Refused, match="never changes"):
+    with pytest.raises(Rejected, match="never changes"):
         ask(bench, 1, given=1).begin()
-    with pytest.raises(Refused, match="has no gradient"):
+    with pytest.raises(Rejected, match="has no gradient"):
         ask(bench, 1, dots=[(1, 1)]).begin()
     for value in (np.nan, 10.0):
         work = ask(bench, 1, (3, {2: 1e308}), given=2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from paramserver.errors import BadMessage, NonFinite, Refused
+from paramserver.errors import BadMessage, NonFinite, Rejected
 from paramserver.shard import copies
 from paramserver.shard.copies import CopyWork
 from paramserver.spec.table import Optimizer, TableSpec
@@ -23,7 +23,7 @@ def test_a_mean_is_captured_as_its_step_begins() -> None:
     assert all(copy.done and (copy.arrays[0] == 2).all() for copy in work.copies)
     assert [copy.n for copy in work.copies] == [1, 1, 1]
     assert (bench.weights() == 3).all()
-    with pytest.raises(Refused, match="is at step 2, beyond 1"):
+    with pytest.raises(Rejected, match="is at step 2, beyond 1"):
         CopyWork(bench.table, bench.slices, 1)
 
 
@@ -42,7 +42,7 @@ def test_a_table_without_steps_is_copied_as_it_is() -> None:
     work = CopyWork(bench.table, bench.slices, None)
     bench.run(work)
     assert [(copy.n, copy.step, len(copy.arrays)) for copy in work.copies] == [(1, 0, 2)] * 3
-    with pytest.raises(Refused, match=r"has no steps \(asp\): ask for it without one"):
+    with pytest.raises(Rejected, match=r"has no steps \(asp\): ask for it without one"):
         CopyWork(bench.table, bench.slices, 3)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.errors import BadMessage, Evicted, NonFinite, Refused
+from paramserver.errors import BadMessage, Evicted, NonFinite, Rejected
 from paramserver.spec.table import Optimizer
 from tests.harness.shard import ADD, SIZE, A, Bench
 
@@ -83,7 +83,7 @@ def test_the_first_copy_of_a_microbatch_counts_and_one_of_a_closed_step_does_not
     late = bench.stage(0, 1, 9 * ONE)
     assert (late.repeats, late.due) == (3, False)
     assert (bench.weights() == -1).all()
-    with pytest.raises(Refused, match="step 3"):
+    with pytest.raises(Rejected, match="step 3"):
         bench.stage(3, 0, ONE)
     with pytest.raises(BadMessage, match="microbatch 2 of a step that has 2"):
         bench.stage(1, 2, ONE)

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.base.identity import PeerId
-from paramserver.errors import NonFinite, Refused
+from paramserver.errors import NonFinite, Rejected
 from paramserver.shard.pushes import SequencedPush
 from paramserver.spec.table import Optimizer
 from paramserver_kernels.optimizer import OPTIMIZERS
@@ -64,11 +64,11 @@ def test_a_push_that_overflows_one_slice_changes_none(name: str) -> None:
 
 def test_a_push_of_steps_is_told_which_call_fits() -> None:
     with pytest.raises(
-        Refused, match=r"in steps \(bsp\): push it a microbatch of one, by push_microbatch"
+        Rejected, match=r"in steps \(bsp\): push it a microbatch of one, by push_microbatch"
     ):
         Bench(steps=1).push(A, 0, 1.0)
     with pytest.raises(
-        Refused, match=r"whole updates \(asp\), not microbatches of a step: .* by push\(\)"
+        Rejected, match=r"whole updates \(asp\), not microbatches of a step: .* by push\(\)"
     ):
         Bench().stage(0, 0, np.ones(SIZE, np.float32))
 

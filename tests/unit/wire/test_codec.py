@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from paramserver.errors import BadMessage
-from paramserver.wire.codec import LONGEST, pack, unpack
+from paramserver.wire.codec import MAX_MESSAGE_SIZE, pack, unpack
 
 
 class Exploit:
@@ -219,11 +219,11 @@ def test_malformed_bytes_are_refused(data: bytes) -> None:
 
 def test_a_message_beyond_the_limit_is_not_read() -> None:
     with pytest.raises(BadMessage, match="the limit is 1048576"):
-        unpack(b"\0" * (LONGEST + 1))
+        unpack(b"\0" * (MAX_MESSAGE_SIZE + 1))
 
 
 @pytest.mark.parametrize("opening", [b"\xdd", b"\xdf"], ids=["lists", "maps"])
-@pytest.mark.parametrize("size", [1000, LONGEST])
+@pytest.mark.parametrize("size", [1000, MAX_MESSAGE_SIZE])
 def test_nested_lengths_take_no_memory_that_the_message_cannot_fill(
     opening: bytes, size: int
 ) -> None:
@@ -236,4 +236,4 @@ def test_nested_lengths_take_no_memory_that_the_message_cannot_fill(
         _, most = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert most < 8 * LONGEST
+    assert most < 8 * MAX_MESSAGE_SIZE

@@ -10,11 +10,11 @@ from paramserver.wire.frames import (
     HEADER_SIZE,
     PROTOCOL,
     Flags,
+    FrameMac,
     Header,
     Limits,
-    Seal,
     check_size,
-    checksum_of,
+    compute_checksum,
     parse_header,
 )
 
@@ -85,19 +85,19 @@ def test_sizes_beyond_the_limits_are_refused(meta: int, body: int) -> None:
 def test_the_checksum_of_pieces_is_that_of_the_whole() -> None:
     whole = bytes(range(256)) * 3
     pieces = [memoryview(whole)[:1], memoryview(whole)[1:500], memoryview(whole)[500:]]
-    assert checksum_of(b"meta", pieces) == checksum_of(b"meta" + whole)
-    assert checksum_of(b"meta", pieces) != checksum_of(b"meta", pieces[::-1])
-    assert checksum_of(b"meta") != checksum_of(b"mete")
+    assert compute_checksum(b"meta", pieces) == compute_checksum(b"meta" + whole)
+    assert compute_checksum(b"meta", pieces) != compute_checksum(b"meta", pieces[::-1])
+    assert compute_checksum(b"meta") != compute_checksum(b"mete")
 
 
 def test_a_seal_covers_every_field_the_meta_and_the_body() -> None:
-    seal, body = Seal(b"key"), [memoryview(b"bo"), memoryview(b"dy")]
+    seal, body = FrameMac(b"key"), [memoryview(b"bo"), memoryview(b"dy")]
     data = seal.serialize(68, Flags.CHECKED_BODY, 7, 2, b"meta", 4, body)
     assert parse_header(data, LIMITS)[:6] == (68, Flags.CHECKED_BODY, 7, 2, 4, 4)
     assert seal.verify(data, b"meta", [memoryview(b"body")])
     assert not seal.verify(data, b"mete", body)
     assert not seal.verify(data, b"meta", body[::-1])
-    assert not Seal(b"another").verify(data, b"meta", body)
+    assert not FrameMac(b"another").verify(data, b"meta", body)
     for place in range(36):
         damaged = bytearray(data)
         damaged[place] ^= 1

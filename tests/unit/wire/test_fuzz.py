@@ -21,11 +21,11 @@ from paramserver.errors import (
 from paramserver.transport.receive_budget import ReceiveBudget, ReceiveBuffer
 from paramserver.wire.codec import DTYPES, pack, unpack
 from paramserver.wire.frames import (
-    BEFORE_HANDSHAKE,
+    HANDSHAKE_LIMITS,
     Flags,
     Header,
     Limits,
-    checksum_of,
+    compute_checksum,
     parse_header,
 )
 from paramserver.wire.handshake import NONCE, ClientHandshake, Identity, ServerHandshake
@@ -76,7 +76,7 @@ class Sent:
 
     def serialize(self) -> bytes:
         flags = (Flags.REPLY if self.reply else 0) | (Flags.CHECKED_BODY if self.checksum else 0)
-        value = checksum_of(self.meta, [memoryview(self.body)] if self.checksum else ())
+        value = compute_checksum(self.meta, [memoryview(self.body)] if self.checksum else ())
         header = Header(5, flags, self.request, 0, len(self.meta), len(self.body), value)
         return header.serialize() + self.meta + self.body
 
@@ -114,7 +114,7 @@ class Side:
         self.pieces = pieces
         self.stalls = stalls
         self.sinks: list[Tracked] = []
-        self.receiver = Receiver(BEFORE_HANDSHAKE, self.choose)
+        self.receiver = Receiver(HANDSHAKE_LIMITS, self.choose)
         self.receiver.open(LIMITS)
 
     def choose(self, header: Header) -> BodySink | None:

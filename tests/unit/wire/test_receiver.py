@@ -5,7 +5,7 @@ from collections.abc import Iterable
 import pytest
 
 from paramserver.errors import BadFrame, ProtocolError, TooLarge
-from paramserver.wire.frames import BEFORE_HANDSHAKE, Flags, Header, Limits, checksum_of
+from paramserver.wire.frames import HANDSHAKE_LIMITS, Flags, Header, Limits, compute_checksum
 from paramserver.wire.receiver import BodySink, Discard, Frame, Receiver
 
 LIMITS = Limits(meta=200_000, body=1 << 20)
@@ -49,12 +49,12 @@ def frame(
 ) -> bytes:
     value = checksum
     if value is None:
-        value = checksum_of(meta, [memoryview(body)] if flags & Flags.CHECKED_BODY else ())
+        value = compute_checksum(meta, [memoryview(body)] if flags & Flags.CHECKED_BODY else ())
     return Header(9, flags, request, 0, len(meta), len(body), value).serialize() + meta + body
 
 
 def opened(choose: Chooser, limits: Limits = LIMITS) -> Receiver:
-    receiver = Receiver(BEFORE_HANDSHAKE, choose)
+    receiver = Receiver(HANDSHAKE_LIMITS, choose)
     receiver.open(limits)
     return receiver
 
@@ -120,7 +120,7 @@ def test_a_meta_larger_than_the_scratch_buffer_is_read_and_the_memory_given_back
 
 
 def test_a_stranger_costs_little() -> None:
-    receiver = Receiver(BEFORE_HANDSHAKE, Chooser())
+    receiver = Receiver(HANDSHAKE_LIMITS, Chooser())
     assert len(receiver.get_buffer()) <= 4096
     with pytest.raises(TooLarge):
         feed(receiver, frame(meta=b"m" * 4097))
@@ -131,7 +131,7 @@ def test_a_stranger_costs_little() -> None:
     [
         (Header(9, 0, 1, 0, 200_001, 0, 0), LIMITS),
         (Header(9, 0, 1, 0, 0, (1 << 20) + 1, 0), LIMITS),
-        (Header(9, 0, 1, 0, 0, 1, 0), BEFORE_HANDSHAKE),
+        (Header(9, 0, 1, 0, 0, 1, 0), HANDSHAKE_LIMITS),
         (Header(9, 0, 1, 0, 2**32 - 1, 2**64 - 1, 0), LIMITS),
     ],
 )
@@ -144,7 +144,7 @@ def test_no_sink_is_chosen_for_what_is_too_large(announced: Header, limits: Limi
 
 
 def test_limits_rise_between_two_frames_of_one_read() -> None:
-    receiver = Receiver(BEFORE_HANDSHAKE, Chooser())
+    receiver = Receiver(HANDSHAKE_LIMITS, Chooser())
     data = frame(1) + frame(2, body=b"body")
     receiver.get_buffer()[: len(data)] = data
     receiver.buffer_updated(len(data))

@@ -25,7 +25,7 @@ from nodes.data.tables.cells import is_empty, number_of
 from nodes.data.tables.column_reader import ColumnReader
 from nodes.data.tables.table import Column, Numbers, Table, unique_names
 from nodes.errors import DataError
-from paramserver.base.wording import counted, say
+from paramserver.base.wording import echo, pluralize
 
 SAMPLE = 100
 """The lines by which a file's form is known."""
@@ -65,7 +65,7 @@ class CsvFile:
         )
         if found.doubtful is not None:
             taken, other = ("names", "false") if self.named else ("a row", "true")
-            say(
+            echo(
                 f"{path}: its first line ({_short(found.doubtful)}) is taken for {taken}: if that is "
                 f"wrong, set data.header = {other}"
             )
@@ -242,7 +242,7 @@ class _TableReader:
                 continue
             if len(row) != self._form.width:
                 raise DataError(
-                    f"{self._path}: line {number}: {counted(len(row), 'column')} instead of "
+                    f"{self._path}: line {number}: {pluralize(len(row), 'column')} instead of "
                     f"{self._form.width}"
                 )
             rows.append(row)

@@ -16,7 +16,7 @@ from typing import IO, Any
 
 from nodes.data.readers.unpacking import most_unpacked
 from nodes.errors import DataError
-from paramserver.base.files import open_file, size_of
+from paramserver.base.files import open_file, regular_file_size
 
 MAX_LINE = 64 << 20
 PIECE = 1 << 20
@@ -49,7 +49,7 @@ def open_text(path: Path, encoding: str) -> Iterator[Iterator[str]]:
         DataError: it is missing, damaged or no text; one line that names it.
     """
     try:
-        size = size_of(path)
+        size = regular_file_size(path)
         with (
             open_file(path) as raw,
             _unpacked(path, raw) as file,

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
 
-from paramserver.base.clock import AwakeClock
+from paramserver.base.clock import PauseAwareClock
 from paramserver.base.identity import PeerId, new_identity
-from paramserver.base.waiting import end
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConfig
 from paramserver.errors import NotReady
@@ -39,7 +39,7 @@ class ShardCluster:
         self._processes = processes
         self._cuts = cuts
         self._dead: set[PeerId] = set()
-        self._clock = AwakeClock(time.monotonic(), STILL)
+        self._clock = PauseAwareClock(time.monotonic(), STILL)
 
     def __repr__(self) -> str:
         return f"<ShardCluster at {self.address}, {len(self._dead)} kills>"
@@ -190,7 +190,7 @@ async def open_cluster(
         ]
         processes = stack.enter_context(ShardProcesses(folder, options, places))
         found = ShardCluster(peer, processes, cuts or Cuts())
-        stack.push_async_callback(end, asyncio.create_task(found.watch_clock()))
+        stack.push_async_callback(cancel_and_wait, asyncio.create_task(found.watch_clock()))
         for name in shards[:immortal]:
             await stack.enter_async_context(_shard_here(name, cluster, peer.address).running())
         for name in shards[immortal:]:

@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import AsyncIterator, Coroutine, Iterable
 from typing import Any
 
-from paramserver.wire.frames import BEFORE_HANDSHAKE, HEADER_SIZE, parse_header
+from paramserver.wire.frames import HANDSHAKE_LIMITS, HEADER_SIZE, parse_header
 from paramserver.wire.messages.handshake import Hello
 from paramserver.wire.registry import decode
 from tests.harness.faults.proxy import Proxy
@@ -84,7 +84,7 @@ class PeerWay(Proxy):
     ) -> None:
         """Learn from the first frame who connects, and pass on what that one sends."""
         head = await source.readexactly(HEADER_SIZE)
-        header = parse_header(head, BEFORE_HANDSHAKE)
+        header = parse_header(head, HANDSHAKE_LIMITS)
         meta = await source.readexactly(header.meta)
         hello = decode(header.kind, meta)
         assert isinstance(hello, Hello)

@@ -155,7 +155,7 @@ class Trial:
         """Connect a client over links that lose pushes."""
         cluster, me = self._cluster.config, new_identity(None)
         identity = Identity(cluster.name, me.name, me.incarnation, "client")
-        network = TcpNetwork(identity, b"", patience=idle_timeout_for(cluster.timeout))
+        network = TcpNetwork(identity, b"", idle_timeout=idle_timeout_for(cluster.timeout))
         links = LossyLinks(network, self._chance, self._note_answer)
         maps = RemoteMap(links, [self._cluster.address])
         try:
