@@ -1,33 +1,52 @@
-"""An asyncio peer-to-peer parameter server that computes in OpenCL kernels."""
+"""An asyncio peer-to-peer parameter server that computes in OpenCL kernels.
 
-from __future__ import annotations
+Train the built-in models with `train`, `evaluate` and `load`, or bring your own gradients with
+`connect` or `connect_sync`. Each name is imported on first use, so ``import paramserver`` is fast and
+imports neither numpy nor pyopencl.
+"""
 
-from typing import TYPE_CHECKING, Any
+import importlib
+from typing import TYPE_CHECKING
+
+__version__ = "0.1.0"
+__all__ = [
+    "Client",
+    "Graph",
+    "Layer",
+    "Optimizer",
+    "Sequential",
+    "SyncClient",
+    "Trained",
+    "TrainedModel",
+    "__version__",
+    "connect",
+    "connect_sync",
+    "evaluate",
+    "load",
+    "train",
+]
+
+_MODULES = {
+    "Client": "paramserver.client.connect",
+    "connect": "paramserver.client.connect",
+    "SyncClient": "paramserver.client.sync",
+    "connect_sync": "paramserver.client.sync",
+    "Optimizer": "paramserver.spec.table",
+}
+"""The module that defines each public name. All other public names come from `nodes`."""
 
 if TYPE_CHECKING:
+    from nodes import Graph, Layer, Sequential, Trained, TrainedModel, evaluate, load, train
     from paramserver.client.connect import Client, connect
     from paramserver.client.sync import SyncClient, connect_sync
     from paramserver.spec.table import Optimizer
+else:  # hidden from type checkers, which would otherwise accept any attribute
 
-__version__ = "0.1.0"
-__all__ = ["Client", "Optimizer", "SyncClient", "__version__", "connect", "connect_sync"]
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module 'paramserver' has no attribute {name!r}")
+        return getattr(importlib.import_module(_MODULES.get(name, "nodes")), name)
 
 
-def __getattr__(name: str) -> Any:
-    """Import the library's entry at its first use, so that importing one part stays quick."""
-    if name in ("Client", "connect"):
-        from paramserver.client import connect as library
-
-        return getattr(library, name)
-    if name in ("SyncClient", "connect_sync"):
-        from paramserver.client import sync
-
-        return getattr(sync, name)
-    if name == "Optimizer":
-        from paramserver.spec.table import Optimizer
-
-        return Optimizer
-    if name == "Rule":
-        # Python would report an AttributeError as "cannot import name", without the new name.
-        raise ImportError("paramserver.Rule is called paramserver.Optimizer now")
-    raise AttributeError(f"module 'paramserver' has no attribute {name!r}")
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -175,13 +175,12 @@ def _key(given: str) -> str:
     """
     if given in SHORT:
         return SHORT[given]
-    trains = given in TrainConfig.model_fields or given in TrainConfig.RENAMED
-    if trains and given not in Recipe.model_fields:
+    if given in TrainConfig.model_fields and given not in Recipe.model_fields:
         return f"train.{given}"
     key = given.replace("__", ".")
     section = section_at(Recipe, tuple(key.split(".")[:-1]))
     last = key.rpartition(".")[2]
-    if section is None or last in section.model_fields or last in getattr(section, "RENAMED", ()):
+    if section is None or last in section.model_fields:
         return key
     words = [one.replace(".", "__") for one in list_keys(Recipe)]
     known = [*SHORT, *TrainConfig.model_fields, *(train.__kwdefaults__ or ()), *words]

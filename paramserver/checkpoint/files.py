@@ -34,7 +34,6 @@ from safetensors.numpy import save_file
 
 from paramserver.base.arrays import Floats
 from paramserver.base.files import open_file, regular_file_size
-from paramserver.checkpoint.earlier import FORMAT_1, from_format_1
 from paramserver.client.capture import TableState
 from paramserver.errors import BadCheckpoint, NotReady
 from paramserver.scheduler.snapshot import Count, RunState
@@ -43,7 +42,7 @@ from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import FrozenModel, TableSpec
 from paramserver_kernels.optimizer import state_count
 
-FORMAT = "paramserver-checkpoint/2"
+FORMAT = "paramserver-checkpoint/3"
 MANIFEST = "manifest.json"
 STATE_FILE = "state.safetensors"
 MODEL_FILE = "model.safetensors"
@@ -270,17 +269,14 @@ def _manifest(folder: Path) -> _Manifest:
         ) from error
     except (ValueError, RecursionError, AttributeError, TypeError) as error:
         raise BadCheckpoint(f"checkpoint {folder}: {MANIFEST} is damaged: {error}") from error
-    known = document.get("format")
-    if known not in (FORMAT, FORMAT_1):
+    if (version := document.get("format")) != FORMAT:
         raise BadCheckpoint(
-            f"checkpoint {folder}: its format is {known!r}, and this version reads {FORMAT!r} and "
-            f"{FORMAT_1!r}: resume with the version of paramserver that wrote it"
+            f"checkpoint {folder} has format {version!r}, but this version reads {FORMAT!r}: "
+            "resume with the version of paramserver that wrote it"
         )
     if not right:
         raise BadCheckpoint(f"checkpoint {folder}: {MANIFEST} is damaged: its checksum is wrong")
     try:
-        if known == FORMAT_1:
-            document = from_format_1(document)
         # As JSON again: pydantic then bounds its depth, and takes no text for a number.
         return _Manifest.model_validate_json(json.dumps(document), strict=True)
     except ValidationError as error:

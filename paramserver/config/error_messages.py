@@ -94,9 +94,6 @@ def _unknown(key: Key, model: type[BaseModel]) -> str:
     That is the one of this name in another section, or else one whose name is near.
     """
     section, word = section_at(model, key[:-1]), str(key[-1])
-    renamed: Mapping[str, str] = getattr(section, "RENAMED", {})
-    if word in renamed:
-        return f"is called {renamed[word]} now"
     here = {name: dotted((*key[:-1], name)) for name in (section.model_fields if section else ())}
     elsewhere = {one.rpartition(".")[2]: one for one in reversed(list_keys(model))}
     near = [elsewhere] if word in elsewhere else [here, elsewhere]

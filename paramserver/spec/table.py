@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
 from paramserver.base.identity import Consistency
+from paramserver.base.wording import did_you_mean
 from paramserver.errors import UserError
 from paramserver.spec.rates import (
     MAX_SAFE_INTEGER,
@@ -125,13 +126,6 @@ class Optimizer(Hyperparameters, FrozenModel):
             )
         return super().__new__(cls)
 
-    @model_validator(mode="before")
-    @classmethod
-    def _renamed(cls, values: Any) -> Any:
-        if isinstance(values, dict) and "rate" in values:
-            raise ValueError("rate is called learning_rate now")
-        return values
-
     @model_validator(mode="after")
     def _in_order(self) -> Self:
         if any(later.first <= earlier.first for earlier, later in pairwise(self.phases)):
@@ -228,7 +222,8 @@ def _first_fault(error: ValidationError, model: type[BaseModel]) -> str:
     if first["loc"][-3:-2] == ("phases",):
         model = OptimizerPhase
     if first["type"] == "extra_forbidden" and (len(first["loc"]) == 1 or model is OptimizerPhase):
-        return f"{key}: unknown; there are {', '.join(model.model_fields)}"
+        hint = did_you_mean(str(first["loc"][-1]), list(model.model_fields))
+        return f"{key}: unknown key" + (hint or f" (known: {', '.join(model.model_fields)})")
     fault = first["msg"].removeprefix("Value error, ")
     return f"{key}: {fault}" if key else fault
 

@@ -16,7 +16,8 @@ import pytest
 import xxhash
 
 from paramserver_kernels.device.discovery import devices
-from tests.harness.process import ROOT, Running, run
+from tests.harness.process import Running, run
+from tests.unit.checkpoint.test_files import save
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -70,8 +71,7 @@ def test_what_never_ends_is_not_read(tmp_path: Path, arguments: list[str], says:
 
 
 def test_a_forged_checkpoint_is_one_line(tmp_path: Path) -> None:
-    (found,) = (ROOT / "tests/fixtures/v0.1/checkpoints").glob("*-000000048")
-    folder = Path(shutil.copytree(found, tmp_path / found.name))
+    folder = save(tmp_path, 48)
     manifest = json.loads((folder / "manifest.json").read_text())
     del manifest["checksum"]
     manifest["spec"]["attempt"] = 1 << 40

@@ -230,18 +230,6 @@ def test_leases_that_would_never_end_are_refused(change: dict[str, Any]) -> None
         RunState.model_validate({**state, "leases": {**state["leases"], **change}})
 
 
-@pytest.mark.parametrize(
-    "change", [{"table": 3}, {"table": {}}, {"spec": {}}, {"spec": {"table": []}}, {"more": 1}]
-)
-def test_a_manifest_of_format_1_that_makes_no_sense_is_a_bad_checkpoint(
-    tmp_path: Path, change: dict[str, Any]
-) -> None:
-    (found,) = (ROOT / "tests/fixtures/v0.1/checkpoints").glob("*-000000048")
-    folder = Path(shutil.copytree(found, tmp_path / found.name))
-    assert load(folder).step == 48
-    refused(folder, {**json.loads((folder / MANIFEST).read_text()), **change})
-
-
 def refused(folder: Path, manifest: dict[str, Any]) -> str:
     """Check that a manifest with the right checksum is refused by one short line; return the line."""
     changed = {key: value for key, value in manifest.items() if key != "checksum"}

@@ -19,9 +19,6 @@ from paramserver.training.result import Result
 @pytest.mark.parametrize(
     ("given", "line"),
     [
-        ({"rate": 0.1}, "nodes.train: train.rate: is called learning_rate now"),
-        ({"rule": "adam"}, "nodes.train: train.rule: is called optimizer now"),
-        ({"train__rate": 0.1}, "nodes.train: train.rate: is called learning_rate now"),
         ({"lable": "price"}, "nodes.train: no argument lable (did you mean label?)"),
         ({"epoch": 3}, "nodes.train: no argument epoch (did you mean epochs?)"),
         ({"outptu": "run"}, "nodes.train: no argument outptu (did you mean output?)"),

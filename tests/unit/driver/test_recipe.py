@@ -328,13 +328,13 @@ def test_a_recipe_s_file_does_not_choose_what_is_sent_to_zookeeper(tmp_path: Pat
         assert load(path, **given).cluster.zookeeper.auth_file == Path("/own")
 
 
-def test_an_old_key_is_answered_with_its_new_name() -> None:
-    assert lines("digits", sets=["train.rate=0.1"]) == [
-        "--set train.rate: is called learning_rate now"
-    ]
-    assert lines("digits", sets=["train.rule=adam"]) == [
-        "--set train.rule: is called optimizer now"
-    ]
+@pytest.mark.parametrize(
+    ("typo", "key"),
+    [("cluster.timout", "cluster.timeout"), ("train.microbatch", "train.microbatches")],
+)
+def test_unknown_key_gets_a_suggestion(typo: str, key: str) -> None:
+    expected = f"--set {typo}: unknown key (did you mean {key}?)"
+    assert lines("digits", sets=[f"{typo}=2"]) == [expected]
 
 
 def test_a_momentum_that_the_optimizer_would_ignore_is_refused_unless_it_is_the_file_s() -> None:

@@ -109,15 +109,6 @@ def test_what_is_no_rate_is_refused(rate: object, where: str, word: str) -> None
     assert word in error["msg"]
 
 
-def test_an_old_name_is_answered_with_the_new_one() -> None:
-    with pytest.raises(ValidationError, match="rate is called learning_rate now"):
-        Optimizer.model_validate({"rate": 0.1})
-    with pytest.raises(
-        ImportError, match=r"^paramserver\.Rule is called paramserver\.Optimizer now$"
-    ):
-        from paramserver import Rule  # type: ignore[attr-defined]  # noqa: F401
-
-
 def test_the_schedules_of_a_phase_count_from_its_first_update() -> None:
     optimizer = Optimizer(
         name="momentum",

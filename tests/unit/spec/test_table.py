@@ -43,11 +43,11 @@ def test_a_number_out_of_range_is_refused_in_tables_and_recipes(
 def test_a_program_s_slip_with_an_optimizer_is_one_line_of_ours() -> None:
     for given, text in [
         ({"name": "adm"}, "name: Input should be 'sgd', "),
-        ({"lr": 0.1}, "lr: unknown; there are learning_rate, "),
-        ({"rate": 0.1}, "rate is called learning_rate now"),
+        ({"lr": 0.1}, "lr: unknown key (known: learning_rate, "),
+        ({"learningrate": 0.1}, "learningrate: unknown key (did you mean learning_rate?)"),
         (
             {"phases": [{"first": 2, "lr": 1}]},
-            "phases.0.lr: unknown; there are learning_rate, warmup",
+            "phases.0.lr: unknown key (known: learning_rate, warmup",
         ),
     ]:
         with pytest.raises(UserError) as caught:
