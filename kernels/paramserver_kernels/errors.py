@@ -2,9 +2,9 @@
 
 KernelError
 ├── NotFinite        an update whose result is not finite
-├── NoMemory         an update for which the host has no memory
+├── HostOutOfMemory         an update for which the host has no memory
 └── DeviceError      no device, an unknown selection, a failed build, a lost context
-    └── NoFolder     no folder can be written for kernels and findings
+    └── NoWritableDirectory     no folder can be written for kernels and findings
 """
 
 
@@ -16,7 +16,7 @@ class NotFinite(KernelError):
     """An update would make a number that is not finite; it was undone."""
 
 
-class NoMemory(KernelError):
+class HostOutOfMemory(KernelError):
     """The host has no memory to keep state while it is updated; nothing was touched."""
 
 
@@ -31,5 +31,5 @@ class DeviceError(KernelError):
         self.reason = reason
 
 
-class NoFolder(DeviceError):
+class NoWritableDirectory(DeviceError):
     """No folder can be written; the text names one and says what to do."""

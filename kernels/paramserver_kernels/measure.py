@@ -7,7 +7,7 @@ from functools import partial
 
 import numpy as np
 
-from paramserver_kernels.engine.interface import Array, Engine, Form
+from paramserver_kernels.engine.interface import Array, Engine, GemmLayout
 from paramserver_kernels.ops import losses, reductions
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
@@ -85,18 +85,20 @@ def _launches(engine: Engine) -> Iterator[Measurement]:
 
 
 def _products(engine: Engine) -> Iterator[Measurement]:
-    forms: tuple[Form, ...] = ("nn", "tn", "nt")
-    for form in forms:
+    forms: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
+    for layout in forms:
         for m, n, k in PRODUCTS:
-            a = _filled(engine, (k, m) if form == "tn" else (m, k), 1)
-            b = _filled(engine, (n, k) if form == "nt" else (k, n), 2)
+            a = _filled(engine, (k, m) if layout == "tn" else (m, k), 1)
+            b = _filled(engine, (n, k) if layout == "nt" else (k, n), 2)
             out = engine.empty((m, n))
 
-            def run(a: Array = a, b: Array = b, out: Array = out, form: Form = form) -> None:
-                engine.matmul(a, b, out, form=form)
+            def run(
+                a: Array = a, b: Array = b, out: Array = out, layout: GemmLayout = layout
+            ) -> None:
+                engine.matmul(a, b, out, layout=layout)
 
             rate = 2e-9 * m * n * k / _seconds(engine, run)
-            yield Measurement("matmul", f"{form}/{m}x{n}x{k}", rate, "GFLOP/s")
+            yield Measurement("matmul", f"{layout}/{m}x{n}x{k}", rate, "GFLOP/s")
 
 
 def _elementwise(engine: Engine) -> Iterator[Measurement]:

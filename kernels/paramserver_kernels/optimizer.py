@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from paramserver_kernels.engine.interface import OptimizerHost
+from paramserver_kernels.engine.interface import OptimizerBackend
 from paramserver_kernels.engine.magnitude import BOUND_BITS, INFINITY_BITS, is_bounded, is_finite
 from paramserver_kernels.engine.optimizer import (
     OPTIMIZERS,
@@ -14,7 +14,7 @@ from paramserver_kernels.engine.optimizer import (
     Update,
     state_count,
 )
-from paramserver_kernels.errors import KernelError, NoMemory, NotFinite
+from paramserver_kernels.errors import HostOutOfMemory, KernelError, NotFinite
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 
 if TYPE_CHECKING:
@@ -53,8 +53,8 @@ class OptimizerRunner:
     to one thread at a time.
     """
 
-    def __init__(self, engine: OptimizerHost, spec: OptimizerSpec) -> None:
-        """Prepare an optimizer on an engine, or on the host that `open_optimizers` returned."""
+    def __init__(self, engine: OptimizerBackend, spec: OptimizerSpec) -> None:
+        """Prepare an optimizer on an engine, or on the host that `open_optimizer_device` returned."""
         self.spec = spec
         self._engine = engine
         self._reference = ReferenceOptimizer(spec)
@@ -67,7 +67,7 @@ class OptimizerRunner:
             and max(spec.momentum, spec.beta2, spec.decay) <= 1
         )
         self._kernel: OptimizerKernel | None = None
-        self.reference_is_equal = True
+        self.reference_matches_kernel = True
         """True if the reference is bit-equal to the kernel on this device, or no kernel is used."""
         if engine.info.type == "cpu":
             # Imported here, so that hosts without pyopencl can run the reference.
@@ -77,12 +77,12 @@ class OptimizerRunner:
             if not isinstance(engine, opencl.OpenCLEngine | optimizer_kernel.OptimizerDevice):
                 raise KernelError(f"{engine!r} is not open on an OpenCL device")
             self._kernel = optimizer_kernel.OptimizerKernel(engine.device, spec)
-            self.reference_is_equal = self._self_test(self._kernel)
+            self.reference_matches_kernel = self._self_test(self._kernel)
 
-    def is_by_reference(self, total: int, count: int = 1) -> bool:
+    def uses_reference(self, total: int, count: int = 1) -> bool:
         """Return True if numpy, and no device, applies ``count`` updates of ``total`` elements."""
         return self._kernel is None or (
-            total < REFERENCE_BELOW[self._states] * (1 + count) and self.reference_is_equal
+            total < REFERENCE_BELOW[self._states] * (1 + count) and self.reference_matches_kernel
         )
 
     def apply(self, updates: Sequence[Update]) -> bool:
@@ -98,7 +98,7 @@ class OptimizerRunner:
 
         Raises:
             KernelError: arrays do not fit each other or the optimizer; none was touched.
-            NoMemory: there is no memory for the copy; none was touched.
+            HostOutOfMemory: there is no memory for the copy; none was touched.
             NotFinite: a result is not finite. All state is as it was, and each ``out`` means nothing.
         """
         total, safe, due = 0, self._moderate, self._decays
@@ -121,8 +121,8 @@ class OptimizerRunner:
                 and -MODERATE <= update.scale <= MODERATE
             )
             due = due or update.step % FEW == 0 or update.step == 1
-        kept = _copies_of_state(updates) if self._states and not safe else []
-        kernel = None if self.is_by_reference(total, len(updates)) else self._kernel
+        kept = _copy_state(updates) if self._states and not safe else []
+        kernel = None if self.uses_reference(total, len(updates)) else self._kernel
         if kernel is None:
             sound = True
             for update in updates:
@@ -187,11 +187,11 @@ class OptimizerRunner:
         return equal
 
 
-def _copies_of_state(updates: Sequence[Update]) -> list[np.ndarray]:
+def _copy_state(updates: Sequence[Update]) -> list[np.ndarray]:
     try:
         return [array.copy() for update in updates for array in update.state]
     except MemoryError as error:
-        raise NoMemory("no memory to keep a copy of an optimizer's state") from error
+        raise HostOutOfMemory("no memory to keep a copy of an optimizer's state") from error
 
 
 def _holds(test: Callable[[np.ndarray], bool], updates: Sequence[Update]) -> bool:

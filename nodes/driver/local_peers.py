@@ -12,7 +12,7 @@ from paramserver.config.address import is_loopback
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import UserError
 from paramserver.launch.children import Children, core_shares
-from paramserver_kernels.device.choice import gpus
+from paramserver_kernels.device.selection import select_gpus
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 LOOPBACK = "127.0.0.1"
@@ -81,7 +81,7 @@ def start_peers(children: Children, recipe: Recipe) -> frozenset[str]:
     """
     cluster, select = recipe.cluster, recipe.device.select
     _check_count(cluster)
-    found = gpus(select, recipe.device.target_cpu, echo) if cluster.worker_count > 1 else []
+    found = select_gpus(select, recipe.device.target_cpu, echo) if cluster.worker_count > 1 else []
     selects = cycle([str(info.index) for info in found] or [select])
     common = [
         f"--set=cluster.name={cluster.name}",

@@ -35,7 +35,7 @@ from paramserver.training.events.history import History, earlier_epochs
 from paramserver.training.events.progress import Progress, State
 from paramserver.training.result import RESULT_FILE, Result
 from paramserver.wire.messages.run_document import Validations
-from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.errors import KernelError
 
 if TYPE_CHECKING:
@@ -169,7 +169,7 @@ class TrainingSession:
         """Open device, data and checkpoint, and report what they are."""
         result, checkpoint = self.result, self._checkpoint
         info = (
-            choose(recipe.device.select, recipe.device.target_cpu, echo)
+            select_device(recipe.device.select, recipe.device.target_cpu, echo)
             if self._peers is not None
             else None
         )

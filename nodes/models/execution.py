@@ -72,10 +72,10 @@ class Activations:
         self._outputs, self._deltas, self._kept, self._scratch, self._scratch_back, self._spare = (
             [part[place] for part in each] for place in range(6)
         )
-        self._stream = engine.shared((4,), np.int32)
+        self._stream = engine.staging((4,), np.int32)
 
     def draw(self, stream: npt.NDArray[np.int32]) -> None:
-        """Choose the random numbers of the next step, from `paramserver_kernels.ops.random.stream`."""
+        """Choose the random numbers of the next step, from `paramserver_kernels.ops.random.rng_state`."""
         self._stream.put(stream)
 
     def forward(self, x: Array, parameters: Parameters, *, training: bool) -> list[Array]:

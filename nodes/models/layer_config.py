@@ -230,5 +230,5 @@ class LayerConfig(Section):
             pair(self.padding, (0, 0), 0),
             pair(self.dilation, (1, 1), 1),
         )
-        window.over(plane)
+        window.output_size(plane)
         return window

@@ -42,16 +42,16 @@ class Autoencoder:
         code = right.view(rows * one.units, (rows, one.units))
         found = self._found.view(0, step.x.shape)
 
-        masking_noise(engine, step.x, spoiled, step.stream, rate=one.corruption, purpose=PURPOSE)
+        masking_noise(engine, step.x, spoiled, step.stream, rate=one.corruption, stream_id=PURPOSE)
         engine.matmul(spoiled, weight, code, Epilogue(bias, one.activation))
-        engine.matmul(code, weight, found, Epilogue(back), form="nt")
+        engine.matmul(code, weight, found, Epilogue(back), layout="nt")
         self._reconstruction.judge(found, step.x, by_found, step.stats)
         fill(engine, step.stats.view(1, (1,)), 0.0)  # the loss counted hits there
 
         derivative = Epilogue(derivative=(one.activation, code))
         engine.matmul(by_found, weight, by_code, derivative)
         by_weight = step.gradient.view(one.weight.offset, one.weight.shape)
-        engine.matmul(left, right, by_weight, form="tn")
+        engine.matmul(left, right, by_weight, layout="tn")
         column_sum(engine, by_code, step.gradient.view(one.bias.offset, one.bias.shape))
         back_at = step.gradient.view(one.visible_bias.offset, one.visible_bias.shape)
         column_sum(engine, by_found, back_at)

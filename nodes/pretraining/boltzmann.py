@@ -91,7 +91,7 @@ class Boltzmann:
         weight = step.weights.view(one.weight.offset, one.weight.shape)
         bias = step.weights.view(one.visible_bias.offset, one.visible_bias.shape)
         given = self._given_visible.view(0, (rows, one.inputs))
-        self._engine.matmul(hidden, weight, given, Epilogue(bias), form="nt")
+        self._engine.matmul(hidden, weight, given, Epilogue(bias), layout="nt")
         return given
 
     def _go_on(
@@ -133,7 +133,7 @@ class Boltzmann:
         if more != 1:
             affine(engine, of_ends, of_ends, scale=more)
         by_weight = step.gradient.view(one.weight.offset, one.weight.shape)
-        engine.matmul(visible, hidden, by_weight, form="tn", column_sums=bias)
+        engine.matmul(visible, hidden, by_weight, layout="tn", column_sums=bias)
 
         back = step.gradient.view(one.visible_bias.offset, one.visible_bias.shape)
         column_sum(engine, ends, back)

@@ -14,7 +14,7 @@ from nodes.pretraining.plan import Pretraining
 from nodes.pretraining.step import Step, Stepper, chains_of
 from paramserver.training.task import Share
 from paramserver_kernels.engine.interface import Array, Engine
-from paramserver_kernels.ops.random import stream
+from paramserver_kernels.ops.random import rng_state
 from paramserver_kernels.ops.vectors import fill
 
 
@@ -32,8 +32,8 @@ class Machines:
             Boltzmann(engine, one, rows) if one.method == "rbm" else Autoencoder(engine, one, rows)
             for one in self._machines
         ]
-        self._stream = engine.shared((4,), np.int32)
-        self._chain_stream = engine.shared((4,), np.int32)
+        self._stream = engine.staging((4,), np.int32)
+        self._chain_stream = engine.staging((4,), np.int32)
         self._drawn = np.zeros(4, np.int32)
 
     def __repr__(self) -> str:
@@ -48,13 +48,13 @@ class Machines:
     def draw(self, number: int, of_rows: npt.NDArray[np.int32], seed: int, share: Share) -> None:
         """Choose the random numbers of a machine's next step.
 
-        Those of rows are ``of_rows``, from `paramserver_kernels.ops.random.stream`. Those of persistent chains
+        Those of rows are ``of_rows``, from `paramserver_kernels.ops.random.rng_state`. Those of persistent chains
         follow from the step, and from the number of the first one.
         """
         self._stream.put(of_rows)
         if self._machines[number].chains is not None:
             first = chains_of(self._machines[number], share).start
-            self._drawn[:] = stream(seed, share.step, first)
+            self._drawn[:] = rng_state(seed, share.step, first)
             self._chain_stream.put(self._drawn)
 
     def enqueue(

@@ -11,7 +11,7 @@ from paramserver.base.spans import Span
 from paramserver.training.task import Share
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops import losses
-from paramserver_kernels.ops.vertices import transpose
+from paramserver_kernels.ops.merge import transpose
 
 PURPOSE = 1 << 20
 """The first purpose of the random numbers: layers of models have those below."""

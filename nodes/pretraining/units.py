@@ -33,12 +33,12 @@ def sample(
     units one a row is 1.
     """
     if units == "gaussian":
-        random.gaussian(engine, given, out, stream, purpose=purpose)
+        random.gaussian(engine, given, out, stream, stream_id=purpose)
     elif units == "rectified":
-        random.rectified(engine, given, out, stream, purpose=purpose)
+        random.noisy_relu(engine, given, out, stream, stream_id=purpose)
     elif units == "continuous":
-        random.truncated_exponential(engine, given, out, stream, purpose=purpose)
+        random.truncated_exponential(engine, given, out, stream, stream_id=purpose)
     else:
         mean(engine, units, given, out)
-        draw = random.sample if units == "binary" else random.sample_class
-        draw(engine, out, out, stream, purpose=purpose)
+        draw = random.bernoulli if units == "binary" else random.sample_class
+        draw(engine, out, out, stream, stream_id=purpose)

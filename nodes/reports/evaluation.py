@@ -33,8 +33,8 @@ from paramserver.config.documents import MAX_DOCUMENT_BYTES
 from paramserver.config.error_messages import format_first_error
 from paramserver.training.events.progress_lines import RowsDone
 from paramserver.training.result import RESULT_FILE
-from paramserver_kernels.device.choice import choose
-from paramserver_kernels.open import open_engine
+from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.factory import open_engine
 
 Labelled = str | Path | Sequence[Any]
 """The file of labelled rows, or arrays (x, y)."""
@@ -120,7 +120,7 @@ def _rows(data: Labelled, schema: Schema, config: DataConfig) -> Rows:
 @contextlib.contextmanager
 def opened(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
     """Yield the forward pass on a device (None for the host's numpy) and the device's name."""
-    info = choose(select)
+    info = select_device(select)
     echo(f"device: {info}")
     if info.type == "numpy":
         yield None, info.name

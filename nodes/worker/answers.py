@@ -13,7 +13,7 @@ from nodes.models.config import LOSSES_OF_LABELS, Loss
 from nodes.models.execution import Activations
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops import losses
-from paramserver_kernels.ops.vertices import copy_part
+from paramserver_kernels.ops.merge import copy_columns
 
 _LOSSES: dict[Loss, Callable[..., None]] = {
     "cross_entropy": losses.softmax_cross_entropy,
@@ -34,9 +34,9 @@ class Answers:
         self._engine = engine
         self._model = model
         if model.loss in LOSSES_OF_LABELS:
-            self._given = engine.shared((rows, model.positions), np.int32)
+            self._given = engine.staging((rows, model.positions), np.int32)
         else:
-            self._given = engine.shared((rows, model.outputs))
+            self._given = engine.staging((rows, model.outputs))
         self._work = losses.workspace(engine, rows * model.positions)
         several = model.heads if len(model.heads) > 1 else ()
         self._microbatches = [engine.empty((rows, head.source.size)) for head in several]
@@ -61,7 +61,7 @@ class Answers:
                 target = given.view(0, (rows, given.shape[1]))
             if self._microbatches:
                 target = self._microbatches[index].view(0, (rows, units))
-                copy_part(engine, given.view(0, (rows, given.shape[1])), target, start)
+                copy_columns(engine, given.view(0, (rows, given.shape[1])), target, start)
                 start += units
             _LOSSES[head.loss](
                 engine,

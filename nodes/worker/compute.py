@@ -19,7 +19,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
 from paramserver.training.task import WHOLE, Share, StepResult
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 
 ORDERS_KEPT = 3
 EVALUATE_ROWS = 1024

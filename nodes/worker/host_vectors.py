@@ -10,7 +10,7 @@ from nodes.errors import ModelError
 from nodes.models import Model
 from nodes.models.execution import Parameters
 from paramserver.base.arrays import Floats
-from paramserver_kernels.open import Array, Engine, Mirror
+from paramserver_kernels.factory import Array, Engine, MappedArray
 
 MAX_MIRRORS = 64
 """The most host arrays that are mirrored; further ones are copied."""
@@ -19,7 +19,7 @@ MAX_MIRRORS = 64
 class _Mirrored(Parameters):
     """Parameters in a host array's mirror."""
 
-    def __init__(self, model: Model, mirror: Mirror) -> None:
+    def __init__(self, model: Model, mirror: MappedArray) -> None:
         super().__init__(model, mirror.array)
         self.mirror = mirror
 
@@ -84,10 +84,10 @@ class HostVectors:
 
     def for_building(self) -> tuple[Parameters, Parameters]:
         """Return weights and a gradient that no step uses, in the kind of memory that steps use."""
-        if not self._engine.mirrors:
+        if not self._engine.zero_copy:
             return self._vector("weights"), self._vector("gradient")
         hosts = [np.empty(self._model.size, np.float32) for _ in range(2)]
-        one, other = (_Mirrored(self._model, self._engine.mirror(host)) for host in hosts)
+        one, other = (_Mirrored(self._model, self._engine.map_host(host)) for host in hosts)
         return one, other
 
     def _vector(self, name: Literal["weights", "gradient"]) -> Parameters:
@@ -103,7 +103,7 @@ class HostVectors:
             raise ModelError(f"{host.shape} numbers for a model of {self._model.size} parameters")
         key = (host.__array_interface__["data"][0], written)
         found = self._mirrors.get(key)
-        if found is None and self._engine.mirrors and len(self._mirrors) < MAX_MIRRORS:
-            mirror = self._engine.mirror(host, written=written)
+        if found is None and self._engine.zero_copy and len(self._mirrors) < MAX_MIRRORS:
+            mirror = self._engine.map_host(host, writable=written)
             found = self._mirrors[key] = _Mirrored(self._model, mirror)
         return found

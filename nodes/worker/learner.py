@@ -23,9 +23,9 @@ from nodes.worker.step import NOWHERE, Clip, Local, Place
 from paramserver.base.arrays import Floats
 from paramserver.training.task import StepResult
 from paramserver_kernels.engine.magnitude import is_finite
-from paramserver_kernels.open import Array, Engine, Replay
+from paramserver_kernels.factory import Array, Engine, Replay
 from paramserver_kernels.ops import reductions, vectors
-from paramserver_kernels.ops.random import stream
+from paramserver_kernels.ops.random import rng_state
 
 Minibatch = tuple[Floats, npt.NDArray[Any], Place]
 """Its x and y as in `Learner.gradient`, and its place."""
@@ -78,7 +78,7 @@ class Learner:
             if local.accrues:
                 self._gradient = Parameters(model, engine.empty((model.size,)))
         self._local = local
-        self._stats = engine.shared((steps, len(model.heads), 2))
+        self._stats = engine.staging((steps, len(model.heads), 2))
         self._streams = np.zeros((steps, 4), np.int32)
         self._sums = reductions.workspace(engine, model.size)
         self._build()
@@ -321,7 +321,7 @@ class Learner:
         number = self._number_at(place)
         if number is None and not self._model.draws:
             return
-        self._streams[step] = stream(place.seed, place.epoch, place.position)
+        self._streams[step] = rng_state(place.seed, place.epoch, place.position)
         if number is None:
             self._activations.draw(self._streams[step])
         else:
@@ -336,7 +336,7 @@ class Learner:
         engine, model = self._engine, self._model
         self._replays.clear()
         self._max_batch = 0  # nothing fits if one of these allocations fails
-        self._input = engine.shared((rows, model.inputs))
+        self._input = engine.staging((rows, model.inputs))
         self._answers = Answers(engine, model, rows)
         self._activations = Activations(engine, model, plan_activations(model, rows, training=True))
         self._machines = Machines(engine, self._pretraining, rows)
@@ -358,7 +358,7 @@ class Learner:
         self, examples: int, steps: int, pushed: Floats | None = None, place: Place | None = None
     ) -> StepResult:
         """Wait for the device; return the sums over the steps, and if what is ``pushed`` is finite."""
-        self._stats.bring()
+        self._stats.fetch()
         self._host.rest()
         self._engine.wait()
         stats = self._stats.host[:steps]

@@ -36,10 +36,10 @@ from paramserver.spec.table import optimizer_spec
 from paramserver.training.task import Compute
 from paramserver.training.worker.loop import RunWorker
 from paramserver.wire.messages.scheduler import Report
-from paramserver_kernels.device.trial import Tell
 from paramserver_kernels.engine.device_info import DeviceInfo
+from paramserver_kernels.engine.interface import ProgressCallback
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Engine, open_engine
+from paramserver_kernels.factory import Engine, open_engine
 from paramserver_kernels.optimizer import OptimizerSpec
 
 log = logging.getLogger(__name__)
@@ -69,10 +69,12 @@ class WorkerRole:
         memory: float | None = None,
         target: str | None = None,
         tune: bool = False,
-        tell: Tell = log.info,
+        tell: ProgressCallback = log.info,
     ) -> None:
         self._select = device
-        self._open = partial(open_engine, device, memory, target=target, search=tune, tell=tell)
+        self._open = partial(
+            open_engine, device, memory, target=target, autotune=tune, on_progress=tell
+        )
         self._data_root = data_root
         self._wrap = wrap
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compute")

@@ -20,7 +20,7 @@ from paramserver.peer.peer import Peer
 from paramserver.peer.role import Role
 from paramserver.training.events.peer_log import keep_logbook
 from paramserver.transport.tcp.sockets import is_local
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,9 @@ def run_peer(
         shard=shard,
         role=role,
         join=join,
-        open_optimizers=partial(open_optimizers, config.device.select, config.device.target_cpu),
+        open_optimizer_device=partial(
+            open_optimizer_device, config.device.select, config.device.target_cpu
+        ),
     )
     with listening(listen):
         signals = run_loop(live(peer, lifeline=lifeline, embedded=embedded))

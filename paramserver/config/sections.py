@@ -25,7 +25,7 @@ from pydantic_core import PydanticCustomError
 from paramserver.base.timing import MIN_TIMEOUT, SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.spec.rates import MAX_SAFE_INTEGER
-from paramserver_kernels.device.target_cpu import check_name
+from paramserver_kernels.device.target_cpu import validate_cpu_name
 from paramserver_kernels.errors import DeviceError
 
 PositiveInt = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
@@ -205,7 +205,7 @@ class ClusterConfig(Section):
 
 def _target_cpu(name: str) -> str:
     try:
-        return check_name(name)
+        return validate_cpu_name(name)
     except DeviceError as error:
         raise ValueError(str(error).partition(" = ")[2]) from error
 
@@ -216,7 +216,7 @@ class DeviceConfig(Section):
     ``select`` is "auto", an index, a part of a name, a type ("cpu", "gpu") or "numpy". ``cores`` is the
     number of CPU cores that one worker uses: its share of the machine unless given. ``memory`` bounds
     one worker's arrays on an OpenCL device: in bytes, or up to 1 as a share of the device's memory.
-    ``target_cpu`` is the CPU that PoCL compiles for: a name that LLVM knows, or "as found"; unless
+    ``target_cpu`` is the CPU that PoCL compiles for: a name that LLVM knows, or "native"; unless
     given it is this machine's level of the x86-64 psABI. If ``tune`` is true, the first start on a
     kind of device without shipped figures searches for the best tiling of products, for 10 s at most,
     and keeps what it finds.

@@ -13,11 +13,11 @@ from dataclasses import asdict, astuple
 
 from paramserver.doctor.checks.agreement import disagreements
 from paramserver.doctor.trial_process import TrialChannel
-from paramserver_kernels.device.choice import choose
 from paramserver_kernels.device.discovery import devices
+from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.errors import KernelError
+from paramserver_kernels.factory import open_engine
 from paramserver_kernels.measure import measure
-from paramserver_kernels.open import open_engine
 
 
 def try_device(select: str, channel: TrialChannel) -> None:
@@ -37,7 +37,7 @@ def try_device(select: str, channel: TrialChannel) -> None:
 def choose_device(select: str, channel: TrialChannel) -> None:
     """Send which device is chosen, or the error."""
     try:
-        channel.send(chosen=str(choose(select)))
+        channel.send(chosen=str(select_device(select)))
     except KernelError as error:
         channel.send(error=str(error))
 
@@ -52,8 +52,8 @@ def tune_device(select: str, channel: TrialChannel) -> None:
 
             assert isinstance(engine, OpenCLEngine)
             for found in engine.tune():
-                choice = None if found.choice is None else astuple(found.choice)
-                channel.send(of=str(found.of), choice=choice, ratio=found.ratio)
+                choice = None if found.config is None else astuple(found.config)
+                channel.send(of=str(found.shape), choice=choice, ratio=found.speedup)
         channel.send(end=True)
         engine.close()
     except (KernelError, OSError) as error:

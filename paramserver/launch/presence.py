@@ -17,8 +17,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from paramserver.errors import NotReady, UserError
-from paramserver_kernels.device.cache import user_folder
-from paramserver_kernels.errors import NoFolder
+from paramserver_kernels.device.cache import user_directory
+from paramserver_kernels.errors import NoWritableDirectory
 
 MEMORY = "paramserver-run"
 """The name of the anonymous file, which /proc shows."""
@@ -62,7 +62,7 @@ def announced(run: str, cluster: str, address: str, secret: bytes) -> Iterator[N
     If the file cannot be written, the run goes on without it.
     """
     with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError, NoFolder):
+        with contextlib.suppress(OSError, NoWritableDirectory):
             memory = os.memfd_create(MEMORY)
             stack.callback(os.close, memory)
             here = LocalRun(run, cluster, address, secret.hex())
@@ -83,7 +83,7 @@ def the_run(name: str | None) -> LocalRun:
         UserError: there are several, and no name.
     """
     found: list[LocalRun] = []
-    with contextlib.suppress(OSError, NoFolder):
+    with contextlib.suppress(OSError, NoWritableDirectory):
         for path in _folder().glob("*.json"):
             try:
                 presence = Presence(**json.loads(path.read_text()))
@@ -110,4 +110,4 @@ def _forget(path: Path) -> None:
 
 
 def _folder() -> Path:
-    return user_folder("state", "runs")
+    return user_directory("state", "runs")

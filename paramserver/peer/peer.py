@@ -49,7 +49,7 @@ from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
-from paramserver_kernels.open import OptimizerHost
+from paramserver_kernels.factory import OptimizerBackend
 
 CLOSES_WITHIN = 1.0
 """Seconds that the server's connections have to close."""
@@ -61,7 +61,7 @@ class Peer:
     It joins the coordinator at ``join`` (host:port). If ``join`` is None it joins at the
     configuration's ZooKeeper; without a ZooKeeper it hosts the embedded coordinator. If ``candidate``
     is False the peer never leads, as a launcher or a driver. A peer with ``shard`` holds slices, and
-    needs ``open_optimizers``. It reaches others over ``network``: TCP by default. ``clock`` returns
+    needs ``open_optimizer_device``. It reaches others over ``network``: TCP by default. ``clock`` returns
     monotonic seconds. ``open_page`` makes what shows people its status: by default a page over HTTP.
     """
 
@@ -75,7 +75,7 @@ class Peer:
         role: Role | None = None,
         join: str | None = None,
         candidate: bool = True,
-        open_optimizers: Callable[[], OptimizerHost] | None = None,
+        open_optimizer_device: Callable[[], OptimizerBackend] | None = None,
         network: Network | None = None,
         clock: Clock = time.monotonic,
         open_page: OpenPage = StatusServer,
@@ -110,9 +110,9 @@ class Peer:
         self._shard: Shard | None = None
         self._forwarder: Forwarder | None = None
         if shard:
-            if open_optimizers is None:
-                raise ValueError("a shard needs open_optimizers")
-            self._applier = Applier(open_optimizers)
+            if open_optimizer_device is None:
+                raise ValueError("a shard needs open_optimizer_device")
+            self._applier = Applier(open_optimizer_device)
             self._shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
             self.requests.add(self._shard.handlers)
             self._forwarder = Forwarder(

@@ -20,8 +20,8 @@ from paramserver.errors import (
 )
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.table import ShardTable, Work
-from paramserver_kernels.errors import DeviceError, NoMemory, NotFinite
-from paramserver_kernels.open import OptimizerHost, open_optimizers
+from paramserver_kernels.errors import DeviceError, HostOutOfMemory, NotFinite
+from paramserver_kernels.factory import OptimizerBackend, open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
 
 log = logging.getLogger(__name__)
@@ -49,10 +49,10 @@ class Applier:
     no other work of its table is under way. An error of the device ends `run`, and with it the peer.
     """
 
-    def __init__(self, open_device: Callable[[], OptimizerHost]) -> None:
+    def __init__(self, open_device: Callable[[], OptimizerBackend]) -> None:
         self._open_device = open_device
-        self._device: OptimizerHost | None = None
-        self._numpy = open_optimizers("numpy")
+        self._device: OptimizerBackend | None = None
+        self._numpy = open_optimizer_device("numpy")
         self._optimizers: dict[OptimizerSpec, OptimizerRunner] = {}  # for the thread
         self._in_numpy: dict[OptimizerSpec, OptimizerRunner] = {}  # those that give the same bits
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="applier")
@@ -162,15 +162,15 @@ class Applier:
         assert self._device is not None
         try:
             there = OptimizerRunner(self._device, optimizer)
-            equal = there.reference_is_equal
+            equal = there.reference_matches_kernel
             return there, OptimizerRunner(self._numpy, optimizer) if equal else None
         except MemoryError as error:
-            raise NoMemory(f"no memory to prepare the optimizer {optimizer.name}") from error
+            raise HostOutOfMemory(f"no memory to prepare the optimizer {optimizer.name}") from error
 
     def _end(self, queued: _Queued, error: Exception | None = None) -> None:
         """End work, or try it again later if it waits for memory; tell what waits for the result."""
         work, done = queued.work, queued.done
-        if error is not None and work.patient and isinstance(error, OutOfMemory | NoMemory):
+        if error is not None and work.patient and isinstance(error, OutOfMemory | HostOutOfMemory):
             if not queued.waits:
                 log.warning("table %r waits for memory: %s", work.table.name, error)
             queued.waits = True
@@ -205,7 +205,7 @@ def _settle(queued: _Queued, error: Exception | None) -> ParamserverError | None
         if error is None and job is not None:
             work.finish(job)
             return None
-        if isinstance(error, Rejected | NotReady | NoMemory | NotFinite):
+        if isinstance(error, Rejected | NotReady | HostOutOfMemory | NotFinite):
             return work.fail(error)
     except Exception as unforeseen:
         error = unforeseen

@@ -117,7 +117,7 @@ class Job:
         """Do what is left.
 
         Raises:
-            OutOfMemory, NoMemory: there is no memory for the next step, which has changed nothing.
+            OutOfMemory, HostOutOfMemory: there is no memory for the next step, which has changed nothing.
             NotFinite: an update would write NaN or infinity.
         """
         while self._left:

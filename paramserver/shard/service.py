@@ -49,7 +49,7 @@ from paramserver.wire.messages.shard import (
     WasEvicted,
 )
 from paramserver.wire.messages.vectors import Compute, Computed
-from paramserver_kernels.engine.magnitude import norm_of
+from paramserver_kernels.engine.magnitude import euclidean_norm
 from paramserver_kernels.optimizer import state_count
 
 INLINE_CHECK = 1 << 20
@@ -218,13 +218,13 @@ class Shard:
         microbatch = self._body(request, slices)
         if microbatch.size > INLINE_CHECK:
             return self._push_large_microbatch(request, microbatch)
-        return self._take_microbatch(request, microbatch, norm_of(microbatch))
+        return self._take_microbatch(request, microbatch, euclidean_norm(microbatch))
 
     async def _push_large_microbatch(
         self, request: Request[PushMicrobatch], microbatch: Floats
     ) -> Response:
         """Measure a microbatch beside the event loop, and take it."""
-        norm = await asyncio.get_running_loop().run_in_executor(None, norm_of, microbatch)
+        norm = await asyncio.get_running_loop().run_in_executor(None, euclidean_norm, microbatch)
         return await await_response(self._take_microbatch(request, microbatch, norm))
 
     def _take_microbatch(

@@ -10,9 +10,9 @@ intel="$venv/intel-opencl"
 # Print the levels of CPUs below this one's own, for which pip's PoCL can compile too.
 list_older_levels() {
   "$venv/bin/python" -c '
-from paramserver_kernels.device.target_cpu import LEVELS, own_level
+from paramserver_kernels.device.target_cpu import LEVELS, host_isa_level
 names = list(LEVELS)
-print(*names[: names.index(own_level())] if own_level() else "")'
+print(*names[: names.index(host_isa_level())] if host_isa_level() else "")'
 }
 
 # Run pytest on the device tests on pip's PoCL, compiling for each of the levels in $levels.

@@ -15,7 +15,7 @@ import pytest
 from nodes.data import permutation
 from paramserver.shard import memory
 from paramserver_kernels import optimizer
-from paramserver_kernels.errors import NoMemory
+from paramserver_kernels.errors import HostOutOfMemory
 from tests.harness.cluster import plan_of, recipe_of, train, train_alone
 
 Doubles = npt.NDArray[np.float64]
@@ -185,8 +185,8 @@ async def test_shards_that_lack_memory_now_and_then_change_no_bit(
         return give
 
     monkeypatch.setattr(memory, "aligned", now_and_then(memory.aligned, MemoryError()))
-    copies = now_and_then(optimizer._copies_of_state, NoMemory("no memory"))
-    monkeypatch.setattr(optimizer, "_copies_of_state", copies)
+    copies = now_and_then(optimizer._copy_state, HostOutOfMemory("no memory"))
+    monkeypatch.setattr(optimizer, "_copy_state", copies)
     result, weights = await train(recipe, tmp_path, shards=2, workers=2, device="auto")
     assert next(asked) > 15
     assert (result.status, result.examples) == ("done", 1438)

@@ -11,7 +11,7 @@ import paramserver
 from paramserver.base.identity import new_identity
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.faults.proxy import Proxy
 
 OWN, ADVERTISED = "127.0.0.2", "127.0.0.3"
@@ -25,7 +25,7 @@ async def test_a_push_arrives_once_within_its_timeout(to_clients: bool) -> None:
         new_identity("shard"),
         b"",
         shard=True,
-        open_optimizers=partial(open_optimizers, "numpy"),
+        open_optimizer_device=partial(open_optimizer_device, "numpy"),
     )
     async with shard.running():
         port = int(shard.address.rpartition(":")[2])

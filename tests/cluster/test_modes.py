@@ -12,7 +12,7 @@ from nodes.worker.compute import ModelCompute
 from nodes.worker.step import Local
 from paramserver.base.spans import Span
 from paramserver.spec.table import optimizer_spec
-from paramserver_kernels.open import open_engine
+from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of, recipe_of, train
 from tests.harness.computes import Poisoned
 

@@ -20,7 +20,7 @@ from paramserver.cluster.chain import CONFIRMED_FOR
 from paramserver.errors import NonFinite, Quarantined, Unreachable
 from paramserver.peer.peer import Peer
 from paramserver.wire.messages.replication import Forward
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 
@@ -37,7 +37,7 @@ async def start_shard(running: Cluster, name: str) -> AsyncExitStack:
         SECRET,
         shard=True,
         join=running.host.address,
-        open_optimizers=partial(open_optimizers, "numpy"),
+        open_optimizer_device=partial(open_optimizer_device, "numpy"),
     )
     life = AsyncExitStack()
     await life.enter_async_context(shard.running())

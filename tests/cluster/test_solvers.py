@@ -23,7 +23,7 @@ from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import load
 from paramserver.errors import ConfigurationError
 from paramserver.training.task import Compute, StepResult
-from paramserver_kernels.open import open_engine
+from paramserver_kernels.factory import open_engine
 from tests.cluster.test_resume import go_on
 from tests.harness.cluster import (
     cluster,

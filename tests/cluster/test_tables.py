@@ -22,7 +22,7 @@ from paramserver.errors import RequestFailed, UnknownTable
 from paramserver.peer.peer import Peer
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.cluster import CreateTable
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster
 from tests.harness.faults.proxy import Proxy
 
@@ -68,8 +68,8 @@ class Whole(Client):
 def shard(**keys: Any) -> Peer:
     """Return a peer that hosts the coordinator, leads, and holds slices."""
     config = PeerConfig(cluster=ClusterConfig(timeout=4.0, **keys))
-    engine = partial(open_optimizers, "numpy")
-    return Peer(config, new_identity("shard"), SECRET, shard=True, open_optimizers=engine)
+    engine = partial(open_optimizer_device, "numpy")
+    return Peer(config, new_identity("shard"), SECRET, shard=True, open_optimizer_device=engine)
 
 
 @contextlib.asynccontextmanager

@@ -15,7 +15,7 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.coordination.store.interface import ANY, CoordinationStore, Delete
 from paramserver.peer.peer import Peer
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 from tests.cluster.test_strange_documents import BASE, Training, meeting, stranger, value_of
 from tests.harness.cluster import SECRET, cluster, until
 
@@ -87,8 +87,8 @@ async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follow
     None
 ):
     config = PeerConfig(cluster=ClusterConfig(timeout=4.0))
-    engine = partial(open_optimizers, "numpy")
-    host = Peer(config, new_identity("host"), SECRET, shard=True, open_optimizers=engine)
+    engine = partial(open_optimizer_device, "numpy")
+    host = Peer(config, new_identity("host"), SECRET, shard=True, open_optimizer_device=engine)
     async with host.running():
         member = Peer(
             config,
@@ -96,7 +96,7 @@ async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follow
             SECRET,
             shard=True,
             join=host.address,
-            open_optimizers=engine,
+            open_optimizer_device=engine,
         )
         # The clock of the coordinator's machine went back with its restart.
         later = host.view.map.serial + 3_600_000
@@ -114,13 +114,13 @@ async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follow
 
 
 async def test_tables_outlive_a_restart_of_the_peer_that_hosts_the_coordinator() -> None:
-    engine = partial(open_optimizers, "numpy")
+    engine = partial(open_optimizer_device, "numpy")
 
     def peer(name: str, port: int = 0, join: str | None = None) -> Peer:
         config = PeerConfig(cluster=ClusterConfig(timeout=4.0, port=port))
         shard = join is not None
         return Peer(
-            config, new_identity(name), SECRET, shard=shard, join=join, open_optimizers=engine
+            config, new_identity(name), SECRET, shard=shard, join=join, open_optimizer_device=engine
         )
 
     def client(host: Peer) -> contextlib.AbstractAsyncContextManager[Client]:

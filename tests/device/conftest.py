@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver_kernels.device.choice import choose
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.open import Engine, open_engine
+from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.factory import Engine, open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 
 # A part of what a device's description says of its software, to test no others.
@@ -44,7 +44,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 def opened(select: str) -> Engine:
     index, _, gpu = select.partition(" ")
     if gpu:
-        return OpenCLEngine(replace(choose(index), type="gpu"))
+        return OpenCLEngine(replace(select_device(index), type="gpu"))
     return open_engine(select)
 
 

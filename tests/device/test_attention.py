@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Array, Engine
-from paramserver_kernels.ops.attention import attention, attention_gradient, attention_kept
+from paramserver_kernels.factory import Array, Engine
+from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
 from paramserver_kernels.reference.float64 import Float64Engine, plain
 from tests.device.exchange import get, normal, put
 from tests.device.gradients import assert_gradient
@@ -70,7 +70,7 @@ def case(
         put(engine, qkv * np.float32(1.5)),
         put(engine, delta),
         engine.empty(delta.shape),
-        engine.empty((attention_kept(batch, steps, heads),)),
+        engine.empty((attention_saved_size(batch, steps, heads),)),
         engine.empty(qkv.shape),
     )
 

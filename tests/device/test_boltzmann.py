@@ -5,9 +5,9 @@ import itertools
 import numpy as np
 import pytest
 
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops.boltzmann import binarize, pseudo_likelihood
-from paramserver_kernels.ops.random import stream
+from paramserver_kernels.ops.random import rng_state
 from tests.device.exchange import get, normal, put
 
 
@@ -31,7 +31,7 @@ def test_pseudo_likelihoods_are_those_of_all_states(
     wanted = np.zeros(64)
     total = np.zeros(64)
     for epoch in range(inputs):
-        pseudo_likelihood(engine, *arrays, put(engine, stream(1, epoch, 7)), out)
+        pseudo_likelihood(engine, *arrays, put(engine, rng_state(1, epoch, 7)), out)
         total += get(engine, out) / inputs
         flipped = (7 + np.arange(64) + epoch) % inputs
         number = np.arange(64) % len(states)

@@ -4,9 +4,9 @@ import pytest
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import DeviceError, KernelError
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
-from paramserver_kernels.reference import products as reference
+from paramserver_kernels.reference import matmul_conv as reference
 from tests.device.exchange import get, normal, put
 
 Shape = tuple[int, int, int, int]
@@ -42,7 +42,7 @@ HEAVY = [*CASES[1:4], CASES[9], WIDE[-1]]
 
 
 def out_shape(shape: Shape, filters: int, window: Window) -> Shape:
-    return (shape[0], filters, *window.over((shape[2], shape[3])))
+    return (shape[0], filters, *window.output_size((shape[2], shape[3])))
 
 
 @pytest.mark.parametrize(
@@ -58,20 +58,22 @@ def test_convolution_and_its_gradients(
     x_there, w_there, delta_there = put(engine, x), put(engine, w), put(engine, delta)
     out, by_x, by_w, by_bias = (engine.empty(a.shape) for a in (delta, x, w, bias))
     engine.convolve(x_there, w_there, out, window, Epilogue(put(engine, bias), "tanh"))
-    engine.convolve_input(
+    engine.convolve_backward_data(
         delta_there, w_there, by_x, window, Epilogue(derivative=("relu", x_there))
     )
-    engine.convolve_weights(x_there, delta_there, by_w, window, filter_sums=by_bias)
+    engine.convolve_backward_filter(x_there, delta_there, by_w, window, grad_bias=by_bias)
     alone = engine.empty(w.shape)
-    engine.convolve_weights(x_there, delta_there, alone, window)
+    engine.convolve_backward_filter(x_there, delta_there, alone, window)
     np.testing.assert_array_equal(get(engine, alone), get(engine, by_w))
 
     xs, ws, deltas = x.astype(float), w.astype(float), delta.astype(float)
     expected, wanted_x, wanted_w = np.empty(delta.shape), np.empty(shape), np.empty(w.shape)
     wanted_bias = np.empty(filters)
     reference.convolve(xs, ws, expected, window, Epilogue(bias.astype(float), "tanh"))
-    reference.convolve_input(deltas, ws, wanted_x, window, Epilogue(derivative=("relu", xs)))
-    reference.convolve_weights(xs, deltas, wanted_w, window, filter_sums=wanted_bias)
+    reference.convolve_backward_data(
+        deltas, ws, wanted_x, window, Epilogue(derivative=("relu", xs))
+    )
+    reference.convolve_backward_filter(xs, deltas, wanted_w, window, grad_bias=wanted_bias)
     np.testing.assert_array_equal(wanted_bias, deltas.sum(axis=(0, 2, 3)))
     np.testing.assert_allclose(get(engine, out), expected, rtol=1e-4, atol=2e-5)
     for found, wanted in ((by_x, wanted_x), (by_w, wanted_w), (by_bias, wanted_bias)):
@@ -93,8 +95,8 @@ def test_gradients_match_finite_differences(shape: Shape, filters: int, window: 
         return float((out * by).sum())
 
     by_x, by_w = np.empty(shape), np.empty(w.shape)
-    reference.convolve_input(by, w, by_x, window)
-    reference.convolve_weights(x, by, by_w, window)
+    reference.convolve_backward_data(by, w, by_x, window)
+    reference.convolve_backward_filter(x, by, by_w, window)
     for number in range(12):
         place = tuple(source.integers(0, side) for side in shape)
         step = np.zeros(shape)
@@ -115,14 +117,14 @@ def test_an_image_s_result_does_not_depend_on_its_company(
     opencl: OpenCLEngine, channels: int, filters: int, window: Window
 ) -> None:
     x, w = normal(1, 9, channels, 14, 14), normal(2, filters, channels, 3, 3)
-    small = (filters, *window.over((14, 14)))
+    small = (filters, *window.output_size((14, 14)))
     delta = normal(3, 9, *small)
     weights, whole, by_whole = put(opencl, w), opencl.empty((9, *small)), opencl.empty(x.shape)
     opencl.convolve(put(opencl, x), weights, whole, window)
-    opencl.convolve_input(put(opencl, delta), weights, by_whole, window)
+    opencl.convolve_backward_data(put(opencl, delta), weights, by_whole, window)
     one, by_one = opencl.empty((1, *small)), opencl.empty((1, *x.shape[1:]))
     opencl.convolve(put(opencl, x[4:5]), weights, one, window)
-    opencl.convolve_input(put(opencl, delta[4:5]), weights, by_one, window)
+    opencl.convolve_backward_data(put(opencl, delta[4:5]), weights, by_one, window)
     np.testing.assert_array_equal(get(opencl, whole)[4:5], get(opencl, one))
     np.testing.assert_array_equal(get(opencl, by_whole)[4:5], get(opencl, by_one))
 
@@ -136,8 +138,8 @@ def test_views_inside_larger_arrays_are_left_alone_around(engine: Engine) -> Non
     views = [out.view(10, shape) for out, shape in zip(outs, shapes, strict=True)]
     x_there, w_there, delta_there = put(engine, x), put(engine, w), put(engine, delta)
     engine.convolve(x_there, w_there, views[0], window)
-    engine.convolve_input(delta_there, w_there, views[1], window)
-    engine.convolve_weights(x_there, delta_there, views[2], window, filter_sums=views[3])
+    engine.convolve_backward_data(delta_there, w_there, views[1], window)
+    engine.convolve_backward_filter(x_there, delta_there, views[2], window, grad_bias=views[3])
     for out, size in zip(outs, sizes, strict=True):
         host = get(engine, out)
         assert (host[:10] == 7).all()
@@ -172,11 +174,11 @@ def test_shapes_that_do_not_fit_are_refused(engine: Engine) -> None:
     with pytest.raises(KernelError, match=r"expected shape \[4\]"):
         engine.convolve(x, w, out, Window((3, 3)), Epilogue(engine.empty((3,))))
     with pytest.raises(KernelError, match=r"expected shape \[4\]"):
-        engine.convolve_weights(x, out, w, Window((3, 3)), filter_sums=engine.empty((3,)))
+        engine.convolve_backward_filter(x, out, w, Window((3, 3)), grad_bias=engine.empty((3,)))
     with pytest.raises(KernelError, match="does not fit into planes of 8 x 8"):
-        engine.convolve_weights(x, out, w, Window((9, 3)))
+        engine.convolve_backward_filter(x, out, w, Window((9, 3)))
     with pytest.raises(KernelError, match="float32"):
-        engine.convolve_input(out, w, engine.empty((2, 3, 8, 8), np.int32), Window((3, 3)))
+        engine.convolve_backward_data(out, w, engine.empty((2, 3, 8, 8), np.int32), Window((3, 3)))
 
 
 def test_an_epilogue_that_the_kernels_lack_is_refused(engine: Engine) -> None:
@@ -187,7 +189,7 @@ def test_an_epilogue_that_the_kernels_lack_is_refused(engine: Engine) -> None:
     with pytest.raises(KernelError, match="unknown activation 'gelu'"):
         engine.convolve(x, w, out, window, Epilogue(activation="gelu"))
     for epilogue in (Epilogue(bias), Epilogue(activation="tanh")):
-        with pytest.raises(KernelError, match="convolve_input takes .* without bias"):
-            engine.convolve_input(out, w, x, window, epilogue)
+        with pytest.raises(KernelError, match="convolve_backward_data takes .* without bias"):
+            engine.convolve_backward_data(out, w, x, window, epilogue)
     with pytest.raises(KernelError, match="unknown activation 'gelu'"):
-        engine.convolve_input(out, w, x, window, Epilogue(derivative=("gelu", x)))
+        engine.convolve_backward_data(out, w, x, window, Epilogue(derivative=("gelu", x)))

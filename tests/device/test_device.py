@@ -79,7 +79,7 @@ def test_a_replay_computes_the_same_on_either_queue(
     inline.upload(there[1], b)
     with inline.recording() as replay:
         inline.matmul(*there, Epilogue(activation="tanh"))
-        inline.matmul(there[2], there[1], there[0], form="nt")
+        inline.matmul(there[2], there[1], there[0], layout="nt")
     results = []
     for device in (inline.device.inline, None):
         monkeypatch.setattr(inline.device, "inline", device)

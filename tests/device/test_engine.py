@@ -9,7 +9,7 @@ import pytest
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.optimizer import OptimizerSpec
 from paramserver_kernels.errors import DeviceError, KernelError
-from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import losses, random, reductions, vectors
 from tests.device.exchange import get, normal, put
@@ -30,7 +30,7 @@ class Step:
         self.gradient = engine.empty((20 * 30 + 30 + 30 * 10,))
         self.stats, self.flag = engine.empty((2,)), put(engine, np.ones(1, np.int32))
         self.rows, self.sums = losses.workspace(engine, 32), reductions.workspace(engine, 930)
-        self.noise, self.stream = engine.empty((32, 30)), put(engine, random.stream(1, 2, 3))
+        self.noise, self.rng_state = engine.empty((32, 30)), put(engine, random.rng_state(1, 2, 3))
         self.optimizer = engine.optimizer(OptimizerSpec("momentum"))
         self.weights, self.velocity = put(engine, normal(5, 930)), engine.empty((930,))
         self.moved = engine.empty((930,))
@@ -40,7 +40,7 @@ class Step:
         engine.upload(self.x, self.host_x)
         engine.upload(self.labels, self.host_labels)
         vectors.fill(engine, self.noise, 0.5)
-        random.sample(engine, self.noise, self.noise, self.stream, purpose=16)
+        random.bernoulli(engine, self.noise, self.noise, self.rng_state, stream_id=16)
         engine.matmul(self.x, self.first, self.hidden, Epilogue(self.bias, "tanh"))
         engine.matmul(self.hidden, self.second, self.logits)
         losses.softmax_cross_entropy(
@@ -48,11 +48,13 @@ class Step:
         )
         losses.mean_squared_error(engine, self.hidden, self.noise, self.back, self.stats, self.rows)
         last: Array = gradient.view(630, (30, 10))
-        engine.matmul(self.hidden, self.delta, last, form="tn")
+        engine.matmul(self.hidden, self.delta, last, layout="tn")
         derived = Epilogue(derivative=("tanh", self.hidden))
-        engine.matmul(self.delta, self.second, self.back, derived, form="nt")
+        engine.matmul(self.delta, self.second, self.back, derived, layout="nt")
         by_bias = gradient.view(600, (30,))
-        engine.matmul(self.x, self.back, gradient.view(0, (20, 30)), form="tn", column_sums=by_bias)
+        engine.matmul(
+            self.x, self.back, gradient.view(0, (20, 30)), layout="tn", column_sums=by_bias
+        )
         vectors.clip_value(engine, gradient, 0.1)
         vectors.clip_norm(engine, gradient, 0.5, self.sums)
         vectors.fill(engine, self.velocity, 0.0)

@@ -4,9 +4,10 @@ import numpy as np
 import pyopencl as cl
 import pytest
 
+from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.device_info import POCL
 from paramserver_kernels.errors import DeviceError
-from paramserver_kernels.open import Engine, open_engine
+from paramserver_kernels.factory import Engine, open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops.vectors import fill
 from tests.device.exchange import get
@@ -45,7 +46,7 @@ def test_many_buffers_do_not_take_more_than_there_is(opencl: OpenCLEngine) -> No
 
 
 def test_a_bound_is_kept_and_named(bounded: OpenCLEngine) -> None:
-    before = bounded.device.memory.taken
+    before = bounded.device.memory.allocated
     assert 0 <= before < MEBIBYTE // 2
     first = bounded.empty((5 * MEBIBYTE // 32,))
     with pytest.raises(DeviceError, match=r"1,048,576 bytes by device\.memory") as caught:
@@ -56,7 +57,7 @@ def test_a_bound_is_kept_and_named(bounded: OpenCLEngine) -> None:
     with pytest.raises(DeviceError, match="raise it"):
         bounded.empty((MEBIBYTE // 8,))
     del view
-    assert bounded.device.memory.taken == before
+    assert bounded.device.memory.allocated == before
     second = bounded.empty((MEBIBYTE // 8,))
     fill(bounded, second, 2.0)
     assert (get(bounded, second) == 2.0).all()
@@ -74,7 +75,7 @@ def test_numpy_cannot_be_bounded() -> None:
 
 def test_a_launch_that_fails_is_named_and_leaves_the_device_usable(opencl: OpenCLEngine) -> None:
     program = opencl.device.build("__kernel void one(__global float *a) { a[0] = 1; }", {})
-    kernel = opencl.device.kernel(program, "one", (None,))
+    kernel = Kernel(opencl.device, program, "one", (None,))
     array = opencl.empty((1,))
     too_many = 1 << 20
     with pytest.raises(DeviceError, match=r"run a kernel: .*WORK_(GROUP|ITEM)_SIZE") as caught:

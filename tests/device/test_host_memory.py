@@ -4,26 +4,26 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.errors import DeviceError, KernelError
-from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import vectors
 from tests.device.exchange import get, normal
 
 
 def test_what_is_put_is_computed_with_and_what_is_brought_is_seen(engine: Engine) -> None:
-    given, result = engine.shared((5, 7)), engine.shared((5, 7))
+    given, result = engine.staging((5, 7)), engine.shared((5, 7))
     x = normal(1, 5, 7)
     for turn in range(3):
         given.put(x + np.float32(turn))
         vectors.difference(engine, given.array, given.array, result.array)
         vectors.difference(engine, given.array, result.array, result.array, factor=2)
-        result.bring()
+        result.fetch()
         engine.wait()
         np.testing.assert_array_equal(result.host, 2 * (x + np.float32(turn)))
 
 
 def test_fewer_rows_leave_the_others_as_they_were(engine: Engine) -> None:
-    shared = engine.shared((4, 3))
+    shared = engine.staging((4, 3))
     shared.put(np.ones((4, 3), np.float32))
     engine.wait()
     shared.put(np.full((2, 3), 5, np.float32))
@@ -32,7 +32,7 @@ def test_fewer_rows_leave_the_others_as_they_were(engine: Engine) -> None:
 
 @pytest.mark.heavy
 def test_what_was_enqueued_before_sees_what_was_there_before(engine: Engine) -> None:
-    shared = engine.shared((1 << 20,))
+    shared = engine.staging((1 << 20,))
     zeros = engine.empty((1 << 20,))
     vectors.fill(engine, zeros, 0.0)
     engine.wait()
@@ -47,7 +47,7 @@ def test_what_was_enqueued_before_sees_what_was_there_before(engine: Engine) -> 
 
 
 def test_rows_of_another_shape_and_the_same_size_fit(engine: Engine) -> None:
-    shared = engine.shared((4, 6))
+    shared = engine.staging((4, 6))
     shared.put(normal(1, 3, 2, 3))
     np.testing.assert_array_equal(get(engine, shared.array)[:3], normal(1, 3, 2, 3).reshape(3, 6))
 
@@ -58,7 +58,7 @@ def test_it_outlives_its_last_reference_while_it_is_used(engine: Engine) -> None
     first = (np.arange(size) % 1000).astype(np.float32)
 
     def enqueue() -> Array:
-        shared, out = engine.shared((size,)), engine.empty((size,))
+        shared, out = engine.staging((size,)), engine.empty((size,))
         shared.put(first)
         vectors.fill(engine, out, 1.0)
         for _ in range(20):
@@ -72,16 +72,16 @@ def test_it_outlives_its_last_reference_while_it_is_used(engine: Engine) -> None
 
 
 def test_nothing_is_exchanged_while_a_recording_goes_on(engine: Engine) -> None:
-    shared = engine.shared((3,))
+    shared = engine.staging((3,))
     with engine.recording():
         with pytest.raises(KernelError, match="cannot be recorded"):
             shared.put(np.zeros(3, np.float32))
         with pytest.raises(KernelError, match="cannot be recorded"):
-            shared.bring()
+            shared.fetch()
 
 
 def test_what_does_not_fit_is_refused(engine: Engine) -> None:
-    shared = engine.shared((4, 3), np.int32)
+    shared = engine.staging((4, 3), np.int32)
     for values in (
         np.zeros((4, 3), np.float32),
         np.zeros((5, 3), np.int32),
@@ -95,13 +95,13 @@ def test_what_does_not_fit_is_refused(engine: Engine) -> None:
 
 def test_it_counts_as_the_device_s_memory(opencl: OpenCLEngine) -> None:
     engine = OpenCLEngine(opencl.info, 4 << 20)
-    taken = engine.device.memory.taken
-    shared = engine.shared((1 << 18,))
-    assert engine.device.memory.taken == taken + (1 << 20)
+    allocated = engine.device.memory.allocated
+    shared = engine.staging((1 << 18,))
+    assert engine.device.memory.allocated == allocated + (1 << 20)
     with pytest.raises(DeviceError, match=r"device\.memory"):
-        engine.shared((1 << 20,))
+        engine.staging((1 << 20,))
     with pytest.raises(DeviceError):
-        engine.shared((1 << 62,))
+        engine.staging((1 << 62,))
     del shared
-    assert engine.device.memory.taken == taken
+    assert engine.device.memory.allocated == allocated
     engine.close()

@@ -2,8 +2,14 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Array, Engine
-from paramserver_kernels.ops.lstm import LstmWeights, lstm, lstm_gradient, lstm_kept, lstm_scratch
+from paramserver_kernels.factory import Array, Engine
+from paramserver_kernels.ops.lstm import (
+    LstmWeights,
+    lstm,
+    lstm_gradient,
+    lstm_saved_size,
+    lstm_workspace_size,
+)
 from paramserver_kernels.reference.float64 import Float64Engine, plain
 from tests.device.exchange import get, normal, put
 from tests.device.gradients import assert_gradient
@@ -31,9 +37,9 @@ class Case:
         self.mask = None if mask is None else put(engine, mask)
         self.x = put(engine, normal(4, batch, steps, inputs) * np.float32(spread))
         self.delta = put(engine, normal(5, batch, steps, units))
-        self.out, self.by_x = engine.empty(self.delta.shape), engine.empty(self.x.shape)
-        self.kept = engine.empty((lstm_kept(batch, steps, units),))
-        self.scratch = engine.empty((lstm_scratch(batch, units),))
+        self.out, self.grad_input = engine.empty(self.delta.shape), engine.empty(self.x.shape)
+        self.kept = engine.empty((lstm_saved_size(batch, steps, units),))
+        self.scratch = engine.empty((lstm_workspace_size(batch, units),))
         self.gradients = LstmWeights(
             *(engine.empty(array.shape) for array in vars(self.weights).values())
         )
@@ -47,10 +53,12 @@ class Case:
         self.engine.upload(self.scratch, np.full(self.scratch.shape, np.nan, np.float32))
         self.engine.wait()
         arrays = (self.delta, self.x, self.kept, self.scratch, self.gradients)
-        lstm_gradient(self.engine, self.weights, *arrays, by_x=self.by_x, mask=self.mask)
+        lstm_gradient(
+            self.engine, self.weights, *arrays, grad_input=self.grad_input, mask=self.mask
+        )
 
     def results(self) -> dict[str, Array]:
-        return {"out": self.out, "by_x": self.by_x, **vars(self.gradients)}
+        return {"out": self.out, "grad_input": self.grad_input, **vars(self.gradients)}
 
 
 def moving(batch: int, steps: int) -> np.ndarray:
@@ -89,7 +97,7 @@ def test_gradients_match_finite_differences(masked: bool) -> None:
     case.forward()
     case.back()
     pairs = zip(vars(case.weights).values(), vars(case.gradients).values(), strict=True)
-    for given, found in (*pairs, (case.x, case.by_x)):
+    for given, found in (*pairs, (case.x, case.grad_input)):
         assert_gradient(objective, plain(given), plain(found))
 
 
@@ -112,11 +120,11 @@ def test_weights_that_do_not_learn_need_no_gradient(engine: Engine) -> None:
     case = Case(engine, (3, 3, 5, 7))
     case.forward()
     case.back()
-    wanted, by_x = get(engine, case.by_x), engine.empty(case.x.shape)
+    wanted, grad_input = get(engine, case.grad_input), engine.empty(case.x.shape)
     case.forward()
     arrays = (case.delta, case.x, case.kept, case.scratch, None)
-    lstm_gradient(engine, case.weights, *arrays, by_x=by_x)
-    np.testing.assert_array_equal(get(engine, by_x), wanted)
+    lstm_gradient(engine, case.weights, *arrays, grad_input=grad_input)
+    np.testing.assert_array_equal(get(engine, grad_input), wanted)
 
 
 def test_it_is_what_pytorch_computes(engine: Engine) -> None:
@@ -136,7 +144,7 @@ def test_it_is_what_pytorch_computes(engine: Engine) -> None:
     out.backward(torch.from_numpy(get(engine, case.delta)))
     wanted = {
         "out": out.detach(),
-        "by_x": x.grad,
+        "grad_input": x.grad,
         "by_input": network.weight_ih_l0.grad.T,
         "by_hidden": network.weight_hh_l0.grad.T,
         "bias": network.bias_ih_l0.grad,
@@ -174,7 +182,7 @@ def test_shapes_that_do_not_fit_are_refused(engine: Engine) -> None:
         return engine.empty(shape)
 
     weights = LstmWeights(make(3, 8), make(2, 8), make(8))
-    x, out, kept, scratch = make(5, 4, 3), make(5, 4, 2), make(240), make(lstm_scratch(5, 2))
+    x, out, kept, scratch = make(5, 4, 3), make(5, 4, 2), make(240), make(lstm_workspace_size(5, 2))
     with pytest.raises(KernelError, match=r"expected shape \[240\], got \[200\]"):
         lstm(engine, weights, x, out, make(200), scratch)
     with pytest.raises(KernelError, match=r"expected shape \[5, 4, 3\]"):

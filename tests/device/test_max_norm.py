@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops.max_norm import max_norm, max_norm_gradient
 from tests.device.exchange import get, normal, put
 

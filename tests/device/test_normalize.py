@@ -5,12 +5,12 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.ops.batch_norm import (
     batch_norm,
     batch_norm_gradient,
     batch_norm_inference,
-    running_gradient,
+    running_stats_update,
 )
 from paramserver_kernels.ops.layer_norm import layer_norm, layer_norm_gradient
 from paramserver_kernels.reference.float64 import Float64Engine, plain
@@ -53,7 +53,7 @@ class Case:
         else:
             batch_norm_gradient(self.engine, *arrays, self.sums, *results)
             running = (self.running, self.moments, self.by_running)
-            running_gradient(self.engine, *running, self.x.shape)
+            running_stats_update(self.engine, *running, self.x.shape)
 
 
 CASES = [("rows", shape) for shape in ROWS] + [("channels", shape) for shape in PLANES]
@@ -111,7 +111,7 @@ def test_a_batch_is_normal_and_its_moments_run(engine: Engine, shape: tuple[int,
     y = get(engine, out).astype(float)
     np.testing.assert_allclose(y.mean(axis=others), 0, atol=1e-5)
     np.testing.assert_allclose(y.var(axis=others), 1, atol=1e-4)
-    running_gradient(engine, running, moments, change, shape, momentum=0.25)
+    running_stats_update(engine, running, moments, change, shape, momentum=0.25)
     np.testing.assert_array_equal(get(engine, running), before)
     # Shards subtract what is pushed, divided by the examples.
     after = before - get(engine, change) / shape[0]
@@ -176,7 +176,7 @@ def test_shapes_that_do_not_fit_are_refused(engine: Engine) -> None:
          (make(3, 4, 2, 2), make(4), make(4), make(3, 4, 2, 2), make(2, 4), make(2, 2, 4))),
         (r"expected shape \[4\]", batch_norm_gradient,
          (make(3, 4), make(3, 4), make(4), make(2, 4), make(2, 3, 4), make(3, 4), make(3), make(4))),
-        (r"expected shape \[2, 4\]", partial(running_gradient, shape=(3, 4)),
+        (r"expected shape \[2, 4\]", partial(running_stats_update, shape=(3, 4)),
          (make(2, 3), make(2, 4), make(2, 4))),
         ("takes float32, not int32", layer_norm_gradient,
          (engine.empty((3, 4), np.int32), make(3, 4), make(4), make(2, 3), make(3, 4), make(4),

@@ -8,7 +8,7 @@ import pytest
 
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.engine.window import Window
-from paramserver_kernels.open import Array, Engine
+from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import (
     activations,
@@ -77,7 +77,7 @@ def run_normalize(engine: Engine, make: Callable[..., Array]) -> list[Array]:
         before = put(engine, normal(4, 2, channels))
         sums, by = batch_sums(engine, shape), [make(channels), make(channels)]
         batch_norm.batch_norm(engine, x, gain, bias, out, moments, sums)
-        batch_norm.running_gradient(engine, before, moments, running, shape)
+        batch_norm.running_stats_update(engine, before, moments, running, shape)
         back = make(*shape)
         batch_norm.batch_norm_gradient(engine, out, x, gain, moments, sums, back, *by)
         found += [out, moments, running, back, *by]
@@ -90,15 +90,15 @@ def run_normalize(engine: Engine, make: Callable[..., Array]) -> list[Array]:
 
 
 def run_random(engine: Engine, make: Callable[..., Array]) -> list[Array]:
-    x, at = put(engine, np.abs(normal(1, *SHAPE)) % 1), put(engine, random.stream(1, 2, 3))
+    x, at = put(engine, np.abs(normal(1, *SHAPE)) % 1), put(engine, random.rng_state(1, 2, 3))
     found = [make(*SHAPE) for _ in range(7)]
-    random.dropout(engine, x, found[0], at, rate=0.3, purpose=16)
-    random.masking_noise(engine, x, found[1], at, rate=0.3, purpose=17)
-    random.sample(engine, x, found[2], at, purpose=18)
-    random.gaussian(engine, x, found[3], at, purpose=19)
-    random.rectified(engine, x, found[4], at, purpose=20)
-    random.sample_class(engine, x, found[5], at, purpose=21)
-    random.truncated_exponential(engine, x, found[6], at, purpose=22)
+    random.dropout(engine, x, found[0], at, rate=0.3, stream_id=16)
+    random.masking_noise(engine, x, found[1], at, rate=0.3, stream_id=17)
+    random.bernoulli(engine, x, found[2], at, stream_id=18)
+    random.gaussian(engine, x, found[3], at, stream_id=19)
+    random.noisy_relu(engine, x, found[4], at, stream_id=20)
+    random.sample_class(engine, x, found[5], at, stream_id=21)
+    random.truncated_exponential(engine, x, found[6], at, stream_id=22)
     return found
 
 
@@ -119,13 +119,13 @@ def run_images(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     ):
         x = put(engine, normal(1, *planes))
         weights = put(engine, normal(2, filters, planes[1], *window.size))
-        small = (planes[0], filters, *window.over(planes[2:]))
+        small = (planes[0], filters, *window.output_size(planes[2:]))
         delta = put(engine, normal(3, *small))
         out, by_x, by_weights = make(*small), make(*planes), make(*weights.shape)
         by_bias = make(filters)
         engine.convolve(x, weights, out, window)
-        engine.convolve_input(delta, weights, by_x, window)
-        engine.convolve_weights(x, delta, by_weights, window, filter_sums=by_bias)
+        engine.convolve_backward_data(delta, weights, by_x, window)
+        engine.convolve_backward_filter(x, delta, by_weights, window, grad_bias=by_bias)
         found += [out, by_x, by_weights, by_bias]
     halves, fewer = Window((2, 2), (2, 2)), (*PLANES[:2], *(side // 2 for side in PLANES[2:]))
     for kind in KINDS:
@@ -155,8 +155,8 @@ def run_lstm(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     weights = lstm.LstmWeights(*(put(engine, normal(1, *shape)) for shape in shapes))
     gradients = lstm.LstmWeights(*(make(*shape) for shape in shapes))
     x, out = put(engine, normal(4, batch, steps, inputs)), make(batch, steps, units)
-    kept = make(lstm.lstm_kept(batch, steps, units))
-    scratch = make(lstm.lstm_scratch(batch, units))
+    kept = make(lstm.lstm_saved_size(batch, steps, units))
+    scratch = make(lstm.lstm_workspace_size(batch, units))
     lstm.lstm(engine, weights, x, out, kept, scratch)
     lstm.lstm_gradient(engine, weights, out, x, kept, scratch, gradients)
     return [out, *vars(gradients).values()]

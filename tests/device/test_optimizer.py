@@ -4,7 +4,7 @@ import pytest
 from paramserver_kernels import optimizer as optimizers
 from paramserver_kernels.engine.magnitude import BOUND
 from paramserver_kernels.errors import KernelError, NotFinite
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.optimizer import (
     OPTIMIZERS,
@@ -101,7 +101,7 @@ def test_kernel_and_reference_are_equal_bit_for_bit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     runner = OptimizerRunner(opencl, OptimizerSpec(name, weight_decay=weight_decay, l1=l1))
-    assert runner.reference_is_equal
+    assert runner.reference_matches_kernel
     results = []
     for below in (0, 1 << 40):
         monkeypatch.setattr(optimizers, "REFERENCE_BELOW", (below,) * 3)
@@ -152,7 +152,7 @@ def test_a_reference_that_differs_is_never_used(
 
     monkeypatch.setattr(ReferenceOptimizer, "apply", off_by_one_bit)
     runner = OptimizerRunner(opencl, OptimizerSpec("sgd"))
-    assert not runner.reference_is_equal
+    assert not runner.reference_matches_kernel
     (result,) = run(runner, [8], 1)
     np.testing.assert_array_equal(
         result[0], numbers(0, 8) - numbers(100, 8) * np.float32(SCALE) * np.float32(RATE)

@@ -6,7 +6,7 @@ import pytest
 from paramserver_kernels.engine.activations import activation
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops.pooling import (
     Pooling,
     max_pool_gradient_reference,
@@ -34,7 +34,7 @@ REFERENCES = {
 
 def numbers_of(shape: tuple[int, ...], window: Window) -> tuple[int, ...]:
     return (
-        *shape[2:], *window.over((shape[2], shape[3])), *window.size, *window.stride,
+        *shape[2:], *window.output_size((shape[2], shape[3])), *window.size, *window.stride,
         *window.padding,
     )  # fmt: skip
 
@@ -47,7 +47,7 @@ def test_pooling_and_its_gradient(
 ) -> None:
     forward, back = REFERENCES[kind]
     x = normal(1, *shape)
-    small = (*shape[:2], *window.over(shape[2:]))
+    small = (*shape[:2], *window.output_size(shape[2:]))
     out, expected = engine.empty(small), np.empty(small)
     x_there = put(engine, x)
     pool(engine, kind, x_there, out, window)
@@ -73,7 +73,7 @@ def test_gradients_match_finite_differences(kind: Pooling, window: Window) -> No
     numbers = numbers_of(shape, window)
     # Far from each other, so that no small change makes another element the largest.
     x = np.random.default_rng(3).permutation(np.arange(2.0 * 2 * 7 * 8)).reshape(shape)
-    small = (*shape[:2], *window.over(shape[2:]))
+    small = (*shape[:2], *window.output_size(shape[2:]))
     by = np.random.default_rng(4).standard_normal(small)
 
     def objective(of: np.ndarray) -> float:
@@ -95,7 +95,7 @@ def test_the_first_of_equals_takes_the_gradient_and_a_nan_stays(
     engine: Engine, window: Window
 ) -> None:
     shape = (1, 1, 4, 4)
-    small = (1, 1, *window.over((4, 4)))
+    small = (1, 1, *window.output_size((4, 4)))
     out, result = engine.empty(small), engine.empty(shape)
     ones = put(engine, np.ones(shape, np.float32))
     pool_gradient(engine, "max", put(engine, np.ones(small, np.float32)), ones, result, window)

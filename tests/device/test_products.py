@@ -6,12 +6,12 @@ import pytest
 from paramserver_kernels.engine.activations import ACTIVATIONS
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Engine, Form
+from paramserver_kernels.factory import Engine, GemmLayout
 from paramserver_kernels.opencl.engine import OpenCLEngine
-from paramserver_kernels.reference import products as reference
+from paramserver_kernels.reference import matmul_conv as reference
 from tests.device.exchange import get, normal, put
 
-FORMS: tuple[Form, ...] = ("nn", "tn", "nt")
+FORMS: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
 SHAPES = [
     (1, 1, 1),
     (3, 17, 33),
@@ -28,23 +28,23 @@ SHAPES = [
 ]
 
 
-def operands(form: Form, m: int, n: int, k: int) -> tuple[np.ndarray, np.ndarray]:
+def operands(layout: GemmLayout, m: int, n: int, k: int) -> tuple[np.ndarray, np.ndarray]:
     a, b = normal(1, m, k), normal(2, k, n)
-    return (a.T.copy() if form == "tn" else a), (b.T.copy() if form == "nt" else b)
+    return (a.T.copy() if layout == "tn" else a), (b.T.copy() if layout == "nt" else b)
 
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: "x".join(map(str, shape)))
 def test_a_product_is_within_the_bound_of_its_sums(
-    engine: Engine, form: Form, shape: tuple[int, int, int]
+    engine: Engine, layout: GemmLayout, shape: tuple[int, int, int]
 ) -> None:
     m, n, k = shape
-    a, b = operands(form, m, n, k)
+    a, b = operands(layout, m, n, k)
     out = engine.empty((m, n))
-    engine.matmul(put(engine, a), put(engine, b), out, form=form)
+    engine.matmul(put(engine, a), put(engine, b), out, layout=layout)
     exact, size = np.empty((m, n)), np.empty((m, n))
-    reference.matmul(a.astype(float), b.astype(float), exact, form=form)
-    reference.matmul(np.abs(a.astype(float)), np.abs(b.astype(float)), size, form=form)
+    reference.matmul(a.astype(float), b.astype(float), exact, layout=layout)
+    reference.matmul(np.abs(a.astype(float)), np.abs(b.astype(float)), size, layout=layout)
     bound = (k + 1) * 2.0**-24 * size  # Higham, Accuracy and Stability, section 3.5
     assert (np.abs(get(engine, out) - exact) <= bound).all()
 
@@ -63,40 +63,40 @@ def test_a_product_is_within_the_bound_of_its_sums(
 )
 def test_the_epilogue_agrees_with_its_reference(
     engine: Engine,
-    form: Form,
+    layout: GemmLayout,
     activation: str,
     derivative: str | None,
     shape: tuple[int, int, int],
 ) -> None:
     m, n, k = shape
-    a, b = operands(form, m, n, k)
+    a, b = operands(layout, m, n, k)
     a *= np.float32(0.2)
     bias, y = normal(3, n), np.tanh(normal(4, m, n))
     expected = np.empty((m, n))
     wide = [array.astype(float) for array in (a, b, bias, y)]
     by = None if derivative is None else (derivative, wide[3])
-    reference.matmul(*wide[:2], expected, Epilogue(wide[2], activation, by), form=form)
+    reference.matmul(*wide[:2], expected, Epilogue(wide[2], activation, by), layout=layout)
     out = engine.empty((m, n))
     derived = None if derivative is None else (derivative, put(engine, y))
     epilogue = Epilogue(put(engine, bias), activation, derived)
-    engine.matmul(put(engine, a), put(engine, b), out, epilogue, form=form)
+    engine.matmul(put(engine, a), put(engine, b), out, epilogue, layout=layout)
     np.testing.assert_allclose(get(engine, out), expected, rtol=2e-5, atol=2e-5)
 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("form", FORMS)
 def test_a_row_depends_on_neither_the_number_of_rows_nor_its_place(
-    opencl: OpenCLEngine, form: Form
+    opencl: OpenCLEngine, layout: GemmLayout
 ) -> None:
     # The numpy engine does not promise this: its product is that of numpy's BLAS.
     n, k = 77, 600
     a, b = normal(1, 200, k), normal(2, k, n)
-    right = put(opencl, b.T if form == "nt" else b)
+    right = put(opencl, b.T if layout == "nt" else b)
     whole = None
     for first, m in ((0, 200), (0, 1), (5, 3), (64, 136), (7, 33), (71, 129)):
         part = a[first : first + m]
         out = opencl.empty((m, n))
-        opencl.matmul(put(opencl, part.T if form == "tn" else part), right, out, form=form)
+        opencl.matmul(put(opencl, part.T if layout == "tn" else part), right, out, layout=layout)
         result = get(opencl, out)
         whole = result if whole is None else whole
         np.testing.assert_array_equal(result, whole[first : first + m])
@@ -104,17 +104,17 @@ def test_a_row_depends_on_neither_the_number_of_rows_nor_its_place(
 
 @pytest.mark.parametrize("form", FORMS)
 def test_rows_at_the_edge_of_a_tile_are_those_of_a_whole_one(
-    opencl: OpenCLEngine, form: Form
+    opencl: OpenCLEngine, layout: GemmLayout
 ) -> None:
     n, k = 17, 300  # two blocks of K
     a, b = normal(1, 90, k), normal(2, k, n)
-    right = put(opencl, b.T if form == "nt" else b)
+    right = put(opencl, b.T if layout == "nt" else b)
     results = {}
     cpu = opencl.info.type == "cpu"  # GPUs have tiles of 64, whatever the number of rows
     for m in (90, *range(1, 18), *range(71, 82)) if cpu else (90, 1, 63, 65):
         out = opencl.empty((m, n))
         part = a[:m]
-        opencl.matmul(put(opencl, part.T if form == "tn" else part), right, out, form=form)
+        opencl.matmul(put(opencl, part.T if layout == "tn" else part), right, out, layout=layout)
         results[m] = get(opencl, out)
     for m, result in results.items():
         np.testing.assert_array_equal(result, results[90][:m])
@@ -125,16 +125,16 @@ def test_a_column_depends_on_neither_the_panel_nor_the_form(opencl: OpenCLEngine
     m, k = 19, 700
     a, b = normal(1, m, k), normal(2, k, 130)
     results = {}
-    for n, form in itertools.product((130, 97, 48, 33, 16, 10, 1), FORMS):
+    for n, layout in itertools.product((130, 97, 48, 33, 16, 10, 1), FORMS):
         right = b[:, :n]
         out = opencl.empty((m, n))
         opencl.matmul(
-            put(opencl, a.T if form == "tn" else a),
-            put(opencl, right.T if form == "nt" else right),
+            put(opencl, a.T if layout == "tn" else a),
+            put(opencl, right.T if layout == "nt" else right),
             out,
-            form=form,
+            layout=layout,
         )
-        results[n, form] = get(opencl, out)
+        results[n, layout] = get(opencl, out)
     for (n, _), result in results.items():
         np.testing.assert_array_equal(result, results[130, "nn"][:, :n])
 
@@ -152,18 +152,18 @@ def test_a_column_depends_on_neither_the_panel_nor_the_form(opencl: OpenCLEngine
     ids=str,
 )
 def test_column_sums_are_those_of_b_in_their_order(
-    engine: Engine, form: Form, shape: tuple[int, int, int]
+    engine: Engine, layout: GemmLayout, shape: tuple[int, int, int]
 ) -> None:
-    a, b = operands(form, *shape)
+    a, b = operands(layout, *shape)
     m, n, _ = shape
     out, alone = engine.empty((m, n)), engine.empty((m, n))
     around = put(engine, np.full(n + 20, 7, np.float32))
     left, right = put(engine, a), put(engine, b)
-    engine.matmul(left, right, out, form=form, column_sums=around.view(10, (n,)))
-    engine.matmul(left, right, alone, form=form)
+    engine.matmul(left, right, out, layout=layout, column_sums=around.view(10, (n,)))
+    engine.matmul(left, right, alone, layout=layout)
     found = get(engine, around)
     summed = np.zeros(n, np.float32)
-    for row in b.T if form == "nt" else b:
+    for row in b.T if layout == "nt" else b:
         summed += row
     if engine.info.name == "numpy":
         np.testing.assert_allclose(found[10:-10], summed, rtol=1e-4, atol=1e-5)
@@ -185,7 +185,7 @@ def test_views_work_where_they_lie(engine: Engine) -> None:
     expected = np.maximum(x @ flat[3:603].reshape(20, 30) + flat[603:], 0)
     np.testing.assert_allclose(get(engine, out), expected, rtol=1e-5, atol=1e-5)
     by_bias = gradient.view(603, (30,))
-    engine.matmul(left, out, gradient.view(3, (20, 30)), form="tn", column_sums=by_bias)
+    engine.matmul(left, out, gradient.view(3, (20, 30)), layout="tn", column_sums=by_bias)
     result = get(engine, gradient)
     np.testing.assert_allclose(result[3:603].reshape(20, 30), x.T @ expected, rtol=1e-4, atol=1e-4)
     np.testing.assert_allclose(result[603:], expected.sum(axis=0), rtol=1e-5, atol=1e-5)
@@ -204,7 +204,7 @@ def test_a_nan_passes_through_relu(engine: Engine) -> None:
 def test_shapes_that_do_not_fit_are_named(engine: Engine) -> None:
     a, b, out = engine.empty((3, 4)), engine.empty((4, 5)), engine.empty((3, 5))
     with pytest.raises(KernelError, match=r"form nt: \[3, 4\] by \[4, 5\]"):
-        engine.matmul(a, b, out, form="nt")
+        engine.matmul(a, b, out, layout="nt")
     with pytest.raises(KernelError, match="bias"):
         engine.matmul(a, b, out, Epilogue(engine.empty((4,))))
     with pytest.raises(KernelError, match=r"column_sums \[4\]"):

@@ -18,7 +18,7 @@ TEXT = "__kernel void nothing(__global float *x) { x[0] = 0; }"
 def test_a_binary_is_kept_and_made_anew_if_it_is_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(programs, "cache_folder", lambda: tmp_path)
+    monkeypatch.setattr(programs, "kernel_cache_directory", lambda: tmp_path)
     monkeypatch.setattr(programs, "has_src_build_cache", lambda device: False)
     monkeypatch.delenv("PYOPENCL_NO_CACHE", raising=False)
     info, device = found_devices()[FOUND[0].index]

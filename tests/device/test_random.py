@@ -9,7 +9,7 @@ import pytest
 
 from paramserver_kernels.engine.philox import philox4x32
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import random
 from paramserver_kernels.reference.float64 import Float64Engine
 from tests.device.exchange import get, normal, put
@@ -22,11 +22,11 @@ EXACT: dict[str, Draw] = {
     "dropout": partial(random.dropout, rate=0.3),
     "dropout of nothing": partial(random.dropout, rate=0.0),
     "masking noise": partial(random.masking_noise, rate=0.3),
-    "sample": random.sample,
+    "sample": random.bernoulli,
 }
 ROUNDED: dict[str, Draw] = {
-    "gaussian": partial(random.gaussian, deviation=0.5),
-    "rectified": random.rectified,
+    "gaussian": partial(random.gaussian, std=0.5),
+    "rectified": random.noisy_relu,
     "truncated exponential": random.truncated_exponential,
 }
 DRAWS = EXACT | ROUNDED | {"class": random.sample_class}
@@ -40,10 +40,10 @@ def drawn(
     seed: int = SEED,
     epoch: int = 2,
     position: int = 5,
-    purpose: int = 17,
+    stream_id: int = 17,
 ) -> np.ndarray:
-    out, at = engine.empty(x.shape), put(engine, random.stream(seed, epoch, position))
-    draw(engine, put(engine, x), out, at, purpose=purpose)
+    out, at = engine.empty(x.shape), put(engine, random.rng_state(seed, epoch, position))
+    draw(engine, put(engine, x), out, at, stream_id=stream_id)
     return get(engine, out)
 
 
@@ -57,10 +57,14 @@ def test_a_number_is_the_word_of_its_row_column_epoch_and_purpose(
 ) -> None:
     half = np.full(shape, 0.5, np.float32)
     columns = half.size // shape[0]
-    position, epoch, purpose = 2**32 - 2, 9, 2**32 - 1
-    found = drawn(engine, random.sample, half, epoch=epoch, position=position, purpose=purpose)
+    position, epoch, stream_id = 2**32 - 2, 9, 2**32 - 1
+    found = drawn(
+        engine, random.bernoulli, half, epoch=epoch, position=position, stream_id=stream_id
+    )
     for row, numbers in enumerate(found.reshape(shape[0], columns)):
-        counters = [(b, (position + row) % 2**32, epoch, purpose) for b in range(-(-columns // 4))]
+        counters = [
+            (b, (position + row) % 2**32, epoch, stream_id) for b in range(-(-columns // 4))
+        ]
         words = philox4x32(np.array(counters, np.uint32), (SEED & 0xFFFFFFFF, SEED >> 32))
         np.testing.assert_array_equal(numbers, words.reshape(-1)[:columns] < 2**31)
 
@@ -71,7 +75,9 @@ def test_what_is_chosen_is_equal_on_every_device(
     engine: Engine, name: str, shape: tuple[int, ...]
 ) -> None:
     x = probabilities(*shape)
-    u = random.uniforms(random.stream(SEED, 2, 5), shape[0], x.size // shape[0], 17).reshape(shape)
+    u = random.uniforms(random.rng_state(SEED, 2, 5), shape[0], x.size // shape[0], 17).reshape(
+        shape
+    )
     dropped = u < np.float32(0.3)
     wanted = {
         "dropout": np.where(dropped, 0, x * np.float32(1 / 0.7)),
@@ -103,14 +109,17 @@ def test_a_row_has_its_numbers_in_any_minibatch(engine: Engine, name: str) -> No
 
 
 def test_a_replay_has_the_numbers_of_its_stream_and_uses_differ(engine: Engine) -> None:
-    half, at = put(engine, np.full((60, 70), 0.5, np.float32)), put(engine, random.stream(1, 0, 0))
+    half, at = (
+        put(engine, np.full((60, 70), 0.5, np.float32)),
+        put(engine, random.rng_state(1, 0, 0)),
+    )
     out = engine.empty((2, 60, 70))
     with engine.recording() as step:
-        random.sample(engine, half, out.view(0, (60, 70)), at, purpose=16)
-        random.sample(engine, half, out.view(4200, (60, 70)), at, purpose=17)
+        random.bernoulli(engine, half, out.view(0, (60, 70)), at, stream_id=16)
+        random.bernoulli(engine, half, out.view(4200, (60, 70)), at, stream_id=17)
     seen = []
     for given in ((1, 0, 0), (1, 0, 60), (1, 1, 0), (2, 0, 0), (1 + 2**32, 0, 0), (1, 0, 0)):
-        engine.upload(at, random.stream(*given))
+        engine.upload(at, random.rng_state(*given))
         engine.wait()
         step()
         seen.append(get(engine, out))
@@ -133,14 +142,14 @@ def test_the_gradient_of_dropout_drops_the_same_and_the_mean_stays(engine: Engin
 
 def test_a_probability_of_0_or_1_is_certain(engine: Engine) -> None:
     certain = np.repeat(np.array([[0], [1]], np.float32), 30_000, axis=1)
-    np.testing.assert_array_equal(drawn(engine, random.sample, certain), certain)
+    np.testing.assert_array_equal(drawn(engine, random.bernoulli, certain), certain)
 
 
 def test_normals_are_normal(engine: Engine) -> None:
     found = drawn(engine, random.gaussian, np.zeros((250, 400), np.float32)).astype(float)
     for power, moment in enumerate((0, 1, 0, 3), 1):
         assert (found**power).mean() == pytest.approx(moment, abs=0.05)
-    u = random.uniforms(random.stream(SEED, 2, 5), 250, 400, 17)
+    u = random.uniforms(random.rng_state(SEED, 2, 5), 250, 400, 17)
     below = np.array([math.erfc(-z / math.sqrt(2)) / 2 for z in found[0]])
     np.testing.assert_allclose(below, u[0], rtol=3e-6)
 
@@ -153,13 +162,13 @@ def test_the_ends_of_the_normal_distribution_are_right() -> None:
 
 
 def test_rectified_units_have_the_variance_of_the_sigmoid(engine: Engine) -> None:
-    found = drawn(engine, random.rectified, np.full((100, 300), 20, np.float32))
+    found = drawn(engine, random.noisy_relu, np.full((100, 300), 20, np.float32))
     assert found.mean() == pytest.approx(20, abs=0.02)
     assert found.var() == pytest.approx(1, abs=0.03)
-    off = drawn(engine, random.rectified, np.full((100, 300), -1, np.float32))
+    off = drawn(engine, random.noisy_relu, np.full((100, 300), -1, np.float32))
     assert off.min() == 0
-    deviation = math.sqrt(1 / (1 + math.e))
-    share = math.erfc(1 / deviation / math.sqrt(2)) / 2
+    std = math.sqrt(1 / (1 + math.e))
+    share = math.erfc(1 / std / math.sqrt(2)) / 2
     assert (off > 0).mean() == pytest.approx(share, abs=0.005)
 
 
@@ -179,7 +188,7 @@ def test_truncated_exponential_units_lie_in_0_to_1_by_their_density(
     np.testing.assert_allclose(get(engine, mean), exact, rtol=1e-5, atol=3e-7)
     assert found.mean() == pytest.approx(exact, abs=0.01)
     if 1e-5 <= x <= 30:  # The distribution at a unit is the uniform that it was made of.
-        u = random.uniforms(random.stream(SEED, 2, 5), 50, 200, 17)
+        u = random.uniforms(random.rng_state(SEED, 2, 5), 50, 200, 17)
         np.testing.assert_allclose(np.expm1(sign * x * found) / math.expm1(sign * x), u, atol=5e-6)
 
 
@@ -200,24 +209,24 @@ def test_a_nan_stays_and_results_may_lie_where_x_was(engine: Engine, name: str) 
     spoiled = np.isnan(wanted)
     assert spoiled[4, 20]
     assert spoiled.sum() == (37 if name == "class" else 1)
-    array, at = put(engine, x), put(engine, random.stream(SEED, 2, 5))
-    DRAWS[name](engine, array, array, at, purpose=17)
+    array, at = put(engine, x), put(engine, random.rng_state(SEED, 2, 5))
+    DRAWS[name](engine, array, array, at, stream_id=17)
     np.testing.assert_array_equal(get(engine, array), wanted)
 
 
 def test_what_does_not_fit_is_refused(engine: Engine) -> None:
-    x, at = engine.empty((2, 4)), put(engine, random.stream(1, 2, 3))
+    x, at = engine.empty((2, 4)), put(engine, random.rng_state(1, 2, 3))
     for rate in (-0.1, 1.0, float("nan")):
         for draw in (random.dropout, random.masking_noise):
             with pytest.raises(KernelError, match="rate is 0 or more and below 1"):
-                draw(engine, x, x, at, rate=rate, purpose=0)
+                draw(engine, x, x, at, rate=rate, stream_id=0)
     with pytest.raises(KernelError, match="arrays of 8 and 7"):
-        random.sample(engine, x, engine.empty((7,)), at, purpose=0)
+        random.bernoulli(engine, x, engine.empty((7,)), at, stream_id=0)
     with pytest.raises(KernelError, match=r"expected shape \[4\]"):
-        random.sample(engine, x, x, engine.empty((6,), np.int32), purpose=0)
+        random.bernoulli(engine, x, x, engine.empty((6,), np.int32), stream_id=0)
     with pytest.raises(KernelError, match="takes int32"):
-        random.sample(engine, x, x, engine.empty((4,)), purpose=0)
+        random.bernoulli(engine, x, x, engine.empty((4,)), stream_id=0)
     with pytest.raises(KernelError, match="32 bits, not -1"):
-        random.sample(engine, x, x, at, purpose=-1)
+        random.bernoulli(engine, x, x, at, stream_id=-1)
     with pytest.raises(KernelError, match="takes a matrix"):
-        random.sample_class(engine, engine.empty((8,)), x, at, purpose=0)
+        random.sample_class(engine, engine.empty((8,)), x, at, stream_id=0)

@@ -7,9 +7,9 @@ import pytest
 
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import reductions, vectors
-from paramserver_kernels.reference import products as reference
+from paramserver_kernels.reference import matmul_conv as reference
 from tests.device.exchange import get, normal, put
 
 
@@ -46,12 +46,12 @@ def test_a_replay_keeps_its_workspace_when_others_need_a_larger_one(engine: Engi
     a, b = put(engine, normal(1, 40, 24)), put(engine, normal(2, 40, 16))
     out = engine.empty((24, 16))
     with engine.recording() as replay:
-        engine.matmul(a, b, out, form="tn")
+        engine.matmul(a, b, out, layout="tn")
     replay()
     before = get(engine, out)
     for size in (100, 300, 700):  # "tn" packs A into a workspace that grows
         large = put(engine, normal(size, size, size))
-        engine.matmul(large, large, engine.empty((size, size)), form="tn")
+        engine.matmul(large, large, engine.empty((size, size)), layout="tn")
     engine.wait()
     gc.collect()
     vectors.fill(engine, out, 0.0)

@@ -3,7 +3,7 @@ import pytest
 
 from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import reductions
 from paramserver_kernels.reference.engine import NumpyEngine
 from tests.device.exchange import get, normal, put

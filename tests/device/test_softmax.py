@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops.activations import softmax, softmax_reference
 from tests.device.exchange import get, normal, put
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver_kernels.device.device import OpenDevice
+from paramserver_kernels.device.device import DeviceContext
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.open import Form
+from paramserver_kernels.factory import GemmLayout
 from paramserver_kernels.opencl import tuning
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.opencl.gemm import Gemm
@@ -36,23 +36,23 @@ def gemm(opencl: OpenCLEngine) -> Iterator[Gemm]:
 
 
 @pytest.fixture
-def device(opencl: OpenCLEngine) -> OpenDevice:
+def device(opencl: OpenCLEngine) -> DeviceContext:
     if not tuning.tunable(opencl.device):
         pytest.skip("the kernels for GPUs have one tiling")
     return opencl.device
 
 
 @pytest.mark.parametrize("form", ["nn", "tn", "nt"])
-def test_a_choice_changes_no_bit(opencl: OpenCLEngine, gemm: Gemm, form: Form) -> None:
+def test_a_choice_changes_no_bit(opencl: OpenCLEngine, gemm: Gemm, layout: GemmLayout) -> None:
     m, n, k = 150, 170, 600
     a, b = normal(1, m, k), normal(2, k, n)
-    left = put(opencl, a.T if form == "tn" else a)
-    right, bias = put(opencl, b.T if form == "nt" else b), put(opencl, normal(3, n))
+    left = put(opencl, a.T if layout == "tn" else a)
+    right, bias = put(opencl, b.T if layout == "nt" else b), put(opencl, normal(3, n))
     results = []
     for columns, items in ((0, 0), (16, 16), (48, 3), (96, 1), (128, 1), (128, 8)):
         gemm.choices = dict.fromkeys(CLASSES, Choice(columns, items)) if items else {}
         out = opencl.empty((m, n))
-        opencl.matmul(left, right, out, Epilogue(bias, "tanh"), form=form)
+        opencl.matmul(left, right, out, Epilogue(bias, "tanh"), layout=layout)
         results.append(get(opencl, out))
     for result in results[1:]:
         np.testing.assert_array_equal(result, results[0])
@@ -88,19 +88,19 @@ def test_a_damaged_file_is_as_none(opencl: OpenCLEngine, text: str) -> None:
     assert tuning.load(opencl.device) is None
 
 
-def test_a_search_ends_in_time_and_leaves_the_choices(device: OpenDevice, gemm: Gemm) -> None:
+def test_a_search_ends_in_time_and_leaves_the_choices(device: DeviceContext, gemm: Gemm) -> None:
     gemm.choices = KEPT
     start = time.monotonic()
     found = list(tuning.search(device, gemm, tuning.QUICK_CHOICES, 0.2))
     assert time.monotonic() - start < 2
-    assert [one.of for one in found] == list(CLASSES[: len(found)])
+    assert [one.shape for one in found] == list(CLASSES[: len(found)])
     assert len(found) < len(CLASSES)
-    assert all(one.ratio >= tuning.BETTER if one.choice else one.ratio == 1 for one in found)
+    assert all(one.speedup >= tuning.BETTER if one.config else one.speedup == 1 for one in found)
     assert gemm.choices is KEPT
 
 
 def test_only_the_first_use_of_a_device_that_is_not_known_searches(
-    device: OpenDevice, gemm: Gemm, monkeypatch: pytest.MonkeyPatch
+    device: DeviceContext, gemm: Gemm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tuning, "shipped", lambda _: False)
     monkeypatch.setattr(tuning, "SHORT", 0.1)
@@ -115,7 +115,7 @@ def test_only_the_first_use_of_a_device_that_is_not_known_searches(
 
 
 def test_a_device_with_shipped_figures_is_not_searched(
-    device: OpenDevice, gemm: Gemm, monkeypatch: pytest.MonkeyPatch
+    device: DeviceContext, gemm: Gemm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tuning, "shipped", lambda _: True)
     monkeypatch.setattr(tuning, "search", None)

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.open import Array, Engine
-from paramserver_kernels.ops import vectors, vertices
-from paramserver_kernels.ops.vertices import Combination
+from paramserver_kernels.factory import Array, Engine
+from paramserver_kernels.ops import merge, vectors
+from paramserver_kernels.ops.merge import Combination
 from paramserver_kernels.reference.float64 import Float64Engine, plain
 from tests.device.exchange import get, normal, put
 from tests.device.gradients import assert_gradient
@@ -35,10 +35,10 @@ def test_arrays_are_combined(
 ) -> None:
     hosts = [normal(seed, *shape) for seed in range(count)]
     arrays, out = [put(engine, host) for host in hosts], engine.empty(shape)
-    vertices.combine(engine, kind, arrays, out)
+    merge.combine(engine, kind, arrays, out)
     wanted = combined(kind, hosts)
     np.testing.assert_allclose(get(engine, out), wanted, rtol=1e-6, atol=1e-6)
-    vertices.combine(engine, kind, arrays, arrays[-1])
+    merge.combine(engine, kind, arrays, arrays[-1])
     np.testing.assert_array_equal(get(engine, arrays[-1]), get(engine, out))
 
 
@@ -52,13 +52,13 @@ def test_gradients_of_combinations(engine: Engine, kind: Combination, count: int
     value, found, added = exact.empty((5, 21)), exact.empty((5, 21)), engine.empty((5, 21))
 
     def objective() -> float:
-        vertices.combine(exact, kind, doubles, value)
+        merge.combine(exact, kind, doubles, value)
         return float((plain(value) * plain(by_out)).sum())
 
     for by in range(count):
-        vertices.combine_gradient(exact, kind, by_out, doubles, by, found)
+        merge.combine_gradient(exact, kind, by_out, doubles, by, found)
         assert_gradient(objective, plain(doubles[by]), plain(found))
-        vertices.combine_gradient(engine, kind, delta, arrays, by, added)
+        merge.combine_gradient(engine, kind, delta, arrays, by, added)
         np.testing.assert_allclose(get(engine, added), plain(found), rtol=1e-5, atol=1e-6)
 
 
@@ -69,7 +69,7 @@ def test_of_equal_largest_elements_one_has_the_gradient(engine: Engine) -> None:
     found = []
     for by in range(3):
         out = engine.empty((20,))
-        vertices.combine_gradient(engine, "max", ones, arrays, by, out)
+        merge.combine_gradient(engine, "max", ones, arrays, by, out)
         found.append(get(engine, out)[:4].tolist())
     assert found == [[1, 1, 0, 1], [0, 0, 1, 0], [0, 0, 0, 0]]
 
@@ -80,7 +80,7 @@ def test_a_nan_stays_in_a_combination(engine: Engine) -> None:
         hosts[place, 3], hosts[place, 36] = np.nan, np.nan
         arrays, out = [put(engine, host) for host in hosts], engine.empty((37,))
         for kind in KINDS:
-            vertices.combine(engine, kind, arrays, out)
+            merge.combine(engine, kind, arrays, out)
             assert np.flatnonzero(np.isnan(get(engine, out))).tolist() == [3, 36]
 
 
@@ -89,12 +89,12 @@ def test_parts_are_copied_both_ways(engine: Engine, narrow: int, wide: int, at: 
     part, whole = normal(1, 9, narrow), normal(2, 9, wide)
     columns = slice(at, at + narrow)
     out = put(engine, whole)
-    vertices.copy_part(engine, put(engine, part), out, at)
+    merge.copy_columns(engine, put(engine, part), out, at)
     merged = whole.copy()
     merged[:, columns] = part
     np.testing.assert_array_equal(get(engine, out), merged)
     out = put(engine, part)
-    vertices.copy_part(engine, put(engine, whole), out, at)
+    merge.copy_columns(engine, put(engine, whole), out, at)
     np.testing.assert_array_equal(get(engine, out), whole[:, columns])
 
 
@@ -102,7 +102,7 @@ def test_parts_are_copied_both_ways(engine: Engine, narrow: int, wide: int, at: 
 def test_matrices_are_transposed(engine: Engine, shape: tuple[int, int, int]) -> None:
     x = normal(1, *shape)
     out = engine.empty((shape[0], shape[2], shape[1]))
-    vertices.transpose(engine, put(engine, x), out)
+    merge.transpose(engine, put(engine, x), out)
     np.testing.assert_array_equal(get(engine, out), x.transpose(0, 2, 1))
 
 
@@ -132,14 +132,14 @@ class Pair:
         self.by_a, self.by_b, self.by_x = (put(engine, normal(5, *shape)) for _ in range(3))
 
     def forward(self) -> None:
-        vertices.unit_rows(self.engine, self.a, self.unit)
-        vertices.distance(self.engine, self.a, self.b, self.distance)
+        merge.l2_normalize(self.engine, self.a, self.unit)
+        merge.distance(self.engine, self.a, self.b, self.distance)
 
     def back(self) -> None:
         engine, by = self.engine, self.by_distance
-        vertices.unit_rows_gradient(engine, self.delta, self.a, self.by_x)
-        vertices.distance_gradient(engine, by, self.a, self.b, self.by_a)
-        vertices.distance_gradient(engine, by, self.b, self.a, self.by_b)
+        merge.l2_normalize_gradient(engine, self.delta, self.a, self.by_x)
+        merge.distance_gradient(engine, by, self.a, self.b, self.by_a)
+        merge.distance_gradient(engine, by, self.b, self.a, self.by_b)
 
 
 @pytest.mark.parametrize("shape", ROWS, ids=str)
@@ -198,7 +198,7 @@ def test_gradients_are_those_of_pytorch(engine: Engine) -> None:
     }
     for kind, value in combinations.items():
         for place, of in enumerate(torch.autograd.grad((value * delta).sum(), (a, b))):
-            vertices.combine_gradient(engine, kind, pair.delta, (pair.a, pair.b), place, out)
+            merge.combine_gradient(engine, kind, pair.delta, (pair.a, pair.b), place, out)
             np.testing.assert_allclose(get(engine, out), of.numpy(), rtol=1e-5, atol=1e-6)
 
 
@@ -208,24 +208,24 @@ def test_what_does_not_fit_is_refused(engine: Engine) -> None:
 
     x = make(3, 4)
     with pytest.raises(KernelError, match="combines 2 to 8 arrays, not 9"):
-        vertices.combine(engine, "add", [x] * 9, x)
+        merge.combine(engine, "add", [x] * 9, x)
     with pytest.raises(KernelError, match="combines 2 to 8 arrays, not 1"):
-        vertices.combine(engine, "add", [x], x)
+        merge.combine(engine, "add", [x], x)
     with pytest.raises(KernelError, match="unknown combination 'sub': use one of add, multiply"):
-        vertices.combine(engine, "sub", [x, x], x)  # type: ignore[arg-type]
+        merge.combine(engine, "sub", [x, x], x)  # type: ignore[arg-type]
     with pytest.raises(KernelError, match="arrays of 12 and 8 elements"):
-        vertices.combine(engine, "add", [x, make(2, 4)], x)
+        merge.combine(engine, "add", [x, make(2, 4)], x)
     with pytest.raises(KernelError, match="one of 2 arrays, not number 2"):
-        vertices.combine_gradient(engine, "add", x, [x, x], 2, x)
+        merge.combine_gradient(engine, "add", x, [x, x], 2, x)
     with pytest.raises(KernelError, match="2 columns from 3 on leave a matrix of 4"):
-        vertices.copy_part(engine, make(3, 2), x, 3)
+        merge.copy_columns(engine, make(3, 2), x, 3)
     with pytest.raises(KernelError, match="matrices with as many rows"):
-        vertices.copy_part(engine, make(2, 2), x, 0)
+        merge.copy_columns(engine, make(2, 2), x, 0)
     with pytest.raises(KernelError, match=r"expected shape \[2, 4, 3\]"):
-        vertices.transpose(engine, make(2, 3, 4), make(2, 3, 4))
+        merge.transpose(engine, make(2, 3, 4), make(2, 3, 4))
     with pytest.raises(KernelError, match=r"takes \[B,R,C\]"):
-        vertices.transpose(engine, x, x)
+        merge.transpose(engine, x, x)
     with pytest.raises(KernelError, match=r"expected shape \[3, 1\]"):
-        vertices.distance(engine, x, x, make(3))
+        merge.distance(engine, x, x, make(3))
     with pytest.raises(KernelError, match="takes a matrix with rows"):
-        vertices.unit_rows(engine, make(0, 4), make(0, 4))
+        merge.l2_normalize(engine, make(0, 4), make(0, 4))

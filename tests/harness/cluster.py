@@ -31,7 +31,7 @@ from paramserver.spec.run import RunSpec
 from paramserver.spec.table import optimizer_spec
 from paramserver.training.result import Result
 from paramserver.training.task import Compute, Share
-from paramserver_kernels.open import open_engine, open_optimizers
+from paramserver_kernels.factory import open_engine, open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
 SECRET = b"a secret for tests"
@@ -165,7 +165,7 @@ async def cluster(
     section = config.cluster.model_copy(update={"replicas": replicas})
     config = config.model_copy(update={"cluster": section})
     host = Peer(config, new_identity("host"), SECRET, candidate=False)
-    engine = partial(open_optimizers, device)
+    engine = partial(open_optimizer_device, device)
     async with contextlib.AsyncExitStack() as stack:
         await stack.enter_async_context(host.running())
         if before is not None:
@@ -185,7 +185,7 @@ async def cluster(
                 shard=shard,
                 role=role,
                 join=host.address if zookeeper is None else None,
-                open_optimizers=engine,
+                open_optimizer_device=engine,
             )
             await stack.enter_async_context(peer.running())
             running.peers.append(peer)

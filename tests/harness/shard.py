@@ -18,9 +18,9 @@ from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable, Work
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.wire.messages.shard import Push, PushedSlice, PushMicrobatch, SliceRef
-from paramserver_kernels.engine.magnitude import norm_of
-from paramserver_kernels.errors import NoMemory, NotFinite
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.engine.magnitude import euclidean_norm
+from paramserver_kernels.errors import HostOutOfMemory, NotFinite
+from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
 
 SIZE = 2100
@@ -31,7 +31,7 @@ A, B = PeerId("a", 1), PeerId("b", 1)
 
 @functools.cache
 def runner_of(optimizer: OptimizerSpec) -> OptimizerRunner:
-    return OptimizerRunner(open_optimizers("numpy"), optimizer)
+    return OptimizerRunner(open_optimizer_device("numpy"), optimizer)
 
 
 class Memory:
@@ -126,7 +126,7 @@ class Bench:
             examples=examples,
             slices=[SliceRef(held.index, 7) for held in to],
         )
-        return MicrobatchPush(self.table, message, to, gradient, norm_of(gradient))
+        return MicrobatchPush(self.table, message, to, gradient, euclidean_norm(gradient))
 
     def finish(self, *pushes: PushWork) -> None:
         """Do the work of pushes, where there is some."""
@@ -140,7 +140,7 @@ class Bench:
         try:
             job = work.begin()
             job.run(self.runners)
-        except (OutOfMemory, NoMemory, NotFinite) as error:
+        except (OutOfMemory, HostOutOfMemory, NotFinite) as error:
             return work.fail(error)
         work.finish(job)
         return None

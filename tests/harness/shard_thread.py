@@ -13,7 +13,7 @@ from paramserver.base.identity import new_identity
 from paramserver.base.loop import run_loop
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 
 
 @contextlib.contextmanager
@@ -27,7 +27,7 @@ def shard_thread() -> Iterator[Peer]:
             new_identity("shard"),
             b"",
             shard=True,
-            open_optimizers=partial(open_optimizers, "numpy"),
+            open_optimizer_device=partial(open_optimizer_device, "numpy"),
         )
         over = asyncio.Event()
         async with peer.running():

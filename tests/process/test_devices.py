@@ -11,17 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from paramserver_kernels.device import trial
-from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device import probe
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.device.target_cpu import LEVELS, own_level
+from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.device.target_cpu import ISA_LEVELS, host_isa_level
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
 from paramserver_kernels.errors import DeviceError
 from tests.harness.process import run
 
 UNKNOWN_CPU = str(Path(__file__).parents[1] / "harness" / "unknown_cpu")
 PIP_POCL = next((info for info in devices() if "PoCL 3.0-rc2" in info.software), None)
-OWN = own_level()
+OWN = host_isa_level()
 
 needs_pip_pocl = pytest.mark.skipif(PIP_POCL is None, reason="pip's PoCL 3.0 is not installed here")
 needs_level = pytest.mark.skipif(OWN is None, reason="this is no x86-64 CPU of level v2 or above")
@@ -45,7 +45,7 @@ def test_a_run_on_a_cpu_that_the_compiler_does_not_know(tmp_path: Path) -> None:
 def test_as_found_the_compilers_words_say_why_it_fails(tmp_path: Path) -> None:
     done = run(
         *("nodes", "train", "digits", "--json", "--device", "PoCL 3.0"),
-        "--set=device.target_cpu=as found",
+        "--set=device.target_cpu=native",
         cwd=tmp_path,
         PYTHONPATH=UNKNOWN_CPU,
         XDG_CACHE_HOME=str(tmp_path),
@@ -71,11 +71,11 @@ def test_no_device_is_one_line_and_code_3(tmp_path: Path) -> None:
 
 TRY = """
 import sys
-from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.device.trial import compute
+from paramserver_kernels.device.self_test import run_self_test
 info = next(one for one in devices(sys.argv[1]) if "PoCL 3.0-rc2" in one.software)
-print(info.target, compute(info))
+print(info.target, run_self_test(info))
 """
 
 
@@ -83,10 +83,10 @@ print(info.target, compute(info))
 @needs_level
 @pytest.mark.long
 def test_what_was_built_for_one_level_is_not_taken_for_another(tmp_path: Path) -> None:
-    names = list(LEVELS)
+    names = list(ISA_LEVELS)
     levels = names[: names.index(str(OWN)) + 1][-2:]
     widths = {"x86-64-v2": "4", "x86-64-v3": "8", "x86-64-v4": "16"}
-    for level in (*levels, *reversed(levels), "as found", *levels):
+    for level in (*levels, *reversed(levels), "native", *levels):
         done = subprocess.run(
             [sys.executable, "-c", TRY, level],
             env={
@@ -99,7 +99,7 @@ def test_what_was_built_for_one_level_is_not_taken_for_another(tmp_path: Path) -
             capture_output=True,
             text=True,
         )
-        if level != "as found":
+        if level != "native":
             assert done.stdout.split() == [level, widths[level]], done.stderr
         elif done.returncode != 0:  # a CPU that the compiler does not know
             assert "unknown target CPU" in done.stderr
@@ -114,7 +114,7 @@ LINKER = """#!/bin/sh
 def cpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> DeviceInfo:
     if PIP_POCL is None:
         pytest.skip("pip's PoCL 3.0 is not installed here")
-    monkeypatch.setattr(trial, "cache_folder", lambda: tmp_path)
+    monkeypatch.setattr(probe, "kernel_cache_directory", lambda: tmp_path)
     monkeypatch.setenv(
         "POCL_CACHE_DIR", str(tmp_path / os.path.basename(os.environ["POCL_CACHE_DIR"]))
     )
@@ -133,48 +133,48 @@ def test_a_driver_that_ends_its_process_is_passed_over_with_its_last_words(
     cpu: DeviceInfo, tmp_path: Path
 ) -> None:
     link_by(tmp_path, "echo 'ld: cannot find -lgcc' >&2; exit 1")
-    found = trial.tried(cpu, lambda _: None)
+    found = probe.probe_device(cpu, lambda _: None)
     assert not found.works
     assert "ended the process by SIGABRT" in found.reason
     assert "cannot find -lgcc" in found.reason
     assert "\n" not in found.reason
     (tmp_path / "bin" / "ld").unlink()
-    assert trial.tried(cpu, lambda _: None) == found  # kept
-    assert trial.tried(cpu, lambda _: None, found.when) == found
-    mended = trial.tried(cpu, lambda _: None, time.time())
+    assert probe.probe_device(cpu, lambda _: None) == found  # kept
+    assert probe.probe_device(cpu, lambda _: None, found.when) == found
+    mended = probe.probe_device(cpu, lambda _: None, time.time())
     assert mended.works
     assert mended.width in (4, 8, 16)
     link_by(tmp_path, "exit 1")
-    assert trial.tried(cpu, lambda _: None, time.time()) == mended  # costs nothing any more
+    assert probe.probe_device(cpu, lambda _: None, time.time()) == mended  # costs nothing any more
 
 
 def test_a_driver_that_ends_every_search_for_devices_ends_no_run_without_a_word(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trial, "cache_folder", lambda: tmp_path)
+    monkeypatch.setattr(probe, "kernel_cache_directory", lambda: tmp_path)
     monkeypatch.setenv("OCL_ICD_VENDORS", str(tmp_path))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))  # of the child alone
     driver = tmp_path / "pyopencl.py"
     aborts = "import os\nos.write(2, b'LLVM ERROR: twice')\nos.abort()\n"
     driver.write_text(aborts)
-    trial.check_drivers(pytest.fail)  # only pip's driver, which is not tried
+    probe.check_drivers(pytest.fail)  # only pip's driver, which is not tried
     (tmp_path / "gpu.icd").touch()
     with pytest.raises(DeviceError, match=r"SIGABRT: LLVM ERROR: twice; .*gpu\.icd.*numpy"):
-        choose("cpu")
+        select_device("cpu")
     driver.write_text("raise ImportError\n")
-    trial.check_drivers(lambda _: None)
+    probe.check_drivers(lambda _: None)
     driver.write_text(aborts)
-    trial.check_drivers(pytest.fail)  # costs nothing any more
+    probe.check_drivers(pytest.fail)  # costs nothing any more
 
 
 def test_a_driver_that_hangs_is_ended_at_the_timeout(
     cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trial, "WITHIN", 8.0)
-    monkeypatch.setattr(trial, "LONG", 0.5)
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT", 8.0)
+    monkeypatch.setattr(probe, "PROGRESS_DELAY", 0.5)
     link_by(tmp_path, f"echo $$ >{tmp_path}/pid; exec sleep 600")
     told: list[str] = []
-    found = trial.tried(cpu, told.append)
+    found = probe.probe_device(cpu, told.append)
     assert found.reason == "no result within 8 s"
     assert told == [f"trying device {cpu}: 8 s at most, once"]
     pid = int((tmp_path / "pid").read_text())
@@ -186,11 +186,11 @@ def test_a_driver_that_hangs_is_ended_at_the_timeout(
 def test_a_damaged_record_is_tried_again(
     cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    works = trial.tried(cpu, lambda _: None)
+    works = probe.probe_device(cpu, lambda _: None)
     assert works.works
-    monkeypatch.setattr(trial, "_run", lambda *_: works)  # each would take a second
-    (path,) = tmp_path.glob("*.trial")
+    monkeypatch.setattr(probe, "_run", lambda *_: works)  # each would take a second
+    (path,) = tmp_path.glob("*.probe")
     for text in ("", "{", "[]", '{"works": 1}', '{"works": true, "width": "x"}', '{"else": 1}'):
         path.write_text(text)
-        assert trial.tried(cpu, lambda _: None).works
+        assert probe.probe_device(cpu, lambda _: None).works
         assert json.loads(path.read_text())["works"] is True

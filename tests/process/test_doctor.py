@@ -14,7 +14,7 @@ from paramserver.doctor.checks import network
 from paramserver.doctor.findings import Findings
 from paramserver.doctor.trial_process import started
 from paramserver.errors import NotReady
-from paramserver_kernels.device.discovery import devices, pip_has_no_cpu_device
+from paramserver_kernels.device.discovery import devices, pocl_wheel_unavailable
 from tests.harness.process import ROOT, Running, gone, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -68,7 +68,7 @@ async def test_one_device_can_be_chosen() -> None:
     assert [line for line in said if "ok       numpy " in line]
 
 
-@pytest.mark.skipif(pip_has_no_cpu_device(), reason="pip has no PoCL for this platform")
+@pytest.mark.skipif(pocl_wheel_unavailable(), reason="pip has no PoCL for this platform")
 def test_neither_the_device_nor_a_linker_is_there(tmp_path: Path) -> None:
     done = run("paramserver", "doctor", "--device", "abacus", cwd=tmp_path, PATH=str(tmp_path))
     assert done.returncode == 3
@@ -79,7 +79,7 @@ def test_neither_the_device_nor_a_linker_is_there(tmp_path: Path) -> None:
     assert "device.select = 'abacus' names no device" in joined(lines)
 
 
-@pytest.mark.skipif(pip_has_no_cpu_device(), reason="no OpenCL device is no fault here")
+@pytest.mark.skipif(pocl_wheel_unavailable(), reason="no OpenCL device is no fault here")
 def test_without_a_device_it_says_what_to_install(tmp_path: Path) -> None:
     text = "class Error(Exception): pass\ndef get_platforms(): raise Error('none')\n"
     done = run(

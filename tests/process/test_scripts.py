@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver_kernels.device.cache import wanted_folder
+from paramserver_kernels.device.cache import preferred_directory
 
 SYSTEM_POCL = Path("/etc/OpenCL/vendors/pocl.icd").exists()
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -241,7 +241,7 @@ def test_the_scripts_and_the_command_agree_on_the_users_cache(
             monkeypatch.delenv(name)
     bash = ["bash", "-c", USER_CACHE, "bash", str(CHECKOUT)]
     done = subprocess.run(bash, capture_output=True, text=True, timeout=30, check=True)
-    expected = wanted_folder("cache", "x")
+    expected = preferred_directory("cache", "x")
     assert done.stdout == ("" if expected is None else f"{expected.parents[1]}\n")
 
 

@@ -6,14 +6,14 @@ Exit code 0: an OpenCL device. 3: none works, and the line says why, or numpy co
 import sys
 from functools import partial
 
-from paramserver_kernels.device.choice import choose
+from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.errors import DeviceError
 
 
 def main() -> int:
     """Choose as "auto" does."""
     try:
-        info = choose(tell=partial(print, file=sys.stderr, flush=True))
+        info = select_device(on_progress=partial(print, file=sys.stderr, flush=True))
     except DeviceError as error:
         print(error)
         return 3

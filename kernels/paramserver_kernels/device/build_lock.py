@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from paramserver_kernels.device.cache import cache_folder
-from paramserver_kernels.device.target_cpu import cache_name, own_level
+from paramserver_kernels.device.cache import kernel_cache_directory
+from paramserver_kernels.device.target_cpu import cache_name, host_isa_level
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.errors import DeviceError
 
@@ -31,7 +31,7 @@ def building(
     Raises:
         DeviceError: another process has built them for BUILD_TIMEOUT.
     """
-    key, folder = key_of(info, *texts), cache_folder()
+    key, folder = key_of(info, *texts), kernel_cache_directory()
     done = folder / f"{key}.built"
     if done.exists():
         yield
@@ -47,7 +47,7 @@ def key_of(info: DeviceInfo, *texts: str) -> str:
     """Return the key of files about a device, its driver, its target CPU, and texts."""
     import pyopencl as cl  # a host without it uses numpy
 
-    built_for = cache_name(info.target, own_level())
+    built_for = cache_name(info.target, host_isa_level())
     parts = (info.platform, info.name, info.driver, built_for, cl.VERSION_TEXT, *texts)
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:24]
 

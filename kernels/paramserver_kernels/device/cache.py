@@ -14,27 +14,27 @@ import tempfile
 from pathlib import Path
 from typing import Literal
 
-from paramserver_kernels.errors import NoFolder
+from paramserver_kernels.errors import NoWritableDirectory
 
 Kind = Literal["cache", "state"]
 
 GIVEN = "XDG_CACHE_HOME_GIVEN"
-"""The variable that keeps the user's own XDG_CACHE_HOME, once `cache_folder` has set another."""
+"""The variable that keeps the user's own XDG_CACHE_HOME, once `kernel_cache_directory` has set another."""
 
 _BELOW_HOME: dict[Kind, str] = {"cache": ".cache", "state": ".local/state"}
 _REMEDY = "set XDG_CACHE_HOME or TMPDIR to a folder that you may write to"
 
 
-def cache_folder() -> Path:
+def kernel_cache_directory() -> Path:
     """Return the folder for kernels and locks, in the user's cache or else in the private folder.
 
     pyopencl keeps a file in the user's cache (by pytools) and fails if it cannot. So this sets
     XDG_CACHE_HOME for this process and its children if another cache is used.
 
     Raises:
-        NoFolder: see `writable_folder`.
+        NoWritableDirectory: see `writable_folder`.
     """
-    wanted, name = wanted_folder("cache", "kernels"), "cache/paramserver/kernels"
+    wanted, name = preferred_directory("cache", "kernels"), "cache/paramserver/kernels"
     folder = writable_folder(wanted, name)
     if _trouble(folder.parents[1] / "pytools"):
         folder = writable_folder(None, name)
@@ -45,16 +45,16 @@ def cache_folder() -> Path:
     return folder
 
 
-def user_folder(kind: Kind, name: str) -> Path:
+def user_directory(kind: Kind, name: str) -> Path:
     """Make and return our folder ``name`` among the user's files of a kind.
 
     Raises:
-        NoFolder: see `writable_folder`.
+        NoWritableDirectory: see `writable_folder`.
     """
-    return writable_folder(wanted_folder(kind, name), f"{kind}/paramserver/{name}")
+    return writable_folder(preferred_directory(kind, name), f"{kind}/paramserver/{name}")
 
 
-def wanted_folder(kind: Kind, name: str) -> Path | None:
+def preferred_directory(kind: Kind, name: str) -> Path | None:
     """Return the path of our folder ``name``, or None if this user has no home.
 
     A variable that is empty or relative counts as unset. ``/`` is no home: container runtimes give it
@@ -82,7 +82,7 @@ def writable_folder(wanted: Path | None, otherwise: str) -> Path:
     another user made it or may write to it, because code is loaded from it.
 
     Raises:
-        NoFolder: neither can be written; the text names the folder and says what to do.
+        NoWritableDirectory: neither can be written; the text names the folder and says what to do.
     """
     private = temporary_folder() / f"paramserver-{os.geteuid()}"
     if wanted is not None and not wanted.is_relative_to(private) and not _trouble(wanted):
@@ -90,7 +90,7 @@ def writable_folder(wanted: Path | None, otherwise: str) -> Path:
     _make_private(private)
     folder = private / otherwise
     if trouble := _trouble(folder):
-        raise NoFolder(f"{folder} cannot be written ({trouble}): {_REMEDY}")
+        raise NoWritableDirectory(f"{folder} cannot be written ({trouble}): {_REMEDY}")
     return folder
 
 
@@ -130,7 +130,7 @@ def _make_private(folder: Path) -> None:
     """Make a folder that only this user can enter; processes may do so at the same time.
 
     Raises:
-        NoFolder: it cannot be made, or exists and is not private to this user.
+        NoWritableDirectory: it cannot be made, or exists and is not private to this user.
     """
     try:
         with contextlib.suppress(FileExistsError):
@@ -149,8 +149,10 @@ def _make_private(folder: Path) -> None:
             return
     except OSError as error:
         why = error.strerror or type(error).__name__
-        raise NoFolder(f"{folder} cannot be made ({why}): {_REMEDY}") from None
-    raise NoFolder(f"{folder} is not a folder of your own ({why}): remove it, or {_REMEDY}")
+        raise NoWritableDirectory(f"{folder} cannot be made ({why}): {_REMEDY}") from None
+    raise NoWritableDirectory(
+        f"{folder} is not a folder of your own ({why}): remove it, or {_REMEDY}"
+    )
 
 
 @functools.cache

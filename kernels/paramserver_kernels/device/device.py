@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, lru_cache
 from importlib.resources import files
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyopencl as cl
@@ -16,12 +16,11 @@ from paramserver_kernels.device import programs
 from paramserver_kernels.device.build_lock import building
 from paramserver_kernels.device.discovery import found_devices, inline_device, is_inline
 from paramserver_kernels.device.failures import Translating, check_ended_well, translated
-from paramserver_kernels.device.kernel import Kernel, Launch, RecordedLaunches
 from paramserver_kernels.device.memory import DeviceBuffer, DeviceMemory
-from paramserver_kernels.device.target_cpu import cache_name, own_level
-from paramserver_kernels.device.trial import Tell
+from paramserver_kernels.device.target_cpu import cache_name, host_isa_level
 from paramserver_kernels.engine.activations import ACTIVATIONS, LEAK
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
+from paramserver_kernels.engine.interface import ProgressCallback
 from paramserver_kernels.errors import DeviceError, KernelError
 
 WAKING = 15e3
@@ -52,7 +51,17 @@ def define(values: Mapping[str, int | str]) -> str:
     return "".join(f"#undef {name}\n#define {name} {value}\n" for name, value in values.items())
 
 
-class OpenDevice:
+class Launch(NamedTuple):
+    """A kernel with its arguments set."""
+
+    kernel: Any
+    grid: tuple[int, ...]
+    group: tuple[int, ...] | None
+    args: tuple[Any, ...]
+    work: float
+
+
+class DeviceContext:
     """A device in use: its context, in-order queues, and the host memory that its copies still need.
 
     One of its queues is in use at a time, so that everything runs in order. ``queue`` is the device's
@@ -61,7 +70,10 @@ class OpenDevice:
     """
 
     def __init__(
-        self, info: DeviceInfo, memory: float | None = None, tell: Tell = lambda _: None
+        self,
+        info: DeviceInfo,
+        memory: float | None = None,
+        on_progress: ProgressCallback = lambda _: None,
     ) -> None:
         """Open a device.
 
@@ -74,7 +86,7 @@ class OpenDevice:
             DeviceError: the device is gone, or cannot be opened.
         """
         self.info = info
-        self.tell = tell
+        self.on_progress = on_progress
         self._told = False
         self.lanes = 16 if info.type == "cpu" else 1
         self._copies: list[tuple[Any, Any]] = []
@@ -136,14 +148,14 @@ class OpenDevice:
     def _first(self) -> None:
         if not self._told:
             self._told = True
-            self.tell(f"building kernels for device {self.info}: some seconds, once")
+            self.on_progress(f"building kernels for device {self.info}: some seconds, once")
 
     def build(self, text: str, values: Mapping[str, int | str]) -> Any:
         """Build a program from `text` under the shared definitions and `values`."""
         shared = {f"ACTIVATION_{entry.name.upper()}": entry.code for entry in ACTIVATIONS.values()}
         built = programs.build_once if self.info.type == "cpu" else programs.build
         # The target is a part of the text, and so of any cache's key.
-        title = f"/* {cache_name(self.info.target, own_level())} */\n"
+        title = f"/* {cache_name(self.info.target, host_isa_level())} */\n"
         whole = title + define({"LANES": self.lanes, "LEAK": f"{LEAK}f", **shared, **values}) + text
         with self.translating("build its kernels"), warnings.catch_warnings():
             # Compilers write remarks to the log; a real fault is an error. PoCL 3.0 loses a
@@ -171,26 +183,6 @@ class OpenDevice:
             info = cl.kernel_work_group_info.COMPILE_WORK_GROUP_SIZE
             group: Any = kernel.get_work_group_info(info, self.cl_device)
         return int(group[0])
-
-    def kernel(self, program: Any, name: str, types: Sequence[Any]) -> Kernel:
-        """Return a kernel of a program; `types` has numpy's type of each scalar, None for a buffer."""
-        return Kernel(self, program, name, types)
-
-    @contextmanager
-    def recording(self) -> Iterator["RecordedLaunches"]:
-        """Record the launches of the context, to be replayed by calls of the result.
-
-        Raises:
-            KernelError: another recording is open; in the context, an operation cannot be recorded.
-        """
-        if self.recorded is not None:
-            raise KernelError("another recording is open: close it first")
-        replay = RecordedLaunches(self, [])
-        self.recorded = replay.launches
-        try:
-            yield replay
-        finally:
-            self.recorded = None
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
@@ -285,12 +277,12 @@ class OpenDevice:
             return None
         return cl.UserEvent(self.context)
 
-    def host_buffer(self, host: np.ndarray, *, written: bool = True, kept: bool = False) -> Any:
+    def host_buffer(self, host: np.ndarray, *, writable: bool = True, kept: bool = False) -> Any:
         """Return a buffer that uses the memory of a host array in place.
 
         With ``kept`` the caller keeps the array until all its users have finished.
         """
-        access = cl.mem_flags.READ_WRITE if written else cl.mem_flags.READ_ONLY
+        access = cl.mem_flags.READ_WRITE if writable else cl.mem_flags.READ_ONLY
         flags = access | cl.mem_flags.USE_HOST_PTR
         with self.translating("use host memory"):
             buffer = DeviceBuffer(self.context, flags, hostbuf=host)
@@ -315,17 +307,17 @@ class OpenDevice:
             event = cl.enqueue_copy(queue, host, buffer, src_offset=offset, is_blocking=False)
         self._copies.append((event, None))
 
-    def map_for_host(self, buffer: Any, size: int, *, written: bool = True) -> Any:
+    def map_for_host(self, buffer: Any, size: int, *, writable: bool = True) -> Any:
         """Enqueue a map that makes a host buffer's float32 valid for the host after `finish`.
 
-        Return the map for `unmap`; with ``written`` the host may write to the buffer until then.
+        Return the map for `unmap`; with ``writable`` the host may write to the buffer until then.
         PoCL's CPU device computes in the host's memory itself, so there this does nothing and
         returns None: a map costs 15 µs.
         """
         self.only_now()
         if self.info.platform == POCL:
             return None
-        flags: Any = cl.map_flags.READ | cl.map_flags.WRITE if written else cl.map_flags.READ
+        flags: Any = cl.map_flags.READ | cl.map_flags.WRITE if writable else cl.map_flags.READ
         of = np.dtype(np.float32)
         with self.translating("map host memory"):
             mapped, event = cl.enqueue_map_buffer(

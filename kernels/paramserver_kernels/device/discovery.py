@@ -24,7 +24,7 @@ INSTALL_HINT = (
 def devices(target: str | None = None) -> list[DeviceInfo]:
     """Return every OpenCL device found, in the platforms' order; empty if there is none.
 
-    They may fail; `paramserver_kernels.device.choice` tries them. ``target`` is as in
+    They may fail; `paramserver_kernels.device.selection` tries them. ``target`` is as in
     `paramserver_kernels.device.target_cpu.start`, which raises DeviceError.
     """
     return [info for info, _ in found_devices(target)]
@@ -94,7 +94,7 @@ def _describe(index: int, device: Any, target: str) -> DeviceInfo:
         memory_bytes=device.global_mem_size,
         driver=device.driver_version,
         target=target,
-        own_memory=not device.host_unified_memory,
+        dedicated_memory=not device.host_unified_memory,
     )
 
 
@@ -105,7 +105,7 @@ def _target(device: Any, started: Started) -> str:
     """
     if device.platform.name != POCL:
         return ""
-    if started.name != target_cpu.AS_FOUND and pip_pocl.give_name(
+    if started.name != target_cpu.NATIVE_CPU and pip_pocl.give_name(
         device, started.name, unknown=started.foreign
     ):
         return started.name
@@ -127,6 +127,6 @@ def numpy_device() -> DeviceInfo:
     )
 
 
-def pip_has_no_cpu_device() -> bool:
+def pocl_wheel_unavailable() -> bool:
     """Return True if pip has no OpenCL CPU device for this platform."""
     return not (sys.platform == "linux" and platform.machine() in ("x86_64", "AMD64"))

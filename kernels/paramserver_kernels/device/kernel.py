@@ -1,16 +1,15 @@
 """Kernels of an open device, and recorded launches that are replayed."""
 
-from __future__ import annotations
-
 import math
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
 
 import pyopencl as cl
 from pyopencl import enqueue_nd_range_kernel as enqueue
 
-if TYPE_CHECKING:
-    from paramserver_kernels.device.device import OpenDevice
+from paramserver_kernels.device.device import DeviceContext, Launch
+from paramserver_kernels.errors import KernelError
 
 
 class Kernel:
@@ -20,7 +19,9 @@ class Kernel:
     Python numbers.
     """
 
-    def __init__(self, device: OpenDevice, program: Any, name: str, types: Sequence[Any]) -> None:
+    def __init__(
+        self, device: DeviceContext, program: Any, name: str, types: Sequence[Any]
+    ) -> None:
         self._device = device
         self._program = program
         self._name = name
@@ -44,7 +45,7 @@ class Kernel:
         """Enqueue the kernel over `grid` work-items in groups of `group`; wait for nothing.
 
         ``work`` is about the nanoseconds that one core needs for it, and it counts as so many
-        ``kernels``; see `OpenDevice.is_small`. In `OpenDevice.recording` the launch is recorded
+        ``kernels``; see `DeviceContext.is_small`. In `recording` the launch is recorded
         instead, with its arguments set once, because to set them takes longer than many kernels run.
         """
         device = self._device
@@ -61,22 +62,12 @@ class Kernel:
         device.recorded.append(Launch(kernel, grid, group, args, work))
 
 
-class Launch(NamedTuple):
-    """A kernel with its arguments set."""
-
-    kernel: Any
-    grid: tuple[int, ...]
-    group: tuple[int, ...] | None
-    args: tuple[Any, ...]
-    work: float
-
-
 class RecordedLaunches:
     """Recorded launches in their order; each call enqueues all of them."""
 
-    def __init__(self, device: OpenDevice, launches: list[Launch]) -> None:
+    def __init__(self, device: DeviceContext) -> None:
         self._device = device
-        self.launches = launches
+        self.launches: list[Launch] = []
         self._small: bool | None = None
 
     def __repr__(self) -> str:
@@ -104,3 +95,16 @@ class RecordedLaunches:
                 gate.set_status(cl.command_execution_status.COMPLETE)
         except cl.Error as error:
             raise device.failure("run a kernel", error) from error
+
+
+@contextmanager
+def recording(device: DeviceContext) -> Iterator[RecordedLaunches]:
+    """Record the kernel launches of the block instead of enqueuing them; see `Engine.recording`."""
+    if device.recorded is not None:
+        raise KernelError("another recording is open: close it first")
+    replay = RecordedLaunches(device)
+    device.recorded = replay.launches
+    try:
+        yield replay
+    finally:
+        device.recorded = None

@@ -47,11 +47,11 @@ class DeviceMemory:
             bound = 1
         self.limit = int(bound * info.memory_bytes if bound <= 1 else bound)
         """Most bytes of all buffers together."""
-        self.taken = 0
+        self.allocated = 0
         """Bytes of all buffers now."""
 
     def __repr__(self) -> str:
-        return f"<DeviceMemory of {self._info.name}: {self.taken} of {self.limit} bytes>"
+        return f"<DeviceMemory of {self._info.name}: {self.allocated} of {self.limit} bytes>"
 
     def buffer(self, nbytes: int, host: np.ndarray | None = None) -> Any:
         """Return a new buffer, in its own memory or in a host array's.
@@ -63,7 +63,7 @@ class DeviceMemory:
         self._admit(nbytes)
         flags = cl.mem_flags.READ_WRITE | (0 if host is None else cl.mem_flags.USE_HOST_PTR)
         buffer = DeviceBuffer(self._context, flags, nbytes, host)
-        self.taken += nbytes
+        self.allocated += nbytes
         weakref.finalize(buffer, self._give_back, nbytes).atexit = False
         return buffer
 
@@ -77,9 +77,9 @@ class DeviceMemory:
         return self.buffer(nbytes, host), host
 
     def _admit(self, nbytes: int) -> None:
-        if self.taken + nbytes > self.limit:
+        if self.allocated + nbytes > self.limit:
             gc.collect()  # buffers that only a reference cycle holds are not in use
-        if self.taken + nbytes > self.limit:
+        if self.allocated + nbytes > self.limit:
             raise DeviceError(self._refusal(nbytes))
         if nbytes > self.largest:
             raise DeviceError(
@@ -88,10 +88,10 @@ class DeviceMemory:
             )
 
     def _give_back(self, nbytes: int) -> None:
-        self.taken -= nbytes
+        self.allocated -= nbytes
 
     def _refusal(self, nbytes: int) -> str:
-        needed = f"{nbytes:,} bytes beside {self.taken:,} taken"
+        needed = f"{nbytes:,} bytes beside {self.allocated:,} taken"
         if self._given is not None:
             return (
                 f"device {self._info} may give {self.limit:,} bytes by device.memory = "

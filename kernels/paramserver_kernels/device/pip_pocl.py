@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from paramserver_kernels.device.cache import cache_folder, write_whole
+from paramserver_kernels.device.cache import kernel_cache_directory, write_whole
 
 DIGESTS = frozenset({"d214aece60df73c75d8a678d33e4a51f4e5b594772dc74891b5451f909db6025"})
 """SHA-256 of libpocl in the wheel of pocl-binary-distribution 3.0."""
@@ -87,7 +87,7 @@ def _digest(library: Path) -> str:
             about = os.fstat(file.fileno())
             stamp = (str(library), about.st_ino, about.st_size, about.st_mtime_ns)
             key = hashlib.sha256(repr(stamp).encode()).hexdigest()[:24]
-            kept = cache_folder() / f"{key}.digest"
+            kept = kernel_cache_directory() / f"{key}.digest"
             if kept.exists():
                 return kept.read_text(encoding="ascii")
             digest = hashlib.file_digest(file, "sha256").hexdigest()

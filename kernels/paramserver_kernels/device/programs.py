@@ -16,7 +16,7 @@ import pyopencl as cl
 from pyopencl.characterize import has_src_build_cache
 
 from paramserver_kernels.device.build_lock import key_of
-from paramserver_kernels.device.cache import cache_folder, write_whole
+from paramserver_kernels.device.cache import kernel_cache_directory, write_whole
 from paramserver_kernels.engine.device_info import DeviceInfo
 
 OPTIONS = ["-w"]
@@ -33,7 +33,7 @@ def build(context: Any, info: DeviceInfo, text: str) -> Any:
     """
     if has_src_build_cache(context.devices[0]) or os.environ.get("PYOPENCL_NO_CACHE"):
         return _from_source(context, text)
-    path = cache_folder() / f"{key_of(info, text)}.binary"
+    path = kernel_cache_directory() / f"{key_of(info, text)}.binary"
     binary = _read(path)
     if binary is not None:
         with suppress(cl.Error):  # the driver has changed, though not its version

@@ -8,7 +8,7 @@ builds); `paramserver_kernels.device.pip_pocl` gives it to pip's 3.0.
 
 PoCL caches kernels under the CPU that LLVM found, not under the target, and chooses its library of
 built-in functions by that CPU alone. So its cache has a folder for each pair of the two, and
-`OpenDevice.build` writes both into every kernel's text.
+`DeviceContext.build` writes both into every kernel's text.
 """
 
 import os
@@ -20,13 +20,13 @@ from functools import cache
 from pathlib import Path
 
 from paramserver_kernels.device import pip_pocl
-from paramserver_kernels.device.cache import cache_folder
+from paramserver_kernels.device.cache import kernel_cache_directory
 from paramserver_kernels.errors import DeviceError
 
-AS_FOUND = "as found"
+NATIVE_CPU = "native"
 """For `device.target_cpu`: the compiler's own detection of the CPU."""
 
-LEVELS: Mapping[str, frozenset[str]] = {
+ISA_LEVELS: Mapping[str, frozenset[str]] = {
     "x86-64-v2": frozenset(["cx16", "lahf_lm", "popcnt", "pni", "sse4_1", "sse4_2", "ssse3"]),
     "x86-64-v3": frozenset(["abm", "avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"]),
     "x86-64-v4": frozenset(["avx512bw", "avx512cd", "avx512dq", "avx512f", "avx512vl"]),
@@ -51,7 +51,7 @@ class Started:
     """The state in which this process started PoCL."""
 
     name: str
-    """The target CPU, or `AS_FOUND`."""
+    """The target CPU, or `NATIVE_CPU`."""
     foreign: bool
     """True if the program around this package had loaded PoCL before, with its own cache."""
 
@@ -59,16 +59,16 @@ class Started:
 _started: Started | None = None
 
 
-def check_name(name: str, key: str = "device.target_cpu") -> str:
-    """Return a CPU's name, or `AS_FOUND`, if it is valid; ``key`` is the setting that it came from.
+def validate_cpu_name(name: str, key: str = "device.target_cpu") -> str:
+    """Return a CPU's name, or `NATIVE_CPU`, if it is valid; ``key`` is the setting that it came from.
 
     Raises:
         DeviceError: it is not valid.
     """
-    if name != AS_FOUND and not _NAME.fullmatch(name):
+    if name != NATIVE_CPU and not _NAME.fullmatch(name):
         raise DeviceError(
             f"{key} = {name!r} is no CPU's name: use one that LLVM knows, such as "
-            f'"x86-64-v3", or "{AS_FOUND}"'
+            f'"x86-64-v3", or "{NATIVE_CPU}"'
         )
     return name
 
@@ -76,7 +76,7 @@ def check_name(name: str, key: str = "device.target_cpu") -> str:
 def level_of(flags: Iterable[str]) -> str | None:
     """Return the highest psABI level of a CPU with these flags, or None below v2."""
     has, found = set(flags), None
-    for level, needed in LEVELS.items():
+    for level, needed in ISA_LEVELS.items():
         if not needed <= has:
             break
         found = level
@@ -84,7 +84,7 @@ def level_of(flags: Iterable[str]) -> str | None:
 
 
 @cache
-def own_level() -> str | None:
+def host_isa_level() -> str | None:
     """Return the highest level that this machine's CPUs and operating system support.
 
     Linux omits the flags that it does not support or was told to hide. Returns None if the machine is
@@ -102,7 +102,7 @@ def own_level() -> str | None:
 def start(target: str | None = None) -> Started:
     """Choose PoCL's target CPU for this process before PoCL starts, and return it.
 
-    ``target`` is a CPU's name or `AS_FOUND`; None takes the process's first choice, else the variable
+    ``target`` is a CPU's name or `NATIVE_CPU`; None takes the process's first choice, else the variable
     POCL_LLVM_CPU_NAME, else this machine's level.
 
     Raises:
@@ -113,11 +113,11 @@ def start(target: str | None = None) -> Started:
         if _started is None:
             given = os.environ.get("POCL_LLVM_CPU_NAME")
             asked = "device.target_cpu" if target or not given else "POCL_LLVM_CPU_NAME"
-            name = check_name(target or given or own_level() or AS_FOUND, asked)
+            name = validate_cpu_name(target or given or host_isa_level() or NATIVE_CPU, asked)
             foreign = pip_pocl.is_loaded()
-            if name == AS_FOUND:
+            if name == NATIVE_CPU:
                 os.environ.pop("POCL_LLVM_CPU_NAME", None)
-            os.environ.update(environment(name, own_level()))
+            os.environ.update(environment(name, host_isa_level()))
             _started = Started(name, foreign)
         elif target is not None and target != _started.name:
             raise DeviceError(
@@ -131,13 +131,13 @@ def environment(target: str, level: str | None) -> dict[str, str]:
     """Return the environment variables of PoCL's target and cache."""
     name = cache_name(target, level)
     given = os.environ.get("POCL_CACHE_DIR")
-    folder = Path(given) if given else cache_folder() / "pocl"
+    folder = Path(given) if given else kernel_cache_directory() / "pocl"
     if folder.name != name:  # a parent process may have set it already
         folder /= name
     variables = {"POCL_CACHE_DIR": str(folder)}
     if "POCL_DEVICES" not in os.environ:
         variables["POCL_DEVICES"] = DEVICES
-    if target != AS_FOUND:
+    if target != NATIVE_CPU:
         variables["POCL_LLVM_CPU_NAME"] = target
         if target in _BUILTINS and "POCL_KERNELLIB_NAME" not in os.environ:
             variables["POCL_KERNELLIB_NAME"] = _BUILTINS[target]

@@ -7,7 +7,7 @@ import numpy as np
 
 from paramserver_kernels.engine.activations import activation as find_activation
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.interface import Array, Form
+from paramserver_kernels.engine.interface import Array, GemmLayout
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import KernelError
 
@@ -44,9 +44,9 @@ def check_put(target: Array, values: np.ndarray) -> None:
         )
 
 
-def check_mirror(host: np.ndarray, *, written: bool) -> None:
+def check_mirror(host: np.ndarray, *, writable: bool) -> None:
     """Raise KernelError unless a host array can be mirrored."""
-    writeable = host.flags.writeable or not written
+    writeable = host.flags.writeable or not writable
     if host.dtype != np.float32 or not host.flags.c_contiguous or not host.size or not writeable:
         raise KernelError(
             f"cannot mirror {host.dtype}{list(host.shape)}: it must be float32, contiguous, not "
@@ -78,28 +78,28 @@ def check_matmul(
     b: Array,
     out: Array,
     epilogue: Epilogue[Array],
-    form: Form,
+    layout: GemmLayout,
     column_sums: Array | None,
 ) -> tuple[int, int, int]:
     """Return (M, N, K) of a product; raise KernelError if the shapes do not fit the form."""
     for name in epilogue.names:
         find_activation(name)
-    if form not in ("nn", "tn", "nt"):
-        raise KernelError(f'unknown form {form!r} of a product: use "nn", "tn" or "nt"')
+    if layout not in ("nn", "tn", "nt"):
+        raise KernelError(f'unknown form {layout!r} of a product: use "nn", "tn" or "nt"')
     if not len(a.shape) == len(b.shape) == len(out.shape) == 2:
         raise KernelError("a product takes matrices")
     bias, y = epilogue.bias, epilogue.y
     for array in (a, b, out, bias, y, column_sums):
         if array is not None:
             check_type("a product", array, np.float32)
-    m, k = a.shape if form != "tn" else (a.shape[1], a.shape[0])
-    inner, n = b.shape if form != "nt" else (b.shape[1], b.shape[0])
+    m, k = a.shape if layout != "tn" else (a.shape[1], a.shape[0])
+    inner, n = b.shape if layout != "nt" else (b.shape[1], b.shape[0])
     fits = inner == k and out.shape == (m, n)
     fits = fits and all(array is None or array.shape == (n,) for array in (bias, column_sums))
     fits = fits and (y is None or y.shape == (m, n))
     if not fits or min(m, n, k) < 1:
         raise KernelError(
-            f"shapes do not fit the form {form}: {list(a.shape)} by {list(b.shape)} "
+            f"shapes do not fit the form {layout}: {list(a.shape)} by {list(b.shape)} "
             f"into {list(out.shape)}"
             + ("" if bias is None else f", bias {list(bias.shape)}")
             + ("" if y is None else f", derivative {list(y.shape)}")
@@ -127,7 +127,7 @@ def check_convolve_input(
     """Raise KernelError unless the shapes fit and the epilogue has a derivative at most."""
     if epilogue.bias is not None or epilogue.activation != "identity":
         raise KernelError(
-            "convolve_input takes an epilogue of a derivative, without bias and activation"
+            "convolve_backward_data takes an epilogue of a derivative, without bias and activation"
         )
     find_activation(epilogue.names[1])
     others = () if epilogue.y is None else ((epilogue.y, out.shape),)
@@ -135,10 +135,10 @@ def check_convolve_input(
 
 
 def check_convolve_weights(
-    x: Array, delta: Array, out: Array, window: Window, filter_sums: Array | None
+    x: Array, delta: Array, out: Array, window: Window, grad_bias: Array | None
 ) -> None:
     """Raise KernelError unless the shapes of a gradient by the weights fit."""
-    others = () if filter_sums is None else ((filter_sums, out.shape[:1]),)
+    others = () if grad_bias is None else ((grad_bias, out.shape[:1]),)
     _check_convolution(x, out, delta, window, *others)
 
 
@@ -156,7 +156,7 @@ def _check_convolution(
         )
     batch, channels = x.shape[:2]
     filters = weights.shape[0]
-    places = window.over((x.shape[2], x.shape[3]))
+    places = window.output_size((x.shape[2], x.shape[3]))
     check_same(
         "a convolution",
         (weights, (filters, channels, *window.size)),

@@ -28,7 +28,7 @@ class DeviceInfo:
     """The CPU that PoCL's compiler compiles for; empty on other devices."""
     width: int = field(default=0, compare=False)
     """Floats in the widest instructions of its compiler; 0 before its trial."""
-    own_memory: bool = True
+    dedicated_memory: bool = True
     """False if it computes in the host's memory, as CPUs and the GPUs inside them do."""
 
     def __str__(self) -> str:

@@ -1,6 +1,6 @@
 """The interface of an engine, the same for every device."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Literal, Protocol
 
@@ -12,7 +12,9 @@ from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.optimizer import OptimizerSpec
 from paramserver_kernels.engine.window import Window
 
-Form = Literal["nn", "tn", "nt"]
+GemmLayout = Literal["nn", "tn", "nt"]
+ProgressCallback = Callable[[str], None]
+"""Called with a one-line message for the user about each slow step, such as a kernel build."""
 
 
 class Array(Protocol):
@@ -64,7 +66,7 @@ class Replay(Protocol):
         """Enqueue all of them again, over the same arrays."""
 
 
-class Mirror(Protocol):
+class MappedArray(Protocol):
     """A host array in whose memory a device computes, without a copy.
 
     The host owns it at first. Between `to_device` and the `wait` after `to_host` the device owns it:
@@ -82,7 +84,7 @@ class Mirror(Protocol):
         """Let the host see, after the next `wait`, the results of everything enqueued so far."""
 
 
-class Shared(Protocol):
+class StagingArray(Protocol):
     """An array that host and device exchange.
 
     Both use one memory if that saves a copy; else each has its own.
@@ -90,7 +92,7 @@ class Shared(Protocol):
 
     @property
     def host(self) -> np.ndarray:
-        """The host's array: valid after a `bring` and the next `wait`, until a `put` or an enqueued
+        """The host's array: valid after a `fetch` and the next `wait`, until a `put` or an enqueued
         operation writes it."""
 
     @property
@@ -103,11 +105,11 @@ class Shared(Protocol):
         `values` must stay unchanged until the next `wait`.
         """
 
-    def bring(self) -> None:
+    def fetch(self) -> None:
         """Let the host see, after the next `wait`, the results of everything enqueued so far."""
 
 
-class OptimizerHost(Protocol):
+class OptimizerBackend(Protocol):
     """The part of an engine that optimizers over host memory need."""
 
     info: DeviceInfo
@@ -129,8 +131,8 @@ class Engine(Protocol):
     info: DeviceInfo
     waits: int
     """Number of times the host has waited for the device."""
-    mirrors: bool
-    """True if it can compute in the host's memory: see `mirror`."""
+    zero_copy: bool
+    """True if it can compute in the host's memory: see `map_host`."""
 
     def recording(self) -> AbstractContextManager[Replay]:
         """Return a context that records operations instead of enqueuing them.
@@ -145,19 +147,19 @@ class Engine(Protocol):
     def empty(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> Array:
         """Return an uninitialized array of the device."""
 
-    def mirror(self, host: np.ndarray, *, written: bool = True) -> Mirror:
+    def map_host(self, host: np.ndarray, *, writable: bool = True) -> MappedArray:
         """Return a mirror of a contiguous float32 array, which it keeps alive.
 
-        With ``written`` False the device does not write to it, and the host's array may be read-only.
+        With ``writable`` False the device does not write to it, and the host's array may be read-only.
 
         Raises:
             KernelError: the engine has no mirrors, or the array cannot be mirrored.
         """
 
-    def shared(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> Shared:
+    def staging(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> StagingArray:
         """Return an uninitialized array for values that host and device exchange each step.
 
-        Its `put` and `bring` cannot be recorded. Raises as `empty` does.
+        Its `put` and `fetch` cannot be recorded. Raises as `empty` does.
         """
 
     def upload(self, target: Array, host: np.ndarray) -> None:
@@ -176,7 +178,7 @@ class Engine(Protocol):
         out: Array,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
         *,
-        form: Form = "nn",
+        layout: GemmLayout = "nn",
         column_sums: Array | None = None,
     ) -> None:
         """Multiply matrices: `out[M,N] = epilogue(op(a) op(b))`.
@@ -204,7 +206,7 @@ class Engine(Protocol):
         derivative. `out` overlaps no other array.
         """
 
-    def convolve_input(
+    def convolve_backward_data(
         self,
         delta: Array,
         weights: Array,
@@ -217,19 +219,19 @@ class Engine(Protocol):
         The epilogue has a derivative only. `out` overlaps no other array.
         """
 
-    def convolve_weights(
+    def convolve_backward_filter(
         self,
         x: Array,
         delta: Array,
         out: Array,
         window: Window,
         *,
-        filter_sums: Array | None = None,
+        grad_bias: Array | None = None,
     ) -> None:
         """Compute a convolution's gradient by its weights into out[F,C,*window.size].
 
         It sums over x[B,C,H,W] and delta[B,F,OH,OW] in an order that depends on the shapes alone.
-        `filter_sums[F]` receives delta's sums over images and places: the gradient of the bias. An x
+        `grad_bias[F]` receives delta's sums over images and places: the gradient of the bias. An x
         that is not finite may give NaN even at weights that never meet it.
         """
 

@@ -40,7 +40,7 @@ def is_finite(values: np.ndarray) -> bool:
     return is_bounded(values) or bool(np.isfinite(values).all())
 
 
-def norm_of(values: np.ndarray) -> float:
+def euclidean_norm(values: np.ndarray) -> float:
     """Return the Euclidean norm of ``values`` (float32, one dimension), or NaN if one is not finite.
 
     It is infinite where their squares are beyond float32.

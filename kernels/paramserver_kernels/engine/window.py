@@ -31,7 +31,7 @@ class Window:
         """The number of elements that it covers."""
         return self.size[0] * self.size[1]
 
-    def over(self, plane: Pair) -> Pair:
+    def output_size(self, plane: Pair) -> Pair:
         """Return the shape of the results over a plane [H,W]: the window's places in each direction.
 
         Raises:

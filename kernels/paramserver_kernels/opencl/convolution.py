@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from paramserver_kernels.device.device import Located, OpenDevice
+from paramserver_kernels.device.device import DeviceContext, Located
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.opencl.convolution_cpu import CpuConvolution
 from paramserver_kernels.opencl.convolution_few import FewConvolution
@@ -21,7 +21,7 @@ class Convolution(ConvolutionKernels):
     and are then reused.
     """
 
-    def __init__(self, device: OpenDevice) -> None:
+    def __init__(self, device: DeviceContext) -> None:
         self._device = device
 
     @cached_property

@@ -6,7 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.device.device import Located, OpenDevice, source
+from paramserver_kernels.device.device import DeviceContext, Located, source
+from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
@@ -32,7 +33,7 @@ _AT = (None, np.uint64)
 class CpuConvolution(ConvolutionKernels):
     """The kernels of convolution.cl."""
 
-    def __init__(self, device: OpenDevice) -> None:
+    def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._tables = Tables(device, GROUP)
         self._x, self._delta, self._transposed = (
@@ -57,7 +58,9 @@ class CpuConvolution(ConvolutionKernels):
             "convolve_weights": (*_AT * 4, None, None, *words * 8),
         }
         program = self._device.build(source("common.cl", "unfold.cl", "convolution.cl"), {})
-        self._kernels = {name: self._device.kernel(program, name, of) for name, of in types.items()}
+        self._kernels = {
+            name: Kernel(self._device, program, name, of) for name, of in types.items()
+        }
 
     def _warm(self) -> None:
         """Run every kernel once: many devices compile at the first launch."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver_kernels.device.device import Located, OpenDevice, source
+from paramserver_kernels.device.device import DeviceContext, Located, source
+from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.opencl.convolution_cpu import CpuConvolution
 from paramserver_kernels.opencl.convolution_layout import ConvolutionShape, Workspace
@@ -20,7 +21,7 @@ _AT = (None, np.uint64)
 class FewConvolution(CpuConvolution):
     """The kernels of convolution_few.cl, and of convolution.cl for the gradient by the input."""
 
-    def __init__(self, device: OpenDevice) -> None:
+    def __init__(self, device: DeviceContext) -> None:
         self._sums = Workspace(device)
         super().__init__(device)
 
@@ -29,7 +30,7 @@ class FewConvolution(CpuConvolution):
         words = (np.int32,)
         program = self._device.build(source("common.cl", "convolution_few.cl"), {})
         self._kernels |= {
-            name: self._device.kernel(program, name, types)
+            name: Kernel(self._device, program, name, types)
             for name, types in (
                 ("convolve_few", (*_AT * 4, None, None, *words * 8)),
                 ("weights_few", (*_AT * 2, None, None, None, *words * 9)),

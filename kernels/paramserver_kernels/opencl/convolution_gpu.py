@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.device.device import Located, OpenDevice, define, source
+from paramserver_kernels.device.device import DeviceContext, Located, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
@@ -27,7 +27,7 @@ _AT = (None, np.uint64)
 class GpuConvolution(ConvolutionKernels):
     """The kernels of convolution_local.cl."""
 
-    def __init__(self, device: OpenDevice) -> None:
+    def __init__(self, device: DeviceContext) -> None:
         self._tables = Tables(device, 1)
         self._x, self._pieces = Workspace(device), Workspace(device)
         types = (*_AT * 4, None, None, *(np.int32,) * 23)
@@ -37,12 +37,12 @@ class GpuConvolution(ConvolutionKernels):
         ]
         with device.building(texts):
             programs = [device.build(text, {}) for text in texts]
-            self._parts = [device.kernel(program, "gathered", types) for program in programs]
+            self._parts = [Kernel(device, program, "gathered", types) for program in programs]
             adding = (None, *_AT * 2, np.int32, np.int32, np.uint64, np.uint64)
-            self._add = device.kernel(programs[2], "add_pieces", adding)
+            self._add = Kernel(device, programs[2], "add_pieces", adding)
             unfolding = (*_AT, None, *(np.int32,) * 8, np.uint64, np.int32)
             text = source("common.cl", "unfold.cl")
-            self._unfold = device.kernel(device.build(text, {}), "unfold", unfolding)
+            self._unfold = Kernel(device, device.build(text, {}), "unfold", unfolding)
 
     def _laid_out(self, shape: ConvolutionShape, layout: ConvolutionLayout, x: Located) -> Located:
         if not layout.unfolded:

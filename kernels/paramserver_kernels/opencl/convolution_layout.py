@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.device.device import OpenDevice
+from paramserver_kernels.device.device import DeviceContext
 from paramserver_kernels.engine.window import Pair, Window
 from paramserver_kernels.errors import KernelError
 
@@ -25,7 +25,7 @@ class ConvolutionShape:
     @property
     def places(self) -> Pair:
         """The plane of its output."""
-        return self.window.over(self.plane)
+        return self.window.output_size(self.plane)
 
     @property
     def k(self) -> int:
@@ -69,7 +69,7 @@ class Tables:
 
     MOST = 64
 
-    def __init__(self, device: OpenDevice, group: int) -> None:
+    def __init__(self, device: DeviceContext, group: int) -> None:
         self._device = device
         self._group = group
         self._known: dict[tuple[Any, ...], tuple[ConvolutionLayout, Any, Any]] = {}
@@ -103,7 +103,7 @@ class Tables:
 class Workspace:
     """A buffer that grows to the largest size needed so far."""
 
-    def __init__(self, device: OpenDevice) -> None:
+    def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._buffer: Any = None
         self._bytes = 0

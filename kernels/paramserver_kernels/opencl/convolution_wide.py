@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.device.device import Located, OpenDevice, define, source
+from paramserver_kernels.device.device import DeviceContext, Located, define, source
+from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
@@ -39,7 +40,7 @@ ITEMS_A_UNIT = 8
 class WideConvolution(ConvolutionKernels):
     """The kernels of convolution_wide.cl, convolution_wide_input.cl and convolution_wide_weights.cl."""
 
-    def __init__(self, device: OpenDevice) -> None:
+    def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._packed, self._sums = Workspace(device), Workspace(device)
         self._workspace = Workspace(device)
@@ -57,7 +58,7 @@ class WideConvolution(ConvolutionKernels):
         text = _source()
         with device.building([text]):
             program = device.build(text, {})
-            self._kernels = {name: device.kernel(program, name, of) for name, of in types.items()}
+            self._kernels = {name: Kernel(device, program, name, of) for name, of in types.items()}
             with device.unrecorded():
                 self._warm()
 

@@ -7,10 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.device.device import Located, OpenDevice
-from paramserver_kernels.device.kernel import RecordedLaunches
+from paramserver_kernels.device.device import DeviceContext, Located
+from paramserver_kernels.device.kernel import RecordedLaunches, recording
 from paramserver_kernels.device.memory import host_bytes
-from paramserver_kernels.device.trial import Tell
 from paramserver_kernels.engine.checks import (
     check_convolve,
     check_convolve_input,
@@ -23,7 +22,13 @@ from paramserver_kernels.engine.checks import (
 )
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.interface import Array, DeviceOptimizer, Form, Mirror
+from paramserver_kernels.engine.interface import (
+    Array,
+    DeviceOptimizer,
+    GemmLayout,
+    MappedArray,
+    ProgressCallback,
+)
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.optimizer import OptimizerSpec, coefficients, state_count
 from paramserver_kernels.engine.window import Window
@@ -34,7 +39,7 @@ from paramserver_kernels.opencl.gemm import Gemm
 from paramserver_kernels.opencl.host_memory import SharedArray, SharedMirror
 from paramserver_kernels.opencl.operations import Operations
 from paramserver_kernels.opencl.optimizer import OptimizerProgram
-from paramserver_kernels.opencl.tuning import Found, prepare, tune
+from paramserver_kernels.opencl.tuning import TuningResult, prepare, tune
 
 
 class DeviceArray:
@@ -81,18 +86,18 @@ class OpenCLEngine:
         info: DeviceInfo,
         memory: float | None = None,
         *,
-        search: bool = False,
-        tell: Tell = lambda _: None,
+        autotune: bool = False,
+        on_progress: ProgressCallback = lambda _: None,
     ) -> None:
-        """Open a device, with `memory` as the limit of its arrays: see `OpenDevice`."""
+        """Open a device, with `memory` as the limit of its arrays: see `DeviceContext`."""
         self.info = info
         self.waits = 0
-        self.device = OpenDevice(info, memory, tell)
+        self.device = DeviceContext(info, memory, on_progress)
         self._operations = Operations(self.device)
         self._gemm = Gemm(self.device)
-        prepare(self.device, self._gemm, first_use=search)
+        prepare(self.device, self._gemm, first_use=autotune)
         self._convolution: Convolution | None = None
-        self.mirrors = info.type == "cpu"
+        self.zero_copy = info.type == "cpu"
 
     def _at(self, array: Array) -> Located:
         if not isinstance(array, DeviceArray) or array.owner is not self:
@@ -105,20 +110,20 @@ class OpenCLEngine:
         buffer = self.device.buffer(math.prod(shape) * of.itemsize)
         return DeviceArray(self, buffer, 0, tuple(shape), of)
 
-    def mirror(self, host: np.ndarray, *, written: bool = True) -> Mirror:
-        """Return a mirror of a host array; see `Engine.mirror`."""
-        check_mirror(host, written=written)
-        if not self.mirrors:
+    def map_host(self, host: np.ndarray, *, writable: bool = True) -> MappedArray:
+        """Return a mirror of a host array; see `Engine.map_host`."""
+        check_mirror(host, writable=writable)
+        if not self.zero_copy:
             raise KernelError(f"{self.info.name} does not compute in the host's memory")
-        buffer = self.device.host_buffer(host, written=written)
+        buffer = self.device.host_buffer(host, writable=writable)
         array = DeviceArray(self, buffer, 0, host.shape, host.dtype)
-        return SharedMirror(self.device, buffer, array, written=written)
+        return SharedMirror(self.device, buffer, array, writable=writable)
 
-    def shared(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> SharedArray:
-        """Return an uninitialized array that host and device exchange; see `Engine.shared`."""
+    def staging(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> SharedArray:
+        """Return an uninitialized array that host and device exchange; see `Engine.staging`."""
         of, device = np.dtype(dtype), self.device
         nbytes = math.prod(shape) * of.itemsize
-        if one := self.mirrors and self.info.platform == POCL:
+        if one := self.zero_copy and self.info.platform == POCL:
             buffer, raw = device.shared_buffer(nbytes)
         else:
             buffer, raw = device.buffer(nbytes), host_bytes(self.info, nbytes)
@@ -147,7 +152,7 @@ class OpenCLEngine:
 
     def recording(self) -> AbstractContextManager[RecordedLaunches]:
         """Return a context that records operations; see `Engine.recording`."""
-        return self.device.recording()
+        return recording(self.device)
 
     def matmul(
         self,
@@ -156,17 +161,17 @@ class OpenCLEngine:
         out: Array,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
         *,
-        form: Form = "nn",
+        layout: GemmLayout = "nn",
         column_sums: Array | None = None,
     ) -> None:
         """Enqueue a product with its epilogue.
 
         A row's result depends on neither the number of rows nor the tiling.
         """
-        m, n, k = check_matmul(a, b, out, epilogue, form, column_sums)
+        m, n, k = check_matmul(a, b, out, epilogue, layout, column_sums)
         arrays = (self._at(a), self._at(b), self._at(out))
         sums = None if column_sums is None else self._at(column_sums)
-        self._gemm(*arrays, epilogue.map(self._at), form=form, m=m, n=n, k=k, column_sums=sums)
+        self._gemm(*arrays, epilogue.map(self._at), layout=layout, m=m, n=n, k=k, column_sums=sums)
 
     def convolve(
         self,
@@ -182,7 +187,7 @@ class OpenCLEngine:
         shape = _convolution_shape(x, weights, window)
         self._convolutions().forward(shape, *arrays, epilogue.map(self._at))
 
-    def convolve_input(
+    def convolve_backward_data(
         self,
         delta: Array,
         weights: Array,
@@ -190,25 +195,25 @@ class OpenCLEngine:
         window: Window,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
     ) -> None:
-        """Enqueue a convolution's gradient by its input; see `Engine.convolve_input`."""
+        """Enqueue a convolution's gradient by its input; see `Engine.convolve_backward_data`."""
         check_convolve_input(delta, weights, out, window, epilogue)
         arrays = (self._at(delta), self._at(weights), self._at(out))
         shape = _convolution_shape(out, weights, window)
         self._convolutions().input_gradient(shape, *arrays, epilogue.map(self._at))
 
-    def convolve_weights(
+    def convolve_backward_filter(
         self,
         x: Array,
         delta: Array,
         out: Array,
         window: Window,
         *,
-        filter_sums: Array | None = None,
+        grad_bias: Array | None = None,
     ) -> None:
-        """Enqueue a convolution's gradient by its weights; see `Engine.convolve_weights`."""
-        check_convolve_weights(x, delta, out, window, filter_sums)
+        """Enqueue a convolution's gradient by its weights; see `Engine.convolve_backward_filter`."""
+        check_convolve_weights(x, delta, out, window, grad_bias)
         arrays = (self._at(x), self._at(delta), self._at(out))
-        sums = None if filter_sums is None else self._at(filter_sums)
+        sums = None if grad_bias is None else self._at(grad_bias)
         shape = _convolution_shape(x, out, window)
         self._convolutions().weights_gradient(shape, *arrays, sums)
 
@@ -260,7 +265,7 @@ class OpenCLEngine:
 
         return apply
 
-    def tune(self) -> Iterator[Found]:
+    def tune(self) -> Iterator[TuningResult]:
         """Yield the findings of a long search for each class of products, then keep them on disk.
 
         It takes at most `paramserver_kernels.opencl.tuning.LONG` seconds.

@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 from pyopencl import cltypes
 
-from paramserver_kernels.device.device import Located, OpenDevice, define, source
+from paramserver_kernels.device.device import DeviceContext, Located, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.device_info import INTEL, POCL
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.interface import Form
+from paramserver_kernels.engine.interface import GemmLayout
 from paramserver_kernels.opencl.tiling import (
     DEPTH,
     FORMS,
@@ -47,31 +47,31 @@ _NOTHING: tuple[Any, int] = (None, 0)
 class Gemm:
     """Products in the three forms; a measured choice gives their tiling, or else the model."""
 
-    def __init__(self, device: OpenDevice) -> None:
+    def __init__(self, device: DeviceContext) -> None:
         self.choices: Mapping[ShapeClass, Choice] = {}
         self._units = device.info.compute_units
         self._tiled = device.info.type == "cpu"
         self._tile = tile_of(device)
-        self._products: dict[Form, Kernel] = {}
+        self._products: dict[GemmLayout, Kernel] = {}
         sources = gemm_sources(device)
         # Processes of a host begin with different forms, so each finds the others' forms built.
         first = os.getpid() % len(FORMS)
-        for form in (*FORMS[first:], *FORMS[:first]):
-            with device.building([sources[form]]):
-                program = device.build(sources[form], {})
-                self._products[form] = device.kernel(
-                    program, "product", (*(None,) * 5, cltypes.long16)
+        for layout in (*FORMS[first:], *FORMS[:first]):
+            with device.building([sources[layout]]):
+                program = device.build(sources[layout], {})
+                self._products[layout] = Kernel(
+                    device, program, "product", (*(None,) * 5, cltypes.long16)
                 )
-                self._warm(device, form)
+                self._warm(device, layout)
 
-    def _warm(self, device: OpenDevice, form: Form) -> None:
+    def _warm(self, device: DeviceContext, layout: GemmLayout) -> None:
         """Run a product once: many devices compile at the first launch."""
         a, b, out = ((device.buffer(4), 0) for _ in range(3))
         for buffer, _ in (a, b):
             device.copy_in(buffer, 0, np.ones(1, np.float32))
         with device.on_each_queue() as rounds:
             for _ in rounds:
-                self(a, b, out, form=form, m=1, n=1, k=1)
+                self(a, b, out, layout=layout, m=1, n=1, k=1)
 
     def __call__(
         self,
@@ -80,7 +80,7 @@ class Gemm:
         out: Located,
         epilogue: Epilogue[Located] = NO_EPILOGUE,
         *,
-        form: Form,
+        layout: GemmLayout,
         m: int,
         n: int,
         k: int,
@@ -95,39 +95,41 @@ class Gemm:
         numbers[6:8] = epilogue.codes
         numbers[8:11] = m, n, k
         if self._tiled:
-            choice = self.choices.get(shape_class(form, m, n, k)) if self.choices else None
-            tiling = self.tiling_by(choice, form, m, n, k)
+            choice = self.choices.get(shape_class(layout, m, n, k)) if self.choices else None
+            tiling = self.tiling_by(choice, layout, m, n, k)
             numbers[11:14] = tiling.columns, tiling.rows, block_of(k)
             grid, group = tiling.grid(m, n), (1, 1)
         else:
             grid, group = (-(-n // SPAN) * 16, -(-m // SPAN) * 16), (16, 16)
         work = m * n * k / PRODUCTS
-        self._products[form](grid, group, *(buffer for buffer, _ in arrays), numbers, work=work)
+        self._products[layout](grid, group, *(buffer for buffer, _ in arrays), numbers, work=work)
 
-    def tiling_by(self, choice: Choice | None, form: Form, m: int, n: int, k: int) -> Tiling:
+    def tiling_by(
+        self, choice: Choice | None, layout: GemmLayout, m: int, n: int, k: int
+    ) -> Tiling:
         """Return the tiling of a product by a choice, or by the model if there is none."""
         if choice:
             return choice.tiling(m, n, self._units, self._tile)
-        return best_tiling(form, m, n, k, self._units, self._tile)
+        return best_tiling(layout, m, n, k, self._units, self._tile)
 
 
-def tile_of(device: OpenDevice) -> Tile:
+def tile_of(device: DeviceContext) -> Tile:
     """Choose the register tile that the device's registers hold."""
     return WIDE if device.wide else NARROW
 
 
-def gemm_sources(device: OpenDevice) -> dict[Form, str]:
+def gemm_sources(device: DeviceContext) -> dict[GemmLayout, str]:
     """Return each form's program: register tiles on a CPU, else tiles in local memory."""
     tile = tile_of(device) if device.info.type == "cpu" else None
     prefetch = device.info.platform in PREFETCHING
-    return {form: _source(form, tile, prefetch) for form in FORMS}
+    return {layout: _source(layout, tile, prefetch) for layout in FORMS}
 
 
-def _source(form: Form, tile: Tile | None, prefetch: bool) -> str:
-    transposed = {"A_TRANSPOSED": int(form == "tn"), "B_TRANSPOSED": int(form == "nt")}
+def _source(layout: GemmLayout, tile: Tile | None, prefetch: bool) -> str:
+    transposed = {"A_TRANSPOSED": int(layout == "tn"), "B_TRANSPOSED": int(layout == "nt")}
     if tile is None:
         return define(transposed) + source("common.cl", "gemm_head.cl", "gemm_local.cl")
-    packed = form == "tn"
+    packed = layout == "tn"
     head = {
         **transposed,
         "A_PACKED": int(packed),

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.device.device import OpenDevice
+from paramserver_kernels.device.device import DeviceContext
 from paramserver_kernels.engine.checks import check_put
 from paramserver_kernels.engine.interface import Array
 
@@ -17,11 +17,11 @@ class SharedMirror:
     As OpenCL demands, the host owns the memory while it is mapped, and the kernels own it otherwise.
     """
 
-    def __init__(self, device: OpenDevice, buffer: Any, array: Array, *, written: bool) -> None:
+    def __init__(self, device: DeviceContext, buffer: Any, array: Array, *, writable: bool) -> None:
         self._device = device
         self._buffer = buffer
-        self._written = written
-        self._mapped: Any = device.map_for_host(buffer, array.size, written=written)
+        self._written = writable
+        self._mapped: Any = device.map_for_host(buffer, array.size, writable=writable)
         self.array = array
 
     def __repr__(self) -> str:
@@ -35,7 +35,7 @@ class SharedMirror:
     def to_host(self) -> None:
         """Give the memory to the host after everything enqueued."""
         self._mapped = self._device.map_for_host(
-            self._buffer, self.array.size, written=self._written
+            self._buffer, self.array.size, writable=self._written
         )
 
 
@@ -47,7 +47,7 @@ class SharedArray:
     """
 
     def __init__(
-        self, device: OpenDevice, buffer: Any, array: Array, host: np.ndarray, *, one: bool
+        self, device: DeviceContext, buffer: Any, array: Array, host: np.ndarray, *, one: bool
     ) -> None:
         self._device = device
         self._buffer = buffer
@@ -59,7 +59,7 @@ class SharedArray:
         return f"<SharedArray of {self.array!r}>"
 
     def put(self, values: np.ndarray) -> None:
-        """Let the device see values in the first rows; see `Shared.put`."""
+        """Let the device see values in the first rows; see `StagingArray.put`."""
         check_put(self.array, values)
         self._device.only_now()
         if self._one and self._device.idle:
@@ -67,8 +67,8 @@ class SharedArray:
         elif values.size:
             self._device.copy_in(self._buffer, 0, values)
 
-    def bring(self) -> None:
-        """Let the host see the results so far; see `Shared.bring`."""
+    def fetch(self) -> None:
+        """Let the host see the results so far; see `StagingArray.fetch`."""
         self._device.only_now()
         if not self._one:
             self._device.copy_out(self._buffer, 0, self.host)

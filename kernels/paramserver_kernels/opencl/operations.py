@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from paramserver_kernels.device.device import Located, OpenDevice, source
+from paramserver_kernels.device.device import DeviceContext, Located, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.operation import Operation
 
@@ -18,7 +18,7 @@ GRAIN_TIME = 2000.0
 class Operations:
     """The kernels of the operations used so far."""
 
-    def __init__(self, device: OpenDevice) -> None:
+    def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._cpu = device.info.type == "cpu"
         self._programs: dict[str, object] = {}
@@ -55,7 +55,7 @@ class Operations:
                 program = self._programs[operation.source] = device.build(text, {})
             at = (None, np.uint64) * operation.arrays
             types = (*at, *operation.numbers, np.uint64, np.int32)
-            kernel = device.kernel(program, operation.name, types)
+            kernel = Kernel(device, program, operation.name, types)
             nowhere = [part for _ in range(operation.arrays) for part in (device.buffer(4), 0)]
             numbers = [1 for _ in operation.numbers]
             with device.unrecorded(), device.on_each_queue() as rounds:

@@ -5,7 +5,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from pyopencl import cltypes
 
-from paramserver_kernels.device.device import Located, OpenDevice, define, source
+from paramserver_kernels.device.device import DeviceContext, Located, define, source
+from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.optimizer import (
     OPTIMIZERS,
@@ -33,7 +34,7 @@ class OptimizerDevice:
 
     def __init__(self, info: DeviceInfo) -> None:
         self.info = info
-        self.device = OpenDevice(info)
+        self.device = DeviceContext(info)
 
     def __repr__(self) -> str:
         return f"<OptimizerDevice {self.info}>"
@@ -50,7 +51,7 @@ class OptimizerDevice:
 class OptimizerProgram:
     """The kernel of one optimizer on one device."""
 
-    def __init__(self, device: OpenDevice, spec: OptimizerSpec) -> None:
+    def __init__(self, device: DeviceContext, spec: OptimizerSpec) -> None:
         self._device = device
         self._cpu = device.info.type == "cpu"
         self._states = state_count(spec.name)
@@ -63,7 +64,7 @@ class OptimizerProgram:
         self._constants: Coefficients | None = None
         self._floats = np.zeros(16, np.float32)
         with device.building([text]):
-            self._kernel = device.kernel(device.build(text, {}), "apply_optimizer", types)
+            self._kernel = Kernel(device, device.build(text, {}), "apply_optimizer", types)
             self._warm()
 
     def _warm(self) -> None:
@@ -124,7 +125,7 @@ class OptimizerProgram:
 class OptimizerKernel:
     """The fused kernel of one optimizer over buffers that use the host's memory."""
 
-    def __init__(self, device: OpenDevice, spec: OptimizerSpec) -> None:
+    def __init__(self, device: DeviceContext, spec: OptimizerSpec) -> None:
         self._device = device
         self._coefficients = KnownCoefficients(spec)
         self._program = OptimizerProgram(device, spec)
@@ -166,9 +167,9 @@ class OptimizerKernel:
             return
         device = self._device
         in_place = update.out is update.weights or _same(update.out, update.weights)
-        weights = device.host_buffer(update.weights, written=in_place, kept=True)
+        weights = device.host_buffer(update.weights, writable=in_place, kept=True)
         out = weights if in_place else device.host_buffer(update.out, kept=True)
-        gradient = device.host_buffer(update.gradient, written=False, kept=True)
+        gradient = device.host_buffer(update.gradient, writable=False, kept=True)
         state = [device.host_buffer(array, kept=True) for array in update.state]
         self._program.enqueue(
             (weights, 0),

@@ -6,9 +6,9 @@ Every tiling gives the same sums: each element's order over K is fixed.
 from dataclasses import dataclass
 from functools import lru_cache
 
-from paramserver_kernels.engine.interface import Form
+from paramserver_kernels.engine.interface import GemmLayout
 
-FORMS: tuple[Form, ...] = ("nn", "tn", "nt")
+FORMS: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
 
 PER_CYCLE = 16
 """Multiply-adds of a core in a cycle."""
@@ -75,13 +75,15 @@ def tilings(m: int, n: int, units: int, tile: Tile) -> list[Tiling]:
     return list(dict.fromkeys(found))
 
 
-def cycles(tiling: Tiling, form: Form, m: int, n: int, k: int, units: int, tile: Tile) -> float:
+def cycles(
+    tiling: Tiling, layout: GemmLayout, m: int, n: int, k: int, units: int, tile: Tile
+) -> float:
     """Return about how many cycles a product takes with a tiling."""
     across, down = tiling.grid(m, n)
     items = across * down
     width = min(tiling.columns, -(-n // 16) * 16)
     height = min(tiling.rows, m)
-    packed = PACKING * width + (TRANSPOSING * height if form == "tn" else 0) + STRIDE
+    packed = PACKING * width + (TRANSPOSING * height if layout == "tn" else 0) + STRIDE
     read = READING * height * -(-width // tile.panel)
     item = k * (width * height / PER_CYCLE + packed + read) + ITEM
     if items == 1 or units == 1:
@@ -119,32 +121,32 @@ ROWS, COLUMNS, DEPTHS = (32, 128, 512), (64, 512, 2048), (64, 512)
 class ShapeClass:
     """Products of about the same shape, represented by one (M, N, K)."""
 
-    form: Form
+    layout: GemmLayout
     m: int
     n: int
     k: int
 
     def __str__(self) -> str:
-        return f"{self.form}/{self.m}x{self.n}x{self.k}"
+        return f"{self.layout}/{self.m}x{self.n}x{self.k}"
 
 
-def shape_class(form: Form, m: int, n: int, k: int) -> ShapeClass:
+def shape_class(layout: GemmLayout, m: int, n: int, k: int) -> ShapeClass:
     """Return the class of a product: the representative extents with the nearest ratios."""
 
     def nearest(extent: int, among: tuple[int, ...]) -> int:
         return min(among, key=lambda other: max(extent, other) / max(1, min(extent, other)))
 
-    return ShapeClass(form, nearest(m, ROWS), nearest(n, COLUMNS), nearest(k, DEPTHS))
+    return ShapeClass(layout, nearest(m, ROWS), nearest(n, COLUMNS), nearest(k, DEPTHS))
 
 
 CLASSES: tuple[ShapeClass, ...] = tuple(
-    ShapeClass(form, m, n, k) for form in FORMS for m in ROWS for n in COLUMNS for k in DEPTHS
+    ShapeClass(layout, m, n, k) for layout in FORMS for m in ROWS for n in COLUMNS for k in DEPTHS
 )
 
 
 @lru_cache(1024)
-def best_tiling(form: Form, m: int, n: int, k: int, units: int, tile: Tile) -> Tiling:
+def best_tiling(layout: GemmLayout, m: int, n: int, k: int, units: int, tile: Tile) -> Tiling:
     """Return the tiling that the model finds the fastest."""
     return min(
-        tilings(m, n, units, tile), key=lambda tiling: cycles(tiling, form, m, n, k, units, tile)
+        tilings(m, n, units, tile), key=lambda tiling: cycles(tiling, layout, m, n, k, units, tile)
     )

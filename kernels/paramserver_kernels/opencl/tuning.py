@@ -15,9 +15,9 @@ from pathlib import Path
 import numpy as np
 
 from paramserver_kernels.device.build_lock import building, key_of
-from paramserver_kernels.device.cache import cache_folder, write_whole
-from paramserver_kernels.device.device import Located, OpenDevice
-from paramserver_kernels.device.kernel import RecordedLaunches
+from paramserver_kernels.device.cache import kernel_cache_directory, write_whole
+from paramserver_kernels.device.device import DeviceContext, Located
+from paramserver_kernels.device.kernel import RecordedLaunches, recording
 from paramserver_kernels.engine.device_info import POCL
 from paramserver_kernels.errors import DeviceError
 from paramserver_kernels.opencl.gemm import Gemm, gemm_sources
@@ -41,39 +41,39 @@ ALL_CHOICES = tuple(
 
 
 @dataclass(frozen=True)
-class Found:
-    """A search's result for one class: ``ratio`` is the model's time divided by the choice's.
+class TuningResult:
+    """A search's result for one class: ``speedup`` is the model's time divided by the choice's.
 
-    If no choice was better, ``choice`` is None and ``ratio`` is 1.
+    If no choice was better, ``config`` is None and ``speedup`` is 1.
     """
 
-    of: ShapeClass
-    choice: Choice | None
-    ratio: float
+    shape: ShapeClass
+    config: Choice | None
+    speedup: float
 
 
-def tunable(device: OpenDevice) -> bool:
+def tunable(device: DeviceContext) -> bool:
     """Return True if a device has tilings to choose from; the kernels for GPUs have one."""
     return device.info.type == "cpu"
 
 
-def shipped(device: OpenDevice) -> bool:
+def shipped(device: DeviceContext) -> bool:
     """Return True if the model's figures were measured on this kind of device: PoCL's."""
     return device.info.platform == POCL
 
 
-def path_of(device: OpenDevice) -> Path:
-    """Return the file of a device's choices. Raises DeviceError, see `cache_folder`."""
+def path_of(device: DeviceContext) -> Path:
+    """Return the file of a device's choices. Raises DeviceError, see `kernel_cache_directory`."""
     info = device.info
     key = key_of(info, str(info.compute_units), str(FORMAT), *gemm_sources(device).values())
-    return cache_folder() / f"{key}.tuned"
+    return kernel_cache_directory() / f"{key}.tuned"
 
 
-def load(device: OpenDevice) -> dict[ShapeClass, Choice] | None:
+def load(device: DeviceContext) -> dict[ShapeClass, Choice] | None:
     """Return the choices kept for a device; None if there are none or the file is damaged."""
     try:
         kept = json.loads(path_of(device).read_text(encoding="utf-8"))
-        names = {str(of): of for of in CLASSES}
+        names = {str(shape): shape for shape in CLASSES}
         choices = {names[name]: Choice(*numbers) for name, numbers in kept.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError, DeviceError):
         return None
@@ -81,15 +81,15 @@ def load(device: OpenDevice) -> dict[ShapeClass, Choice] | None:
     return choices if whole else None
 
 
-def save(device: OpenDevice, choices: Mapping[ShapeClass, Choice]) -> Path:
+def save(device: DeviceContext, choices: Mapping[ShapeClass, Choice]) -> Path:
     """Write a device's choices to disk, in one step. Raises OSError, DeviceError."""
     path = path_of(device)
-    kept = {str(of): [choice.columns, choice.items] for of, choice in choices.items()}
+    kept = {str(shape): [config.columns, config.items] for shape, config in choices.items()}
     write_whole(path, json.dumps(kept).encode())
     return path
 
 
-def prepare(device: OpenDevice, gemm: Gemm, *, first_use: bool) -> None:
+def prepare(device: DeviceContext, gemm: Gemm, *, first_use: bool) -> None:
     """Use the tilings that were found for the device.
 
     If there are none yet, ``first_use`` allows a short search now, except on devices with shipped
@@ -103,7 +103,7 @@ def prepare(device: OpenDevice, gemm: Gemm, *, first_use: bool) -> None:
         with building(device.info, ["search", *gemm_sources(device).values()]):
             kept = load(device)
             if kept is None:
-                device.tell(
+                device.on_progress(
                     f"searching for the fastest tilings of products on device {device.info}: "
                     f"{SHORT:.0f} s at most, once (device.tune = false leaves it out)"
                 )
@@ -113,7 +113,7 @@ def prepare(device: OpenDevice, gemm: Gemm, *, first_use: bool) -> None:
     gemm.choices = kept or {}
 
 
-def tune(device: OpenDevice, gemm: Gemm) -> Iterator[Found]:
+def tune(device: DeviceContext, gemm: Gemm) -> Iterator[TuningResult]:
     """Search long, yield each class's finding, and then keep all of them.
 
     Raises:
@@ -129,24 +129,24 @@ def tune(device: OpenDevice, gemm: Gemm) -> Iterator[Found]:
     save(device, gemm.choices)
 
 
-def chosen(found: Iterable[Found]) -> dict[ShapeClass, Choice]:
+def chosen(found: Iterable[TuningResult]) -> dict[ShapeClass, Choice]:
     """Return the choices that were better than the model's tilings."""
-    return {one.of: one.choice for one in found if one.choice is not None}
+    return {one.shape: one.config for one in found if one.config is not None}
 
 
 def search(
-    device: OpenDevice, gemm: Gemm, among: Sequence[Choice], seconds: float
-) -> Iterator[Found]:
+    device: DeviceContext, gemm: Gemm, among: Sequence[Choice], seconds: float
+) -> Iterator[TuningResult]:
     """Yield each class's finding, until all are measured or the time is over."""
     end = time.monotonic() + seconds
-    m, n, k = (max(getattr(of, name) for of in CLASSES) for name in ("m", "n", "k"))
+    m, n, k = (max(getattr(shape, name) for shape in CLASSES) for name in ("m", "n", "k"))
     arrays = [(device.buffer(4 * size), 0) for size in (m * k, n * k, m * n)]
     for buffer, _ in arrays[:2]:  # uninitialized values may be slow to compute with
         device.copy_in(buffer, 0, np.full(buffer.size // 4, 0.5, np.float32))
     kept = gemm.choices
     try:
-        for of in CLASSES:
-            found = _search_class(device, gemm, of, arrays, among, end)
+        for shape in CLASSES:
+            found = _search_class(device, gemm, shape, arrays, among, end)
             if found is None:
                 return
             yield found
@@ -155,54 +155,60 @@ def search(
 
 
 def _search_class(
-    device: OpenDevice,
+    device: DeviceContext,
     gemm: Gemm,
-    of: ShapeClass,
+    shape: ShapeClass,
     arrays: Sequence[Located],
     among: Sequence[Choice],
     end: float,
-) -> Found | None:
+) -> TuningResult | None:
     """Return a class's finding, or None if the time is over first."""
     # Choices that give the same tiling are measured once; None is the model's.
-    tilings = {gemm.tiling_by(one, of.form, of.m, of.n, of.k): one for one in (*among, None)}
-    replays = [(choice, _replay(device, gemm, of, arrays, choice)) for choice in tilings.values()]
+    tilings = {
+        gemm.tiling_by(one, shape.layout, shape.m, shape.n, shape.k): one for one in (*among, None)
+    }
+    replays = [
+        (config, _replay(device, gemm, shape, arrays, config)) for config in tilings.values()
+    ]
     once = min(_seconds(device, replay, 1) for _, replay in replays)
     count = max(1, round(ROUND / once))
-    times: dict[Choice | None, list[float]] = {choice: [] for choice in tilings.values()}
+    times: dict[Choice | None, list[float]] = {config: [] for config in tilings.values()}
     for _ in range(ROUNDS):
-        for choice, replay in replays:
-            times[choice].append(_seconds(device, replay, count))
+        for config, replay in replays:
+            times[config].append(_seconds(device, replay, count))
             if time.monotonic() > end:
                 return None
-    best = min(times, key=lambda choice: min(times[choice]))
+    best = min(times, key=lambda config: min(times[config]))
     if best is None:
-        return Found(of, None, 1.0)
+        return TuningResult(shape, None, 1.0)
     # The fastest of many was also lucky: compare it with the model's tiling once more.
-    pair = [replay for choice, replay in replays if choice in (best, None)]
-    mine = [choice for choice, _ in replays if choice in (best, None)]
-    again: dict[Choice | None, list[float]] = {choice: [] for choice in mine}
+    pair = [replay for config, replay in replays if config in (best, None)]
+    mine = [config for config, _ in replays if config in (best, None)]
+    again: dict[Choice | None, list[float]] = {config: [] for config in mine}
     for _ in range(2 * ROUNDS + 1):
-        for choice, replay in zip(mine, pair, strict=True):
-            again[choice].append(_seconds(device, replay, count))
-    ratio = statistics.median(again[None]) / statistics.median(again[best])
-    return Found(of, best, ratio) if ratio >= BETTER else Found(of, None, 1.0)
+        for config, replay in zip(mine, pair, strict=True):
+            again[config].append(_seconds(device, replay, count))
+    speedup = statistics.median(again[None]) / statistics.median(again[best])
+    return (
+        TuningResult(shape, best, speedup) if speedup >= BETTER else TuningResult(shape, None, 1.0)
+    )
 
 
 def _replay(
-    device: OpenDevice,
+    device: DeviceContext,
     gemm: Gemm,
-    of: ShapeClass,
+    shape: ShapeClass,
     arrays: Sequence[Located],
-    choice: Choice | None,
+    config: Choice | None,
 ) -> RecordedLaunches:
-    gemm.choices = {} if choice is None else {of: choice}
+    gemm.choices = {} if config is None else {shape: config}
     a, b, out = arrays
-    with device.recording() as replay:
-        gemm(a, b, out, form=of.form, m=of.m, n=of.n, k=of.k)
+    with recording(device) as replay:
+        gemm(a, b, out, layout=shape.layout, m=shape.m, n=shape.n, k=shape.k)
     return replay
 
 
-def _seconds(device: OpenDevice, replay: RecordedLaunches, count: int) -> float:
+def _seconds(device: DeviceContext, replay: RecordedLaunches, count: int) -> float:
     """Return the mean time of pipelined runs with one wait at the end."""
     start = time.perf_counter()
     for _ in range(count):

@@ -24,7 +24,7 @@ GRAIN = 1 << 16
 """Products of two numbers that are worth a work-item."""
 
 
-def attention_kept(batch: int, steps: int, heads: int) -> int:
+def attention_saved_size(batch: int, steps: int, heads: int) -> int:
     """Return the number of elements that `attention` keeps for its gradient."""
     return batch * heads * steps
 
@@ -46,7 +46,7 @@ def attention(
         qkv: [B,T,3D], queries, keys and values side by side; each has its heads side by side, of
             D / heads elements.
         out: [B,T,D], written.
-        kept: float32[`attention_kept`], written.
+        kept: float32[`attention_saved_size`], written.
         heads: a divisor of D.
         causal: if a position looks at none after itself.
         mask: float32[B,T], 0 where no position may look; what lies there must be finite.
@@ -89,7 +89,7 @@ def _check(
     if heads < 1 or features % heads:
         raise KernelError(f"{what}: {heads} heads cannot share {features} features equally")
     check_same(what, (qkv, (batch, steps, 3 * features)))
-    check_same(what, (kept, (attention_kept(batch, steps, heads),)))
+    check_same(what, (kept, (attention_saved_size(batch, steps, heads),)))
     check_floats(what, qkv, out, kept)
     if mask is not None:
         check_same(what, (mask, (batch, steps)))

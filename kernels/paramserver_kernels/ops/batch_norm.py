@@ -6,7 +6,7 @@ internal covariate shift".
 Every sum's order depends on shapes alone. `moments` keeps mean and 1 / deviation for the gradients.
 
 The running mean and variance that inference uses are part of a model: `running[2,C]`, which begins as
-zeros and ones. Training reads them only, and `running_gradient` says how they change.
+zeros and ones. Training reads them only, and `running_stats_update` says how they change.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def batch_norm(
     _normalize(engine, x, gain, bias, moments, out, geometry)
 
 
-def running_gradient(
+def running_stats_update(
     engine: Engine,
     running: Array,
     moments: Array,
@@ -85,7 +85,7 @@ def running_gradient(
         momentum: the share, 0 to 1.
         epsilon: `batch_norm`'s.
     """
-    what = "running_gradient"
+    what = "running_stats_update"
     examples, channels, *extent = shape
     count = examples * math.prod(extent)
     check_same(what, *((array, (2, channels)) for array in (running, moments, out)))

@@ -24,7 +24,7 @@ def pseudo_likelihood(
     before: Array,
     weights: Array,
     bias: Array,
-    stream: Array,
+    rng_state: Array,
     out: Array,
 ) -> None:
     """Estimate the logarithm of each row's pseudo-likelihood, times -1, by one bit that is flipped.
@@ -47,13 +47,13 @@ def pseudo_likelihood(
         (before, (rows, units)),
         (weights, (inputs, units)),
         (bias, (inputs,)),
-        (stream, (4,)),
+        (rng_state, (4,)),
         (out, (rows,)),
     )
     for array in (x, before, weights, bias, out):
         check_type("pseudo_likelihood", array, np.float32)
-    check_type("pseudo_likelihood's stream", stream, np.int32)
-    arrays = (x, before, weights, bias, stream, out)
+    check_type("pseudo_likelihood's stream", rng_state, np.int32)
+    arrays = (x, before, weights, bias, rng_state, out)
     grain = max(1, GRAIN // (8 * units))
     engine.run(PSEUDO_LIKELIHOOD, arrays, (inputs, units), items=rows, grain=grain)
 
@@ -70,13 +70,13 @@ def pseudo_likelihood_reference(
     before: np.ndarray,
     weights: np.ndarray,
     bias: np.ndarray,
-    stream: np.ndarray,
+    rng_state: np.ndarray,
     out: np.ndarray,
     inputs: int,
     units: int,
 ) -> None:
     """Flip one bit of each row, and compare the free energies."""
-    epoch, place = (int(word) for word in stream.view(np.uint32)[2:])
+    epoch, place = (int(word) for word in rng_state.view(np.uint32)[2:])
     rows = np.arange(len(x))
     bits = ((place + rows + epoch) & 0xFFFFFFFF) % inputs
     flip = 1 - 2 * x[rows, bits]

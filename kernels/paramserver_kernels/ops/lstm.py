@@ -21,7 +21,7 @@ from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.ops.vertices import transpose
+from paramserver_kernels.ops.merge import transpose
 
 GRAIN = 512
 """Elements of the state that are worth a work-item."""
@@ -39,12 +39,12 @@ class LstmWeights:
     """b[4H]."""
 
 
-def lstm_kept(batch: int, steps: int, units: int) -> int:
+def lstm_saved_size(batch: int, steps: int, units: int) -> int:
     """Return the number of elements that `lstm` keeps for its gradient."""
     return 6 * batch * steps * units
 
 
-def lstm_scratch(batch: int, units: int) -> int:
+def lstm_workspace_size(batch: int, units: int) -> int:
     """Return the number of elements that `lstm` and its gradient need for a while."""
     return 7 * batch * units + 4 * units * units
 
@@ -66,8 +66,8 @@ def lstm(
         weights: W, U and b.
         x: float32[B,T,I].
         out: float32[B,T,H], written.
-        kept: float32[`lstm_kept`], written, for the gradient.
-        scratch: float32[`lstm_scratch`], written.
+        kept: float32[`lstm_saved_size`], written, for the gradient.
+        scratch: float32[`lstm_workspace_size`], written.
         mask: float32[B,T]; where it is 0, the state stays and `out` repeats it. Even there x must
             be finite.
     """
@@ -94,7 +94,7 @@ def lstm_gradient(
     scratch: Array,
     gradients: LstmWeights | None,
     *,
-    by_x: Array | None = None,
+    grad_input: Array | None = None,
     mask: Array | None = None,
 ) -> None:
     """Compute the gradients by the weights and by x[B,T,I], each unless its place is None.
@@ -122,11 +122,11 @@ def lstm_gradient(
     shape = (batch * steps, x.shape[2])
     rows = x.view(0, shape)
     if gradients is not None:
-        engine.matmul(rows, gates, gradients.by_input, form="tn", column_sums=gradients.bias)
-        engine.matmul(before, gates, gradients.by_hidden, form="tn")
-    if by_x is not None:
-        check_same(what, (by_x, x.shape))
-        engine.matmul(gates, weights.by_input, by_x.view(0, shape), form="nt")
+        engine.matmul(rows, gates, gradients.by_input, layout="tn", column_sums=gradients.bias)
+        engine.matmul(before, gates, gradients.by_hidden, layout="tn")
+    if grad_input is not None:
+        check_same(what, (grad_input, x.shape))
+        engine.matmul(gates, weights.by_input, grad_input.view(0, shape), layout="nt")
 
 
 def _check(
@@ -146,8 +146,8 @@ def _check(
         what,
         (x, (batch, steps, x.shape[2])),
         (weights.by_hidden, (units, 4 * units)),
-        (kept, (lstm_kept(batch, steps, units),)),
-        (scratch, (lstm_scratch(batch, units),)),
+        (kept, (lstm_saved_size(batch, steps, units),)),
+        (scratch, (lstm_workspace_size(batch, units),)),
     )
     check_floats(what, x, out, kept, scratch)
     if mask is not None:

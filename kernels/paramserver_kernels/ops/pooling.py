@@ -72,7 +72,7 @@ def _geometry(x: Array, small: Array, window: Window) -> tuple[int, ...]:
             f"pooling takes no dilation, and padding up to half the window, not {window}"
         )
     h, w = x.shape[2:]
-    places = window.over((h, w))
+    places = window.output_size((h, w))
     check_same("pooling", (small, (*x.shape[:2], *places)))
     for array in (x, small):
         check_whole("pooling", array)

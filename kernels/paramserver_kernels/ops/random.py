@@ -1,8 +1,8 @@
 """Random numbers of a step, by Philox4x32-10 (Salmon et al., SC11): dropout, noise, and samples.
 
 Number j of row r of a minibatch [rows, ...] depends on the run's seed, the epoch, the row's place in
-the epoch, j, and the `purpose` that a caller gives to each use: on neither the other rows nor the
-worker. All but the purpose lie in the device's memory, as `stream`, so that each replay of a recorded
+the epoch, j, and the `stream_id` that a caller gives to each use: on neither the other rows nor the
+worker. All but the purpose lie in the device's memory, as `rng_state`, so that each replay of a recorded
 step (`Engine.recording`) has other numbers.
 
 `out` may be x. A NaN stays NaN.
@@ -26,7 +26,7 @@ GRAIN = 512
 _MASK = 0xFFFFFFFF
 
 
-def stream(seed: int, epoch: int, position: int) -> np.ndarray:
+def rng_state(seed: int, epoch: int, position: int) -> np.ndarray:
     """Return what a step's random numbers depend on, int32[4], to be put before the step.
 
     Args:
@@ -39,7 +39,7 @@ def stream(seed: int, epoch: int, position: int) -> np.ndarray:
 
 
 def dropout(
-    engine: Engine, x: Array, out: Array, stream: Array, *, rate: float, purpose: int
+    engine: Engine, x: Array, out: Array, rng_state: Array, *, rate: float, stream_id: int
 ) -> None:
     """Set each element to 0 with probability `rate`, and divide the others by 1 - rate.
 
@@ -47,50 +47,50 @@ def dropout(
     Source: Srivastava et al. 2014, "Dropout", in the inverted form.
     """
     _check_rate("dropout", rate)
-    _run(engine, DROPOUT, x, out, stream, purpose, rate, 1 / (1 - rate))
+    _run(engine, DROPOUT, x, out, rng_state, stream_id, rate, 1 / (1 - rate))
 
 
 def masking_noise(
-    engine: Engine, x: Array, out: Array, stream: Array, *, rate: float, purpose: int
+    engine: Engine, x: Array, out: Array, rng_state: Array, *, rate: float, stream_id: int
 ) -> None:
     """Set each element to 0 with probability `rate`, and leave the others.
 
     Source: Vincent et al. 2010, "Stacked denoising autoencoders", section 3.3.
     """
     _check_rate("masking_noise", rate)
-    _run(engine, DROPOUT, x, out, stream, purpose, rate, 1.0)
+    _run(engine, DROPOUT, x, out, rng_state, stream_id, rate, 1.0)
 
 
-def sample(
-    engine: Engine, probabilities: Array, out: Array, stream: Array, *, purpose: int
+def bernoulli(
+    engine: Engine, probabilities: Array, out: Array, rng_state: Array, *, stream_id: int
 ) -> None:
     """Set each element to 1 with its probability, rounded to a multiple of 2^-23, else to 0."""
-    _run(engine, SAMPLE, probabilities, out, stream, purpose)
+    _run(engine, SAMPLE, probabilities, out, rng_state, stream_id)
 
 
 def gaussian(
-    engine: Engine, mean: Array, out: Array, stream: Array, *, deviation: float = 1.0, purpose: int
+    engine: Engine, mean: Array, out: Array, rng_state: Array, *, std: float = 1.0, stream_id: int
 ) -> None:
     """Compute `out = mean + deviation * n` of standard normals n, none of them beyond 5.3."""
-    _run(engine, GAUSSIAN, mean, out, stream, purpose, 0.0, deviation)
+    _run(engine, GAUSSIAN, mean, out, rng_state, stream_id, 0.0, std)
 
 
-def rectified(engine: Engine, x: Array, out: Array, stream: Array, *, purpose: int) -> None:
+def noisy_relu(engine: Engine, x: Array, out: Array, rng_state: Array, *, stream_id: int) -> None:
     """Sample rectified units: `out = max(0, x + n)` of normals n with the variance sigmoid(x).
 
     Source: Nair and Hinton 2010, "Rectified linear units improve restricted Boltzmann machines".
     """
-    _run(engine, RECTIFIED, x, out, stream, purpose)
+    _run(engine, RECTIFIED, x, out, rng_state, stream_id)
 
 
 def truncated_exponential(
-    engine: Engine, x: Array, out: Array, stream: Array, *, purpose: int
+    engine: Engine, x: Array, out: Array, rng_state: Array, *, stream_id: int
 ) -> None:
     """Sample units v in 0..1 of a density proportional to exp(x v).
 
     Source: Bengio et al. 2007, "Greedy layer-wise training of deep networks", section 3.
     """
-    _run(engine, TRUNCATED_EXPONENTIAL, x, out, stream, purpose)
+    _run(engine, TRUNCATED_EXPONENTIAL, x, out, rng_state, stream_id)
 
 
 def truncated_exponential_mean(engine: Engine, x: Array, out: Array) -> None:
@@ -100,18 +100,18 @@ def truncated_exponential_mean(engine: Engine, x: Array, out: Array) -> None:
 
 
 def sample_class(
-    engine: Engine, probabilities: Array, out: Array, stream: Array, *, purpose: int
+    engine: Engine, probabilities: Array, out: Array, rng_state: Array, *, stream_id: int
 ) -> None:
     """Set one column of each row to 1, by the probabilities [rows, C], and the others to 0.
 
     A row's probabilities need not sum to 1.
     """
-    columns = _check("sample_class", probabilities, out, stream, purpose)
+    columns = _check("sample_class", probabilities, out, rng_state, stream_id)
     if len(probabilities.shape) != 2:
         raise KernelError(f"sample_class takes a matrix, got {list(probabilities.shape)}")
     rows, grain = probabilities.shape[0], max(1, 4 * GRAIN // columns)
-    arrays = (probabilities, out, stream)
-    engine.run(SAMPLE_CLASS, arrays, (columns, purpose), items=rows, grain=grain)
+    arrays = (probabilities, out, rng_state)
+    engine.run(SAMPLE_CLASS, arrays, (columns, stream_id), items=rows, grain=grain)
 
 
 def _run(
@@ -119,29 +119,29 @@ def _run(
     operation: Operation,
     x: Array,
     out: Array,
-    stream: Array,
-    purpose: int,
+    rng_state: Array,
+    stream_id: int,
     rate: float = 0.0,
     scale: float = 0.0,
 ) -> None:
-    columns = _check(operation.name, x, out, stream, purpose)
+    columns = _check(operation.name, x, out, rng_state, stream_id)
     blocks = x.shape[0] * -(-columns // 4)
-    numbers = (columns, purpose, rate, scale)
-    engine.run(operation, (x, out, stream), numbers, items=blocks, grain=GRAIN)
+    numbers = (columns, stream_id, rate, scale)
+    engine.run(operation, (x, out, rng_state), numbers, items=blocks, grain=GRAIN)
 
 
-def _check(what: str, x: Array, out: Array, stream: Array, purpose: int) -> int:
+def _check(what: str, x: Array, out: Array, rng_state: Array, stream_id: int) -> int:
     """Return the number of elements of a row."""
     if not x.shape or 0 in x.shape:
         raise KernelError(f"{what} takes rows of elements, got {list(x.shape)}")
     check_whole(what, x, out)
-    check_same(f"{what}'s stream", (stream, (4,)))
-    check_type(f"{what}'s stream", stream, np.int32)
+    check_same(f"{what}'s stream", (rng_state, (4,)))
+    check_type(f"{what}'s stream", rng_state, np.int32)
     columns = x.size // x.shape[0]
     if columns >= 1 << 31:
         raise KernelError(f"{what} takes rows of up to 2^31 - 1 elements, got {columns}")
-    if not 0 <= purpose <= _MASK:
-        raise KernelError(f"{what}'s purpose is a number of 32 bits, not {purpose}")
+    if not 0 <= stream_id <= _MASK:
+        raise KernelError(f"{what}'s purpose is a number of 32 bits, not {stream_id}")
     return columns
 
 
@@ -150,14 +150,14 @@ def _check_rate(what: str, rate: float) -> None:
         raise KernelError(f"{what}'s rate is 0 or more and below 1, not {rate}")
 
 
-def uniforms(stream: np.ndarray, rows: int, columns: int, purpose: int) -> np.ndarray:
+def uniforms(rng_state: np.ndarray, rows: int, columns: int, stream_id: int) -> np.ndarray:
     """Return the uniforms of a minibatch: float32[rows, columns], between 0 and 1."""
-    low, high, epoch, position = (int(word) for word in stream.view(np.uint32))
+    low, high, epoch, position = (int(word) for word in rng_state.view(np.uint32))
     counters = np.empty((rows, -(-columns // 4), 4), np.uint32)
     counters[..., 0] = np.arange(counters.shape[1])
     counters[..., 1] = (np.arange(rows)[:, None] + position) & _MASK
     counters[..., 2] = epoch
-    counters[..., 3] = purpose
+    counters[..., 3] = stream_id
     words = philox4x32(counters.reshape(-1, 4), (low, high)).reshape(rows, -1)[:, :columns]
     drawn: np.ndarray = ((words >> np.uint32(9)) + np.float32(0.5)).astype(np.float32)
     drawn *= np.float32(2.0**-23)
@@ -172,14 +172,14 @@ def _numbers(
     def reference(
         x: np.ndarray,
         out: np.ndarray,
-        stream: np.ndarray,
+        rng_state: np.ndarray,
         columns: int,
-        purpose: int,
+        stream_id: int,
         rate: float,
         scale: float,
     ) -> None:
         given = x.reshape(-1, columns)
-        u = uniforms(stream, *given.shape, purpose).astype(x.dtype)
+        u = uniforms(rng_state, *given.shape, stream_id).astype(x.dtype)
         with np.errstate(all="ignore"):
             found = function(given, u, np.float32(rate), x.dtype.type(scale))
         out.reshape(-1)[...] = found.reshape(-1)
@@ -236,12 +236,12 @@ def _bend(x: np.ndarray, u: np.ndarray, rate: np.float32, scale: np.float32) -> 
 
 
 def sample_class_reference(
-    p: np.ndarray, out: np.ndarray, stream: np.ndarray, columns: int, purpose: int
+    p: np.ndarray, out: np.ndarray, rng_state: np.ndarray, columns: int, stream_id: int
 ) -> None:
     """Find the first column whose sum of probabilities is above a uniform share of all."""
     sums = np.add.accumulate(p, axis=1)
     total = sums[:, -1:]
-    above = sums > uniforms(stream, len(p), 1, purpose) * total
+    above = sums > uniforms(rng_state, len(p), 1, stream_id) * total
     above[:, 1:] &= ~above[:, :-1]
     out[...] = above + (total - total)
 

@@ -20,12 +20,12 @@ from paramserver_kernels.engine.checks import (
 )
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.interface import Array, DeviceOptimizer, Form
+from paramserver_kernels.engine.interface import Array, DeviceOptimizer, GemmLayout
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.optimizer import OptimizerSpec, Update, state_count
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import DeviceError, KernelError
-from paramserver_kernels.reference import products
+from paramserver_kernels.reference import matmul_conv
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 
 
@@ -76,7 +76,7 @@ class HostShared:
         self._engine.only_now()
         self.host.reshape(-1)[: values.size] = values.reshape(-1)
 
-    def bring(self) -> None:
+    def fetch(self) -> None:
         """Do nothing: the memory is the same."""
         self._engine.only_now()
 
@@ -112,7 +112,7 @@ class NumpyEngine:
     def __init__(self, info: DeviceInfo) -> None:
         self.info = info
         self.waits = 0
-        self.mirrors = True
+        self.zero_copy = True
         self._recorded: list[Callable[[], None]] | None = None
 
     @contextmanager
@@ -150,12 +150,12 @@ class NumpyEngine:
                 f"device {self.info} is out of memory ({error}): use a smaller model or minibatch"
             ) from error
 
-    def mirror(self, host: np.ndarray, *, written: bool = True) -> HostMirror:
-        """Return a mirror of a host array; see `Engine.mirror`."""
-        check_mirror(host, written=written)
+    def map_host(self, host: np.ndarray, *, writable: bool = True) -> HostMirror:
+        """Return a mirror of a host array; see `Engine.map_host`."""
+        check_mirror(host, writable=writable)
         return HostMirror(HostArray(host))
 
-    def shared(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> HostShared:
+    def staging(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> HostShared:
         """Return an array whose memory host and engine share."""
         return HostShared(self, self.empty(shape, dtype))
 
@@ -183,14 +183,14 @@ class NumpyEngine:
         out: Array,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
         *,
-        form: Form = "nn",
+        layout: GemmLayout = "nn",
         column_sums: Array | None = None,
     ) -> None:
         """Multiply matrices; see `Engine.matmul`."""
-        check_matmul(a, b, out, epilogue, form, column_sums)
+        check_matmul(a, b, out, epilogue, layout, column_sums)
         arrays = (_data(a), _data(b), _data(out))
         sums = None if column_sums is None else _data(column_sums)
-        self._do(products.matmul, *arrays, epilogue.map(_data), form=form, column_sums=sums)
+        self._do(matmul_conv.matmul, *arrays, epilogue.map(_data), layout=layout, column_sums=sums)
 
     def convolve(
         self,
@@ -203,9 +203,9 @@ class NumpyEngine:
         """Convolve planes; see `Engine.convolve`."""
         check_convolve(x, weights, out, window, epilogue)
         arrays = (_data(x), _data(weights), _data(out))
-        self._do(products.convolve, *arrays, window, epilogue.map(_data))
+        self._do(matmul_conv.convolve, *arrays, window, epilogue.map(_data))
 
-    def convolve_input(
+    def convolve_backward_data(
         self,
         delta: Array,
         weights: Array,
@@ -213,25 +213,25 @@ class NumpyEngine:
         window: Window,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
     ) -> None:
-        """Compute the gradient by the input; see `Engine.convolve_input`."""
+        """Compute the gradient by the input; see `Engine.convolve_backward_data`."""
         check_convolve_input(delta, weights, out, window, epilogue)
         arrays = (_data(delta), _data(weights), _data(out))
-        self._do(products.convolve_input, *arrays, window, epilogue.map(_data))
+        self._do(matmul_conv.convolve_backward_data, *arrays, window, epilogue.map(_data))
 
-    def convolve_weights(
+    def convolve_backward_filter(
         self,
         x: Array,
         delta: Array,
         out: Array,
         window: Window,
         *,
-        filter_sums: Array | None = None,
+        grad_bias: Array | None = None,
     ) -> None:
-        """Compute the gradient by the weights; see `Engine.convolve_weights`."""
-        check_convolve_weights(x, delta, out, window, filter_sums)
+        """Compute the gradient by the weights; see `Engine.convolve_backward_filter`."""
+        check_convolve_weights(x, delta, out, window, grad_bias)
         arrays = (_data(x), _data(delta), _data(out))
-        sums = None if filter_sums is None else _data(filter_sums)
-        self._do(products.convolve_weights, *arrays, window, filter_sums=sums)
+        sums = None if grad_bias is None else _data(grad_bias)
+        self._do(matmul_conv.convolve_backward_filter, *arrays, window, grad_bias=sums)
 
     def run(
         self,

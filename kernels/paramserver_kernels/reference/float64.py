@@ -32,7 +32,7 @@ class Float64Engine(NumpyEngine):
         """Return an uninitialized array, in float64 in place of float32."""
         return Precise(np.empty(shape, np.float64 if dtype is np.float32 else dtype))
 
-    def mirror(self, host: np.ndarray, *, written: bool = True) -> HostMirror:
+    def map_host(self, host: np.ndarray, *, writable: bool = True) -> HostMirror:
         """Return a mirror of a host array of any float type."""
         return HostMirror(Precise(host))
 

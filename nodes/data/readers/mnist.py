@@ -16,7 +16,7 @@ from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
 from nodes.data.readers.idx import images_at, labels_beside, read_idx
 from nodes.errors import DataError
-from paramserver_kernels.device.cache import user_folder, wanted_folder
+from paramserver_kernels.device.cache import preferred_directory, user_directory
 
 MIRRORS = (
     "https://ossci-datasets.s3.amazonaws.com/mnist/",
@@ -75,12 +75,12 @@ def load_mnist(config: DataConfig) -> Dataset:
 def cache_folder() -> Path:
     """Return this user's folder of downloads.
 
-    Raises NoFolder if files are missing in it, and no folder can be written.
+    Raises NoWritableDirectory if files are missing in it, and no folder can be written.
     """
-    kept = wanted_folder("cache", "mnist")
+    kept = preferred_directory("cache", "mnist")
     if kept is not None and all((kept / name).is_file() for name in CHECKSUMS):
         return kept  # it need not be written
-    return user_folder("cache", "mnist")
+    return user_directory("cache", "mnist")
 
 
 def _pair(folder: Path, part: str) -> Rows:

@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 from nodes.errors import DataError
-from paramserver_kernels.device.cache import user_folder, wanted_folder
+from paramserver_kernels.device.cache import preferred_directory, user_directory
 
 FOLDER, FILE = "tinyshakespeare", "input.txt"
 HOST = "raw.githubusercontent.com"
@@ -26,10 +26,10 @@ def find_shakespeare(root: Path | None, url: str = URL) -> Path:
     """
     if root is not None and (root / FOLDER / FILE).is_file():
         return root / FOLDER / FILE
-    kept = wanted_folder("cache", FOLDER)
+    kept = preferred_directory("cache", FOLDER)
     if kept is not None and (kept / FILE).is_file():
         return kept / FILE
-    cache = user_folder("cache", FOLDER)
+    cache = user_directory("cache", FOLDER)
     try:
         _fetch(url, cache)
     except DataError as error:

@@ -22,8 +22,8 @@ from nodes.models.layers.joining import (
 from nodes.models.layers.normalization import BatchNorm, LayerNorm
 from nodes.models.layers.pooling import Pool2d
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
+from paramserver_kernels.ops.merge import MAX_OPERANDS, Combination
 from paramserver_kernels.ops.pooling import Pooling
-from paramserver_kernels.ops.vertices import MOST, Combination
 
 EPSILON = 1e-5
 DECAY = 0.9
@@ -182,9 +182,9 @@ def _self_attention(place: Place, config: LayerConfig) -> Source:
 
 def _combined(place: Place, config: LayerConfig) -> Source:
     shapes = {source.shape for source in place.inputs}
-    if len(shapes) != 1 or not 2 <= len(place.inputs) <= MOST:
+    if len(shapes) != 1 or not 2 <= len(place.inputs) <= MAX_OPERANDS:
         raise place.refusal(
-            f"{config.type} takes 2 to {MOST} inputs of one shape, but is given {_shapes(place.inputs)}"
+            f"{config.type} takes 2 to {MAX_OPERANDS} inputs of one shape, but is given {_shapes(place.inputs)}"
         )
     kinds: dict[str, Combination] = {
         "add": "add", "multiply": "multiply", "average": "average", "max": "max"

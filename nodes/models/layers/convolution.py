@@ -25,7 +25,7 @@ class Conv2d(Layer):
     def outputs(self) -> Shape:
         """One example's planes."""
         _, height, width = self.inputs
-        return (self.filters, *self.window.over((height, width)))
+        return (self.filters, *self.window.output_size((height, width)))
 
     @property
     def weights(self) -> tuple[Weight, ...]:
@@ -52,7 +52,7 @@ class Conv2d(Layer):
         engine, (x,) = visit.engine, visit.inputs
         if gradients is not None:
             weight, bias = gradients
-            engine.convolve_weights(x, delta, weight, self.window, filter_sums=bias)
+            engine.convolve_backward_filter(x, delta, weight, self.window, grad_bias=bias)
         if (to := below[0]) is not None:
             epilogue = Epilogue(derivative=(to.activation, x))
-            engine.convolve_input(delta, visit.weights[0], to.out, self.window, epilogue)
+            engine.convolve_backward_data(delta, visit.weights[0], to.out, self.window, epilogue)

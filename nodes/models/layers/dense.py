@@ -72,10 +72,10 @@ class Dense(Layer):
         x, by = folded(visit.inputs[0], self.width), folded(delta, self.units)
         if gradients is not None:
             own, to_bias = gradients
-            visit.engine.matmul(x, by, own, form="tn", column_sums=to_bias)
+            visit.engine.matmul(x, by, own, layout="tn", column_sums=to_bias)
             if self.max_norm is not None:
                 max_norm_gradient(visit.engine, own, visit.weights[0], own, limit=self.max_norm)
         if (to := below[0]) is not None:
             epilogue = Epilogue(derivative=(to.activation, x))
             out = folded(to.out, self.width)
-            visit.engine.matmul(by, self._weight(visit), out, epilogue, form="nt")
+            visit.engine.matmul(by, self._weight(visit), out, epilogue, layout="nt")

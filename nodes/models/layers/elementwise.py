@@ -114,6 +114,6 @@ class Dropout(_Elementwise):
     def _mask(self, visit: Visit, x: Array, out: Array) -> None:
         if visit.training:
             engine, stream = visit.engine, visit.stream
-            dropout(engine, x, out, stream, rate=self.rate, purpose=visit.purpose)
+            dropout(engine, x, out, stream, rate=self.rate, stream_id=visit.purpose)
         else:
             affine(visit.engine, x, out)

@@ -8,18 +8,18 @@ from dataclasses import dataclass
 
 from nodes.models.layers.interface import Below, Layer, Shape, Visit, folded
 from paramserver_kernels.engine.interface import Array
-from paramserver_kernels.ops.vectors import fill
-from paramserver_kernels.ops.vertices import (
+from paramserver_kernels.ops.merge import (
     Combination,
     combine,
     combine_gradient,
-    copy_part,
+    copy_columns,
     distance,
     distance_gradient,
+    l2_normalize,
+    l2_normalize_gradient,
     transpose,
-    unit_rows,
-    unit_rows_gradient,
 )
+from paramserver_kernels.ops.vectors import fill
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Merged(Layer):
         """Enqueue a copy of each input."""
         out = self._whole(visit.out)
         for x, (first, width) in zip(visit.inputs, self._places(), strict=True):
-            copy_part(visit.engine, folded(x, width), out, first)
+            copy_columns(visit.engine, folded(x, width), out, first)
 
     def backward(
         self,
@@ -89,7 +89,7 @@ class Merged(Layer):
         by = self._whole(delta)
         for to, (first, width) in zip(below, self._places(), strict=True):
             if to is not None:
-                copy_part(visit.engine, by, folded(to.out, width), first)
+                copy_columns(visit.engine, by, folded(to.out, width), first)
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ class Subset(Layer):
         rows = visit.out.shape[0] * math.prod(self.inputs[: self.axis])
         at, views = self.start * inner, (source, out)
         source, out = (one.view(0, (rows, one.size // rows)) for one in views)
-        copy_part(visit.engine, source, out, at)
+        copy_columns(visit.engine, source, out, at)
 
 
 @dataclass(frozen=True)
@@ -171,7 +171,7 @@ class UnitNorm(Layer):
     def forward(self, visit: Visit) -> None:
         """Enqueue the division."""
         size = math.prod(self.shape)
-        unit_rows(visit.engine, folded(visit.inputs[0], size), folded(visit.out, size))
+        l2_normalize(visit.engine, folded(visit.inputs[0], size), folded(visit.out, size))
 
     def backward(
         self,
@@ -184,7 +184,7 @@ class UnitNorm(Layer):
         if (to := below[0]) is not None:
             arrays = (delta, visit.inputs[0], to.out)
             by, x, out = (folded(array, math.prod(self.shape)) for array in arrays)
-            unit_rows_gradient(visit.engine, by, x, out)
+            l2_normalize_gradient(visit.engine, by, x, out)
 
 
 @dataclass(frozen=True)

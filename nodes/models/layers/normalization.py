@@ -12,7 +12,7 @@ from paramserver_kernels.ops.batch_norm import (
     batch_norm,
     batch_norm_gradient,
     batch_norm_inference,
-    running_gradient,
+    running_stats_update,
 )
 from paramserver_kernels.ops.layer_norm import layer_norm, layer_norm_gradient
 from paramserver_kernels.ops.vectors import fill
@@ -91,7 +91,7 @@ class BatchNorm(Layer):
             fill(engine, moved, 0.0)
             return
         share = 1 - self.decay
-        running_gradient(
+        running_stats_update(
             engine, running, moments, moved, x.shape, momentum=share, epsilon=self.epsilon
         )
 

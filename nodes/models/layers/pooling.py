@@ -24,7 +24,7 @@ class Pool2d(Layer):
     def outputs(self) -> Shape:
         """One example's planes."""
         channels, height, width = self.inputs
-        return (channels, *self.window.over((height, width)))
+        return (channels, *self.window.output_size((height, width)))
 
     def forward(self, visit: Visit) -> None:
         """Enqueue the pooling."""

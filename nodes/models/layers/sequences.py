@@ -8,9 +8,15 @@ from dataclasses import dataclass
 
 from nodes.models.layers.interface import Below, Layer, Shape, Visit, Weight, folded
 from paramserver_kernels.engine.interface import Array
-from paramserver_kernels.ops.attention import attention, attention_gradient, attention_kept
+from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
 from paramserver_kernels.ops.embedding import embedding, embedding_gradient
-from paramserver_kernels.ops.lstm import LstmWeights, lstm, lstm_gradient, lstm_kept, lstm_scratch
+from paramserver_kernels.ops.lstm import (
+    LstmWeights,
+    lstm,
+    lstm_gradient,
+    lstm_saved_size,
+    lstm_workspace_size,
+)
 from paramserver_kernels.ops.reductions import column_sum
 from paramserver_kernels.ops.vectors import add_row, affine, fill
 
@@ -116,11 +122,11 @@ class Lstm(Layer):
 
     def kept(self, rows: int) -> int:
         """Keep gates and cells of all steps."""
-        return lstm_kept(rows, self.steps, self.units)
+        return lstm_saved_size(rows, self.steps, self.units)
 
     def scratch(self, rows: int, *, training: bool) -> int:
         """Hold what one step passes to the next."""
-        return lstm_scratch(rows, self.units)
+        return lstm_workspace_size(rows, self.units)
 
     def forward(self, visit: Visit) -> None:
         """Enqueue all steps."""
@@ -146,7 +152,7 @@ class Lstm(Layer):
             visit.kept,
             visit.scratch,
             LstmWeights(*gradients) if gradients is not None else None,
-            by_x=below[0].out if below[0] is not None else None,
+            grad_input=below[0].out if below[0] is not None else None,
             mask=masks[0] if masks else None,
         )
         _clear(visit, below[1:])
@@ -172,7 +178,7 @@ class Attention(Layer):
 
     def kept(self, rows: int) -> int:
         """Keep what the gradient needs of the softmax."""
-        return attention_kept(rows, self.steps, self.heads)
+        return attention_saved_size(rows, self.steps, self.heads)
 
     def forward(self, visit: Visit) -> None:
         """Enqueue the attention of all heads."""

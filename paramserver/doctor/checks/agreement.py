@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from paramserver_kernels.device.discovery import numpy_device
-from paramserver_kernels.engine.interface import Array, Engine, Form
+from paramserver_kernels.engine.interface import Array, Engine, GemmLayout
 from paramserver_kernels.ops import losses, random, reductions
 from paramserver_kernels.reference.engine import NumpyEngine
 
@@ -48,18 +48,18 @@ def _results(engine: Engine) -> Iterator[tuple[str, np.ndarray]]:
         return host
 
     dropped = engine.empty((ROWS, COLUMNS))
-    stream = put(random.stream(7, 11, 13))
-    random.dropout(engine, filled(ROWS, COLUMNS), dropped, stream, rate=0.5, purpose=17)
+    stream = put(random.rng_state(7, 11, 13))
+    random.dropout(engine, filled(ROWS, COLUMNS), dropped, stream, rate=0.5, stream_id=17)
     yield "dropout", result(dropped)
-    forms: tuple[Form, ...] = ("nn", "tn", "nt")
-    for form in forms:
-        a = filled(INNER, ROWS) if form == "tn" else filled(ROWS, INNER)
-        b = filled(COLUMNS, INNER) if form == "nt" else filled(INNER, COLUMNS)
+    forms: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
+    for layout in forms:
+        a = filled(INNER, ROWS) if layout == "tn" else filled(ROWS, INNER)
+        b = filled(COLUMNS, INNER) if layout == "nt" else filled(INNER, COLUMNS)
         product = engine.empty((ROWS, COLUMNS))
         sums = engine.empty((COLUMNS,))
-        engine.matmul(a, b, product, form=form, column_sums=sums)
-        yield f"matmul {form}", result(product)
-        yield f"column sums {form}", result(sums)
+        engine.matmul(a, b, product, layout=layout, column_sums=sums)
+        yield f"matmul {layout}", result(product)
+        yield f"column sums {layout}", result(sums)
     given, total = filled(ROWS, COLUMNS), engine.empty((COLUMNS,))
     reductions.column_sum(engine, given, total)
     yield "column_sum", result(total)

@@ -9,14 +9,14 @@ from importlib.metadata import PackageNotFoundError, version
 from paramserver.doctor.findings import Findings
 from paramserver.doctor.trial_process import started
 from paramserver.errors import NotReady
-from paramserver_kernels.device.discovery import INSTALL_HINT, pip_has_no_cpu_device
-from paramserver_kernels.device.trial import WITHIN, faulty_driver_hint
+from paramserver_kernels.device.discovery import INSTALL_HINT, pocl_wheel_unavailable
+from paramserver_kernels.device.probe import PROBE_TIMEOUT, faulty_driver_hint
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.measure import Measurement
 
 TRIAL = "paramserver.doctor.device_trial"
 FIND_WITHIN = 10.0
-TRY_WITHIN = WITHIN + 40.0
+TRY_WITHIN = PROBE_TIMEOUT + 40.0
 """Seconds for one device: with an empty kernel cache most of them go into compiling."""
 
 UNITS = ("GFLOP/s", "GB/s", "µs")
@@ -56,7 +56,7 @@ async def examine_devices(findings: Findings, device: str | None) -> None:
                 findings.fault(why)
         if some_work and len(found) > 1:
             await _say_choice(findings)
-    elif pip_has_no_cpu_device():
+    elif pocl_wheel_unavailable():
         findings.note(f"no OpenCL device: {no_device_hint()}; numpy computes until then")
         for why in await _try(findings, "numpy", "numpy"):
             findings.fault(why)

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 from paramserver.doctor.findings import Findings
-from paramserver_kernels.device.discovery import pip_has_no_cpu_device
+from paramserver_kernels.device.discovery import pocl_wheel_unavailable
 
 QUERY_WITHIN = 5.0
 
@@ -54,7 +54,7 @@ def how_to_install(packages: list[str]) -> str:
 
 def examine_system(findings: Findings) -> None:
     """Report which system packages are missing, and the command that installs them."""
-    if pip_has_no_cpu_device():
+    if pocl_wheel_unavailable():
         findings.ok("nothing is needed here: pip has no PoCL for this platform")
         return
     missing = missing_packages()

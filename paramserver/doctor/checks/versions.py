@@ -8,7 +8,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 from paramserver import __version__
 from paramserver.doctor.findings import Findings
-from paramserver_kernels.device.target_cpu import own_level
+from paramserver_kernels.device.target_cpu import host_isa_level
 
 PYTHON = (3, 11)
 """The oldest Python that this package runs on."""
@@ -30,7 +30,7 @@ def installed(name: str) -> str | None:
 
 def machine() -> str:
     """Return the system, its kind of processor, and this processor's x86-64 level."""
-    level = own_level()
+    level = host_isa_level()
     return f"{platform.system()} {platform.machine()}{f', {level}' if level else ''}"
 
 

@@ -15,15 +15,15 @@ from paramserver.config.sections import PeerConfig
 from paramserver.errors import DeadlineExceeded
 from paramserver.peer.peer import Peer
 from paramserver.spec.table import Optimizer
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 
 TIMEOUT = 10.0
 
 
 async def shard_side(conversation: Conversation) -> None:
     """Be the one shard of a cluster."""
-    engine = partial(open_optimizers, conversation.settings["device"])
-    peer = Peer(PeerConfig(), new_identity("shard"), b"", shard=True, open_optimizers=engine)
+    engine = partial(open_optimizer_device, conversation.settings["device"])
+    peer = Peer(PeerConfig(), new_identity("shard"), b"", shard=True, open_optimizer_device=engine)
     async with peer.running():
         await conversation.serve(peer.address)
 

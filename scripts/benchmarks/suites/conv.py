@@ -15,7 +15,7 @@ from benchmarks.harness.timing import Loop, Looped
 from benchmarks.suites import jax_side, numpy_side, torch_side
 from benchmarks.suites.engine_side import on_engine
 from benchmarks.suites.problems import Convolution, checksum
-from paramserver_kernels.open import Array, Engine, Replay
+from paramserver_kernels.factory import Array, Engine, Replay
 
 RIVALS = ("torch", "jax")
 """What `torch.compile` makes of one convolution is the same call."""
@@ -86,9 +86,9 @@ class Ours(Looped):
                 if back is None:
                     engine.convolve(x, w, out, problem.window)
                 else:
-                    engine.convolve_weights(x, delta, by_w, problem.window)
+                    engine.convolve_backward_filter(x, delta, by_w, problem.window)
                 if back == "both":
-                    engine.convolve_input(delta, w, by_x, problem.window)
+                    engine.convolve_backward_data(delta, w, by_x, problem.window)
             steps.append(step)
             results.append([out] if back is None else [by_w, by_x][: 1 + (back == "both")])
         self.loop = Loop(

@@ -25,7 +25,7 @@ from paramserver.client.connect import Client
 from paramserver.client.table import TableClient
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 
 TURNS = 5
 QUICK_TURNS = 2
@@ -113,10 +113,10 @@ class Pushes:
 async def shard_side(conversation: Conversation) -> None:
     """Be one of the shards."""
     settings = conversation.settings
-    engine = partial(open_optimizers, settings["device"])
+    engine = partial(open_optimizer_device, settings["device"])
     config = PeerConfig(cluster=ClusterConfig(replicas=settings["copies"]))
     me = new_identity("first" if settings["join"] is None else "second")
-    peer = Peer(config, me, b"", shard=True, join=settings["join"], open_optimizers=engine)
+    peer = Peer(config, me, b"", shard=True, join=settings["join"], open_optimizer_device=engine)
     async with peer.running():
         await conversation.serve(peer.address)
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from benchmarks.harness.conversation import Conversation, Measured
 from paramserver.base.wording import pluralize
-from paramserver_kernels.open import open_engine
+from paramserver_kernels.factory import open_engine
 
 
 def on_engine(make: Callable[..., Measured]) -> Callable[[Conversation], Awaitable[None]]:

@@ -13,7 +13,7 @@ from benchmarks.harness.timing import Loop
 from benchmarks.suites import numpy_side
 from benchmarks.suites.engine_side import on_engine
 from benchmarks.suites.problems import checksum, factors
-from paramserver_kernels.open import Array, Engine, Form, Replay
+from paramserver_kernels.factory import Array, Engine, GemmLayout, Replay
 
 ROWS = (32, 128, 512)
 LAYERS = (
@@ -27,7 +27,7 @@ LAYERS = (
 )
 """(K, N) of the products."""
 SQUARES = (256, 512, 1024, 2048)
-FORMS: tuple[Form, ...] = ("nn", "tn", "nt")
+FORMS: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
 
 
 def cases(quick: bool) -> list[Case]:
@@ -70,7 +70,7 @@ class Ours:
         self._engine = engine
         self._quick = quick
 
-    async def prepare(self, form: Form, m: int, n: int, k: int) -> Ready:
+    async def prepare(self, form: GemmLayout, m: int, n: int, k: int) -> Ready:
         """Bring the inputs to the device, and multiply each set once."""
         engine = self._engine
         sets: list[tuple[Array, Array, Array]] = []
@@ -82,7 +82,7 @@ class Ours:
             engine.wait()
             sets.append(on_device)
             with engine.recording() as product:
-                engine.matmul(*on_device, form=form)
+                engine.matmul(*on_device, layout=form)
             products.append(product)
 
         def multiply(number: int) -> None:

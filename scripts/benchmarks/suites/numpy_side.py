@@ -14,7 +14,7 @@ from benchmarks.harness.rows import Ready
 from benchmarks.harness.timing import Loop, Looped
 from benchmarks.suites.networks import AGREE_AFTER, RATE, minibatches, model_of, tensors_of
 from benchmarks.suites.problems import Convolution, checksum, factors
-from paramserver_kernels.reference import products as reference
+from paramserver_kernels.reference import matmul_conv as reference
 
 
 class Blas:
@@ -98,9 +98,9 @@ class Convolve(NumpySide):
             if back is None:
                 reference.convolve(x, w, out, problem.window)
             else:
-                reference.convolve_weights(x, delta, by_w, problem.window)
+                reference.convolve_backward_filter(x, delta, by_w, problem.window)
             if back == "both":
-                reference.convolve_input(delta, w, by_x, problem.window)
+                reference.convolve_backward_data(delta, w, by_x, problem.window)
 
         way = self.choose(step, len(problem.sets))
         step(0)

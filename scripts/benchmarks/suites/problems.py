@@ -33,7 +33,7 @@ class Convolution:
     ) -> None:
         source = np.random.default_rng(1)
         self.window = Window((size, size), padding=(padding, padding))
-        self.out = (batch, filters, *self.window.over((x[1], x[2])))
+        self.out = (batch, filters, *self.window.output_size((x[1], x[2])))
         self.sets: list[tuple[Floats, Floats, Floats]] = []
         for _ in range(sets_for(4 * batch * int(np.prod(x)) + 4 * int(np.prod(self.out)))):
             arrays = [

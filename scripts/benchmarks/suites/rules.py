@@ -16,7 +16,7 @@ from benchmarks.harness.suite import Settings, Suite
 from benchmarks.harness.timing import Loop, Looped, sets_for
 from benchmarks.suites.engine_side import on_engine
 from paramserver.base.arrays import aligned
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 

@@ -14,7 +14,7 @@ from benchmarks.suites.engine_side import on_engine
 from benchmarks.suites.networks import AGREE_AFTER, RATE, minibatches, model_of
 from nodes.worker.learner import Learner
 from paramserver.base.arrays import aligned
-from paramserver_kernels.open import Engine
+from paramserver_kernels.factory import Engine
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update
 
 DENSE = ((64, 64, 10), (784, 512, 512, 10), (784, 2048, 2048, 10))

@@ -28,7 +28,7 @@ from nodes.data.config import DataConfig
 from nodes.worker.learner import Learner
 from paramserver.base.arrays import aligned
 from paramserver.base.wording import pluralize
-from paramserver_kernels.open import open_engine
+from paramserver_kernels.factory import open_engine
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update
 
 TURNS = 5

@@ -32,7 +32,7 @@ from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
 from paramserver.spec.table import Optimizer
 from paramserver.training.result import Result
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.faults.counting import Counting
 from tests.harness.faults.frame_proxy import Damage, FrameProxy
 from tests.harness.zookeeper.server import free_ports
@@ -125,7 +125,7 @@ async def _peers(count: int) -> AsyncIterator[tuple[Peer, list[FrameProxy]]]:
                 shard=host is not None,
                 role=WorkerRole("numpy", wrap=Counting) if host is not None else None,
                 join=host.address if host is not None else None,
-                open_optimizers=partial(open_optimizers, "numpy"),
+                open_optimizer_device=partial(open_optimizer_device, "numpy"),
             )
             await stack.enter_async_context(peer.running())
             host = host or peer

@@ -14,7 +14,7 @@ from functools import partial
 from paramserver.base.identity import new_identity
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.faults.footprint import Footprint, FootprintWatch
 from tests.harness.faults.visitors import visit
 
@@ -41,7 +41,7 @@ async def receive(seconds: float) -> Visited:
         new_identity("shard"),
         b"",
         shard=True,
-        open_optimizers=partial(open_optimizers, "cpu"),
+        open_optimizer_device=partial(open_optimizer_device, "cpu"),
     )
     async with peer.running():
         await visit(peer.address)  # so that what a peer opens once, as its kernels' cache, is open

@@ -18,7 +18,7 @@ from paramserver.errors import NoNode, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.wire.handshake import Identity
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.simulation.arithmetic import ArithmeticRole
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
@@ -113,7 +113,7 @@ class Member:
             role=ArithmeticRole() if self.worker else None,
             join=cluster.address if leads else None,
             candidate=leads,
-            open_optimizers=partial(open_optimizers, "numpy") if self.shard else None,
+            open_optimizer_device=partial(open_optimizer_device, "numpy") if self.shard else None,
             network=SimulatedNetwork(
                 cluster.fabric,
                 process,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from paramserver_kernels.device.cache import wanted_folder
+from paramserver_kernels.device.cache import preferred_directory
 
 SYSTEM = Path("/usr/share/java")
 NAMES = ("zookeeper.jar", "slf4j-simple.jar")
@@ -21,7 +21,7 @@ def cache() -> Path:
 
     For a user without a home it is in the checkout's environment; see ``scripts/lib/environment.sh``.
     """
-    wanted = wanted_folder("cache", "zookeeper")
+    wanted = preferred_directory("cache", "zookeeper")
     return wanted or Path(__file__).resolve().parents[3] / ".venv/cache/paramserver/zookeeper"
 
 

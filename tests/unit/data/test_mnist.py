@@ -189,7 +189,7 @@ def test_a_whole_download_need_not_be_written_again(
     kept.parent.mkdir()
     folder.rename(kept)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(mnist_module, "user_folder", lambda *_: tmp_path / "elsewhere")
+    monkeypatch.setattr(mnist_module, "user_directory", lambda *_: tmp_path / "elsewhere")
     assert mnist_module.cache_folder() == kept
     next(kept.iterdir()).unlink()
     assert mnist_module.cache_folder() == tmp_path / "elsewhere"

@@ -178,7 +178,7 @@ def test_one_apt_line_brings_them(
 def test_where_pip_has_no_pocl_nothing_is_asked_for(
     findings: Findings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(system, "pip_has_no_cpu_device", lambda: True)
+    monkeypatch.setattr(system, "pocl_wheel_unavailable", lambda: True)
     system.examine_system(findings)
     assert findings.end() == 0
 

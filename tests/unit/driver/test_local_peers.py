@@ -37,7 +37,7 @@ def test_each_worker_has_a_gpu_of_its_own_while_they_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cards = [DeviceInfo(index, "A card", "A platform", "gpu", 4, 8 << 30, "1") for index in (1, 2)]
-    monkeypatch.setattr(local_peers, "gpus", lambda *_: cards)
+    monkeypatch.setattr(local_peers, "select_gpus", lambda *_: cards)
     taken: list[str] = []
 
     def start(name: str, module: str, arguments: Sequence[str], *_: object) -> None:

@@ -13,7 +13,7 @@ from nodes.worker.learner import Learner
 from paramserver.config.loading import list_values
 from paramserver.errors import ConfigurationError
 from paramserver.spec.run import RunSpec
-from paramserver_kernels.open import open_engine
+from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of
 
 OWN = """

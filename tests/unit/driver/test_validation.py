@@ -11,7 +11,7 @@ from nodes.errors import DataError
 from nodes.inference.tally import unpack
 from nodes.models import Model, ModelConfig
 from nodes.worker.compute import ModelCompute
-from paramserver_kernels.open import open_engine
+from paramserver_kernels.factory import open_engine
 
 
 def rows_of(*microbatches: np.ndarray) -> list[tuple[float, ...]]:

@@ -23,7 +23,7 @@ from nodes.models.forward import EngineForward
 from nodes.reports.evaluation import _own_data
 from nodes.worker.learner import Learner
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.open import open_engine
+from paramserver_kernels.factory import open_engine
 from tests.harness.process import ROOT
 
 RECIPE = json.dumps({"data": {"source": "iris"}})

@@ -13,7 +13,7 @@ CPU = DeviceInfo(0, "Some CPU", "A platform", "cpu", 4, 8 << 30, "1.0")
 
 
 def test_the_first_builder_leaves_a_mark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(build_lock, "cache_folder", lambda: tmp_path)
+    monkeypatch.setattr(build_lock, "kernel_cache_directory", lambda: tmp_path)
     with build_lock.building(CPU, ["text"]):
         (lock,) = tmp_path.glob("*.lock")
         with lock.open("w") as held, pytest.raises(BlockingIOError):
@@ -24,7 +24,7 @@ def test_the_first_builder_leaves_a_mark(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_a_failed_build_leaves_no_mark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(build_lock, "cache_folder", lambda: tmp_path)
+    monkeypatch.setattr(build_lock, "kernel_cache_directory", lambda: tmp_path)
     with pytest.raises(ValueError, match="no"), build_lock.building(CPU, ["text"]):
         raise ValueError("no")
     assert list(tmp_path.glob("*.built")) == []
@@ -33,7 +33,7 @@ def test_a_failed_build_leaves_no_mark(tmp_path: Path, monkeypatch: pytest.Monke
 def test_a_builder_that_hangs_is_not_waited_for_forever(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(build_lock, "cache_folder", lambda: tmp_path)
+    monkeypatch.setattr(build_lock, "kernel_cache_directory", lambda: tmp_path)
     with build_lock.building(CPU, ["text"]):
         monkeypatch.setattr(build_lock, "BUILD_TIMEOUT", 0.0)
         with (

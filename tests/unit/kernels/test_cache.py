@@ -13,12 +13,12 @@ import pytest
 from paramserver_kernels.device import cache
 from paramserver_kernels.device.cache import (
     GIVEN,
-    cache_folder,
-    user_folder,
-    wanted_folder,
+    kernel_cache_directory,
+    preferred_directory,
+    user_directory,
     writable_folder,
 )
-from paramserver_kernels.errors import DeviceError, NoFolder
+from paramserver_kernels.errors import DeviceError, NoWritableDirectory
 
 NOWHERE = Path("/proc/nothing")
 """What not even root can make."""
@@ -58,13 +58,13 @@ def no_entry(_user: int) -> pwd.struct_passwd:
 def test_folders_belong_where_the_xdg_specification_puts_them(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert wanted_folder("cache", "kernels") == home / ".cache/paramserver/kernels"
-    assert wanted_folder("state", "runs") == home / ".local/state/paramserver/runs"
+    assert preferred_directory("cache", "kernels") == home / ".cache/paramserver/kernels"
+    assert preferred_directory("state", "runs") == home / ".local/state/paramserver/runs"
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "else"))
-    assert wanted_folder("cache", "mnist") == tmp_path / "else/paramserver/mnist"
+    assert preferred_directory("cache", "mnist") == tmp_path / "else/paramserver/mnist"
     for ignored in ("", "relative", "./relative", "~/cache"):
         monkeypatch.setenv("XDG_CACHE_HOME", ignored)
-        assert wanted_folder("cache", "kernels") == home / ".cache/paramserver/kernels"
+        assert preferred_directory("cache", "kernels") == home / ".cache/paramserver/kernels"
 
 
 @pytest.mark.parametrize("given", ["", "/", "//", "relative", "~", "/nowhere/at/all"])
@@ -74,14 +74,14 @@ def test_what_is_no_home_is_not_used(
     monkeypatch.chdir(home)
     Path("relative").mkdir()
     monkeypatch.setenv("HOME", given)
-    assert wanted_folder("cache", "kernels") is None
-    assert wanted_folder("state", "runs") is None
+    assert preferred_directory("cache", "kernels") is None
+    assert preferred_directory("state", "runs") is None
 
 
 def test_a_user_without_an_entry_has_no_home(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("HOME")
     monkeypatch.setattr(pwd, "getpwuid", no_entry)
-    assert wanted_folder("cache", "kernels") is None
+    assert preferred_directory("cache", "kernels") is None
 
 
 # Whether it can be written
@@ -122,7 +122,7 @@ def test_a_disk_without_locks_is_not_used(
         real(descriptor, how)
 
     monkeypatch.setattr(fcntl, "flock", flock)
-    assert cache_folder() == private / "cache/paramserver/kernels"
+    assert kernel_cache_directory() == private / "cache/paramserver/kernels"
 
 
 def test_processes_may_make_it_at_once(home: Path, private: Path) -> None:
@@ -136,7 +136,7 @@ def test_nowhere_to_write_is_one_line_with_a_remedy(
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(NOWHERE))
     with pytest.raises(
-        NoFolder, match=r"^/proc/nothing/paramserver-\d+ cannot be made \(No such f.*"
+        NoWritableDirectory, match=r"^/proc/nothing/paramserver-\d+ cannot be made \(No such f.*"
     ):
         writable_folder(None, "x")
     with pytest.raises(DeviceError, match="set XDG_CACHE_HOME or TMPDIR to a folder that you may"):
@@ -162,7 +162,7 @@ def test_a_folder_of_another_user_is_refused(
     theirs = private.with_name(f"paramserver-{ours + 1}")
     theirs.mkdir(mode=0o700)
     with pytest.raises(
-        NoFolder, match=f"not a folder of your own .it belongs to user {ours}.: remove"
+        NoWritableDirectory, match=f"not a folder of your own .it belongs to user {ours}.: remove"
     ):
         writable_folder(None, "x")
     assert list(theirs.iterdir()) == []
@@ -174,11 +174,11 @@ def test_what_is_no_folder_is_refused_wherever_it_leads(home: Path, private: Pat
     (home / "file").touch()
     for target in ("folder", "file", "nothing"):
         private.symlink_to(home / target)
-        with pytest.raises(NoFolder, match="it is no folder"):
+        with pytest.raises(NoWritableDirectory, match="it is no folder"):
             writable_folder(None, "x")
         private.unlink()
     private.touch()
-    with pytest.raises(NoFolder, match="it is no folder"):
+    with pytest.raises(NoWritableDirectory, match="it is no folder"):
         writable_folder(None, "x")
     assert list((home / "folder").iterdir()) == []
 
@@ -189,7 +189,7 @@ def test_what_others_might_have_written_to_is_refused_and_what_they_read_is_clos
     private.mkdir()
     for open_to in (0o777, 0o1777, 0o720):
         private.chmod(open_to)
-        with pytest.raises(NoFolder, match="others may write to it"):
+        with pytest.raises(NoWritableDirectory, match="others may write to it"):
             writable_folder(None, "x")
     private.chmod(0o755)
     writable_folder(None, "x")
@@ -201,11 +201,11 @@ def test_a_path_into_the_private_folder_is_checked_too(
 ) -> None:
     # As a child has it from its parent, which may live longer than what lies in a temporary folder.
     monkeypatch.setenv("XDG_CACHE_HOME", str(private / "cache"))
-    assert user_folder("cache", "mnist") == private / "cache/paramserver/mnist"
+    assert user_directory("cache", "mnist") == private / "cache/paramserver/mnist"
     assert mode(private) == 0o700
     private.chmod(0o777)
-    with pytest.raises(NoFolder):
-        user_folder("cache", "mnist")
+    with pytest.raises(NoWritableDirectory):
+        user_directory("cache", "mnist")
 
 
 def test_it_is_locked_against_sweepers_of_temporary_files(home: Path, private: Path) -> None:
@@ -222,7 +222,7 @@ def test_it_is_locked_against_sweepers_of_temporary_files(home: Path, private: P
 
 
 def test_libraries_look_in_the_users_cache_as_ever(home: Path) -> None:
-    assert cache_folder() == home / ".cache/paramserver/kernels"
+    assert kernel_cache_directory() == home / ".cache/paramserver/kernels"
     assert "XDG_CACHE_HOME" not in os.environ
 
 
@@ -231,7 +231,7 @@ def test_without_a_home_libraries_look_where_ours_lie(
 ) -> None:
     monkeypatch.setenv("HOME", "/")
     for _ in range(2):
-        assert cache_folder() == private / "cache/paramserver/kernels"
+        assert kernel_cache_directory() == private / "cache/paramserver/kernels"
         assert os.environ["XDG_CACHE_HOME"] == str(private / "cache")
 
 
@@ -240,7 +240,7 @@ def test_a_relative_variable_misleads_no_library(
 ) -> None:
     monkeypatch.chdir(home)
     monkeypatch.setenv("XDG_CACHE_HOME", "relative")
-    assert cache_folder() == home / ".cache/paramserver/kernels"
+    assert kernel_cache_directory() == home / ".cache/paramserver/kernels"
     assert os.environ["XDG_CACHE_HOME"] == str(home / ".cache")
     assert not Path("relative").exists()
 
@@ -249,5 +249,5 @@ def test_a_cache_that_pyopencl_cannot_use_is_not_used(home: Path, private: Path)
     (home / ".cache").mkdir()
     (home / ".cache/pytools").touch()
     for _ in range(2):
-        assert cache_folder() == private / "cache/paramserver/kernels"
+        assert kernel_cache_directory() == private / "cache/paramserver/kernels"
         assert os.environ["XDG_CACHE_HOME"] == str(private / "cache")

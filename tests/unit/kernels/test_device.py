@@ -16,7 +16,7 @@ def test_a_missing_linker_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.skip("PoCL is not installed here")
     monkeypatch.setattr(device.shutil, "which", lambda name: None)
     with pytest.raises(DeviceError, match="apt install binutils"):
-        device.OpenDevice(found[0])
+        device.DeviceContext(found[0])
 
 
 @pytest.mark.parametrize(("platform", "largest"), [(NVIDIA, 8 << 30), ("A platform", 2 << 30)])

@@ -10,9 +10,9 @@ from paramserver_kernels.engine.magnitude import (
     BOUND_BITS,
     INFINITY_BITS,
     bits_of,
+    euclidean_norm,
     is_bounded,
     is_finite,
-    norm_of,
 )
 
 
@@ -32,12 +32,12 @@ def test_one_number_that_is_not_finite_is_found(size: int, bad: float) -> None:
 @pytest.mark.parametrize("size", [1, 5000, 200_000])
 def test_a_norm_is_a_number_only_if_all_values_are(size: int) -> None:
     values = np.full(size, 2, np.float32)
-    assert norm_of(values) == pytest.approx(2 * size**0.5)
+    assert euclidean_norm(values) == pytest.approx(2 * size**0.5)
     values[size * 4 // 5] = 3e38
-    assert norm_of(values) == math.inf, "its square is beyond float32"
+    assert euclidean_norm(values) == math.inf, "its square is beyond float32"
     for bad in (np.nan, np.inf, -np.inf):
         values[size // 3] = bad
-        assert math.isnan(norm_of(values))
+        assert math.isnan(euclidean_norm(values))
 
 
 def test_bounded_numbers_are_below_the_bound() -> None:

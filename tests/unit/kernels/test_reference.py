@@ -8,7 +8,7 @@ import pytest
 from paramserver_kernels.engine.activations import ACTIVATIONS
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.ops import losses
-from paramserver_kernels.reference import products as reference
+from paramserver_kernels.reference import matmul_conv as reference
 
 STEP = 1e-5
 Loss = Callable[[np.ndarray], float]
@@ -56,10 +56,10 @@ def test_a_network_s_gradients(activation: str, loss_name: str) -> None:
     loss(x)
     back, by_x = np.empty((7, 6)), np.empty((7, 5))
     by_first, by_bias, by_second = np.empty((5, 6)), np.empty(6), np.empty((6, 4))
-    reference.matmul(hidden, delta, by_second, form="tn")
-    reference.matmul(delta, second, back, Epilogue(derivative=(activation, hidden)), form="nt")
-    reference.matmul(x, back, by_first, form="tn", column_sums=by_bias)
-    reference.matmul(back, first, by_x, form="nt")
+    reference.matmul(hidden, delta, by_second, layout="tn")
+    reference.matmul(delta, second, back, Epilogue(derivative=(activation, hidden)), layout="nt")
+    reference.matmul(x, back, by_first, layout="tn", column_sums=by_bias)
+    reference.matmul(back, first, by_x, layout="nt")
     for analytic, difference in zip((by_x, by_first, by_bias, by_second), differences, strict=True):
         assert_close(analytic, difference)
 

@@ -7,16 +7,16 @@ import pytest
 
 from paramserver_kernels.device import target_cpu
 from paramserver_kernels.device.target_cpu import (
-    AS_FOUND,
-    LEVELS,
+    ISA_LEVELS,
+    NATIVE_CPU,
     cache_name,
-    check_name,
     environment,
     level_of,
+    validate_cpu_name,
 )
 from paramserver_kernels.errors import DeviceError
 
-V2, V3, V4 = LEVELS.values()
+V2, V3, V4 = ISA_LEVELS.values()
 
 
 @pytest.mark.parametrize(
@@ -49,18 +49,18 @@ def test_the_level_is_the_highest_whose_instructions_are_all_there(
 def test_a_machine_has_what_all_its_cpus_have(
     text: str, level: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    target_cpu.own_level.cache_clear()
+    target_cpu.host_isa_level.cache_clear()
     monkeypatch.setattr(Path, "read_text", lambda *_, **__: text)
     try:
-        assert target_cpu.own_level() == level
+        assert target_cpu.host_isa_level() == level
     finally:
-        target_cpu.own_level.cache_clear()
+        target_cpu.host_isa_level.cache_clear()
 
 
 def test_what_is_built_for_two_targets_or_on_two_levels_is_kept_apart() -> None:
-    targets = ("x86-64-v3", "x86-64-v4", AS_FOUND, "znver4")
-    names = {cache_name(target, level) for target in targets for level in (*LEVELS, None)}
-    assert len(names) == len(targets) * (len(LEVELS) + 1) - 2  # a level's own name says both
+    targets = ("x86-64-v3", "x86-64-v4", NATIVE_CPU, "znver4")
+    names = {cache_name(target, level) for target in targets for level in (*ISA_LEVELS, None)}
+    assert len(names) == len(targets) * (len(ISA_LEVELS) + 1) - 2  # a level's own name says both
     assert all(" " not in name and "/" not in name for name in names)
 
 
@@ -74,7 +74,7 @@ def test_the_cache_folder_carries_the_name_once(monkeypatch: pytest.MonkeyPatch)
 
 def test_as_found_tells_pocl_no_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POCL_DEVICES", "pthread")
-    assert set(environment(AS_FOUND, None)) == {"POCL_CACHE_DIR"}
+    assert set(environment(NATIVE_CPU, None)) == {"POCL_CACHE_DIR"}
     assert environment("x86-64-v4", None)["POCL_LLVM_CPU_NAME"] == "x86-64-v4"
 
 
@@ -88,8 +88,8 @@ def test_what_a_person_set_for_pocl_stays(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.parametrize("name", ["", " ", "a b", "-x", "x/y", "näm", "x\ny"])
 def test_what_can_be_no_name_is_refused(name: str) -> None:
-    with pytest.raises(DeviceError, match=r"device.target_cpu = .* is no CPU's name.*as found"):
-        check_name(name)
+    with pytest.raises(DeviceError, match=r"device.target_cpu = .* is no CPU's name.*native"):
+        validate_cpu_name(name)
 
 
 def in_a_process(code: str, **variables: str) -> str:
@@ -126,9 +126,9 @@ def test_the_variable_of_pocl_counts_unless_the_configuration_says_more() -> Non
         "from paramserver_kernels.device import target_cpu\n"
         "print(target_cpu.start({}).name, os.environ.get('POCL_LLVM_CPU_NAME'))"
     )
-    assert in_a_process(code.format("")) == f"{target_cpu.own_level() or AS_FOUND} " + str(
-        target_cpu.own_level()
+    assert in_a_process(code.format("")) == f"{target_cpu.host_isa_level() or NATIVE_CPU} " + str(
+        target_cpu.host_isa_level()
     )
     assert in_a_process(code.format(""), POCL_LLVM_CPU_NAME="haswell") == "haswell haswell"
-    told = in_a_process(code.format("'as found'"), POCL_LLVM_CPU_NAME="haswell")
-    assert told == "as found None"
+    told = in_a_process(code.format("'native'"), POCL_LLVM_CPU_NAME="haswell")
+    assert told == "native None"

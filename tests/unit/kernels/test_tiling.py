@@ -53,6 +53,6 @@ def test_one_unit_is_not_shared_with() -> None:
 
 
 def test_a_class_stands_for_shapes_like_it() -> None:
-    assert {shape_class(one.form, one.m, one.n, one.k) for one in CLASSES} == set(CLASSES)
+    assert {shape_class(one.layout, one.m, one.n, one.k) for one in CLASSES} == set(CLASSES)
     assert str(shape_class("tn", 784, 500, 32)) == "tn/512x512x64"
     assert str(shape_class("nn", 1, 10**6, 1)) == "nn/32x2048x64"

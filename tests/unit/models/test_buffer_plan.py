@@ -12,7 +12,7 @@ from nodes.models.forward import ROWS, HostForward
 from nodes.recipe.loading import load_recipe
 from nodes.worker.learner import Learner
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.open import open_engine
+from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 
 CPU = [str(info.index) for info in devices() if info.type == "cpu"]
@@ -64,9 +64,9 @@ def test_a_step_takes_little_more_than_weights_gradients_and_activations(
     x = rng.random((rows, model.inputs), np.float32)
     y = rng.integers(0, 10, rows).astype(np.int32)
     learner.gradient(weights, x, y, gradient)
-    taken = engine.device.memory.taken
+    taken = engine.device.memory.allocated
     learner.gradient(weights, x, y, gradient)
-    assert engine.device.memory.taken == taken, "a step must allocate nothing"
+    assert engine.device.memory.allocated == taken, "a step must allocate nothing"
     activations = rows * (model.inputs + sum(math.prod(la.outputs) for la in model.layers))
     # Weights and gradient lie in the host's own memory; a packed copy of the weights may be held.
     # What a convolution's work-items lay out for themselves grows with the cores, not with the rows.

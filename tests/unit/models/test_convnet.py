@@ -13,7 +13,7 @@ from nodes.models import Model, ModelConfig
 from nodes.models.forward import EngineForward, HostForward
 from nodes.worker.learner import Learner
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.open import Engine, open_engine
+from paramserver_kernels.factory import Engine, open_engine
 from tests.harness.float64_engine import exact_learner
 
 LAYERS: list[dict[str, Any]] = [

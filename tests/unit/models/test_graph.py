@@ -20,7 +20,7 @@ from nodes.models.layer_config import FIELDS
 from nodes.worker.learner import Learner
 from nodes.worker.step import Place
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.open import Engine, open_engine
+from paramserver_kernels.factory import Engine, open_engine
 from tests.harness.float64_engine import exact_learner
 
 ROWS = 3

@@ -18,7 +18,7 @@ from nodes.pretraining.step import PURPOSE
 from nodes.worker.learner import Learner
 from nodes.worker.step import Place
 from paramserver.training.task import Share, StepResult
-from paramserver_kernels.ops.random import stream, uniforms
+from paramserver_kernels.ops.random import rng_state, uniforms
 from paramserver_kernels.reference.float64 import Float64Engine
 
 Doubles = npt.NDArray[np.float64]
@@ -97,13 +97,13 @@ def test_the_gradient_is_contrastive_divergence(
     own = {"persistent": True, "chains": 8} if persistent else {}
     trial = Trial(plan(k=k, **own), rng)
     w, b, c, v0 = trial.w, trial.b, trial.c, trial.v
-    rows = stream(3, 1, 12)
+    rows = rng_state(3, 1, 12)
     h0 = sigmoid(v0 @ w + b)
     state, drawn = bits(rows, 0)(h0), rows
     if persistent:
         assert trial.machine.chains is not None
         held = trial.get(trial.machine.chains)
-        state, drawn = held[4:], stream(3, 5, 4)  # the second microbatch's half of the chains
+        state, drawn = held[4:], rng_state(3, 5, 4)  # the second microbatch's half of the chains
     for turn in range(k):
         vk = bits(drawn, 1 + 2 * turn)(sigmoid(state @ w.T + c))
         hk = sigmoid(vk @ w + b)
@@ -148,7 +148,7 @@ def test_an_autoencoder_s_gradient_is_its_loss_s_derivative(
     """Vincent et al. 2008: the loss of what the spoiled input gives, by the clean one."""
     trial = Trial(plan(method="autoencoder", visible=visible, corruption=0.4), rng)
     w, b, c, v = trial.w, trial.b, trial.c, trial.v
-    spoiled = np.where(uniforms(stream(3, 1, 12), ROWS, 7, PURPOSE) < np.float32(0.4), 0, v)
+    spoiled = np.where(uniforms(rng_state(3, 1, 12), ROWS, 7, PURPOSE) < np.float32(0.4), 0, v)
     found = sigmoid(spoiled @ w + b) @ w.T + c
     if visible == "binary":
         loss = (np.logaddexp(0, found) - v * found).sum()

@@ -26,15 +26,15 @@ from paramserver.shard.service import Shard
 from paramserver.spec.table import Optimizer
 from paramserver.wire.messages.shard import Capture, SliceRef
 from paramserver_kernels import optimizer
-from paramserver_kernels.errors import DeviceError, NoMemory
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.errors import DeviceError, HostOutOfMemory
+from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 from tests.harness.shard import SIZE, A, Bench
 
 
 @contextlib.asynccontextmanager
 async def working() -> AsyncIterator[Applier]:
-    applier = Applier(lambda: open_optimizers("numpy"))
+    applier = Applier(lambda: open_optimizer_device("numpy"))
     await applier.prepare()
     task = asyncio.create_task(applier.run())
     try:
@@ -91,7 +91,7 @@ async def test_an_error_of_the_device_ends_the_applier_and_who_waits_for_it(
 ) -> None:
     failing(monkeypatch, DeviceError("device 0 failed"))
     bench = Bench(optimizer=Optimizer(learning_rate=7))
-    applier = Applier(lambda: open_optimizers("numpy"))
+    applier = Applier(lambda: open_optimizer_device("numpy"))
     await applier.prepare()
     released: list[bool] = []
     waiting = applier.submit(bench.push(A, 0, 1.0), lambda: released.append(True))
@@ -114,8 +114,8 @@ def with_shortages(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
         return give
 
-    copies_of_state = instead(optimizer._copies_of_state, NoMemory("no memory"))
-    monkeypatch.setattr(optimizer, "_copies_of_state", copies_of_state)
+    copies_of_state = instead(optimizer._copy_state, HostOutOfMemory("no memory"))
+    monkeypatch.setattr(optimizer, "_copy_state", copies_of_state)
     monkeypatch.setattr(jobs, "reserve", instead(reserve, OutOfMemory("no memory")))
     return short
 

@@ -12,9 +12,9 @@ import pytest
 from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
 from nodes.worker.learner import Learner
-from paramserver_kernels.device.choice import choose
 from paramserver_kernels.device.discovery import devices, numpy_device
-from paramserver_kernels.open import Array, Engine, open_engine
+from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.factory import Array, Engine, open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference.engine import NumpyEngine
 from tests.harness.float64_engine import exact_learner
@@ -31,7 +31,7 @@ class Counting(NumpyEngine):
         self.done: list[str] = []
 
     def matmul(self, a: Array, b: Array, out: Array, *epilogue: Any, **keys: Any) -> None:
-        self.done.append(f"matmul {keys.get('form', 'nn')}")
+        self.done.append(f"matmul {keys.get('layout', 'nn')}")
         super().matmul(a, b, out, *epilogue, **keys)
 
 
@@ -60,7 +60,7 @@ GPUS = [f"{info.index} as a GPU" for info in devices() if info.type == "cpu"]
 @pytest.fixture(params=[*FOUND, *GPUS, "numpy"])
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     index, _, gpu = request.param.partition(" ")
-    opened = OpenCLEngine(replace(choose(index), type="gpu")) if gpu else open_engine(index)
+    opened = OpenCLEngine(replace(select_device(index), type="gpu")) if gpu else open_engine(index)
     yield opened
     opened.close()
 

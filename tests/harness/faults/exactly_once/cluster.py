@@ -16,7 +16,7 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConfig
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
-from paramserver_kernels.open import open_optimizers
+from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.faults.exactly_once.cuts import Cuts
 from tests.harness.faults.exactly_once.shards import ShardProcesses
 
@@ -207,5 +207,5 @@ def _shard_here(name: str, cluster: ClusterConfig, host: str) -> Peer:
         b"",
         shard=True,
         join=host if cluster.zookeeper.address is None else None,
-        open_optimizers=partial(open_optimizers, "numpy"),
+        open_optimizer_device=partial(open_optimizer_device, "numpy"),
     )

@@ -16,7 +16,7 @@ from paramserver_kernels.errors import KernelError
 GRAIN = 4096
 """Elements that are worth a work-item."""
 
-MOST = 8
+MAX_OPERANDS = 8
 """The most arrays that are combined at once."""
 
 Combination = Literal["add", "multiply", "average", "max"]
@@ -62,18 +62,18 @@ def _combined(
             f"unknown combination {kind!r}: use one of {', '.join(get_args(Combination))}"
         )
     count = len(arrays)
-    if not 2 <= count <= MOST:
-        raise KernelError(f"{kind!r} combines 2 to {MOST} arrays, not {count}")
+    if not 2 <= count <= MAX_OPERANDS:
+        raise KernelError(f"{kind!r} combines 2 to {MAX_OPERANDS} arrays, not {count}")
     scale = 1 / count if kind == "average" else 1.0
-    return (*arrays, *(None,) * (MOST - count)), (_KINDS[kind], count, scale)
+    return (*arrays, *(None,) * (MAX_OPERANDS - count)), (_KINDS[kind], count, scale)
 
 
-def copy_part(engine: Engine, source: Array, out: Array, at: int) -> None:
+def copy_columns(engine: Engine, source: Array, out: Array, at: int) -> None:
     """Copy columns between matrices [R,A] and [R,W]: all of the narrower one.
 
     `at` is their first column in the wider one, whose other columns are not touched.
     """
-    what = "copy_part"
+    what = "copy_columns"
     if not len(source.shape) == len(out.shape) == 2 or source.shape[0] != out.shape[0]:
         raise KernelError(
             f"{what} takes matrices with as many rows, got {list(source.shape)} and "
@@ -100,16 +100,16 @@ def transpose(engine: Engine, x: Array, out: Array) -> None:
     engine.run(TRANSPOSE, (x, out), (rows, columns), items=x.size, grain=GRAIN)
 
 
-def unit_rows(engine: Engine, x: Array, out: Array) -> None:
+def l2_normalize(engine: Engine, x: Array, out: Array) -> None:
     """Divide each row of x[B,F] by its L2 norm; a row of zeros stays. `out` may be x."""
-    rows, columns = _check_rows("unit_rows", x, out)
+    rows, columns = _check_rows("l2_normalize", x, out)
     grain = max(1, GRAIN // columns)
     engine.run(UNIT_ROWS, (x, out), (columns,), items=rows, grain=grain)
 
 
-def unit_rows_gradient(engine: Engine, delta: Array, x: Array, out: Array) -> None:
-    """Compute the gradient of `unit_rows` by x, 0 for a row of zeros; `out` may be delta."""
-    rows, columns = _check_rows("unit_rows_gradient", x, delta, out)
+def l2_normalize_gradient(engine: Engine, delta: Array, x: Array, out: Array) -> None:
+    """Compute the gradient of `l2_normalize` by x, 0 for a row of zeros; `out` may be delta."""
+    rows, columns = _check_rows("l2_normalize_gradient", x, delta, out)
     grain, numbers = max(1, GRAIN // columns), (columns,)
     engine.run(UNIT_ROWS_GRADIENT, (delta, x, out), numbers, items=rows, grain=grain)
 
@@ -226,11 +226,11 @@ def row_distances_gradient_reference(
 _SOURCE = "vertices.cl"
 _COMBINED = (np.int32, np.int32, np.float32)  # kind, count, scale
 _COLUMNS = (np.uint64,) * 5
-COMBINE = Operation("combine", _SOURCE, MOST + 1, _COMBINED, combine_reference)
+COMBINE = Operation("combine", _SOURCE, MAX_OPERANDS + 1, _COMBINED, combine_reference)
 COMBINE_GRADIENT = Operation(
     "combine_gradient",
     _SOURCE,
-    MOST + 2,
+    MAX_OPERANDS + 2,
     (*_COMBINED, np.int32),
     combine_gradient_reference,
 )

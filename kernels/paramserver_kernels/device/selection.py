@@ -9,18 +9,19 @@ from paramserver_kernels.device.discovery import (
     INSTALL_HINT,
     devices,
     numpy_device,
-    pip_has_no_cpu_device,
+    pocl_wheel_unavailable,
 )
-from paramserver_kernels.device.trial import Tell, Trial, check_drivers, driver_files, tried
+from paramserver_kernels.device.probe import ProbeResult, check_drivers, driver_files, probe_device
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
+from paramserver_kernels.engine.interface import ProgressCallback
 from paramserver_kernels.errors import DeviceError
 
 TYPES = ("gpu", "cpu", "accelerator")
 """The order in which "auto" tries them."""
 
 
-def choose(
-    select: str = "auto", target: str | None = None, tell: Tell = lambda _: None
+def select_device(
+    select: str = "auto", target: str | None = None, on_progress: ProgressCallback = lambda _: None
 ) -> DeviceInfo:
     """Choose a device that works, and return its description.
 
@@ -40,7 +41,7 @@ def choose(
     wanted = select.strip().lower()
     if wanted == "numpy":
         return numpy_device()
-    check_drivers(tell)
+    check_drivers(on_progress)
     found = devices(target)
     matches = _matching(found, wanted)
     if found and not matches:
@@ -50,23 +51,23 @@ def choose(
             'or "auto", "cpu", "gpu", "numpy"'
         )
     began = time.time()
-    working, failed = _try_all(matches, lambda info: tried(info, tell))
+    working, failed = _try_all(matches, lambda info: probe_device(info, on_progress))
     if matches and not working:  # an old failure may have been repaired
-        working, failed = _try_all(matches, lambda info: tried(info, tell, began))
+        working, failed = _try_all(matches, lambda info: probe_device(info, on_progress, began))
     if working:
         for info, trial in failed:
-            tell(f"device {info} fails and is not used: {trial.reason}")
+            on_progress(f"device {info} fails and is not used: {trial.reason}")
         best, trial = working[0]
         return replace(best, width=trial.width)
-    if not found and wanted == "auto" and pip_has_no_cpu_device():
+    if not found and wanted == "auto" and pocl_wheel_unavailable():
         return numpy_device()
     raise DeviceError(no_device(select, failed))
 
 
-def gpus(
-    select: str = "auto", target: str | None = None, tell: Tell = lambda _: None
+def select_gpus(
+    select: str = "auto", target: str | None = None, on_progress: ProgressCallback = lambda _: None
 ) -> list[DeviceInfo]:
-    """Return the GPU that `choose` takes, then the others of its kind that it could have taken.
+    """Return the GPU that `select_device` takes, then the others of its kind that it could have taken.
 
     Empty if it takes no GPU, or raises. On a machine whose only driver is pip's this costs nothing.
 
@@ -76,8 +77,10 @@ def gpus(
     wanted = select.strip().lower()
     if wanted == "numpy" or not driver_files():
         return []
-    check_drivers(tell)
-    working, _ = _try_all(_matching(devices(target), wanted), lambda info: tried(info, tell))
+    check_drivers(on_progress)
+    working, _ = _try_all(
+        _matching(devices(target), wanted), lambda info: probe_device(info, on_progress)
+    )
     return [info for info, _ in working if info.type == "gpu" and info.kind == working[0][0].kind]
 
 
@@ -95,11 +98,11 @@ def _matching(found: Sequence[DeviceInfo], wanted: str) -> list[DeviceInfo]:
     ]
 
 
-Tried = list[tuple[DeviceInfo, Trial]]
+Tried = list[tuple[DeviceInfo, ProbeResult]]
 
 
 def _try_all(
-    among: Sequence[DeviceInfo], one: Callable[[DeviceInfo], Trial]
+    among: Sequence[DeviceInfo], one: Callable[[DeviceInfo], ProbeResult]
 ) -> tuple[Tried, Tried]:
     """Try devices type by type; return the first type's working ones, best first, and the failed."""
     failed: Tried = []
@@ -112,9 +115,9 @@ def _try_all(
     return [], failed
 
 
-def _merit(info: DeviceInfo, trial: Trial) -> tuple[int, bool, tuple[int, ...], int]:
+def _merit(info: DeviceInfo, trial: ProbeResult) -> tuple[int, bool, tuple[int, ...], int]:
     if info.type != "cpu":
-        return int(info.own_memory), False, (), -info.index
+        return int(info.dedicated_memory), False, (), -info.index
     return trial.width, info.platform == POCL, version_of(info.driver), -info.index
 
 
@@ -124,7 +127,7 @@ def version_of(driver: str) -> tuple[int, ...]:
     return tuple(int(part) for part in match.group().split(".")) if match else ()
 
 
-def no_device(select: str, failed: Sequence[tuple[DeviceInfo, Trial]]) -> str:
+def no_device(select: str, failed: Sequence[tuple[DeviceInfo, ProbeResult]]) -> str:
     """Return one line: why there is no device, and what to do."""
     asked = "" if select == "auto" else f" for device.select = {select!r}"
     if not failed:

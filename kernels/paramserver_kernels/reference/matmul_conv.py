@@ -8,7 +8,7 @@ import numpy as np
 
 from paramserver_kernels.engine.activations import activation as find_activation
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.interface import Form
+from paramserver_kernels.engine.interface import GemmLayout
 from paramserver_kernels.engine.window import Window
 
 AT_ONCE = 1 << 22
@@ -21,12 +21,12 @@ def matmul(
     out: np.ndarray,
     epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
     *,
-    form: Form = "nn",
+    layout: GemmLayout = "nn",
     column_sums: np.ndarray | None = None,
 ) -> None:
     """Multiply matrices in one of the three forms and apply the epilogue to `out[M,N]`."""
-    right = b.T if form == "nt" else b
-    np.matmul(a.T if form == "tn" else a, right, out=out)
+    right = b.T if layout == "nt" else b
+    np.matmul(a.T if layout == "tn" else a, right, out=out)
     if column_sums is not None:
         np.sum(right, axis=0, out=column_sums)
     if epilogue.bias is not None:
@@ -53,7 +53,7 @@ def convolve(
     _finish(out, epilogue)
 
 
-def convolve_input(
+def convolve_backward_data(
     delta: np.ndarray,
     weights: np.ndarray,
     out: np.ndarray,
@@ -71,17 +71,17 @@ def convolve_input(
     _finish(out, epilogue)
 
 
-def convolve_weights(
+def convolve_backward_filter(
     x: np.ndarray,
     delta: np.ndarray,
     out: np.ndarray,
     window: Window,
     *,
-    filter_sums: np.ndarray | None = None,
+    grad_bias: np.ndarray | None = None,
 ) -> None:
     """Compute a convolution's gradient by its weights into `out[F,C,h,w]`."""
-    if filter_sums is not None:
-        np.sum(delta, axis=(0, 2, 3), out=filter_sums)
+    if grad_bias is not None:
+        np.sum(delta, axis=(0, 2, 3), out=grad_bias)
     patches = _patches(_padded(x, window), window)
     out[...] = np.tensordot(delta, patches, ((0, 2, 3), (0, 2, 3)))
 

@@ -1,17 +1,17 @@
 """Open an engine on a chosen device, or a device for the server's optimizers."""
 
-from paramserver_kernels.device.choice import choose
 from paramserver_kernels.device.discovery import numpy_device
-from paramserver_kernels.device.trial import Tell
+from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.engine.interface import (
     Array,
     DeviceOptimizer,
     Engine,
-    Form,
-    Mirror,
-    OptimizerHost,
+    GemmLayout,
+    MappedArray,
+    OptimizerBackend,
+    ProgressCallback,
     Replay,
-    Shared,
+    StagingArray,
 )
 from paramserver_kernels.errors import DeviceError
 
@@ -19,13 +19,13 @@ __all__ = [
     "Array",
     "DeviceOptimizer",
     "Engine",
-    "Form",
-    "Mirror",
-    "OptimizerHost",
+    "GemmLayout",
+    "MappedArray",
+    "OptimizerBackend",
     "Replay",
-    "Shared",
+    "StagingArray",
     "open_engine",
-    "open_optimizers",
+    "open_optimizer_device",
 ]
 
 
@@ -34,8 +34,8 @@ def open_engine(
     memory: float | None = None,
     *,
     target: str | None = None,
-    search: bool = False,
-    tell: Tell = lambda _: None,
+    autotune: bool = False,
+    on_progress: ProgressCallback = lambda _: None,
 ) -> Engine:
     """Choose a device, build and warm its products, and return its engine.
 
@@ -43,7 +43,7 @@ def open_engine(
     of an operation builds its kernel and is slow too.
 
     Args:
-        select: the device.select of a configuration; see `choose`.
+        select: the device.select of a configuration; see `select_device`.
         memory: the limit of its arrays: bytes, or up to 1 a share of the device's memory.
         target: the CPU that PoCL compiles for; see `paramserver_kernels.device.target_cpu.start`.
         search: if True, the first use of a device without shipped figures takes up to 10 s more to
@@ -53,7 +53,7 @@ def open_engine(
     Raises:
         DeviceError: there is no such device, it fails, or numpy is to be bounded.
     """
-    info = choose(select, target, tell)
+    info = select_device(select, target, on_progress)
     if info.type == "numpy":
         from paramserver_kernels.reference.engine import NumpyEngine
 
@@ -64,19 +64,19 @@ def open_engine(
         return NumpyEngine(info)
     from paramserver_kernels.opencl.engine import OpenCLEngine
 
-    return OpenCLEngine(info, memory, search=search, tell=tell)
+    return OpenCLEngine(info, memory, autotune=autotune, on_progress=on_progress)
 
 
-def open_optimizers(select: str = "auto", target: str | None = None) -> OptimizerHost:
+def open_optimizer_device(select: str = "auto", target: str | None = None) -> OptimizerBackend:
     """Choose a device, and return it open for optimizers beside the server's shards.
 
     Only an optimizer's kernel is built, when it is first used. Only a CPU device is opened, because
     shards lie in the host's memory; for any other device the numpy engine is returned.
 
     Raises:
-        DeviceError: see `choose`.
+        DeviceError: see `select_device`.
     """
-    info = choose(select, target)
+    info = select_device(select, target)
     if info.type == "cpu":
         from paramserver_kernels.opencl.optimizer import OptimizerDevice
 
