@@ -15,7 +15,7 @@ from nodes.models.forward import HostForward
 from nodes.pretraining.config import PretrainConfig
 from paramserver.base.arrays import Floats
 from paramserver.base.wording import pluralize
-from paramserver.scheduler.early_stopping import exploded, exploded_before
+from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
 from paramserver.wire.messages.run_document import RunDocument
 
 ROWS = 64
@@ -64,7 +64,7 @@ def remedy_after_divergence(
 ) -> str:
     """Return the learning rate for a run that has diverged to go on with, as ``--set`` takes it."""
     ends = [(end.get("pretraining"), end["loss"]) for end in state["epoch_ends"]]
-    if state["pretraining"] is not None or exploded_before(ends, untrained):
+    if state["pretraining"] is not None or exploded_since_pretraining(ends, untrained):
         return f"pretrain.learning_rate={min(pretrain.learning_rate) / 10:.3g}"
     return f"train.learning_rate={rate_after_divergence(state, untrained):.3g}"
 

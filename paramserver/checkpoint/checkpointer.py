@@ -24,7 +24,6 @@ from paramserver.errors import (
     Unsupported,
 )
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.snapshot import take
 from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.scheduler import AwaitSnapshot, ResumeRun, SnapshotAt, TakeSnapshot
@@ -199,7 +198,7 @@ class Checkpointer:
             array[...] = 0
         table.weights[...] = weights
         await self._client.restore(table, timeout=self._spec.recovery_timeout)
-        fresh = take(Run(self._spec, 0.0), 0.0)
+        fresh = Run(self._spec, 0.0).progress(0.0)
         go_on = ResumeRun(run=self._spec.name, state=fresh, updates=0)
         await self._pool.request(self._run_address(), go_on, timeout=self._spec.timeout)
 

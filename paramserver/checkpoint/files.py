@@ -86,7 +86,7 @@ class _Manifest(FrozenModel):
 class Checkpoint:
     """A checkpoint's manifest; `load` has checked every file against its checksum.
 
-    ``run`` is the run's state as `paramserver.scheduler.snapshot.take` returned it. ``versions`` holds
+    ``run`` is the run's state as `paramserver.scheduler.run.Run.progress` returned it. ``versions`` holds
     the (n, step) of each slice, int64 [slices, 2].
     """
 

@@ -15,7 +15,7 @@ from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.errors import ParamserverError
 from paramserver.peer.role import Role
-from paramserver.scheduler.replicated.host import SchedulerHost
+from paramserver.scheduler.host import SchedulerHost
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.cluster import Probe
 from paramserver.wire.messages.scheduler import StopRun

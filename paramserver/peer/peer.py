@@ -37,7 +37,7 @@ from paramserver.peer.requests import Requests
 from paramserver.peer.role import Role
 from paramserver.peer.status_document import PeerStatus
 from paramserver.replication.forwarding import Forwarder
-from paramserver.scheduler.replicated.host import SchedulerHost
+from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.applier import Applier
 from paramserver.shard.service import Shard
 from paramserver.shard.store import SliceStore

@@ -6,7 +6,7 @@ from typing import Protocol
 
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map_view import LocalMap
-from paramserver.scheduler.replicated.host import SchedulerHost
+from paramserver.scheduler.host import SchedulerHost
 from paramserver.transport.pool import ConnectionPool
 
 

@@ -11,7 +11,7 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator
 from paramserver.peer.role import Role
-from paramserver.scheduler.replicated.host import SchedulerHost
+from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.store import SliceStore
 
 VERSION = 2

@@ -13,17 +13,14 @@ waits, such as one that works alone, is never late.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import STRAGGLER_FACTOR
 from paramserver.scheduler.commands.instructions import Assign, PermitPull
+from paramserver.scheduler.run import Run
 from paramserver.scheduler.state import Worker
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.scheduler import Finished, InitWeights, Microbatches, Work
-
-if TYPE_CHECKING:
-    from paramserver.scheduler.run import Run
 
 
 def lend(run: Run, workers: Iterable[PeerId], now: float) -> None:
@@ -37,40 +34,40 @@ def lend(run: Run, workers: Iterable[PeerId], now: float) -> None:
             without.append(worker)
     trains = run.phase is Phase.TRAIN and run.in_bsp
     for worker in without:
-        copy = run.step.copy_for(worker, now) if trains else None
+        copy = run.step.backup_task_for(worker, now) if trains else None
         if copy is not None:
             _assign(run, worker, copy, now)
         else:
-            worker.owes_since = worker.in_hand = None
+            worker.assigned_at = worker.in_hand = None
 
 
 def _assign(run: Run, worker: Worker, work: Work, now: float) -> None:
     del run.idle[worker.id]
-    if worker.owes_since is None:
-        worker.owes_since = now
+    if worker.assigned_at is None:
+        worker.assigned_at = now
     worker.in_hand = work if isinstance(work, Microbatches) else None
     run.instructions.append(Assign(worker.id, work))
 
 
-def let_pull(run: Run, who: PeerId, step: int, now: float) -> None:
+def permit_pull(run: Run, who: PeerId, step: int, now: float) -> None:
     """Let a worker pull for an iteration of ssp."""
     worker = run.workers.active.get(who)
-    if worker is not None and worker.owes_since is None and who not in run.idle:
-        worker.owes_since = now
+    if worker is not None and worker.assigned_at is None and who not in run.idle:
+        worker.assigned_at = now
     run.instructions.append(PermitPull(who, run.leases.admit(step), run.leases.bound.chain_version))
 
 
-def note_brought(run: Run, worker: Worker, pushes: int, now: float) -> None:
+def record_completion(run: Run, worker: Worker, pushes: int, now: float) -> None:
     """Note that a worker has brought work, maybe so many ``pushes`` of training.
 
     One that was late is trusted again if it was quick.
     """
-    if worker.owes_since is not None:
-        took = now - worker.owes_since
+    if worker.assigned_at is not None:
+        took = now - worker.assigned_at
         if worker.late is not None and took <= _patience(run):
             worker.late = None
             run.workers.journal.note(f"{worker.id.name} works again", now)
-        run.workers.pace[worker.id.name], worker.owes_since = took, now
+        run.workers.pace[worker.id.name], worker.assigned_at = took, now
         if pushes:
             worker.push_seconds = took / pushes
 
@@ -78,14 +75,14 @@ def note_brought(run: Run, worker: Worker, pushes: int, now: float) -> None:
 def reassign(run: Run, now: float) -> dict[PeerId, str]:
     """Lend the work of late workers to those that wait for some; return who is late, and why."""
     if run.in_bsp and run.idle:
-        run.step.time_passed()
+        run.step.invalidate_estimates()
         run.turned = True  # they may do what others are slow at by now
     workers = [worker for worker in run.workers.active.values() if worker.late is None]
-    if run.finished or all(worker.owes_since is not None for worker in workers):
+    if run.finished or all(worker.assigned_at is not None for worker in workers):
         return {}
     patience, found = _patience(run), {}
     for worker in workers:
-        silent = now - worker.owes_since if worker.owes_since is not None else 0.0
+        silent = now - worker.assigned_at if worker.assigned_at is not None else 0.0
         if silent > (patience if worker.transient_error is None else run.spec.timeout):
             why = f"it has brought no work for {silent:.1f} s"
             found[worker.id] = why = (
@@ -108,14 +105,14 @@ def stragglers(run: Run, now: float) -> dict[str, str]:
         if worker.late is not None
         or (
             worker.transient_error is not None
-            and worker.owes_since is not None
-            and now - worker.owes_since > run.spec.timeout
+            and worker.assigned_at is not None
+            and now - worker.assigned_at > run.spec.timeout
         )
     }
 
 
 def _choose(run: Run, worker: Worker) -> Work | None:
-    if run.in_bsp and not run.finished and (again := run.step.repeat_for(worker)) is not None:
+    if run.in_bsp and not run.finished and (again := run.step.replay_task_for(worker)) is not None:
         return again
     if run.phase is Phase.TRAIN:
         if run.in_bsp:
@@ -124,7 +121,7 @@ def _choose(run: Run, worker: Worker) -> Work | None:
         return run.leases.work_for(worker, run.stride, lend=run.stopped_because is None)
     if run.finished:
         return Finished(run.status, run.error)
-    if run.phase is Phase.SOLVE or not run.workers.relies_on(worker):
+    if run.phase is Phase.SOLVE or not run.workers.is_eligible(worker):
         return None
     if run.phase is Phase.INITIALIZE:
         return _initial_work(run, worker)

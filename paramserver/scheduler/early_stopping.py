@@ -75,7 +75,7 @@ class EarlyStopping:
             f"{self._limits.threshold:g} in {times}, since epoch {self.best['epoch']}"
         )
 
-    def watch_time(self, seconds: float) -> None:
+    def check_time_limit(self, seconds: float) -> None:
         """Stop training that has taken its ``seconds``."""
         limit = self._limits.seconds
         if limit is not None and self.reason is None and seconds >= limit:
@@ -109,7 +109,7 @@ def exploded(loss: float | None, untrained: float | None) -> bool:
     return loss is not None and untrained is not None and not loss <= EXPLODED * untrained
 
 
-def exploded_before(
+def exploded_since_pretraining(
     ends: Iterable[tuple[str | None, float | None]], untrained: float | None
 ) -> bool:
     """Return True if pretraining brought weights whose loss has exploded, and it never came down.
@@ -138,7 +138,9 @@ def divergence(statistics: Statistics, untrained: float | None, *, over: bool) -
         f"training diverged: after {pluralize(statistics.epochs_done, 'epoch')} the loss is "
         f"{loss:,.4g}, and an untrained model's is {untrained:,.4g}"
     )
-    if exploded_before(((end.pretraining, end.loss) for end in statistics.epoch_ends), untrained):
+    if exploded_since_pretraining(
+        ((end.pretraining, end.loss) for end in statistics.epoch_ends), untrained
+    ):
         return f"{what}, as it was right after pretraining: lower pretrain.learning_rate"
     return (
         f"{what}: lower train.learning_rate (it is {statistics.learning_rate:g} now), or set "

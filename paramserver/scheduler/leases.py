@@ -21,8 +21,8 @@ from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.scheduler import TrainRange
 
-LEASE_PUSHES = 32
-LEASE_SECONDS = 1.0
+MAX_LEASE_PUSHES = 32
+TARGET_LEASE_SECONDS = 1.0
 """A lease has so many pushes at most, and takes about so long: others wait for it."""
 
 
@@ -80,7 +80,7 @@ class Leases:
         if self._returned:
             return self._returned.popleft()
         ahead = self._statistics.epochs_done < self._next and (
-            self._validates or self._statistics.learns_anew_at(self._next)
+            self._validates or self._statistics.starts_new_stage(self._next)
         )
         if self._next >= self._epochs_wanted or ahead:
             return None
@@ -88,8 +88,8 @@ class Leases:
         if current is None:
             current = self._epochs[self._next] = Epoch(self._next)
         share = self._examples // (8 * len(self._workers.active) * stride)
-        soon = int(LEASE_SECONDS / worker.push_seconds) if worker.push_seconds else 1
-        start, pushes = current.lent, max(min(share, soon, LEASE_PUSHES), 1)
+        soon = int(TARGET_LEASE_SECONDS / worker.push_seconds) if worker.push_seconds else 1
+        start, pushes = current.lent, max(min(share, soon, MAX_LEASE_PUSHES), 1)
         current.lent = min(start + pushes * stride, self._examples)
         if current.lent == self._examples:
             self._next += 1  # before it can be done, and forgotten: each epoch is lent once
@@ -158,7 +158,7 @@ class Leases:
         """The dropped workers whose leases are kept."""
         return list(self._withheld)
 
-    def take_withheld(self, who: PeerId) -> tuple[Lease, int] | None:
+    def pop_withheld(self, who: PeerId) -> tuple[Lease, int] | None:
         """Return the kept lease of a dropped worker with the number of its recorded pushes."""
         return self._withheld.pop(who, None)
 

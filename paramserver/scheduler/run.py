@@ -12,19 +12,14 @@ Times are seconds of a monotonic clock given by the caller as ``now``.
 from __future__ import annotations
 
 import math
+from dataclasses import astuple
 
 from paramserver.base.identity import PeerId
-from paramserver.errors import ParamserverError, TryAgain
-from paramserver.scheduler import assignment, snapshot
-from paramserver.scheduler.commands import handling
-from paramserver.scheduler.commands.events import Event
+from paramserver.errors import ParamserverError
 from paramserver.scheduler.commands.instructions import (
     EvictWorker,
     Instruction,
-    Reject,
-    Respond,
     SnapshotDue,
-    StatusChanged,
 )
 from paramserver.scheduler.early_stopping import EarlyStopping, divergence
 from paramserver.scheduler.evaluation import Evaluations, Split
@@ -35,6 +30,8 @@ from paramserver.scheduler.step import BspStep
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.wire.messages.scheduler import SnapshotAt
+
+FORMAT = 3
 
 
 class Run:
@@ -65,7 +62,7 @@ class Run:
         self.early_stopping = EarlyStopping(spec.early_stopping)
         self.checkpoints = Checkpoints()
         self.snapshot: dict[str, object] | None = None
-        self._snapshot_step: int | None = None
+        self.snapshot_step: int | None = None
         self.commands = 0
         self.instructions: list[Instruction] = []
         self.idle: dict[PeerId, None] = {}
@@ -101,7 +98,7 @@ class Run:
         return self.step.number if self.in_bsp else None
 
     @property
-    def _halted(self) -> bool:
+    def halted(self) -> bool:
         """True if no step closes now."""
         return self.phase is not Phase.TRAIN or not self.workers.active
 
@@ -109,30 +106,6 @@ class Run:
         """Return the seconds spent in training so far, without the validation under way."""
         validates = self.phase is Phase.VALIDATE
         return self.statistics.seconds(self.evaluations.began if validates else now)
-
-    # Events and instructions
-
-    def handle(self, event: Event, now: float) -> list[Instruction]:
-        """Handle an event; return what the scheduler has to do, in this order."""
-        self.commands += 1
-        serial = self.serial
-        try:
-            answer = handling.take(self, event, now)
-            if answer is not None:
-                self.instructions.append(Respond(answer))
-        except ParamserverError as error:
-            self.instructions.append(Reject(error))
-        if self.turned:
-            self.turned = False
-            assignment.lend(self, tuple(self.idle), now)
-            if self._snapshot_step is not None and self._halted:
-                self.instructions.append(SnapshotDue())
-        for who, step in self.leases.bound.release():
-            assignment.let_pull(self, who, step, now)
-        if self.serial != serial:
-            self.instructions.append(StatusChanged())
-        instructions, self.instructions = self.instructions, []
-        return instructions
 
     def turn(self) -> None:
         """Note a turn in the run: idle workers may get work by it."""
@@ -153,7 +126,7 @@ class Run:
     ) -> None:
         """Record a microbatch of a step (bsp); the last one closes the step."""
         if self.phase is not Phase.TRAIN:
-            self.step.record_again(step, microbatch, tally)
+            self.step.record_replayed(step, microbatch, tally)
         elif self.step.record(worker, step, microbatch, tally):
             self.close_step(now)
 
@@ -164,10 +137,10 @@ class Run:
         """
         epochs = self.statistics.epochs_done
         self.step.close(now)
-        self.early_stopping.watch_time(self.statistics.seconds(now))
+        self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.serial += 1
-        if self.step.number == self._snapshot_step:
-            self.snapshot, self._snapshot_step = snapshot.take(self, now), None
+        if self.step.number == self.snapshot_step:
+            self.snapshot, self.snapshot_step = self.progress(now), None
             self.instructions.append(SnapshotDue())
         if self.finished:
             return
@@ -186,7 +159,7 @@ class Run:
         if self.phase is not Phase.SOLVE or step != self.step.number:
             return
         if next_minibatch:
-            self.step.leave_minibatch()
+            self.step.advance_minibatch()
         self.solver_ended = over and self.stopped_because is None
         ends = over and self._stop_reason is None
         if (next_minibatch or ends) and self.spec.validation_examples:
@@ -206,7 +179,7 @@ class Run:
         lease = self.leases.record(worker, number, reached, tally, now)
         if lease is None:
             return
-        self.early_stopping.watch_time(self.statistics.seconds(now))
+        self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.serial += 1
         epoch_over, stops = self.statistics.epochs_done > epochs, self.stopped_because is not None
         if stops or lease.done >= lease.span.stop:
@@ -303,14 +276,14 @@ class Run:
         if self.early_stopping.is_best:
             self.evaluations.keep(now)
         else:
-            self._leave_validation(now)
+            self.end_validation(now)
 
     def kept(self, number: int, now: float) -> None:
         """Train on: the driver has kept the weights that pass ``number`` found best."""
         if self.phase is Phase.VALIDATE and self.evaluations.to_keep == number:
-            self._leave_validation(now)
+            self.end_validation(now)
 
-    def _leave_validation(self, now: float) -> None:
+    def end_validation(self, now: float) -> None:
         """Train on, and leave the time of the validation out of the training time."""
         self.evaluations.end()
         self.statistics.leave_out(self.evaluations.began, now)
@@ -348,18 +321,50 @@ class Run:
 
     # Snapshots, checkpoints and changes under way
 
+    def progress(self, now: float) -> dict[str, object]:
+        """Return the state that a later attempt of the run goes on from, as JSON-able values."""
+        statistics, stopping = self.statistics, self.early_stopping
+        # If the best weights are not kept yet, the next attempt repeats the validation that found them.
+        kept = self.evaluations.to_keep is None
+        return {
+            "format": FORMAT,
+            "consistency": self.spec.table.consistency,
+            "examples_an_epoch": self.spec.examples,
+            "batch_size": self.batch_size,
+            "step": self.step.number,
+            "epoch": self.step.epoch,
+            "position": self.step.position,
+            "epochs_done": statistics.epochs_done,
+            "steps": statistics.steps,
+            "examples": statistics.examples,
+            "repeated_examples": statistics.repeated_examples,
+            "pushes": list(statistics.pushes),
+            "versions": list(statistics.versions),
+            "staleness": statistics.staleness.save(),
+            "last_epoch": [*astuple(statistics.last_epoch)],
+            "epoch_tally": [*astuple(self.step.epoch_tally)],
+            "leases": self.leases.snapshot(),
+            "early_stopping": stopping.snapshot() if kept else stopping.snapshot_before_last(),
+            "epochs_wanted": self.spec.epochs,
+            "solver_ended": self.solver_ended,
+            "seconds": self.seconds(now),
+            "longest_pause": statistics.longest_pause,
+            "kinds": sorted(self.kinds),
+            "curves": [statistics.training.save(), statistics.validation.save()],
+        }
+
     def request_snapshot(self, ahead: int) -> int:
         """Take a snapshot of a bsp run ``ahead`` steps from now; return that step."""
         self.snapshot = None
-        self._snapshot_step = self.step.number + ahead
-        return self._snapshot_step
+        self.snapshot_step = self.step.number + ahead
+        return self.snapshot_step
 
     def resume(self, seconds: float, now: float) -> None:
         """Train on from a restored snapshot, after ``seconds`` of training."""
         self.phase = Phase.TRAIN
         self.statistics.start(now, spent=seconds)
         self.workers.go_on(seconds, now)
-        self.early_stopping.watch_time(self.statistics.seconds(now))
+        self.early_stopping.check_time_limit(self.statistics.seconds(now))
         left = self.statistics.epochs_done > self.early_stopping.validated
         if left and not self.spec.uses_solver and self.evaluations.validates(self.statistics):
             self._evaluate("validation", now)
@@ -370,14 +375,14 @@ class Run:
         """Return the snapshot as of a step, or that there will be none; None: it has not come yet."""
         if self.snapshot is not None and self.snapshot["step"] == step:
             return SnapshotAt(step=step, state=self.snapshot)
-        if self._halted or self.step.number >= step:  # a later request may have taken its place
+        if self.halted or self.step.number >= step:  # a later request may have taken its place
             return SnapshotAt(step=step, state=None, unavailable=True)
         return None
 
     # Workers that leave, die or go wrong
 
     def drop(self, who: PeerId, reason: str, now: float, *, bar: bool = False) -> None:
-        """Evict an incarnation; its lease is lent again after `confirm_dropped`.
+        """Evict an incarnation; its lease is lent again after `confirm_eviction`.
 
         The worker may join anew as another incarnation, unless ``bar`` tells it to stay away.
         """
@@ -397,13 +402,13 @@ class Run:
         elif self.stopped_because is not None:
             self._end_if_all_is_done(now)
 
-    def confirm_dropped(self, who: PeerId, highest: int) -> None:
+    def confirm_eviction(self, who: PeerId, highest: int) -> None:
         """Lend a dropped worker's lease again: every primary refuses its incarnation now.
 
         ``highest`` is the highest push sequence that any primary took of it. A push beyond what was
         reported was in flight: its minibatch will be trained again, and is counted as repeated.
         """
-        kept = self.leases.take_withheld(who)
+        kept = self.leases.pop_withheld(who)
         if kept is None:
             return
         lease, pushes = kept
@@ -415,18 +420,3 @@ class Run:
                 self.statistics.repeated_examples += min(self.stride, left)
             self.leases.give_back(lease)
         self.turn()
-
-    def tick(self, now: float) -> None:
-        """Drop the workers that were silent for too long, and have others do the work of late ones.
-
-        A run without workers fails after ``recovery_timeout`` seconds.
-        """
-        if self.finished:
-            return
-        if self.evaluations.overdue(now):
-            self._leave_validation(now)  # the driver is silent: better no best model than no end
-        for who, why in self.workers.silent(now):
-            self.drop(who, why, now)
-        if (error := self.workers.abandoned(now)) is not None:
-            self.fail(error, TryAgain.exit_code, now)
-        assignment.reassign(self, now)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from pydantic import Field, field_validator, model_validator
 
@@ -17,14 +17,10 @@ from paramserver.base.histogram import Histogram
 from paramserver.base.identity import Consistency
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, InvalidDocument
+from paramserver.scheduler.run import FORMAT, Run
 from paramserver.scheduler.state import MAX_POINTS, Curve, Tally
 from paramserver.spec.run import MAX_EXAMPLES
 from paramserver.spec.table import FrozenModel
-
-if TYPE_CHECKING:
-    from paramserver.scheduler.run import Run
-
-FORMAT = 3
 
 Count = Annotated[int, Field(ge=0, le=1 << 53)]
 Number = Annotated[float, Field(allow_inf_nan=False)]
@@ -76,7 +72,7 @@ class _Leases(FrozenModel):
 
 
 class RunState(FrozenModel):
-    """The state that `take` returns.
+    """The state that `Run.progress` returns.
 
     A manifest's checksum finds damage, not intent: a state that contradicts itself would leave a run
     that waits for examples that were never lent.
@@ -133,41 +129,8 @@ class RunState(FrozenModel):
         return self.step if self.consistency == "bsp" else self.steps
 
 
-def take(run: Run, now: float) -> dict[str, object]:
-    """Return the state that a later attempt of the run goes on from, as JSON-able values."""
-    statistics, stopping = run.statistics, run.early_stopping
-    # If the best weights are not kept yet, the next attempt repeats the validation that found them.
-    kept = run.evaluations.to_keep is None
-    return {
-        "format": FORMAT,
-        "consistency": run.spec.table.consistency,
-        "examples_an_epoch": run.spec.examples,
-        "batch_size": run.batch_size,
-        "step": run.step.number,
-        "epoch": run.step.epoch,
-        "position": run.step.position,
-        "epochs_done": statistics.epochs_done,
-        "steps": statistics.steps,
-        "examples": statistics.examples,
-        "repeated_examples": statistics.repeated_examples,
-        "pushes": list(statistics.pushes),
-        "versions": list(statistics.versions),
-        "staleness": statistics.staleness.save(),
-        "last_epoch": _tally(statistics.last_epoch),
-        "epoch_tally": _tally(run.step.epoch_tally),
-        "leases": run.leases.snapshot(),
-        "early_stopping": stopping.snapshot() if kept else stopping.snapshot_before_last(),
-        "epochs_wanted": run.spec.epochs,
-        "solver_ended": run.solver_ended,
-        "seconds": run.seconds(now),
-        "longest_pause": statistics.longest_pause,
-        "kinds": sorted(run.kinds),
-        "curves": [statistics.training.save(), statistics.validation.save()],
-    }
-
-
 def restore(run: Run, state: Mapping[str, object], updates: int, now: float) -> None:
-    """Let a fresh run go on from a state that `take` returned.
+    """Let a fresh run go on from a state that `Run.progress` returned.
 
     ``updates`` is the number of updates that the weights hold. In ssp and asp they may hold pushes
     that the state does not count: those examples are trained again, and counted as repeated.
@@ -213,7 +176,3 @@ def restore(run: Run, state: Mapping[str, object], updates: int, now: float) -> 
     if run.spec.resumed:  # the minibatch may change between two attempts
         run.batch_size = run.spec.batch_size
     run.resume(found.seconds, now)
-
-
-def _tally(tally: Tally) -> list[float]:
-    return [tally.examples, tally.loss, tally.correct]

@@ -78,6 +78,6 @@ def _end(worker: Worker, microbatches: int, usual: float, now: float) -> float:
     It is taken to need as long for each as the last time, or as is ``usual``. One that is over its time
     is taken to need as long again as it is over.
     """
-    since = now if worker.owes_since is None else worker.owes_since
+    since = now if worker.assigned_at is None else worker.assigned_at
     end = since + microbatches * (usual if worker.push_seconds is None else worker.push_seconds)
     return now + abs(end - now)

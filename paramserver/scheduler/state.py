@@ -155,7 +155,7 @@ class Worker:
     ``departed`` is True if its peer lost its slices to others: it may be dead.
     ``pushes`` counts the pushes of ssp and asp that it told of, whether they were applied or given up.
     ``trained`` is the run's training time, in seconds, when the worker joined.
-    ``owes_since`` is the time at which it got work, or last brought some; None: it waits for work, or
+    ``assigned_at`` is the time at which it got work, or last brought some; None: it waits for work, or
     for other workers. ``transient_error`` says in its own words why it could not finish, ``late`` why others do
     its work too. ``in_hand`` has the microbatches that it computes now. ``push_seconds`` is the time that each
     push of its last work took.
@@ -172,7 +172,7 @@ class Worker:
     pushes: int = 0
     examples: int = 0
     lease: Lease | None = None
-    owes_since: float | None = None
+    assigned_at: float | None = None
     in_hand: Microbatches | None = None
     push_seconds: float | None = None
     transient_error: str | None = None

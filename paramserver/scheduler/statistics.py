@@ -84,13 +84,13 @@ class Statistics:
         """The layer that learns alone in the epoch under way; None: the whole model trains."""
         return self._spec.pretraining_layer_at(self.epochs_done)
 
-    def learns_anew_at(self, epoch: int) -> bool:
+    def starts_new_stage(self, epoch: int) -> bool:
         """Return True if another layer learns from an epoch on, or the whole model."""
         return self._spec.pretraining_layer_at(epoch) is not self._spec.pretraining_layer_at(
             epoch - 1
         )
 
-    def count_reported(self, pushes: Sequence[int], versions: Sequence[int], repeated: int) -> None:
+    def count_report(self, pushes: Sequence[int], versions: Sequence[int], repeated: int) -> None:
         """Add the counts of a worker's report."""
         applied, duplicate, refused = pushes
         self.pushes[0] += applied

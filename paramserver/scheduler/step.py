@@ -82,7 +82,7 @@ class StepMicrobatches:
         found = [self._described(microbatch) for microbatch in self._undone(self._held[worker])]
         return self._work(found) if found else None
 
-    def copy_for(
+    def backup_task_for(
         self, worker: Worker, workers: Collection[Worker], now: float
     ) -> Microbatches | None:
         """Return a microbatch that an idle worker should do too, None if that would not help."""
@@ -182,21 +182,21 @@ class BspStep:
             self._assign()
         return self._microbatches.work_for(worker.id)
 
-    def copy_for(self, worker: Worker, now: float) -> Microbatches | None:
+    def backup_task_for(self, worker: Worker, now: float) -> Microbatches | None:
         """Return a microbatch for a worker without any of its own, which another one does too; or None.
 
         It helps a solver, whose passes take long. A late worker gets one in any run.
         """
         if self._microbatches is None or (worker.late is None and not self._spec.uses_solver):
             return None
-        return self._microbatches.copy_for(worker, self._workers.active.values(), now)
+        return self._microbatches.backup_task_for(worker, self._workers.active.values(), now)
 
-    def time_passed(self) -> None:
+    def invalidate_estimates(self) -> None:
         """Estimate anew when microbatches will come."""
         if self._microbatches is not None:
             self._microbatches.speculation.forget()
 
-    def repeat_for(self, worker: Worker) -> Microbatches | None:
+    def replay_task_for(self, worker: Worker) -> Microbatches | None:
         """Return microbatches of the step before that a worker has to do again, None if there are none.
 
         It gets them every other time only, since its weights may be gone where they were not lost.
@@ -225,7 +225,7 @@ class BspStep:
         Raises:
             BadMessage: it is no microbatch of the open step.
         """
-        self.record_again(step, microbatch, tally)
+        self.record_replayed(step, microbatch, tally)
         if step != self.number:
             return False
         assert self._microbatches is not None
@@ -237,7 +237,7 @@ class BspStep:
         worker.step = step + 1
         return self._microbatches.closed
 
-    def record_again(self, step: int, microbatch: int, tally: Tally) -> None:
+    def record_replayed(self, step: int, microbatch: int, tally: Tally) -> None:
         """Record a microbatch of the step before, which had to be done again; others are passed over."""
         if self._before is not None and step == self._before.number:
             self._before.record(microbatch, tally)
@@ -272,7 +272,7 @@ class BspStep:
             self.position = 0
             self.epoch += 1
 
-    def leave_minibatch(self) -> None:
+    def advance_minibatch(self) -> None:
         """Go on to the next minibatch: a solver stays with one for several steps."""
         if self._before is not None:
             self._move_to(self._before.span.stop)

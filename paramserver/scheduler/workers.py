@@ -18,9 +18,9 @@ from paramserver.scheduler.state import Journal, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.spec.run import RunSpec
 
-STRIKE_STEPS = 100
+DIVERGENCE_WINDOW = 100
 """Results that are not finite, of two workers within so many steps, end the run."""
-MAX_DROPPED = 1024
+MAX_EVICTION_RECORDS = 1024
 """Incarnations that were dropped and are remembered: the oldest are long gone."""
 
 
@@ -52,7 +52,7 @@ class Workers:
 
     # Joining and leaving
 
-    def refuse_dropped(self, who: PeerId) -> None:
+    def raise_if_evicted(self, who: PeerId) -> None:
         """Raise `refusal` if this incarnation was dropped."""
         if who in self.dropped:
             raise self.refusal(who)
@@ -70,7 +70,7 @@ class Workers:
         Raises:
             Evicted: this incarnation was dropped.
         """
-        self.refuse_dropped(who)
+        self.raise_if_evicted(who)
         if who in self.active:
             self.active[who].hear(now)
 
@@ -112,7 +112,7 @@ class Workers:
             self.journal.note(f"{who.name} {text}", now)
             if bar:
                 self._barred.add(who)
-            if len(self.dropped) > MAX_DROPPED:
+            if len(self.dropped) > MAX_EVICTION_RECORDS:
                 oldest = next(iter(self.dropped))
                 del self.dropped[oldest]
                 self._barred.discard(oldest)
@@ -120,7 +120,7 @@ class Workers:
                 self._alone_since = now
         return worker
 
-    def relies_on(self, worker: Worker) -> bool:
+    def is_eligible(self, worker: Worker) -> bool:
         """Return True if a worker is not late, or if every other is late too."""
         return worker.late is None or all(one.late is not None for one in self.active.values())
 
@@ -180,7 +180,7 @@ class Workers:
             "start one with `paramserver worker`, or raise cluster.recovery_timeout"
         )
 
-    def note_unable(self, who: PeerId, reason: str) -> str | None:
+    def record_fatal_error(self, who: PeerId, reason: str) -> str | None:
         """Note that a dropped worker cannot work; return an error if none is left that can.
 
         Other workers may still be loading their data. So the run fails only once as many workers as it
@@ -194,7 +194,7 @@ class Workers:
         reasons = "; ".join(f"{who.name}: {why}" for who, why in self._unable.items())
         return f"no worker can work on this run: {reasons}"
 
-    def note_poisoned(
+    def record_non_finite(
         self, worker: Worker, reason: str, statistics: Statistics, now: float
     ) -> str | None:
         """Note that a worker's result was not finite; return an error if that means divergence.
@@ -207,7 +207,7 @@ class Workers:
         others = [
             why
             for at, when, other, why in self._strikes
-            if step - at <= STRIKE_STEPS and (other != name or worker.joined < when)
+            if step - at <= DIVERGENCE_WINDOW and (other != name or worker.joined < when)
         ]
         self._strikes.append((step, now, name, told))
         alone = self._spec.min_workers == 1 and all(known == worker.id for known in self.active)

@@ -14,6 +14,7 @@ from paramserver.scheduler.commands.instructions import (
     PermitPull,
     Reject,
 )
+from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.spec.table import TableSpec
@@ -61,7 +62,7 @@ def report(who: PeerId, **said: Any) -> Report:
 
 def handled(run: Run, event: Event, now: float) -> list[Instruction]:
     """Have a run handle an event; return its instructions, or raise its refusal."""
-    instructions = run.handle(event, now)
+    instructions = handle(run, event, now)
     for one in instructions:
         if isinstance(one, Reject):
             raise one.error

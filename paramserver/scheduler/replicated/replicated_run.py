@@ -12,6 +12,7 @@ from paramserver.errors import BadMessage
 from paramserver.scheduler.commands.events import Event
 from paramserver.scheduler.commands.history import Command
 from paramserver.scheduler.commands.instructions import Instruction
+from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.replicated import image
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import RunSpec
@@ -118,4 +119,4 @@ class ReplicatedRun:
 
     def _follow(self, command: Command) -> list[Instruction]:
         self._last = command.at
-        return self.run.handle(command.event, command.at)
+        return handle(self.run, command.event, command.at)

@@ -107,7 +107,7 @@ MAX_CHUNK_BYTES = 1 << 19
 
 
 class SchedulerService:
-    """Serves one run. `watch_workers` must run meanwhile, in a task of the caller's.
+    """Serves one run. `monitor_workers` must run meanwhile, in a task of the caller's.
 
     The run's time is the time in which this peer ran. While the peer itself is frozen it hears no
     worker, so that time counts against none.
@@ -311,7 +311,7 @@ class SchedulerService:
         entry = placed.tables.get(self.spec.table_name)
         return [placed.members[chain[0]].id for chain in entry.chains] if entry is not None else []
 
-    async def watch_workers(self) -> None:
+    async def monitor_workers(self) -> None:
         """Drop silent workers, and lend their work and that of late ones again, until cancelled."""
         try:
             async with asyncio.TaskGroup() as group:

@@ -270,7 +270,7 @@ class StopRun(RequestMessage[Ack]):
 
 @message(110)
 class SnapshotAt:
-    """Answer to `TakeSnapshot` and `AwaitSnapshot`: see `paramserver.scheduler.snapshot.take`.
+    """Answer to `TakeSnapshot` and `AwaitSnapshot`: see `paramserver.scheduler.run.Run.progress`.
 
     The weights at the beginning of ``step`` belong to the state. Outside bsp ``step`` is None, and
     the present weights do, of primaries under chain version ``chain_version`` or a newer one. Without a

@@ -18,6 +18,7 @@ from benchmarks.harness.suite import Settings, Suite
 from benchmarks.suites.start import Budget
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.commands.instructions import Assign
+from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import MAX_EPOCHS, RunSpec
 from paramserver.spec.table import TableSpec
@@ -77,10 +78,10 @@ class Scheduled:
         """Return the seconds that a run takes for a report that brings work and asks for more."""
         run = Run(self._spec, 0.0)
         for report in self._first:
-            run.handle(report, 0.0)
+            handle(run, report, 0.0)
         begun = time.thread_time()
         for report in self._reports:
-            run.handle(report, 0.0)
+            handle(run, report, 0.0)
         return {"seconds": (time.thread_time() - begun) / self._count}
 
     async def rest(self) -> None:
@@ -96,7 +97,7 @@ def played(spec: RunSpec, workers: int, count: int) -> list[Report]:
     while len(reports) < workers + 1 + count:
         who, work = busy.popleft()
         reports.append(_report(who, len(reports) + 1, work))
-        for one in run.handle(reports[-1], 0.0):
+        for one in handle(run, reports[-1], 0.0):
             if isinstance(one, Assign):
                 busy.append((one.worker, one.work))
     return reports

@@ -28,7 +28,6 @@ from paramserver.checkpoint.files import (
 )
 from paramserver.client.capture import TableState
 from paramserver.errors import BadCheckpoint, NotReady
-from paramserver.scheduler import snapshot
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.snapshot import RunState
 from paramserver.spec.run import RunSpec
@@ -59,7 +58,7 @@ def save(parent: Path, step: int, keep: int = 3, attempt: int = 1) -> Path:
     spec = SPEC.model_copy(update={"attempt": attempt})
     scheduler = Run(spec, 0.0)
     scheduler.step.number = step
-    run = snapshot.take(scheduler, 0.0)
+    run = scheduler.progress(0.0)
     return write(
         parent, spec, run, state, lambda path: save_file({"w": state.weights}, path), keep=keep
     )
@@ -223,7 +222,7 @@ def test_a_forged_manifest_is_one_line_and_the_checkpoint_before_it_is_taken(
 )
 def test_leases_that_would_never_end_are_refused(change: dict[str, Any]) -> None:
     spec = SPEC.model_copy(update={"table": SPEC.table.model_copy(update={"consistency": "asp"})})
-    state = snapshot.take(Run(spec, 0.0), 0.0)
+    state = Run(spec, 0.0).progress(0.0)
     state["leases"] = {"next": 0, "undone": [[0, 10, 20]], "epochs": [[0, 20, [10, 1.0, 1]]]}
     RunState.model_validate(state)
     with pytest.raises(ValidationError):

@@ -152,7 +152,7 @@ def test_a_lease_is_taken_back_only_if_another_worker_waits_for_it() -> None:
     assert set(reassign(run, 20.0)) == {B}
     assert "no answer from shard-1" in run.workers.dropped[B]
     assert run.leases.withheld == [B]
-    run.confirm_dropped(B, -1)
+    run.confirm_eviction(B, -1)
     assert isinstance(work_for(run, A, 20.0), TrainRange)
 
 
@@ -168,7 +168,7 @@ def test_a_minibatch_whose_pushes_failed_twice_is_counted_as_repeated_as_often_a
     assert isinstance(work_for(run, B, 9.0), TrainRange)
     bring(run, A, 9.0)
     assert set(reassign(run, 10.1)) == {B}
-    run.confirm_dropped(B, highest)
+    run.confirm_eviction(B, highest)
     assert isinstance(work_for(run, A, 10.1), TrainRange)
     assert run.statistics.repeated_examples == repeated
 
@@ -215,7 +215,7 @@ def test_steps_longer_than_the_timeout_come_to_their_end_though_another_worker_w
             if isinstance(work, TrainRange) and now - begun.setdefault(who, (now, work))[0] > 15.0:
                 handled(run, report(who, ranges=[(work.lease, 16, 16, 1.0, 1)]), now)
         for who in reassign(run, now):
-            run.confirm_dropped(who, -1)
+            run.confirm_eviction(who, -1)
     assert run.statistics.examples == 16
 
 

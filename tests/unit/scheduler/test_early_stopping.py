@@ -151,7 +151,7 @@ def test_a_run_that_stopped_early_has_stopped_in_its_next_attempt_too() -> None:
         play(run, 1.0, 0.0)
         if run.evaluations.to_keep is not None:
             run.kept(run.evaluations.to_keep, 0.0)
-    state = json.loads(json.dumps(snapshot.take(run, 0.0)))
+    state = json.loads(json.dumps(run.progress(0.0)))
     again = Run(run.spec, 0.0)
     snapshot.restore(again, state, state["steps"], 0.0)
     assert again.phase is Phase.EVALUATE, "there is nothing to train"
@@ -178,7 +178,7 @@ def test_best_weights_that_were_not_kept_yet_are_found_again_by_the_next_attempt
     while run.evaluations.to_keep is None:
         play(run, 1.0, 0.0)
     again = Run(run.spec, 0.0)
-    state = json.loads(json.dumps(snapshot.take(run, 100.0)))
+    state = json.loads(json.dumps(run.progress(100.0)))
     assert state["seconds"] == 0.0, "a validation's time is not training's"
     snapshot.restore(again, state, run.statistics.steps, 0.0)
     assert again.phase is Phase.VALIDATE

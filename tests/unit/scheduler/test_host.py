@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.scheduler.replicated.host import SchedulerHost
+from paramserver.scheduler.host import SchedulerHost
 from paramserver.status.epochs import EpochWatch
 from tests.harness.run_states import state
 

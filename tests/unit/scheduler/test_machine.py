@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from paramserver.base.identity import PeerId
-from paramserver.scheduler import snapshot
 from paramserver.scheduler.commands.events import (
     Disconnected,
     Event,
@@ -26,6 +25,7 @@ from paramserver.scheduler.commands.instructions import (
     Reject,
     Respond,
 )
+from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.replicated import image
 from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
@@ -101,7 +101,7 @@ class Cluster(RuleBasedStateMachine):
     def handle(self, event: Event) -> list[Instruction]:
         """Have the run handle an event, and let its workers follow what it says."""
         step = self.run.step.number
-        instructions = self.run.handle(event, self.now)
+        instructions = handle(self.run, event, self.now)
         assert self.run.step.number - step in (0, 1), "each step is closed once"
         self.history.append((Command(self.run.commands, self.now, event), instructions))
         for one in instructions:
@@ -299,8 +299,8 @@ class Cluster(RuleBasedStateMachine):
             if number % 7 == 0:
                 again = image.load(self.spec, unpack(pack(image.save(again))))
             assert number == again.commands + 1
-            assert told(again.handle(event, at)) == told(instructions)
-        assert snapshot.take(again, self.now) == snapshot.take(self.run, self.now)
+            assert told(handle(again, event, at)) == told(instructions)
+        assert again.progress(self.now) == self.run.progress(self.now)
         assert describe(again, self.now) == describe(self.run, self.now)
 
 

@@ -61,7 +61,7 @@ def test_pretraining_is_told_apart_from_training() -> None:
     assert (seen["pretraining"], seen["loss"], seen["validations"]) == (None, None, [])
     assert seen["curves"]["training"]["examples"] == []
     again = Run(spec.model_copy(update={"resumed": True}), 0.0)
-    snapshot.restore(again, json.loads(json.dumps(snapshot.take(run, 1.0))), 6, 0.0)
+    snapshot.restore(again, json.loads(json.dumps(run.progress(1.0))), 6, 0.0)
     assert again.statistics.loss is None
     play_until(run, 5, 1.0)
     assert [one["epoch"] for one in run.early_stopping.recent] == [4]

@@ -15,6 +15,7 @@ from paramserver.errors import Evicted
 from paramserver.scheduler import snapshot
 from paramserver.scheduler.commands.events import PrimaryLost
 from paramserver.scheduler.commands.instructions import PermitPull
+from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.snapshot import RunState
 from paramserver.scheduler.statistics import Statistics
@@ -121,7 +122,7 @@ def test_a_lease_is_lent_again_only_when_every_primary_refuses_its_worker() -> N
     other = work_for(run, B, 0.0)
     assert isinstance(other, TrainRange)
     assert other.start == 16
-    run.confirm_dropped(A, 0)
+    run.confirm_eviction(A, 0)
     assert run.statistics.repeated_examples == 16
     handled(run, report(B, ranges=[(other.lease, 32, 16, 1.0, 1)]), 0.0)
     again = work_for(run, B, 0.0)
@@ -134,7 +135,7 @@ def test_a_push_that_no_primary_took_is_not_counted_as_repeated() -> None:
     started(run, A, B)
     work_for(run, A, 0.0)
     run.drop(A, "gone", 0.0)
-    run.confirm_dropped(A, -1)
+    run.confirm_eviction(A, -1)
     assert run.statistics.repeated_examples == 0
 
 
@@ -285,7 +286,7 @@ def test_every_example_is_counted_once_whichever_workers_die(
         if run.phase is Phase.TRAIN and chance.random() < 0.05:
             run.request_snapshot(chance.choice([1, 3]))
         if run.phase is Phase.TRAIN and chance.random() < 0.05:
-            state = snapshot.take(run, 0.0) if consistency != "bsp" else run.snapshot
+            state = run.progress(0.0) if consistency != "bsp" else run.snapshot
             if state is not None:  # all dies, and the next attempt begins from the last snapshot
                 RunState.model_validate_json(json.dumps(state), strict=True)
                 run = Run(run.spec, 0.0)
@@ -299,7 +300,7 @@ def test_every_example_is_counted_once_whichever_workers_die(
             run.drop(gone, "killed", 0.0)
         for who in run.leases.withheld:
             if chance.random() < 0.5:
-                run.confirm_dropped(who, chance.choice([-1, 10**6]))
+                run.confirm_eviction(who, chance.choice([-1, 10**6]))
         who = chance.choice(alive)
         work = held.get(who) or work_for(run, who, 0.0)
         held.pop(who, None)
@@ -368,7 +369,7 @@ def test_ssp_admits_to_chains_that_have_all_pushes_which_count() -> None:
     assert isinstance(lease, TrainRange)
     handled(run, report(A, ranges=[(lease.lease, 16, 16, 1.0, 1)], chain_version=7), 0.0)
     handled(run, report(B, chain_version=3), 0.0)
-    assert PermitPull(B, 0, 7) in run.handle(RequestPull("run", *B, 0), 0.0)
+    assert PermitPull(B, 0, 7) in handle(run, RequestPull("run", *B, 0), 0.0)
 
 
 def test_an_epoch_ends_by_its_positions_also_without_results() -> None:

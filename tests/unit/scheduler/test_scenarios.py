@@ -32,6 +32,7 @@ from paramserver.scheduler.commands.instructions import (
     Reject,
     Respond,
 )
+from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.replicated import image
 from paramserver.scheduler.run import Run
 from paramserver.wire.frames import PROTOCOL
@@ -55,7 +56,7 @@ from tests.harness.runs import done, report, spec
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "ca398ba82fcef98dc7561bb47747266d60cde8e317a3fcc991713a7637cb7644"
+STATES = 9, "0b2e32b23b8637338e93b7d1f6865c4adfc7900c4da54b93a27a210abadad9ad"
 """The protocol, and the SHA-256 of the states that scenarios lead to: a new one changes it, too."""
 
 
@@ -75,7 +76,7 @@ def play(text: str) -> tuple[str, Run]:
             lines.append(line)
         if run is not None and line[:1].isdigit():
             at, *words = line.split()
-            instructions = run.handle(event(run, held, words), float(at))
+            instructions = handle(run, event(run, held, words), float(at))
             lines += [f"    {told}" for told in describe(instructions)]
             held |= {one.worker: one.work for one in instructions if isinstance(one, Assign)}
         elif not line:

@@ -51,7 +51,7 @@ async def freeze_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
     started(run, A, B)
     for who in (A, B):
         service.handle(report(who))
-    watching = asyncio.create_task(service.watch_workers())
+    watching = asyncio.create_task(service.monitor_workers())
     await elapse(6.0)
     loop.stand_still(60.0)
     await elapse(0.5)
@@ -88,7 +88,7 @@ async def lose_a_worker_after_the_run(caplog: pytest.LogCaptureFixture) -> None:
     service = scheduler(spec(timeout=D))
     channel = channel_to(service)
     started(service.run, A, B)
-    watching = asyncio.create_task(service.watch_workers())
+    watching = asyncio.create_task(service.monitor_workers())
     await channel.request(report(A), timeout=D, attempt=1)
     await cancel_and_wait(watching)
     await elapse(60.0)

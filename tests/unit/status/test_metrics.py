@@ -15,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from paramserver.base.histogram import Histogram
 from paramserver.base.identity import PeerId
+from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import RunSpec
@@ -58,10 +59,11 @@ def run_snapshot() -> dict[str, Any]:
     )
     one, two = PeerId("peer-0", 1), PeerId("peer-1", 1)
     for who in (one, two):
-        table.handle(Report("mnist", who.name, who.incarnation, "numpy", "", True, 1), 0.0)
-    table.handle(Report("mnist", one.name, 1, "numpy", "", True, 2, initialized=True), 0.0)
+        handle(table, Report("mnist", who.name, who.incarnation, "numpy", "", True, 1), 0.0)
+    handle(table, Report("mnist", one.name, 1, "numpy", "", True, 2, initialized=True), 0.0)
     table.drop(two, "left", 1.0)
-    table.handle(
+    handle(
+        table,
         Report(
             "mnist",
             one.name,

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, assert_never
+from typing import assert_never
 
 from paramserver.base.identity import PeerId
-from paramserver.errors import NotReady, ParamserverError, Rejected, UserError
+from paramserver.errors import NotReady, ParamserverError, Rejected, TryAgain, UserError
 from paramserver.scheduler import assignment, snapshot
 from paramserver.scheduler.commands.events import (
     Departed,
@@ -18,6 +18,14 @@ from paramserver.scheduler.commands.events import (
     Stalled,
     Tick,
 )
+from paramserver.scheduler.commands.instructions import (
+    Instruction,
+    Reject,
+    Respond,
+    SnapshotDue,
+    StatusChanged,
+)
+from paramserver.scheduler.run import Run
 from paramserver.scheduler.state import Tally, Worker
 from paramserver.scheduler.workers import LEFT
 from paramserver.spec.run import Phase
@@ -39,11 +47,31 @@ from paramserver.wire.messages.scheduler import (
     TakeSnapshot,
 )
 
-if TYPE_CHECKING:
-    from paramserver.scheduler.run import Run
+
+def handle(run: Run, event: Event, now: float) -> list[Instruction]:
+    """Handle an event; return what the scheduler has to do, in this order."""
+    run.commands += 1
+    serial = run.serial
+    try:
+        answer = _dispatch(run, event, now)
+        if answer is not None:
+            run.instructions.append(Respond(answer))
+    except ParamserverError as error:
+        run.instructions.append(Reject(error))
+    if run.turned:
+        run.turned = False
+        assignment.lend(run, tuple(run.idle), now)
+        if run.snapshot_step is not None and run.halted:
+            run.instructions.append(SnapshotDue())
+    for who, step in run.leases.bound.release():
+        assignment.permit_pull(run, who, step, now)
+    if run.serial != serial:
+        run.instructions.append(StatusChanged())
+    instructions, run.instructions = run.instructions, []
+    return instructions
 
 
-def take(run: Run, event: Event, now: float) -> Ack | CheckpointRequested | SnapshotAt | None:
+def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested | SnapshotAt | None:
     """Let a run take an event; return the answer for its sender, None if there is nothing to say.
 
     Raises:
@@ -57,7 +85,7 @@ def take(run: Run, event: Event, now: float) -> Ack | CheckpointRequested | Snap
         case Heartbeat():
             run.workers.hear(PeerId(event.worker, event.incarnation), now)
         case Tick():
-            run.tick(now)
+            _tick(run, now)
         case RequestExpired():
             who = PeerId(event.worker, event.incarnation)
             if event.pulls:
@@ -71,7 +99,7 @@ def take(run: Run, event: Event, now: float) -> Ack | CheckpointRequested | Snap
         case Leave():
             run.drop(PeerId(event.worker, event.incarnation), LEFT, now)
         case EvictionConfirmed():
-            run.confirm_dropped(PeerId(event.worker, event.incarnation), event.highest)
+            run.confirm_eviction(PeerId(event.worker, event.incarnation), event.highest)
         case EvalStatsReceived():
             run.evaluations.take(event.lease, event.counts)
         case PrimaryLost():
@@ -105,6 +133,22 @@ def take(run: Run, event: Event, now: float) -> Ack | CheckpointRequested | Snap
     return None
 
 
+def _tick(run: Run, now: float) -> None:
+    """Drop the workers that were silent for too long, and have others do the work of late ones.
+
+    A run without workers fails after ``recovery_timeout`` seconds.
+    """
+    if run.finished:
+        return
+    if run.evaluations.overdue(now):
+        run.end_validation(now)  # the driver is silent: better no best model than no end
+    for who, why in run.workers.silent(now):
+        run.drop(who, why, now)
+    if (error := run.workers.abandoned(now)) is not None:
+        run.fail(error, TryAgain.exit_code, now)
+    assignment.reassign(run, now)
+
+
 # Workers
 
 
@@ -118,7 +162,7 @@ def _report(run: Run, report: Report, now: float) -> Ack | None:
     workers = run.workers
     worker = workers.active.get(who)
     if worker is None:
-        workers.refuse_dropped(who)
+        workers.raise_if_evicted(who)
         worker = _join(run, who, report, now)
     worker.hear(now)
     if report.number > worker.reports:
@@ -126,7 +170,7 @@ def _report(run: Run, report: Report, now: float) -> Ack | None:
         _record(run, worker, report, now)
     if not report.wants_work:
         return Ack(lease_revoked=bool(report.ranges) and worker.lease is None)
-    workers.refuse_dropped(who)
+    workers.raise_if_evicted(who)
     run.idle[who] = None
     if not run.turned:  # else all idle workers get work once the event is handled
         assignment.lend(run, (who,), now)
@@ -152,7 +196,7 @@ def _join(run: Run, who: PeerId, report: Report, now: float) -> Worker:
             f"{run.spec.data_fingerprint}): give every worker the same data"
         )
         _unable(run, who, reason, now)
-        run.workers.refuse_dropped(who)
+        run.workers.raise_if_evicted(who)
     return worker
 
 
@@ -160,9 +204,9 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     """Record what is new in a worker's report."""
     if report.initialized or report.microbatches or report.ranges or report.evaluated:
         pushes = len(report.microbatches) or sum(-(-one[2] // run.stride) for one in report.ranges)
-        assignment.note_brought(run, worker, pushes, now)
+        assignment.record_completion(run, worker, pushes, now)
     worker.transient_error = report.transient_error
-    run.statistics.count_reported(report.pushes, report.versions, report.repeated)
+    run.statistics.count_report(report.pushes, report.versions, report.repeated)
     worker.pushes += report.repeated > 0  # it was given up, and had a number as the others
     if report.initialized:
         run.initialized(now)
@@ -176,7 +220,7 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     for lease, examples, loss, correct in report.evaluated:
         run.range_evaluated(worker, lease, Tally(examples, loss, correct), now)
     if report.non_finite_error is not None:
-        error = run.workers.note_poisoned(worker, report.non_finite_error, run.statistics, now)
+        error = run.workers.record_non_finite(worker, report.non_finite_error, run.statistics, now)
         run.drop(worker.id, f"quarantined: {report.non_finite_error}", now, bar=True)
         if error is not None:
             run.fail(error, ParamserverError.exit_code, now)
@@ -187,7 +231,7 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
 def _unable(run: Run, who: PeerId, reason: str, now: float) -> None:
     """Drop a worker that cannot work; the run fails if too few are left that can."""
     run.drop(who, reason, now, bar=True)
-    if (error := run.workers.note_unable(who, reason)) is not None:
+    if (error := run.workers.record_fatal_error(who, reason)) is not None:
         run.fail(error, UserError.exit_code, now)
 
 
@@ -199,12 +243,12 @@ def _admit(run: Run, who: PeerId, step: int, now: float) -> None:
     """
     run.workers.hear(who, now)
     if run.leases.bound.admits(step):
-        assignment.let_pull(run, who, step, now)
+        assignment.permit_pull(run, who, step, now)
         return
     run.leases.bound.wait(who, step)
     worker = run.workers.active.get(who)
     if worker is not None and step <= worker.step:  # else it asks ahead, and has work to bring
-        worker.owes_since = None
+        worker.assigned_at = None
 
 
 # The driver and operators
@@ -222,7 +266,7 @@ def _take_snapshot(run: Run, ask: TakeSnapshot, now: float) -> SnapshotAt:
         return SnapshotAt(step=run.request_snapshot(ask.ahead), state=None)
     if ask.closed is not None and ask.closed == run.final_step:
         run.close_step(now)
-    state = snapshot.take(run, now)
+    state = run.progress(now)
     return SnapshotAt(
         step=run.final_step, state=state, chain_version=run.leases.bound.chain_version
     )

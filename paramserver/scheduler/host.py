@@ -140,7 +140,7 @@ class SchedulerHost:
         try:
             if takes_over:
                 await service.take_over(self._departed)
-            await service.watch_workers()
+            await service.monitor_workers()
         finally:
             leave()
             if self._service is service:
