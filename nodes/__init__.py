@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from nodes.driver.library import Trained, evaluate, train
     from nodes.inference.trained import TrainedModel, load
-    from nodes.models.in_python import Graph, Layer, Sequential
+    from nodes.models.api import Graph, Layer, Sequential
 
 __all__ = [
     "Graph",
@@ -22,9 +22,9 @@ __all__ = [
 ]
 
 _PLACES = {
-    "Graph": "nodes.models.in_python",
-    "Layer": "nodes.models.in_python",
-    "Sequential": "nodes.models.in_python",
+    "Graph": "nodes.models.api",
+    "Layer": "nodes.models.api",
+    "Sequential": "nodes.models.api",
     "Trained": "nodes.driver.library",
     "TrainedModel": "nodes.inference.trained",
     "evaluate": "nodes.driver.library",

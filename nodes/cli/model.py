@@ -19,7 +19,7 @@ from nodes.data.readers.images import list_images
 from nodes.data.readers.rows import read_features
 from nodes.inference.trained import TrainedModel, load
 from nodes.models.file import MODEL_FILE
-from nodes.recipe.loading import SUFFIXES, shipped, title_of
+from nodes.recipe.loading import SUFFIXES, bundled_recipes, recipe_name
 from nodes.reports.evaluation import layout_of, measure_model, opened
 from nodes.reports.metrics_text import as_text
 from paramserver.base.arrays import Floats
@@ -143,8 +143,8 @@ def load_run(model: Path) -> TrainedModel:
         UserError: it is the name or the file of a recipe; the text has the folder of its newest run.
         ModelError: as `load`.
     """
-    name = title_of(model)
-    if (name in shipped() and not model.exists()) or model.suffix.lower() in SUFFIXES:
+    name = recipe_name(model)
+    if (name in bundled_recipes() and not model.exists()) or model.suffix.lower() in SUFFIXES:
         run = latest_run(name)
         newest = (
             f"its newest is {run}" if run is not None else f"`paramserver train {model}` makes one"

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from nodes.recipe.loading import shipped, text_of
+from nodes.recipe.loading import bundled_recipe_text, bundled_recipes
 from paramserver.base.wording import did_you_mean, format_columns
 from paramserver.errors import UserError
 
@@ -18,12 +18,14 @@ def recipes(
     ] = None,
 ) -> None:
     """List the recipes that come with the package, or print one."""
-    names = shipped()
+    names = bundled_recipes()
     if name is None:
-        about = ((one, text_of(one).splitlines()[0].removeprefix("# ")) for one in names)
+        about = (
+            (one, bundled_recipe_text(one).splitlines()[0].removeprefix("# ")) for one in names
+        )
         print("\n".join(format_columns(list(about))))
     elif name in names:
-        print(text_of(name), end="")
+        print(bundled_recipe_text(name), end="")
     else:
         there = f"there are {', '.join(names)}"
         raise UserError(f"no recipe {name!r}{did_you_mean(name, names)}: {there}")

@@ -12,7 +12,7 @@ from nodes.data import load_dataset
 from nodes.inference.trained import load
 from nodes.models import Model
 from nodes.models.file import MODEL_FILE
-from nodes.models.summary import rows_of
+from nodes.models.summary import summarize
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.loading import load_recipe
 from paramserver.base.wording import format_columns, suppress_echo
@@ -33,7 +33,7 @@ def summary(
 ) -> None:
     """Show the layers of a model, what each takes, and how many parameters it has."""
     found = _find(model, set_)
-    rows = rows_of(found)
+    rows = summarize(found)
     if json_:
         print(json.dumps(rows), flush=True)
         return

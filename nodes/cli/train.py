@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from nodes.data.config import column_of
-from nodes.models.file import BEST_FILE, MODEL_FILE, validation_of
-from nodes.recipe.loading import load_recipe, title_of
+from nodes.models.file import BEST_FILE, MODEL_FILE, read_validation
+from nodes.recipe.loading import load_recipe, recipe_name
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import at_end
@@ -95,7 +95,7 @@ def train(
     from nodes.driver.resume import latest, recipe_of
     from nodes.driver.session import TrainingSession, fresh_run, recording
 
-    name = title_of(recipe) if recipe else "resumed"
+    name = recipe_name(recipe) if recipe else "resumed"
     result = Result(run=fresh_run(name), recipe=name)
     signals: list[Signals] = []
     try:
@@ -170,7 +170,9 @@ def _tell(result: Result) -> None:
         print(f"test {r2}{error}loss {result.test_loss:.4f}")
     if result.validation is not None and result.validation["best"] is not None:
         best = result.validation["best"]
-        kept = validation_of(Path(result.output) / BEST_FILE) if result.output is not None else None
+        kept = (
+            read_validation(Path(result.output) / BEST_FILE) if result.output is not None else None
+        )
         where = ""
         if kept is not None:
             others = kept["epoch"] != best["epoch"]  # the disk was full then, or the driver away

@@ -15,7 +15,7 @@ from paramserver.errors import BadCheckpoint, SlicesLost
 from paramserver.training.result import Result
 
 RESTARTS = 3
-"""How often a run on peers of its own goes on by itself, unless ``train.restart`` says otherwise."""
+"""How often a run on peers of its own goes on by itself, unless ``train.max_restarts`` says otherwise."""
 
 
 async def drive(

@@ -11,7 +11,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from nodes.models.file import BEST_FILE, validation_of
+from nodes.models.file import BEST_FILE, read_validation
 from paramserver.base.files import write_atomic
 from paramserver.base.wording import echo
 from paramserver.checkpoint.files import Checkpoint
@@ -27,7 +27,7 @@ def hold_best(folder: Path, wanted: object = None) -> None:
         NotReady: as `link`.
         OSError: the folder cannot be written to.
     """
-    found = [validation_of(folder / name) for name in (BEFORE, BEST_FILE)]
+    found = [read_validation(folder / name) for name in (BEFORE, BEST_FILE)]
     if wanted is not None and (found[0] == wanted or found[1] != wanted):
         return
     (folder / BEFORE).unlink(missing_ok=True)
@@ -37,7 +37,7 @@ def hold_best(folder: Path, wanted: object = None) -> None:
 def link_best(wanted: object, folder: Path, place: Path) -> None:
     """Make ``place`` the best model that a checkpoint names: the folder's, or that of a moment ago."""
     for model in (folder / BEST_FILE, folder / BEFORE):
-        if wanted is not None and validation_of(model) == wanted:
+        if wanted is not None and read_validation(model) == wanted:
             link(model, place)
             return
 
@@ -63,7 +63,7 @@ def bring_best(checkpoint: Checkpoint, own: Path, folder: Path) -> None:
     ``own`` is the folder of the checkpoint's run. A model of an attempt that is given up is renamed.
     """
     wanted, place = checkpoint.run["early_stopping"]["best"], folder / BEST_FILE
-    there = validation_of(place)
+    there = read_validation(place)
     if wanted is not None and there == wanted:
         return
     if place.exists():
@@ -72,6 +72,6 @@ def bring_best(checkpoint: Checkpoint, own: Path, folder: Path) -> None:
         place.rename(aside)
         echo(f"{place} is of an attempt that was given up: renamed to {aside.name}")
     for model in (own / BEST_FILE, checkpoint.directory / BEST_FILE):
-        if wanted is not None and validation_of(model) == wanted:
+        if wanted is not None and read_validation(model) == wanted:
             link(model, place)
             return

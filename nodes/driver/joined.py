@@ -56,7 +56,7 @@ async def train_joined(
         spec = plan.spec(workers=workers, min_workers=cluster.min_workers, min_shards=1)
         result.peers = sum(bool(member.roles) for member in present)
         driver = Driver(plan, spec, peer, output, listener)
-        return await drive(driver, result, on_driver, restarts=plan.recipe.train.restart or 0)
+        return await drive(driver, result, on_driver, restarts=plan.recipe.train.max_restarts or 0)
 
 
 def missing(plan: Plan, workers: int, shards: int) -> tuple[str, str]:

@@ -16,8 +16,8 @@ from nodes.driver.session_thread import run_in_thread, take_course
 from nodes.errors import DataError
 from nodes.inference.trained import TrainedModel, load
 from nodes.models.config import ModelConfig
-from nodes.recipe.keys import Recipe, TrainConfig
-from nodes.recipe.loading import load_recipe, path_of, title_of
+from nodes.recipe.config import Recipe, TrainConfig
+from nodes.recipe.loading import load_recipe, parse_path, recipe_name
 from nodes.reports.evaluation import Labelled, measure_model
 from nodes.reports.notebook import as_html, said_as_in_notebooks
 from paramserver.base.wording import did_you_mean, pluralize, suppress_echo
@@ -109,7 +109,7 @@ def train(
         )
     name = _name(recipe)
     result = Trained(run=fresh_run(name), recipe=name)
-    session = TrainingSession(result, output=path_of(output) if output is not None else None)
+    session = TrainingSession(result, output=parse_path(output) if output is not None else None)
     flags = {_key(given): value for given, value in overrides.items()}
     with said_as_in_notebooks() if progress else suppress_echo():
         try:
@@ -164,7 +164,7 @@ def _name(recipe: str | Path | Mapping[str, object] | Recipe | None) -> str:
         return recipe.name
     if isinstance(recipe, Mapping):
         return str(recipe.get("name", "recipe"))
-    return title_of(recipe)
+    return recipe_name(recipe)
 
 
 def _key(given: str) -> str:

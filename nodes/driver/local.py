@@ -112,7 +112,7 @@ async def train_locally(
             listener(state)
 
         driver = Driver(plan, spec, peer, output, note, ChildMonitor(peers, replacer))
-        restarts = recipe.train.restart if recipe.train.restart is not None else RESTARTS
+        restarts = recipe.train.max_restarts if recipe.train.max_restarts is not None else RESTARTS
         try:
             with announced(plan.run, cluster.name, peer.address, secret):
                 return await drive(driver, result, begin, restarts=restarts)

@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass
 from itertools import cycle
 
-from nodes.recipe.keys import Recipe
+from nodes.recipe.config import Recipe
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.address import is_loopback
 from paramserver.config.sections import ClusterConfig, PeerConfig

@@ -12,7 +12,7 @@ from nodes.data import Dataset, Schema
 from nodes.models import Model
 from nodes.models.layers import BatchNorm
 from nodes.pretraining.plan import Pretraining
-from nodes.recipe.keys import Recipe
+from nodes.recipe.config import Recipe
 from nodes.recipe.loading import AUTH_FILE
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import CHECKPOINTS_DIR, Checkpoint, list_checkpoints
@@ -154,14 +154,14 @@ class Plan:
                     f"train.batch_size: {train.batch_size} in {microbatches} microbatches leaves batch_norm single "
                     f"examples: set {2 * microbatches} or more, or fewer train.microbatches"
                 )
-        optimizer, epochs = train.make_optimizer(), train.epochs
+        optimizer, epochs = train.build_optimizer(), train.epochs
         layers: tuple[PretrainedLayer, ...] = ()
         if self.pretraining is not None:
             updates = -(-self.dataset.examples // (train.batch_size * train.local_steps))
             optimizer = self.pretraining.schedule(optimizer, updates)
             epochs += self.pretraining.epochs
             layers = self.pretraining.layers()
-            chains = [one.chains.shape[0] for one in self.pretraining.machines if one.chains]
+            chains = [one.chains.shape[0] for one in self.pretraining.stages if one.chains]
             if min(chains, default=microbatches) < microbatches:
                 raise ConfigurationError(
                     f"pretrain.chains: {chains[0]} cannot be shared by the {microbatches} microbatches of a step: "

@@ -17,10 +17,15 @@ from nodes.driver.folder import is_at_work
 from nodes.driver.plan import Plan, Resume
 from nodes.errors import ModelError
 from nodes.models import Model
-from nodes.models.file import Saved, unpack
+from nodes.models.file import SavedModel, read_model
+from nodes.recipe.config import Recipe
 from nodes.recipe.earlier import by_todays_names
-from nodes.recipe.keys import Recipe
-from nodes.recipe.loading import ALIASES, absolute, refuse_credentials, refuse_idle_momentum
+from nodes.recipe.loading import (
+    ENV_ALIASES,
+    check_auth_file_source,
+    check_momentum_is_used,
+    with_absolute_paths,
+)
 from paramserver.base.arrays import aligned
 from paramserver.base.wording import echo
 from paramserver.checkpoint.files import (
@@ -47,7 +52,7 @@ MAY_CHANGE = re.compile(
     r"(checkpoint|early_stopping)\.|staleness$"
     r"|pretrain\.(learning_rate|momentum)$"
     r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon|weight_decay"
-    r"|l1|reset_every|pull_every|clip_value|clip_norm|restart)(\.|$)"
+    r"|l1|reset_every|pull_every|clip_value|clip_norm|max_restarts)(\.|$)"
 )
 """The keys that may change when a run is resumed; its checkpoint would not fit other changes."""
 
@@ -135,12 +140,12 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         Recipe,
         document={**stored, "cluster": cluster},
         name=name,
-        aliases=ALIASES,
+        aliases=ENV_ALIASES,
         sets=sets,
         flags=flags,
     )
-    refuse_credentials(loaded, name)
-    refuse_idle_momentum(loaded, name)
+    check_auth_file_source(loaded, name)
+    check_momentum_is_used(loaded, name)
     recipe = loaded.config
     faults = [
         f"{key}: cannot change in a run that goes on (it is {before!r}): start a new run for that"
@@ -160,7 +165,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         )
     if faults:
         raise ConfigurationError("\n".join(faults))
-    return absolute(recipe)
+    return with_absolute_paths(recipe)
 
 
 def changes(checkpoint: Checkpoint, recipe: Recipe) -> str:
@@ -213,14 +218,14 @@ def flat(values: Mapping[str, object], prefix: str = "") -> dict[str, object]:
     return found
 
 
-def _saved(path: Path, model: Model) -> Saved:
+def _saved(path: Path, model: Model) -> SavedModel:
     """Read the model's file of a checkpoint.
 
     Raises:
         BadCheckpoint: it does not hold the recipe's model.
     """
     try:
-        saved = unpack(path)
+        saved = read_model(path)
     except ModelError as error:
         raise BadCheckpoint(str(error)) from error
     if saved.model.layout != model.layout:

@@ -32,7 +32,7 @@ def untrained_loss(model: Model, dataset: Dataset, seed: int) -> float | None:
     features that were not standardized.
     """
     (head, *others) = model.heads
-    usual = head.loss in ("cross_entropy", "mean_squared")
+    usual = head.loss in ("cross_entropy", "mean_squared_error")
     if others or not usual or head.weight * model.positions != 1:
         return None
     if dataset.task == "classification":

@@ -16,7 +16,7 @@ from nodes.driver.folder import folder_of
 from nodes.driver.plan import Plan
 from nodes.driver.sanity_checks import LARGEST, try_weights
 from nodes.driver.solving.run import Solving
-from nodes.models.file import BEST_FILE, MODEL_FILE, validation_of, write_model
+from nodes.models.file import BEST_FILE, MODEL_FILE, read_validation, write_model
 from paramserver.base.arrays import Floats
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import MIN_RETRY_DELAY
@@ -223,7 +223,7 @@ class RunSaver:
         Without validation it is the one of the last checkpoint. None: there is neither.
         """
         best, model = self._output / BEST_FILE, self._output / MODEL_FILE
-        found = validation_of(best)
+        found = read_validation(best)
         if found is not None:
             what = f"the best model, of epoch {found['epoch']}"
         else:

@@ -18,9 +18,9 @@ from nodes.driver.plan import Plan, name_run
 from nodes.driver.resume import changes, read
 from nodes.driver.sanity_checks import check_data, remedy_after_divergence, untrained_loss
 from nodes.driver.solving.checks import check_solver
-from nodes.models.warm_start import adopt
+from nodes.models.warm_start import warm_start
 from nodes.pretraining.plan import Pretraining
-from nodes.recipe.keys import Recipe
+from nodes.recipe.config import Recipe
 from nodes.recipe.loading import RECIPE_FILE
 from paramserver.base.files import write_atomic
 from paramserver.base.line_writer import nonblocking_echo
@@ -198,7 +198,7 @@ class TrainingSession:
         )
         if recipe.model.weights is not None and checkpoint is None:
             weights = pretraining.initial_weights(recipe.seed)
-            notes.append(adopt(model, recipe.model.weights, weights, dataset.transform))
+            notes.append(warm_start(model, recipe.model.weights, weights, dataset.transform))
             plan = replace(plan, weights=weights)
         if checkpoint is not None:
             resume = read(checkpoint, plan, self.folder)

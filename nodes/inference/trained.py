@@ -22,8 +22,8 @@ from nodes.data.tables.load import read_feature_table
 from nodes.data.tables.memory import ColumnsByName, TableInMemory, columns_of
 from nodes.data.types import RawFeatures
 from nodes.errors import DataError, ModelError
-from nodes.models.file import MODEL_FILE, Saved, unpack
-from nodes.models.forward import ROWS, Forward, HostForward
+from nodes.models.file import MODEL_FILE, SavedModel, read_model
+from nodes.models.forward import MAX_BATCH_ROWS, Forward, HostForward
 from nodes.models.model import Model
 from nodes.recipe.earlier import by_todays_names
 from paramserver.base.arrays import Doubles, Floats
@@ -58,13 +58,13 @@ def load(path: str | Path) -> TrainedModel:
         raise ModelError(
             f"{place}: data, not a model: give the folder of a run, or its .safetensors file"
         )
-    return TrainedModel(place, unpack(place))
+    return TrainedModel(place, read_model(place))
 
 
 class TrainedModel:
     """Predicts on raw features, prepared as they were in training; threads may share it."""
 
-    def __init__(self, path: Path, saved: Saved) -> None:
+    def __init__(self, path: Path, saved: SavedModel) -> None:
         self.path = path
         self.model: Model = saved.model
         self.schema: Schema = saved.schema
@@ -146,12 +146,12 @@ class TrainedModel:
         return found
 
     def parts(self, x: Inputs, forward: Forward | None = None) -> Iterator[Doubles]:
-        """Yield what `outputs` returns, `ROWS` rows at a time."""
+        """Yield what `outputs` returns, `MAX_BATCH_ROWS` rows at a time."""
         raw, transform = self._raw(x), self.schema.transform
         if isinstance(raw, TableFeatures):
             transform = transform.filling()
-        for start in range(0, len(raw), ROWS):
-            part = np.asarray(raw[start : start + ROWS])
+        for start in range(0, len(raw), MAX_BATCH_ROWS):
+            part = np.asarray(raw[start : start + MAX_BATCH_ROWS])
             with np.errstate(over="ignore", invalid="ignore"):
                 prepared = transform.apply(part)
             if not np.isfinite(prepared).all():

@@ -3,6 +3,6 @@
 from nodes.models.config import ModelConfig
 from nodes.models.layer_config import LayerConfig
 from nodes.models.layers import Layer
-from nodes.models.model import Model, Tensor
+from nodes.models.model import Model, TensorSpec
 
-__all__ = ["Layer", "LayerConfig", "Model", "ModelConfig", "Tensor"]
+__all__ = ["Layer", "LayerConfig", "Model", "ModelConfig", "TensorSpec"]

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-ALIGNED = 16
+ALIGNMENT = 16
 """Elements: the buffers of a full minibatch begin at multiples of 64 bytes."""
 
 
 @dataclass(frozen=True, slots=True)
-class Needed:
+class LiveRange:
     """A buffer of ``size`` elements, needed from the step ``first`` to the step ``last``."""
 
     size: int
@@ -22,7 +22,7 @@ class Needed:
     last: int
 
 
-def lay_out(buffers: Sequence[Needed]) -> tuple[list[int], int]:
+def assign_offsets(buffers: Sequence[LiveRange]) -> tuple[list[int], int]:
     """Return each buffer's offset, and the size of the memory that holds all, in elements.
 
     Two buffers overlap only if no step needs both.
@@ -40,7 +40,7 @@ def lay_out(buffers: Sequence[Needed]) -> tuple[list[int], int]:
         for start, end in sorted(beside):
             if start >= offset + one.size:
                 break
-            offset = max(offset, -(-end // ALIGNED) * ALIGNED)
+            offset = max(offset, -(-end // ALIGNMENT) * ALIGNMENT)
         offsets[index] = offset
         placed.append(index)
     total = max((offsets[i] + buffers[i].size for i in placed), default=0)

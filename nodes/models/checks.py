@@ -9,8 +9,8 @@ import numpy as np
 from nodes.data import Dataset
 from nodes.data.types import Features
 from nodes.errors import ModelError
-from nodes.models.config import LOSSES_OF_LABELS
-from nodes.models.graph import DATA
+from nodes.models.config import CLASSIFICATION_LOSSES
+from nodes.models.graph import INPUT_VERTEX
 from nodes.models.layers import BatchNorm
 from nodes.models.layers.elementwise import Gelu
 from nodes.models.layers.sequences import Attention, Embedding, Lstm
@@ -25,19 +25,21 @@ def check_outputs(model: Model) -> None:
     Raises:
         ModelError: the text names the layer.
     """
-    what = "classes" if model.loss in LOSSES_OF_LABELS else "targets"
+    what = "classes" if model.loss in CLASSIFICATION_LOSSES else "targets"
     units = sum(head.source.shape[-1] for head in model.heads)
     outputs, positions = model.outputs, model.positions
     wanted = (outputs,) if positions == 1 else (positions, outputs)
     last = "{}" if positions == 1 else "{ time_distributed = true }"
-    for one, head in zip(model.config.asked, model.heads, strict=True):
+    for one, head in zip(model.config.output_configs, model.heads, strict=True):
         shape = head.source.shape
         if len(shape) != len(wanted) or shape[:-1] != wanted[:-1]:
             raise ModelError(
                 f"model.layers: the output ({one.layer}) is {list(shape)}, but an answer is "
                 f"{list(wanted)}: end with a dense layer, {last}"
             )
-        layer = None if head.source.vertex == DATA else model.vertices[head.source.vertex].layer
+        layer = (
+            None if head.source.vertex == INPUT_VERTEX else model.vertices[head.source.vertex].layer
+        )
         if layer is None or layer.activation != "identity" or isinstance(layer, Gelu):
             raise ModelError(
                 f"model.layers: the output ({one.layer}) is "
@@ -45,16 +47,16 @@ def check_outputs(model: Model) -> None:
                 + f", but losses take plain numbers: end with a dense layer, {last}"
             )
     if units != outputs:
-        name = model.config.asked[0].layer
+        name = model.config.output_configs[0].layer
         raise ModelError(
             f"model.layers.{name}.units: is {units}, but the data has {outputs} {what}: leave it out, "
             f"or set it to {outputs}"
             if len(model.heads) == 1
             else f"model.outputs: have {units} units together, but the data has {outputs} {what}"
         )
-    if len(model.ends) < len(model.heads):
+    if len(model.output_vertices) < len(model.heads):
         raise ModelError("model.outputs: two are the same layer: give each a layer of its own")
-    leading = set(model.ends)
+    leading = set(model.output_vertices)
     for index in range(len(model.vertices) - 1, -1, -1):
         if index not in leading:
             raise ModelError(
@@ -63,18 +65,18 @@ def check_outputs(model: Model) -> None:
         leading |= {source.vertex for source in model.vertices[index].sources}
 
 
-def check_learning(model: Model) -> None:
+def check_trainable(model: Model) -> None:
     """Refuse a model that cannot learn, or through whose frozen normalization a gradient must pass.
 
     Raises:
         ModelError: the text names the layer.
     """
-    if not all(model.flow.learns[index] for index in model.ends):
+    if not all(model.backward_plan.requires_grad[index] for index in model.output_vertices):
         raise ModelError("model.layers: an output has no layer that learns: let one learn (frozen)")
     for vertex in model.vertices:
-        below = [source.vertex for source in vertex.sources if source.vertex != DATA]
+        below = [source.vertex for source in vertex.sources if source.vertex != INPUT_VERTEX]
         stands = vertex.frozen and isinstance(vertex.layer, BatchNorm)
-        if stands and any(model.flow.learns[index] for index in below):
+        if stands and any(model.backward_plan.requires_grad[index] for index in below):
             raise ModelError(
                 f"model.layers: {vertex.name} is a frozen batch_norm, but a layer below it learns: "
                 "freeze that too, or let both learn"
@@ -114,21 +116,21 @@ def check_data(model: Model, dataset: Dataset) -> None:
                 "true"
             )
         if isinstance(vertex.layer, Lstm | Attention) and len(vertex.sources) > 1:
-            mask = model.features_of(vertex.sources[1])
+            mask = model.feature_indices(vertex.sources[1])
             if mask is not None and not schema.transform.keeps(mask):
                 raise ModelError(
                     f"model.layers: {vertex.name} takes a mask of 0 and 1, but it is standardized: set "
                     "data.standardize = false, and bring the other features to one scale yourself"
                 )
         if isinstance(vertex.layer, Embedding) and schema.positions == 1:
-            ids = model.features_of(vertex.sources[0])
+            ids = model.feature_indices(vertex.sources[0])
             if ids is not None:
-                _check_ids(vertex.name, dataset.train_x[:1024, ids], vertex.layer.vocabulary)
+                _check_ids(vertex.name, dataset.train_x[:1024, ids], vertex.layer.vocab_size)
 
 
-def _check_ids(layer: str, ids: Features, vocabulary: int) -> None:
-    if (ids != np.floor(ids)).any() or ids.min() < 0 or ids.max() >= vocabulary:
+def _check_ids(layer: str, ids: Features, vocab_size: int) -> None:
+    if (ids != np.floor(ids)).any() or ids.min() < 0 or ids.max() >= vocab_size:
         raise ModelError(
-            f"model.layers: {layer} takes whole numbers from 0 to {vocabulary - 1}, but the data has "
+            f"model.layers: {layer} takes whole numbers from 0 to {vocab_size - 1}, but the data has "
             "others: set data.standardize = false, or a larger vocabulary"
         )

@@ -6,11 +6,13 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, Strict, model_serializer, model_validator
 
-from nodes.models.layer_config import LayerConfig, Name, ShapeKeys
+from nodes.models.layer_config import LayerConfig, Name, ShapeConfig
 from paramserver.config.sections import FilePath, Section, field_error
 
-Loss = Literal["cross_entropy", "mean_squared", "mean_absolute", "binary_cross_entropy", "hinge"]
-LOSSES_OF_LABELS: tuple[Loss, ...] = ("cross_entropy", "hinge")
+Loss = Literal[
+    "cross_entropy", "mean_squared_error", "mean_absolute_error", "binary_cross_entropy", "hinge"
+]
+CLASSIFICATION_LOSSES: tuple[Loss, ...] = ("cross_entropy", "hinge")
 """The losses of classifications; the others compare numbers."""
 Init = Literal[
     "glorot",
@@ -45,7 +47,7 @@ class ModelConfig(Section):
     given.
 
     The last layer, or each of ``outputs``, has no activation, since losses take plain numbers.
-    ``loss`` is cross_entropy (which applies softmax itself) in a classification and mean_squared in a
+    ``loss`` is cross_entropy (which applies softmax itself) in a classification and mean_squared_error in a
     regression, and need not be given. Several outputs share the targets of a regression: each takes as
     many as it has units, in this order.
 
@@ -58,8 +60,8 @@ class ModelConfig(Section):
     """
 
     layers: Annotated[tuple[LayerConfig, ...], Strict(False), Field(min_length=1, max_length=256)]
-    input_shape: ShapeKeys | None = None
-    inputs: dict[Name, ShapeKeys] | None = None
+    input_shape: ShapeConfig | None = None
+    inputs: dict[Name, ShapeConfig] | None = None
     outputs: (
         Annotated[tuple[OutputConfig, ...], Strict(False), Field(min_length=1, max_length=64)]
         | None
@@ -70,14 +72,14 @@ class ModelConfig(Section):
     weights: FilePath | None = None
 
     @property
-    def asked(self) -> tuple[OutputConfig, ...]:
+    def output_configs(self) -> tuple[OutputConfig, ...]:
         """The outputs: those that are given, or else the last layer."""
         last = len(self.layers) - 1
         return self.outputs or (OutputConfig(layer=self.layers[last].name or str(last)),)
 
     @model_validator(mode="after")
     def _check(self) -> ModelConfig:
-        ends = {output.layer for output in self.asked}
+        ends = {output.layer for output in self.output_configs}
         names = [layer.name or str(index) for index, layer in enumerate(self.layers)]
         unknown = sorted(ends - set(names))
         if unknown:

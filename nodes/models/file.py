@@ -64,7 +64,7 @@ from nodes.data.config import Task
 from nodes.data.schema import InputColumn, TableLayout
 from nodes.data.transforms.target import TargetScale
 from nodes.errors import ModelError
-from nodes.models.config import LOSSES_OF_LABELS, ModelConfig
+from nodes.models.config import CLASSIFICATION_LOSSES, ModelConfig
 from nodes.models.layers import Weight
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
@@ -80,7 +80,7 @@ BEST_FILE = "best.safetensors"
 
 
 @dataclass(frozen=True, eq=False)
-class Saved:
+class SavedModel:
     """What a model's file holds; ``weights`` is flat float32, in the model's layout."""
 
     model: Model
@@ -118,7 +118,7 @@ class _Extra(Section):
     state: bool
 
 
-class _Facts(Section):
+class _ModelInfo(Section):
     """The metadata's ``model``."""
 
     task: Task
@@ -136,7 +136,7 @@ class _Facts(Section):
     text_labels: bool = False
 
     @model_validator(mode="after")
-    def _check(self) -> _Facts:
+    def _check(self) -> _ModelInfo:
         if self.class_names and len(self.class_names) != self.outputs:
             raise field_error(
                 "class_names", f"{len(self.class_names)} names for {self.outputs} classes"
@@ -151,9 +151,9 @@ class _Facts(Section):
             raise field_error(
                 "layout", f"must have a place below {self.layout.width} for each column"
             )
-        for output in self.network.asked:
+        for output in self.network.output_configs:
             loss = output.loss or self.network.loss or "cross_entropy"
-            if (self.task == "classification") != (loss in LOSSES_OF_LABELS):
+            if (self.task == "classification") != (loss in CLASSIFICATION_LOSSES):
                 raise field_error("task", f"{self.task} with the loss {loss}")
         target = self.target
         if target and not len(target.mean) == len(target.deviation) == self.outputs:
@@ -179,7 +179,7 @@ def pack(
     given = {MEAN: transform.mean, FACTOR: transform.factor, FILL: transform.fill}
     tensors |= {name: value for name, value in given.items() if value is not None}
     network = model.resolved()
-    facts = _Facts(
+    info = _ModelInfo(
         task=schema.task,
         shape=schema.shape,
         outputs=schema.outputs,
@@ -196,9 +196,9 @@ def pack(
     ).model_dump_json()
     metadata = {
         "format": FORMAT,
-        "model": facts,
+        "model": info,
         "recipe": recipe,
-        "checksum": _checksum(tensors, facts, recipe),
+        "checksum": _checksum(tensors, info, recipe),
     }
     if validation is not None:
         metadata["validation"] = json.dumps(validation)
@@ -213,7 +213,7 @@ def _with_metadata(file: bytes, metadata: Mapping[str, str]) -> bytes:
     return len(header).to_bytes(8, "little") + header + file[end:]
 
 
-def unpack(path: Path) -> Saved:
+def read_model(path: Path) -> SavedModel:
     """Read a model's file.
 
     Raises:
@@ -231,7 +231,7 @@ def unpack(path: Path) -> Saved:
         raise ModelError(f"{path}: damaged, or not a safetensors file: {error}") from None
 
 
-def validation_of(path: Path) -> dict[str, object] | None:
+def read_validation(path: Path) -> dict[str, object] | None:
     """Return what validation found of a model; None if its file does not say, or does not exist."""
     try:
         regular_file_size(path)
@@ -242,7 +242,7 @@ def validation_of(path: Path) -> dict[str, object] | None:
     return found if isinstance(found, dict) and isinstance(found.get("epoch"), int) else None
 
 
-def _unpack(path: Path, file: Any) -> Saved:
+def _unpack(path: Path, file: Any) -> SavedModel:
     metadata: Mapping[str, str] = file.metadata() or {}
     if metadata.get("format") not in READ:
         raise ModelError(
@@ -250,22 +250,22 @@ def _unpack(path: Path, file: Any) -> Saved:
             f"{metadata.get('format')!r} instead of {FORMAT!r}"
         )
     try:
-        facts = _Facts.model_validate_json(metadata.get("model", ""))
+        info = _ModelInfo.model_validate_json(metadata.get("model", ""))
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         place = ".".join(str(part) for part in ("model", *first["loc"]))
         raise ModelError(f"{path}: damaged: metadata {place}: {first['msg']}") from None
     schema = Schema(
-        *(facts.task, facts.shape, facts.outputs, facts.class_names),
-        columns=tuple(InputColumn(one.name, one.categories) for one in facts.columns),
-        label=facts.label,
-        layout=TableLayout(**facts.layout.model_dump()) if facts.layout is not None else None,
-        positions=facts.positions,
-        text_labels=facts.text_labels,
+        *(info.task, info.shape, info.outputs, info.class_names),
+        columns=tuple(InputColumn(one.name, one.categories) for one in info.columns),
+        label=info.label,
+        layout=TableLayout(**info.layout.model_dump()) if info.layout is not None else None,
+        positions=info.positions,
+        text_labels=info.text_labels,
     )
-    extras = [Weight(one.name, one.shape, state=one.state) for one in facts.extras]
+    extras = [Weight(one.name, one.shape, state=one.state) for one in info.extras]
     try:
-        model = Model(facts.network, schema.shape, schema.outputs, schema.positions, extras)
+        model = Model(info.network, schema.shape, schema.outputs, schema.positions, extras)
     except ModelError as error:
         raise ModelError(f"{path}: damaged: metadata {error}") from None
     wanted = {one.name: ("F32", list(one.shape)) for one in model.layout}
@@ -294,10 +294,10 @@ def _unpack(path: Path, file: Any) -> Saved:
     weights = np.empty(model.size, np.float32)
     for one in model.layout:
         weights[one.offset : one.offset + one.size] = tensors[one.name].reshape(-1)
-    transform = Transform(facts.scale, *(tensors.get(name) for name in (MEAN, FACTOR, FILL)))
-    target = TargetScale(**facts.target.model_dump()) if facts.target is not None else None
+    transform = Transform(info.scale, *(tensors.get(name) for name in (MEAN, FACTOR, FILL)))
+    target = TargetScale(**info.target.model_dump()) if info.target is not None else None
     schema = replace(schema, transform=transform, target=target)
-    return Saved(model, schema, weights, metadata.get("recipe", ""))
+    return SavedModel(model, schema, weights, metadata.get("recipe", ""))
 
 
 def _checksum(tensors: Mapping[str, npt.NDArray[Any]], *texts: str) -> str:

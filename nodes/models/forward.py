@@ -18,8 +18,8 @@ from paramserver_kernels.reference.float64 import Float64Engine
 Forward = Callable[[Floats], Doubles]
 """Maps prepared rows [rows, inputs] to the model's outputs [rows, width]."""
 
-ROWS = 1024
-PLANS = 8
+MAX_BATCH_ROWS = 1024
+PLAN_CACHE_SIZE = 8
 """How many numbers of rows `HostForward` remembers the plan of buffers for."""
 
 
@@ -35,8 +35,8 @@ class HostForward:
         self._engine = Float64Engine()
         self._weights = Parameters(model, self._engine.empty((model.size,)))
         self._engine.upload(self._weights.flat, weights)
-        self._rows = model.rows_at_once(ROWS)
-        self._plan = lru_cache(PLANS)(partial(plan_activations, model, training=False))
+        self._rows = model.max_batch_rows(MAX_BATCH_ROWS)
+        self._plan = lru_cache(PLAN_CACHE_SIZE)(partial(plan_activations, model, training=False))
 
     def __call__(self, x: Floats) -> Doubles:
         """Compute the outputs of prepared rows."""
@@ -47,7 +47,7 @@ class HostForward:
             value = self._engine.empty(part.shape)
             self._engine.upload(value, part)
             outputs = activations.forward(value, self._weights, training=False)
-            collect(self._engine, outputs, found[start : start + len(part)])
+            download_outputs(self._engine, outputs, found[start : start + len(part)])
         return found
 
 
@@ -57,7 +57,7 @@ class EngineForward:
     def __init__(self, engine: Engine, model: Model, weights: Floats) -> None:
         self._engine = engine
         self._model = model
-        self._rows = model.rows_at_once(ROWS)
+        self._rows = model.max_batch_rows(MAX_BATCH_ROWS)
         self._input = engine.empty((self._rows, model.inputs))
         self._activations = Activations(
             engine, model, plan_activations(model, self._rows, training=False)
@@ -78,10 +78,10 @@ class EngineForward:
         value = self._input.view(0, (len(x), self._model.inputs))
         self._engine.upload(value, x)
         outputs = self._activations.forward(value, self._weights, training=False)
-        collect(self._engine, outputs, out)
+        download_outputs(self._engine, outputs, out)
 
 
-def collect(engine: Engine, outputs: Sequence[Array], out: npt.NDArray[Any]) -> None:
+def download_outputs(engine: Engine, outputs: Sequence[Array], out: npt.NDArray[Any]) -> None:
     """Copy a model's outputs side by side into ``out`` [rows, width], and wait for that."""
     parts = [np.empty((len(out), one.size // len(out)), out.dtype) for one in outputs]
     for one, part in zip(outputs, parts, strict=True):

@@ -16,10 +16,10 @@ from nodes.models.layer_config import LayerConfig
 from nodes.models.layers.interface import Layer, Shape
 from paramserver_kernels.errors import KernelError
 
-DATA = -1
+INPUT_VERTEX = -1
 """The number of the data among the vertices."""
 MAX_LAYERS = 4096
-INPUT = "input"
+INPUT_NAME = "input"
 """What layers call the data, or in a block what the block is given."""
 
 
@@ -59,7 +59,7 @@ class GraphBuilder:
     layer.
     """
 
-    build: Callable[[Place, LayerConfig], Source]
+    build: Callable[[LayerScope, LayerConfig], Source]
     units: int
     vertices: list[Vertex] = field(default_factory=list)
     number: int = 0
@@ -103,7 +103,7 @@ class GraphBuilder:
                     f"{', '.join(places)})"
                 )
             named = tuple(places[one] for one in config.inputs or ())
-            place = Place(
+            scope = LayerScope(
                 self,
                 config.type,
                 here,
@@ -115,7 +115,7 @@ class GraphBuilder:
             if self.number >= MAX_LAYERS:
                 raise ModelError(f"{here}: is beyond {MAX_LAYERS:,} layers: repeat fewer blocks")
             try:
-                last = self.build(place, config)
+                last = self.build(scope, config)
             except KernelError as error:
                 raise ModelError(f"{here}: {error}") from None
             self.number += config.type != "block"
@@ -124,7 +124,7 @@ class GraphBuilder:
 
 
 @dataclass(frozen=True)
-class Place:
+class LayerScope:
     """The place of one layer in the graph that is being made."""
 
     builder: GraphBuilder

@@ -36,8 +36,8 @@ LayerType = Literal[
     "multiply",
     "average",
     "max",
-    "merge",
-    "subset",
+    "concatenate",
+    "slice",
     "stack",
     "unstack",
     "scale",
@@ -52,7 +52,7 @@ LayerType = Literal[
 
 _WINDOW = {"kernel_size", "stride", "padding"}
 _FILTERS = {"filters", *_WINDOW, "dilation", "activation"}
-FIELDS: dict[LayerType, set[str]] = {
+ALLOWED_KEYS: dict[LayerType, set[str]] = {
     "dense": {"units", "activation", "time_distributed", "max_norm"},
     "conv1d": _FILTERS,
     "conv2d": _FILTERS,
@@ -67,17 +67,17 @@ FIELDS: dict[LayerType, set[str]] = {
     "batch_norm": {"decay", "epsilon", "activation"},
     "layer_norm": {"epsilon", "activation"},
     "dropout": {"rate"},
-    "embedding": {"vocabulary", "units"},
+    "embedding": {"vocab_size", "units"},
     "position_embedding": set(),
-    "lstm": {"units", "last"},
-    "self_attention": {"heads", "causal"},
+    "lstm": {"units", "return_sequences"},
+    "self_attention": {"num_heads", "causal"},
     "activation": {"activation"},
     "add": {"activation"},
     "multiply": {"activation"},
     "average": {"activation"},
     "max": {"activation"},
-    "merge": {"axis"},
-    "subset": {"axis", "start", "stop"},
+    "concatenate": {"axis"},
+    "slice": {"axis", "start", "stop"},
     "stack": set(),
     "unstack": {"index"},
     "scale": {"factor"},
@@ -90,8 +90,8 @@ FIELDS: dict[LayerType, set[str]] = {
     "block": {"layers", "repeat"},
 }
 """The keys that each type of layer takes, besides those that all take."""
-ALL_TAKE = {"name", "inputs", "frozen"}
-NEEDED: dict[LayerType, tuple[str, ...]] = {
+COMMON_KEYS = {"name", "inputs", "frozen"}
+REQUIRED_KEYS: dict[LayerType, tuple[str, ...]] = {
     "conv1d": ("filters", "kernel_size"),
     "conv2d": ("filters", "kernel_size"),
     "max_pool1d": ("kernel_size",),
@@ -101,9 +101,9 @@ NEEDED: dict[LayerType, tuple[str, ...]] = {
     "dropout": ("rate",),
     "embedding": ("units",),
     "lstm": ("units",),
-    "self_attention": ("heads",),
+    "self_attention": ("num_heads",),
     "activation": ("activation",),
-    "subset": ("start", "stop"),
+    "slice": ("start", "stop"),
     "unstack": ("index",),
     "scale": ("factor",),
     "shift": ("offset",),
@@ -124,12 +124,12 @@ def _pair(value: object) -> object:
 Side = Annotated[int, Field(gt=0, le=1 << 20)]
 _Side = Annotated[int, Field(gt=0, le=1 << 12)]
 _Padding = Annotated[int, Field(ge=0, le=1 << 12)]
-Sides = Annotated[tuple[_Side, _Side], BeforeValidator(_pair)]
-Paddings = Annotated[tuple[_Padding, _Padding], BeforeValidator(_pair)]
+SizePair = Annotated[tuple[_Side, _Side], BeforeValidator(_pair)]
+PaddingPair = Annotated[tuple[_Padding, _Padding], BeforeValidator(_pair)]
 _Width = Annotated[int, Field(gt=0, le=1 << 20)]
 _Count = Annotated[int, Field(gt=0, le=1 << 10)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]{1,64}$")]
-ShapeKeys = Annotated[tuple[Side, ...], Strict(False), Field(min_length=1, max_length=3)]
+ShapeConfig = Annotated[tuple[Side, ...], Strict(False), Field(min_length=1, max_length=3)]
 
 
 class LayerConfig(Section):
@@ -149,19 +149,19 @@ class LayerConfig(Section):
     frozen: bool | None = None
     units: _Width | None = None
     filters: Annotated[int, Field(gt=0, le=1 << 16)] | None = None
-    kernel_size: Sides | None = None
-    stride: Sides | None = None
-    padding: Paddings | None = None
-    dilation: Sides | None = None
+    kernel_size: SizePair | None = None
+    stride: SizePair | None = None
+    padding: PaddingPair | None = None
+    dilation: SizePair | None = None
     activation: ActivationName | None = None
     time_distributed: bool | None = None
     max_norm: Annotated[float, Field(gt=0, le=1e6)] | None = None
     decay: Annotated[float, Field(ge=0, lt=1)] | None = None
     epsilon: Annotated[float, Field(gt=0, le=1)] | None = None
     rate: Annotated[float, Field(ge=0, lt=1)] | None = None
-    vocabulary: _Width | None = None
-    last: bool | None = None
-    heads: _Count | None = None
+    vocab_size: _Width | None = None
+    return_sequences: bool | None = None
+    num_heads: _Count | None = None
     causal: bool | None = None
     axis: Annotated[int, Field(ge=0, le=2)] | None = None
     start: Annotated[int, Field(ge=0)] | None = None
@@ -169,7 +169,7 @@ class LayerConfig(Section):
     index: Annotated[int, Field(ge=0)] | None = None
     factor: float | None = None
     offset: float | None = None
-    shape: ShapeKeys | None = None
+    shape: ShapeConfig | None = None
     layers: (
         Annotated[tuple[LayerConfig, ...], Strict(False), Field(min_length=1, max_length=256)]
         | None
@@ -179,14 +179,14 @@ class LayerConfig(Section):
     @model_validator(mode="after")
     def _check(self) -> LayerConfig:
         for key in type(self).model_fields:
-            if key in ALL_TAKE or key == "type" or key in FIELDS[self.type]:
+            if key in COMMON_KEYS or key == "type" or key in ALLOWED_KEYS[self.type]:
                 continue
             if getattr(self, key) is not None:
-                takes = ", ".join(sorted(FIELDS[self.type])) or "no key of its own"
+                takes = ", ".join(sorted(ALLOWED_KEYS[self.type])) or "no key of its own"
                 raise field_error(
                     key, f"is not for a layer of type {self.type}, which takes {takes}"
                 )
-        for key in NEEDED.get(self.type, ()):
+        for key in REQUIRED_KEYS.get(self.type, ()):
             if getattr(self, key) is None:
                 raise field_error(key, f"missing: a layer of type {self.type} needs it")
         for key in ("kernel_size", "stride", "padding", "dilation"):

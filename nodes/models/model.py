@@ -13,21 +13,21 @@ import numpy.typing as npt
 
 from nodes.data import Dataset
 from nodes.errors import ModelError
-from nodes.models.checks import check_data, check_learning, check_outputs
-from nodes.models.config import LOSSES_OF_LABELS, Loss, ModelConfig
-from nodes.models.flow import Flow
-from nodes.models.graph import DATA, INPUT, GraphBuilder, Source, Vertex
+from nodes.models.backward_plan import BackwardPlan
+from nodes.models.builders import build
+from nodes.models.checks import check_data, check_outputs, check_trainable
+from nodes.models.config import CLASSIFICATION_LOSSES, Loss, ModelConfig
+from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, GraphBuilder, Source, Vertex
 from nodes.models.initialization import draw
-from nodes.models.layers import Layer, Shape, Subset, Weight
-from nodes.models.layers.building import build
+from nodes.models.layers import Layer, Shape, Slice, Weight
 from paramserver.base.arrays import Floats
 
-AT_ONCE = 1 << 25
+MAX_ACTIVATION_ELEMENTS = 1 << 25
 """Elements: 128 MiB in float32."""
 
 
 @dataclass(frozen=True, slots=True)
-class Tensor:
+class TensorSpec:
     """One parameter's place in the flat vector; ``offset`` counts elements."""
 
     name: str
@@ -88,8 +88,8 @@ class Model:
                 f"example of the data has {self.inputs}"
             )
         builder = GraphBuilder(build, outputs)
-        inputs = self._take_apart(builder)
-        asked = config.asked
+        inputs = self._split_inputs(builder)
+        asked = config.output_configs
         found = builder.stack(config.layers, inputs, {output.layer for output in asked})
         self.vertices = tuple(builder.vertices)
         self.heads = tuple(
@@ -101,13 +101,13 @@ class Model:
             for one in asked
         )
         check_outputs(self)
-        self.flow = Flow.of(self.vertices, self.ends)
-        check_learning(self)
-        self.places, self.size, self.state = _lay_out(self.vertices, self.extras)
+        self.backward_plan = BackwardPlan.of(self.vertices, self.output_vertices)
+        check_trainable(self)
+        self.vertex_tensors, self.size, self.state = _pack_tensors(self.vertices, self.extras)
 
     def __repr__(self) -> str:
         losses = ", ".join(head.loss for head in self.heads)
-        if self.is_stack:
+        if self.is_sequential:
             first = self.vertices[0].sources[0].shape
             shapes = (first, *(layer.outputs for layer in self.layers))
             what = "-".join("x".join(map(str, shape)) for shape in shapes)
@@ -138,17 +138,17 @@ class Model:
         return self.positions * self.outputs
 
     @property
-    def ends(self) -> frozenset[int]:
+    def output_vertices(self) -> frozenset[int]:
         """The vertices whose outputs are the model's."""
         return frozenset(head.source.vertex for head in self.heads)
 
     @property
-    def draws(self) -> bool:
+    def is_stochastic(self) -> bool:
         """True if training draws random numbers."""
-        return any(layer.draws for layer in self.layers)
+        return any(layer.is_stochastic for layer in self.layers)
 
     @property
-    def is_stack(self) -> bool:
+    def is_sequential(self) -> bool:
         """True if each layer takes the one before it alone."""
         return all(
             [source.vertex for source in vertex.sources] == [index - 1]
@@ -160,20 +160,23 @@ class Model:
         """The layers of all vertices, in their order."""
         return tuple(vertex.layer for vertex in self.vertices)
 
-    def features_of(self, source: Source) -> npt.NDArray[np.intp] | None:
+    def feature_indices(self, source: Source) -> npt.NDArray[np.intp] | None:
         """Return which of an example's features a source is; None if a layer computed it from them."""
-        if source.vertex == DATA:
+        if source.vertex == INPUT_VERTEX:
             return np.arange(self.inputs)
         vertex = self.vertices[source.vertex]
         part = vertex.layer
-        if not isinstance(part, Subset) or (found := self.features_of(vertex.sources[0])) is None:
+        if (
+            not isinstance(part, Slice)
+            or (found := self.feature_indices(vertex.sources[0])) is None
+        ):
             return None
         return found.reshape(part.inputs).take(range(part.start, part.stop), part.axis).reshape(-1)
 
     @property
-    def layout(self) -> tuple[Tensor, ...]:
+    def layout(self) -> tuple[TensorSpec, ...]:
         """Every parameter's place, in the order of the flat vector."""
-        tensors = (tensor for places in self.places for tensor in places)
+        tensors = (tensor for places in self.vertex_tensors for tensor in places)
         return tuple(sorted(tensors, key=lambda tensor: tensor.offset))
 
     @classmethod
@@ -182,10 +185,10 @@ class Model:
     ) -> Model:
         """Build the model for a data set; raise ModelError if a loss does not fit its task."""
         classifies = dataset.task == "classification"
-        usual: Loss = "cross_entropy" if classifies else "mean_squared"
-        for one in config.asked:
+        usual: Loss = "cross_entropy" if classifies else "mean_squared_error"
+        for one in config.output_configs:
             loss = one.loss or config.loss or usual
-            if (loss in LOSSES_OF_LABELS) != classifies:
+            if (loss in CLASSIFICATION_LOSSES) != classifies:
                 raise ModelError(
                     f'model.loss: is "{loss}", but a {dataset.task} needs "{usual}": leave it out, or '
                     "change data.task"
@@ -201,7 +204,7 @@ class Model:
 
     def resolved(self) -> ModelConfig:
         """Return the configuration with the data's choices written out."""
-        ends = {output.layer for output in self.config.asked}
+        ends = {output.layer for output in self.config.output_configs}
         layers = []
         for index, layer in enumerate(self.config.layers):
             update: dict[str, object] = {}
@@ -215,13 +218,13 @@ class Model:
         update = {"layers": tuple(layers), "loss": loss, "weights": None}
         return self.config.model_copy(update=update)
 
-    def rows_at_once(self, most: int) -> int:
+    def max_batch_rows(self, most: int) -> int:
         """Return how many rows to compute at once: ``most``, or fewer if they are large.
 
-        The outputs of all layers have at most `AT_ONCE` elements, unless those of one row have more.
+        The outputs of all layers have at most `MAX_ACTIVATION_ELEMENTS` elements, unless those of one row have more.
         """
         row = self.inputs + sum(math.prod(layer.outputs) for layer in self.layers)
-        return max(1, min(most, AT_ONCE // row))
+        return max(1, min(most, MAX_ACTIVATION_ELEMENTS // row))
 
     def initial_weights(self, seed: int) -> Floats:
         """Make the initial weights on the host: float32 [size], from the seed alone."""
@@ -230,7 +233,7 @@ class Model:
         drawn: Counter[int] = Counter()
         owned = [(vertex.number, vertex.layer.weights) for vertex in self.vertices]
         owned.append((len(self.config.layers), self.extras))
-        for (number, weights), places in zip(owned, self.places, strict=True):
+        for (number, weights), places in zip(owned, self.vertex_tensors, strict=True):
             for weight, tensor in zip(weights, places, strict=True):
                 index = number | drawn[number] << 32
                 drawn[number] += weight.fans is not None
@@ -238,10 +241,10 @@ class Model:
                 flat[tensor.offset : tensor.offset + tensor.size] = values.reshape(-1)
         return flat
 
-    def _take_apart(self, builder: GraphBuilder) -> dict[str, Source]:
+    def _split_inputs(self, builder: GraphBuilder) -> dict[str, Source]:
         """Return the inputs by name; several are parts of an example's features, in their order."""
         if self.config.inputs is None:
-            return {INPUT: Source(DATA, self.shape)}
+            return {INPUT_NAME: Source(INPUT_VERTEX, self.shape)}
         sizes = [math.prod(shape) for shape in self.config.inputs.values()]
         if sum(sizes) != self.inputs:
             raise ModelError(
@@ -250,17 +253,17 @@ class Model:
             )
         found, start = {}, 0
         for (name, shape), size in zip(self.config.inputs.items(), sizes, strict=True):
-            part = Subset((self.inputs,), 0, start, start + size)
-            data = Source(DATA, (self.inputs,))
-            builder.vertices.append(Vertex(name, "subset", part, (data,), frozen=False, number=0))
+            part = Slice((self.inputs,), 0, start, start + size)
+            data = Source(INPUT_VERTEX, (self.inputs,))
+            builder.vertices.append(Vertex(name, "slice", part, (data,), frozen=False, number=0))
             found[name] = Source(len(builder.vertices) - 1, shape)
             start += size
         return found
 
 
-def _lay_out(
+def _pack_tensors(
     vertices: Sequence[Vertex], extras: Sequence[Weight]
-) -> tuple[tuple[tuple[Tensor, ...], ...], int, int]:
+) -> tuple[tuple[tuple[TensorSpec, ...], ...], int, int]:
     """Return the places of each vertex's weights and of the extras, their size, and that of state."""
     owned = [
         [
@@ -279,7 +282,7 @@ def _lay_out(
     for weights in owned:
         tensors = []
         for name, weight, state in weights:
-            tensors.append(Tensor(name, ends[state], weight.shape))
+            tensors.append(TensorSpec(name, ends[state], weight.shape))
             ends[state] += weight.size
         places.append(tuple(tensors))
     return tuple(places), sum(sizes), sizes[1]

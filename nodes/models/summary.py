@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from nodes.models.graph import DATA, INPUT, Source
+from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, Source
 from nodes.models.layers import Shape
 from nodes.models.model import Model
 
 
-class Row(NamedTuple):
+class LayerSummary(NamedTuple):
     """One layer: its name and type, the name and shape of each input, its output, its parameters."""
 
     name: str
@@ -20,14 +20,16 @@ class Row(NamedTuple):
     frozen: bool
 
 
-def rows_of(model: Model) -> list[Row]:
+def summarize(model: Model) -> list[LayerSummary]:
     """Return a row for each layer, in their order."""
 
     def named(source: Source) -> tuple[str, Shape]:
-        return INPUT if source.vertex == DATA else model.vertices[source.vertex].name, source.shape
+        return INPUT_NAME if source.vertex == INPUT_VERTEX else model.vertices[
+            source.vertex
+        ].name, source.shape
 
     return [
-        Row(
+        LayerSummary(
             vertex.name,
             vertex.type,
             tuple(map(named, vertex.sources)),

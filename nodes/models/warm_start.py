@@ -11,17 +11,17 @@ from safetensors import SafetensorError, safe_open
 from nodes.data import Transform
 from nodes.errors import ModelError
 from nodes.models.file import FACTOR, MEAN
-from nodes.models.layers import Dense, Subset
+from nodes.models.layers import Dense, Slice
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size
 
-MAX_NAMED = 6
-FARTHEST = 5.0
+MAX_LISTED_NAMES = 6
+MAX_RESCALE = 5.0
 """The most by which a feature's scale may differ: what was learned of it does not hold farther off."""
 
 
-def adopt(model: Model, path: Path, weights: Floats, transform: Transform) -> str:
+def warm_start(model: Model, path: Path, weights: Floats, transform: Transform) -> str:
     """Write into ``weights`` [size] the tensors of a file that have a layer's name and shape.
 
     If both the file's model and this one, by its data's ``transform``, take standardized features,
@@ -54,8 +54,8 @@ def adopt(model: Model, path: Path, weights: Floats, transform: Transform) -> st
             f"model.weights: {path}: no safetensors file of numbers: {error}"
         ) from None
     if not taken:
-        ours = ", ".join(f"{one.name} {list(one.shape)}" for one in model.layout[:MAX_NAMED])
-        theirs = ", ".join(f"{name} {there[name]}" for name in list(there)[:MAX_NAMED])
+        ours = ", ".join(f"{one.name} {list(one.shape)}" for one in model.layout[:MAX_LISTED_NAMES])
+        theirs = ", ".join(f"{name} {there[name]}" for name in list(there)[:MAX_LISTED_NAMES])
         raise ModelError(
             f"model.weights: {path}: no tensor has the name and shape of one of the model's ({ours}); "
             f"it has {theirs}"
@@ -63,7 +63,7 @@ def adopt(model: Model, path: Path, weights: Floats, transform: Transform) -> st
     names = {one.name for one in taken}
     new = [
         vertex.name
-        for vertex, places in zip(model.vertices, model.places, strict=False)
+        for vertex, places in zip(model.vertices, model.vertex_tensors, strict=False)
         if any(one.name not in names for one in places)
     ]
     frozen = [vertex.name for vertex in model.vertices if vertex.frozen and vertex.layer.weights]
@@ -91,15 +91,17 @@ def _rescale(
     varied = learned.factor != 1  # else a feature was constant, and taught nothing
     factor = np.where(varied, learned.factor / here.factor, 1.0)
     offset = np.where(varied, (here.mean - learned.mean) * learned.factor, 0.0)
-    far = (factor > FARTHEST) | (np.abs(offset) > FARTHEST)  # it hardly varied then, or has moved
+    far = (factor > MAX_RESCALE) | (
+        np.abs(offset) > MAX_RESCALE
+    )  # it hardly varied then, or has moved
     factor[far], offset[far] = 1.0, 0.0
     if (factor == 1).all() and (offset == 0).all():
         return []
     others = []
-    for vertex, places in zip(model.vertices, model.places, strict=False):
-        layer, sources = vertex.layer, map(model.features_of, vertex.sources)
+    for vertex, places in zip(model.vertices, model.vertex_tensors, strict=False):
+        layer, sources = vertex.layer, map(model.feature_indices, vertex.sources)
         features = next((one for one in sources if one is not None), None)
-        if features is None or isinstance(layer, Subset):
+        if features is None or isinstance(layer, Slice):
             continue
         if places and places[0].name not in adopted:
             continue
@@ -116,5 +118,5 @@ def _rescale(
 def _listed(what: str, names: list[str]) -> str:
     if not names:
         return f"no {what}"
-    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-    return f"{what}{'s' if len(names) > 1 else ''} {', '.join(names[:MAX_NAMED])}{more}"
+    more = f" and {len(names) - MAX_LISTED_NAMES} more" if len(names) > MAX_LISTED_NAMES else ""
+    return f"{what}{'s' if len(names) > 1 else ''} {', '.join(names[:MAX_LISTED_NAMES])}{more}"

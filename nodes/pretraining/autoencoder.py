@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from nodes.pretraining.plan import Machine
-from nodes.pretraining.step import PURPOSE, Reconstruction, Step, mirror
+from nodes.pretraining.plan import Stage
+from nodes.pretraining.step import PURPOSE, ReconstructionLoss, StepContext, mirror
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.random import masking_noise
@@ -19,17 +19,17 @@ class Autoencoder:
     rows above those of the gradient by z, and of the rows of the gradient by the code's input above y.
     """
 
-    def __init__(self, engine: Engine, machine: Machine, rows: int) -> None:
+    def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
         self._engine = engine
-        self._machine = machine
-        self._reconstruction = Reconstruction(engine, machine, rows)
-        self._left = engine.empty((2 * rows, machine.inputs))
-        self._right = engine.empty((2 * rows, machine.units))
-        self._found = engine.empty((rows, machine.inputs))
+        self._stage = stage
+        self._reconstruction = ReconstructionLoss(engine, stage, rows)
+        self._left = engine.empty((2 * rows, stage.inputs))
+        self._right = engine.empty((2 * rows, stage.units))
+        self._found = engine.empty((rows, stage.inputs))
 
-    def __call__(self, step: Step) -> None:
+    def __call__(self, step: StepContext) -> None:
         """Enqueue the gradient of a minibatch."""
-        engine, one, rows = self._engine, self._machine, step.x.shape[0]
+        engine, one, rows = self._engine, self._stage, step.x.shape[0]
         weight = step.weights.view(one.weight.offset, one.weight.shape)
         bias, back = (
             step.weights.view(tensor.offset, tensor.shape)

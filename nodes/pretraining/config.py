@@ -10,9 +10,9 @@ from paramserver.config.sections import Fraction, Section, field_error
 from paramserver.spec.run import MAX_EPOCHS
 
 Method = Literal["rbm", "autoencoder"]
-Units = Literal["binary", "gaussian", "softmax", "rectified", "continuous"]
+UnitType = Literal["binary", "gaussian", "softmax", "rectified", "continuous"]
 
-ONLY_FOR: dict[str, Method] = {
+METHOD_KEYS: dict[str, Method] = {
     **dict.fromkeys(("hidden", "k", "persistent", "chains", "sparsity", "sparsity_cost"), "rbm"),
     "corruption": "autoencoder",
 }
@@ -21,12 +21,12 @@ ONLY_FOR: dict[str, Method] = {
 T = TypeVar("T")
 
 
-def _listed(value: object) -> object:
+def _as_tuple(value: object) -> object:
     return tuple(value) if isinstance(value, list | tuple) else (value,)
 
 
-Each = Annotated[
-    tuple[T, ...], Strict(False), BeforeValidator(_listed), Field(min_length=1, max_length=64)
+PerLayer = Annotated[
+    tuple[T, ...], Strict(False), BeforeValidator(_as_tuple), Field(min_length=1, max_length=64)
 ]
 """One value for all layers that are pretrained, or a list with one for each."""
 
@@ -56,17 +56,17 @@ class PretrainConfig(Section):
     """
 
     method: Method | None = None
-    epochs: Each[Annotated[int, Field(gt=0, le=MAX_EPOCHS)]] = (10,)
-    learning_rate: Each[Annotated[float, Field(gt=0, le=1e30)]] = (0.01,)
-    momentum: Each[Fraction] = (0.5,)
-    visible: Each[Units] | None = None
-    hidden: Each[Units] | None = None
-    k: Each[Annotated[int, Field(gt=0, le=1000)]] = (1,)
+    epochs: PerLayer[Annotated[int, Field(gt=0, le=MAX_EPOCHS)]] = (10,)
+    learning_rate: PerLayer[Annotated[float, Field(gt=0, le=1e30)]] = (0.01,)
+    momentum: PerLayer[Fraction] = (0.5,)
+    visible: PerLayer[UnitType] | None = None
+    hidden: PerLayer[UnitType] | None = None
+    k: PerLayer[Annotated[int, Field(gt=0, le=1000)]] = (1,)
     persistent: bool = False
     chains: Annotated[int, Field(gt=0, le=1 << 16)] = 100
-    sparsity: Each[Annotated[float, Field(gt=0, lt=1)]] | None = None
-    sparsity_cost: Each[Annotated[float, Field(gt=0, le=1e6)]] = (0.1,)
-    corruption: Each[Fraction] = (0.3,)
+    sparsity: PerLayer[Annotated[float, Field(gt=0, lt=1)]] | None = None
+    sparsity_cost: PerLayer[Annotated[float, Field(gt=0, le=1e6)]] = (0.1,)
+    corruption: PerLayer[Fraction] = (0.3,)
     unroll: bool = False
 
     @model_validator(mode="after")
@@ -77,7 +77,7 @@ class PretrainConfig(Section):
                 if "method" not in self.model_fields_set or getattr(self, key) != default:
                     raise field_error(key, 'needs pretrain.method: "rbm" or "autoencoder"')
             return self
-        for key, method in ONLY_FOR.items():
+        for key, method in METHOD_KEYS.items():
             if self.method != method and getattr(self, key) != type(self).model_fields[key].default:
                 raise field_error(key, f'is for the method "{method}": leave it out')
         if self.method == "autoencoder" and set(self.visible or ()) - {"binary", "gaussian"}:

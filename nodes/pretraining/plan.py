@@ -10,11 +10,11 @@ from typing import TypeVar
 from nodes.data import Dataset
 from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
-from nodes.models.graph import DATA, Vertex
+from nodes.models.graph import INPUT_VERTEX, Vertex
 from nodes.models.layers import Dense, Weight
 from nodes.models.layers.elementwise import Gelu
-from nodes.models.model import Tensor
-from nodes.pretraining.config import Method, PretrainConfig, Units
+from nodes.models.model import TensorSpec
+from nodes.pretraining.config import Method, PretrainConfig, UnitType
 from paramserver.base.arrays import Floats
 from paramserver.spec.run import PretrainedLayer
 from paramserver.spec.table import Optimizer, OptimizerPhase
@@ -24,22 +24,22 @@ T = TypeVar("T")
 MAX_LAYERS = 64
 """The most layers that are pretrained: a run's specification has each."""
 
-HIDDEN: dict[str, Units] = {
+HIDDEN_UNITS: dict[str, UnitType] = {
     **dict.fromkeys(("sigmoid", "tanh", "hardtanh"), "binary"),
     "identity": "gaussian",
 }
 """The hidden units of a layer by its activation; those of others are rectified."""
-VISIBLE: dict[str, Units] = {
+VISIBLE_UNITS: dict[str, UnitType] = {
     "sigmoid": "binary",
     **dict.fromkeys(("relu", "softplus"), "rectified"),
 }
 """The visible units above a layer by its activation; those above others are Gaussian."""
-IN_UNIT: tuple[Units, ...] = ("binary", "softmax", "continuous")
+UNIT_INTERVAL_TYPES: tuple[UnitType, ...] = ("binary", "softmax", "continuous")
 """The units that take numbers in 0..1."""
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class Stage:
     """What pretrains one layer: its settings, and the places of its tensors in the flat vector.
 
     ``vertex`` is the layer's number in the model. ``back`` is the place of the mirrored layer's weight,
@@ -52,17 +52,17 @@ class Machine:
     epochs: int
     learning_rate: float
     momentum: float
-    visible: Units
-    hidden: Units
+    visible: UnitType
+    hidden: UnitType
     k: int
     sparsity: float | None
     sparsity_cost: float
     corruption: float
-    weight: Tensor
-    bias: Tensor
-    visible_bias: Tensor
-    back: Tensor | None
-    chains: Tensor | None
+    weight: TensorSpec
+    bias: TensorSpec
+    visible_bias: TensorSpec
+    back: TensorSpec | None
+    chains: TensorSpec | None
 
     @property
     def inputs(self) -> int:
@@ -75,7 +75,7 @@ class Machine:
         return self.weight.shape[1]
 
     @property
-    def tensors(self) -> tuple[Tensor, ...]:
+    def tensors(self) -> tuple[TensorSpec, ...]:
         """The weights that learn."""
         found = (self.weight, self.bias, self.visible_bias)
         return found if self.back is None else (*found, self.back)
@@ -103,8 +103,8 @@ class Pretraining:
 
     def __init__(self, config: ModelConfig, pretrain: PretrainConfig, dataset: Dataset) -> None:
         self.model = Model.for_dataset(config, dataset)
-        self.machines: tuple[Machine, ...] = ()
-        self.kept: tuple[Tensor, ...] = ()
+        self.stages: tuple[Stage, ...] = ()
+        self.kept: tuple[TensorSpec, ...] = ()
         self._ends: tuple[int, ...] = ()
         if pretrain.method is None:
             return
@@ -119,20 +119,23 @@ class Pretraining:
         config = _thawed(config, frozen)
         extras = _extras(self.model, learning, pretrain)
         self.model = Model.for_dataset(config, dataset, extras)
-        self.machines = tuple(_machines(self.model, dense, learning, pretrain, dataset))
-        self._ends = tuple(accumulate(machine.epochs for machine in self.machines))
+        self.stages = tuple(_build_stages(self.model, dense, learning, pretrain, dataset))
+        self._ends = tuple(accumulate(stage.epochs for stage in self.stages))
         named = [
-            self.model.places[m.vertex]
-            for m in self.machines
+            self.model.vertex_tensors[m.vertex]
+            for m in self.stages
             if self.model.vertices[m.vertex].name in frozen
         ]
-        self.kept = (*self.model.places[-1], *(tensor for places in named for tensor in places))
+        self.kept = (
+            *self.model.vertex_tensors[-1],
+            *(tensor for places in named for tensor in places),
+        )
 
     def __repr__(self) -> str:
-        return f"<Pretraining of {len(self.machines)} layers of {self.model!r}>"
+        return f"<Pretraining of {len(self.stages)} layers of {self.model!r}>"
 
     @property
-    def begins(self) -> tuple[int, ...]:
+    def start_epochs(self) -> tuple[int, ...]:
         """The epochs with which each machine begins to learn, and then the whole model."""
         return (0, *self._ends)
 
@@ -141,20 +144,20 @@ class Pretraining:
         """The epochs of all layers together, which come before the others."""
         return self._ends[-1] if self._ends else 0
 
-    def number_at(self, epoch: int) -> int | None:
+    def stage_at(self, epoch: int) -> int | None:
         """Return the number of the machine that learns in an epoch; None: the whole model does."""
         return next((number for number, end in enumerate(self._ends) if epoch < end), None)
 
     def layers(self) -> tuple[PretrainedLayer, ...]:
         """Return what a run's scheduler and people are told of it."""
-        count = len(self.machines)
+        count = len(self.stages)
         return tuple(
             PretrainedLayer(
                 name=f"layer {number} of {count} ({one.method} {one.inputs}-{one.units})",
                 epochs=one.epochs,
                 likelihood=one.is_binary,
             )
-            for number, one in enumerate(self.machines, 1)
+            for number, one in enumerate(self.stages, 1)
         )
 
     def schedule(self, optimizer: Optimizer, updates: int) -> Optimizer:
@@ -162,35 +165,35 @@ class Pretraining:
 
         Each layer has its own learning rate and momentum. After them ``optimizer`` begins anew.
         """
-        if not self.machines:
+        if not self.stages:
             return optimizer
         phases = [
             OptimizerPhase(
                 first=begin * updates,
                 learning_rate=one.learning_rate,
                 momentum=one.momentum,
-                trainable=self.learning(number),
+                trainable=self.trainable_spans(number),
             )
-            for number, (begin, one) in enumerate(zip(self.begins, self.machines, strict=False))
+            for number, (begin, one) in enumerate(zip(self.start_epochs, self.stages, strict=False))
         ]
         own = OptimizerPhase(
             first=self.epochs * updates,
             learning_rate=optimizer.learning_rate,
             warmup=optimizer.warmup,
             momentum=optimizer.momentum,
-            trainable=self.learning(None),
+            trainable=self.trainable_spans(None),
         )
         return optimizer.model_copy(update={"phases": (*phases, own)})
 
-    def learning(self, number: int | None) -> tuple[tuple[int, int], ...] | None:
+    def trainable_spans(self, number: int | None) -> tuple[tuple[int, int], ...] | None:
         """Return the spans of the flat vector that learn with a machine, or else with the model.
 
         None: all.
         """
-        if not self.machines:
+        if not self.stages:
             return None
         if number is not None:
-            return _joined(self.machines[number].tensors)
+            return _joined(self.stages[number].tensors)
         weights = self.model.size - self.model.state
         learn = (one for one in self.model.layout if one.offset < weights)
         return _joined(one for one in learn if one not in self.kept)
@@ -198,7 +201,7 @@ class Pretraining:
     def initial_weights(self, seed: int) -> Floats:
         """Make the initial weights on the host; mirrored layers begin as the mirror of the others."""
         weights = self.model.initial_weights(seed)
-        for one in self.machines:
+        for one in self.stages:
             if one.back is not None:
                 there = weights[one.weight.offset : one.weight.offset + one.weight.size]
                 back = weights[one.back.offset : one.back.offset + one.back.size]
@@ -206,7 +209,7 @@ class Pretraining:
         return weights
 
 
-def _joined(tensors: Iterable[Tensor]) -> tuple[tuple[int, int], ...]:
+def _joined(tensors: Iterable[TensorSpec]) -> tuple[tuple[int, int], ...]:
     """Return the spans that tensors cover together, in their order."""
     spans: list[tuple[int, int]] = []
     for one in sorted(tensors, key=lambda one: one.offset):
@@ -234,7 +237,7 @@ def _learning(model: Model, dense: Sequence[int], *, unroll: bool) -> list[int]:
         ModelError: there are none, or the halves do not mirror each other.
     """
     if not unroll:
-        found = [index for index in dense if index not in model.ends]
+        found = [index for index in dense if index not in model.output_vertices]
         if not found:
             raise ModelError(
                 "pretrain: there is no dense layer before the last one, which learns in training "
@@ -310,13 +313,13 @@ def _extras(model: Model, learning: Sequence[int], pretrain: PretrainConfig) -> 
     return extras
 
 
-def _machines(
+def _build_stages(
     model: Model,
     dense: Sequence[int],
     learning: Sequence[int],
     pretrain: PretrainConfig,
     dataset: Dataset,
-) -> list[Machine]:
+) -> list[Stage]:
     """Return what pretrains each layer.
 
     Raises:
@@ -324,7 +327,7 @@ def _machines(
     """
     method = pretrain.method
     assert method is not None, "without one nothing is pretrained"
-    extras = {tensor.name: tensor for tensor in model.places[-1]}
+    extras = {tensor.name: tensor for tensor in model.vertex_tensors[-1]}
 
     def own(key: str, values: Sequence[T], number: int) -> T:
         if len(values) not in (1, len(learning)):
@@ -337,17 +340,17 @@ def _machines(
     found = []
     for number, index in enumerate(learning):
         vertex = model.vertices[index]
-        weight, bias = model.places[index]
-        mirror = model.places[dense[-1 - number]] if pretrain.unroll else None
+        weight, bias = model.vertex_tensors[index]
+        mirror = model.vertex_tensors[dense[-1 - number]] if pretrain.unroll else None
         visible = (
             own("visible", pretrain.visible, number)
             if pretrain.visible is not None
             else _visible_units(model, vertex, method, dataset)
         )
-        if vertex.sources[0].vertex == DATA and visible in IN_UNIT:
+        if vertex.sources[0].vertex == INPUT_VERTEX and visible in UNIT_INTERVAL_TYPES:
             _check_range(visible, dataset)
         found.append(
-            Machine(
+            Stage(
                 vertex=index,
                 activation=vertex.layer.activation,
                 method=method,
@@ -357,7 +360,7 @@ def _machines(
                 visible=visible,
                 hidden=own("hidden", pretrain.hidden, number)
                 if pretrain.hidden is not None
-                else HIDDEN.get(vertex.layer.activation, "rectified"),
+                else HIDDEN_UNITS.get(vertex.layer.activation, "rectified"),
                 k=own("k", pretrain.k, number),
                 sparsity=own("sparsity", pretrain.sparsity, number)
                 if pretrain.sparsity is not None
@@ -376,13 +379,13 @@ def _machines(
     return found
 
 
-def _visible_units(model: Model, vertex: Vertex, method: Method, dataset: Dataset) -> Units:
+def _visible_units(model: Model, vertex: Vertex, method: Method, dataset: Dataset) -> UnitType:
     """Return the visible units that fit what is below a layer."""
     below = vertex.sources[0].vertex
-    if below == DATA:
+    if below == INPUT_VERTEX:
         low, high = _range(dataset)
         return "binary" if low >= 0 and high <= 1 else "gaussian"
-    found = VISIBLE.get(model.layers[below].activation, "gaussian")
+    found = VISIBLE_UNITS.get(model.layers[below].activation, "gaussian")
     return found if method == "rbm" or found == "binary" else "gaussian"
 
 
@@ -392,7 +395,7 @@ def _range(dataset: Dataset) -> tuple[float, float]:
     return float(x.min()) * scale, float(x.max()) * scale
 
 
-def _check_range(visible: Units, dataset: Dataset) -> None:
+def _check_range(visible: UnitType, dataset: Dataset) -> None:
     """Refuse units that take numbers in 0..1 for other data."""
     low, high = _range(dataset)
     if low < 0 or high > 1:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
-from nodes.pretraining.plan import Machine
+from nodes.pretraining.plan import Stage
 from nodes.pretraining.units import mean
 from paramserver.base.spans import Span
 from paramserver.training.task import Share
@@ -17,14 +17,14 @@ PURPOSE = 1 << 20
 """The first purpose of the random numbers: layers of models have those below."""
 
 
-def chains_of(machine: Machine, share: Share) -> Span:
+def chain_rows(stage: Stage, share: Share) -> Span:
     """Return which persistent chains of a machine a microbatch of a step goes on with."""
-    count = machine.chains.shape[0] if machine.chains is not None else 0
+    count = stage.chains.shape[0] if stage.chains is not None else 0
     return Span(0, count).split(share.microbatches)[share.microbatch]
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class StepContext:
     """One minibatch of a machine, on the device.
 
     ``x`` [rows, inputs] is what is below the layer. ``weights`` and ``gradient`` are flat like the
@@ -45,17 +45,17 @@ class Step:
 class Stepper(Protocol):
     """A machine on a device."""
 
-    def __call__(self, step: Step) -> None:
+    def __call__(self, step: StepContext) -> None:
         """Enqueue the gradient of a minibatch, summed over its rows."""
 
 
-class Reconstruction:
+class ReconstructionLoss:
     """Compares inputs with what a machine makes of them."""
 
-    def __init__(self, engine: Engine, machine: Machine, rows: int) -> None:
+    def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
         self._engine = engine
-        self._inputs = machine.inputs
-        self._units = machine.visible
+        self._inputs = stage.inputs
+        self._units = stage.visible
         self._work = losses.workspace(engine, rows)
 
     def judge(self, given: Array, x: Array, delta: Array, stats: Array) -> None:
@@ -71,10 +71,10 @@ class Reconstruction:
         losses.mean_squared_error(engine, given, x, delta, stats, self._work, weight=scale)
 
 
-def mirror(engine: Engine, machine: Machine, gradient: Array) -> None:
+def mirror(engine: Engine, stage: Stage, gradient: Array) -> None:
     """Enqueue the gradient of the mirrored layer's weight, if there is one: the same, transposed."""
-    if machine.back is None:
+    if stage.back is None:
         return
-    (inputs, units), back = machine.weight.shape, machine.back
-    by = gradient.view(machine.weight.offset, (1, inputs, units))
+    (inputs, units), back = stage.weight.shape, stage.back
+    by = gradient.view(stage.weight.offset, (1, inputs, units))
     transpose(engine, by, gradient.view(back.offset, (1, units, inputs)))

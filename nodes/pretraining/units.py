@@ -5,7 +5,7 @@ A unit is ``given`` its bias and the sum of its weights times the other side's u
 
 from __future__ import annotations
 
-from nodes.pretraining.config import Units
+from nodes.pretraining.config import UnitType
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops import random
 from paramserver_kernels.ops.activations import activate, softmax
@@ -14,7 +14,7 @@ from paramserver_kernels.ops.random import truncated_exponential_mean
 ACTIVATIONS = {"binary": "sigmoid", "gaussian": "identity", "rectified": "relu"}
 
 
-def mean(engine: Engine, units: Units, given: Array, out: Array) -> None:
+def mean(engine: Engine, units: UnitType, given: Array, out: Array) -> None:
     """Enqueue the means of units; ``out`` may be ``given``."""
     if units == "softmax":
         softmax(engine, given, out)
@@ -25,7 +25,7 @@ def mean(engine: Engine, units: Units, given: Array, out: Array) -> None:
 
 
 def sample(
-    engine: Engine, units: Units, given: Array, out: Array, stream: Array, purpose: int
+    engine: Engine, units: UnitType, given: Array, out: Array, stream: Array, purpose: int
 ) -> None:
     """Enqueue a sample of units; ``out`` may be ``given``.
 

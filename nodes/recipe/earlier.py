@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from nodes.recipe.keys import TrainConfig
+from nodes.recipe.config import TrainConfig
 
 
 def by_todays_names(recipe: Mapping[str, object]) -> dict[str, object]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from nodes.data.config import OTHERS, PLACES, name_of, source_of
 from nodes.models.config import ModelConfig
-from nodes.recipe.keys import Recipe
+from nodes.recipe.config import Recipe
 from paramserver.base.wording import did_you_mean
 from paramserver.config.documents import parse_document, read_document
 from paramserver.config.layers import DEFAULT
@@ -20,21 +20,21 @@ from paramserver.config.sections import Section, expand_path
 from paramserver.errors import ConfigurationError
 from paramserver.spec.table import MOMENTUM_OPTIMIZERS
 
-ALIASES = {"PARAMSERVER_DATA": "data.root"}
+ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")
 AUTH_FILE = "cluster.zookeeper.auth_file"
 RECIPE_FILE = "recipe.toml"
 """The recipe in a run's folder, with every key."""
 
 
-def shipped() -> tuple[str, ...]:
+def bundled_recipes() -> tuple[str, ...]:
     """Return the names of the recipes that come with the package."""
     folder = resources.files("nodes.recipe") / "bundled"
     names = (entry.name for entry in folder.iterdir())
     return tuple(sorted(name.removesuffix(".toml") for name in names if name.endswith(".toml")))
 
 
-def text_of(name: str) -> str:
+def bundled_recipe_text(name: str) -> str:
     """Return the file of a shipped recipe; its first line says what it trains."""
     return (resources.files("nodes.recipe") / "bundled" / f"{name}.toml").read_text("utf-8")
 
@@ -52,7 +52,7 @@ def load_recipe(
     Environment and command line override its values. Paths become absolute, as seen from the current
     directory, because peers may run in another.
 
-    For a file of data, such as a CSV, the recipe is made of what is in it: see `nodes.recipe.for_data`.
+    For a file of data, such as a CSV, the recipe is made of what is in it: see `nodes.recipe.auto`.
     So is what a recipe without ``model`` leaves open.
 
     Args:
@@ -83,13 +83,13 @@ def load_recipe(
             document={"name": stem, **document},
             name=name,
             environ=environ,
-            aliases=ALIASES,
+            aliases=ENV_ALIASES,
             sets=sets,
             flags=flags,
         )
 
     if "model" not in document:
-        from nodes.recipe.for_data import recipe_for  # brings much along
+        from nodes.recipe.auto import recipe_for  # brings much along
 
         begun = merged({**document, "model": {"layers": [{}]}})
         given = {key for key, source in begun.provenance.items() if source != DEFAULT}
@@ -107,17 +107,17 @@ def load_recipe(
                 flags["data.drop"] = drop
     loaded = merged(document)
     if not isinstance(wanted, Mapping):
-        refuse_credentials(loaded, name)
-    refuse_idle_momentum(loaded, name)
+        check_auth_file_source(loaded, name)
+    check_momentum_is_used(loaded, name)
     recipe, provenance = loaded
     if provenance["consistency"] == DEFAULT and recipe.consistency == "asp":
         provenance["consistency"] = provenance["mode"]
     if "name" not in document:
         provenance["name"] = DEFAULT
-    return LoadedConfig(absolute(recipe), provenance)
+    return LoadedConfig(with_absolute_paths(recipe), provenance)
 
 
-def refuse_credentials(loaded: LoadedConfig[Recipe], name: str) -> None:
+def check_auth_file_source(loaded: LoadedConfig[Recipe], name: str) -> None:
     """Check that the file ``name`` does not choose the file whose content is sent to ZooKeeper.
 
     Its author may be a stranger, and may have chosen the address too.
@@ -132,7 +132,7 @@ def refuse_credentials(loaded: LoadedConfig[Recipe], name: str) -> None:
         )
 
 
-def refuse_idle_momentum(loaded: LoadedConfig[Recipe], name: str) -> None:
+def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
     """Check that the optimizer uses a momentum that was given beside the file ``name``.
 
     One in the file may stay there for another optimizer, as under ``--set train.optimizer=adam``.
@@ -157,9 +157,13 @@ def _document(wanted: str, *, is_data: bool = False) -> tuple[str, dict[str, Any
 
     ``is_data`` is True if a file that is no recipe holds data, whatever its suffix.
     """
-    path = path_of(wanted)
-    if wanted in shipped():
-        return f"{wanted}.toml", parse_document(text_of(wanted).encode(), f"{wanted}.toml"), wanted
+    path = parse_path(wanted)
+    if wanted in bundled_recipes():
+        return (
+            f"{wanted}.toml",
+            parse_document(bundled_recipe_text(wanted).encode(), f"{wanted}.toml"),
+            wanted,
+        )
     if _is_data(path):
         if (path / RECIPE_FILE).is_file():
             _refuse_run(path)
@@ -169,7 +173,7 @@ def _document(wanted: str, *, is_data: bool = False) -> tuple[str, dict[str, Any
         raise ConfigurationError(f"{path}: {OTHERS[path.suffix.lower()]}")
     if path.suffix.lower() in SUFFIXES or "/" in wanted or path.exists():
         return str(path), _read(path, is_data=is_data), _plain(path.stem)
-    names = shipped()
+    names = bundled_recipes()
     raise ConfigurationError(
         f"unknown recipe {wanted!r}{did_you_mean(wanted, names)}: use {', '.join(names)}, or the path "
         "of a .toml or .json file"
@@ -206,10 +210,10 @@ def _refuse_run(folder: Path) -> None:
         )
 
 
-def title_of(wanted: str | Path) -> str:
+def recipe_name(wanted: str | Path) -> str:
     """Return what a run of a recipe is called: by its own name, or its file's without the suffix."""
     try:
-        path = path_of(wanted)
+        path = parse_path(wanted)
     except ConfigurationError:  # `load_recipe` reports it
         return str(wanted)
     if _is_data(path):
@@ -221,7 +225,7 @@ def title_of(wanted: str | Path) -> str:
     return path.stem
 
 
-def path_of(wanted: str | Path) -> Path:
+def parse_path(wanted: str | Path) -> Path:
     """Return a path that a program gives, with the home folder in place of its ~.
 
     Raises:
@@ -236,7 +240,7 @@ def path_of(wanted: str | Path) -> Path:
 def _is_data(path: Path) -> bool:
     """Return True if a file of this name holds data and no recipe, or if it is a folder of images."""
     if path.is_dir():
-        return str(path) not in shipped()
+        return str(path) not in bundled_recipes()
     suffix = path.suffix.lower()
     return bool(suffix) and suffix not in SUFFIXES and source_of(path) is not None
 
@@ -247,7 +251,7 @@ def _plain(name: str) -> str:
     return "".join(plain) or "recipe"
 
 
-def absolute(recipe: Recipe) -> Recipe:
+def with_absolute_paths(recipe: Recipe) -> Recipe:
     """Return a recipe whose paths are absolute, because peers may run in another folder.
 
     A file of ``data.root`` keeps its name in there: each peer has a root of its own.

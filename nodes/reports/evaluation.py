@@ -24,8 +24,8 @@ from nodes.errors import DataError
 from nodes.inference.metrics import figures
 from nodes.inference.tally import Tally, count, merge
 from nodes.inference.trained import TrainedModel
-from nodes.models.forward import ROWS, EngineForward, Forward
-from nodes.recipe.loading import path_of
+from nodes.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
+from nodes.recipe.loading import parse_path
 from paramserver.base.arrays import Doubles
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, pluralize
@@ -95,8 +95,8 @@ def measure_model(
 
 def _outputs(trained: TrainedModel, data: Dataset, forward: Forward | None) -> Iterator[Doubles]:
     """Yield a model's outputs for the test rows of its own data, some at a time."""
-    for start in range(0, len(data.test_x), ROWS):
-        stop = min(start + ROWS, len(data.test_x))
+    for start in range(0, len(data.test_x), MAX_BATCH_ROWS):
+        stop = min(start + MAX_BATCH_ROWS, len(data.test_x))
         x, y = data.buffers(stop - start)
         data.test_batch(start, stop, x, y)
         yield trained.run(x, forward, start)
@@ -105,7 +105,7 @@ def _outputs(trained: TrainedModel, data: Dataset, forward: Forward | None) -> I
 def _rows(data: Labelled, schema: Schema, config: DataConfig) -> Rows:
     """Read labelled rows; arrays as the same arrays in a file."""
     if isinstance(data, str | Path):
-        return read_labelled(path_of(data), schema, config)
+        return read_labelled(parse_path(data), schema, config)
     if not isinstance(data, list | tuple) or len(data) != 2:
         raise DataError(f"data: give a file or arrays (x, y), not {type(data).__name__}")
     with tempfile.TemporaryDirectory() as folder:

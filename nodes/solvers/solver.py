@@ -9,9 +9,9 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from nodes.solvers.interface import Objective, Terms, Vectors
-from nodes.solvers.limits import WINDOW, Limits, Stop
 from nodes.solvers.line_search import LineSearch, Verdict
 from nodes.solvers.method import Method, Point, Step, Wanted
+from nodes.solvers.stopping import WINDOW, StoppingCriteria, StopReason
 
 MAX_STEPS = 10
 """Steps that an iteration may take: rounding can make the objective look higher after some of them."""
@@ -47,13 +47,13 @@ class Solver:
         self._prefix = prefix
         self.point = point
         self.passes = 1
-        self.stopped: Stop | None = None
+        self.stopped: StopReason | None = None
         self._iterations = 0
         self._trials = 0
         self._most_passes = math.inf
         self._first_norm = point.gradient_norm
         self._objectives = deque([point.objective], maxlen=WINDOW + 1)
-        self._there = self._saved = self.kept
+        self._there = self._saved = self.live_vectors
 
     def __repr__(self) -> str:
         return f"<Solver: {self._method!r}, iteration {self._iterations}, {self.point}>"
@@ -79,11 +79,11 @@ class Solver:
         return cls(vectors, objective, method, point, prefix)
 
     @property
-    def kept(self) -> list[str]:
+    def live_vectors(self) -> list[str]:
         """The vectors that the solver needs to go on; it has no use for others."""
         return [self.point.position, self.point.gradient, *self._method.vectors]
 
-    async def run(self, limits: Limits) -> AsyncIterator[Iteration]:
+    async def run(self, limits: StoppingCriteria) -> AsyncIterator[Iteration]:
         """Yield each accepted step, up to the first limit; ``stopped`` names it then.
 
         The objective never rises. With each iteration the caller may save the solver, or leave the run.
@@ -91,7 +91,7 @@ class Solver:
         the limits allow is given up.
         """
         self.stopped = None
-        self._most_passes = math.inf if limits.passes is None else limits.passes
+        self._most_passes = math.inf if limits.max_passes is None else limits.max_passes
         while self.stopped is None:
             self.stopped = self._reached(limits)
             if self.stopped is not None:
@@ -101,16 +101,16 @@ class Solver:
                 iteration = await self._descend()
             except _UsedUp:
                 self._method.load(before)
-                self.stopped = Stop.PASSES
+                self.stopped = StopReason.MAX_PASSES
                 return
             if iteration is not None:
                 yield iteration
             else:
                 self._method.restart()
-                self.stopped = Stop.NO_LOWER_POINT
+                self.stopped = StopReason.LINE_SEARCH_FAILED
 
     def save(self) -> dict[str, Any]:
-        """Return the state as JSON-able values, for `load`; the vectors in `kept` belong to it."""
+        """Return the state as JSON-able values, for `load`; the vectors in `live_vectors` belong to it."""
         return {
             "prefix": self._prefix,
             "point": asdict(self.point),
@@ -140,10 +140,10 @@ class Solver:
         loaded._objectives.extend(values["objectives"])
         return loaded
 
-    def _reached(self, limits: Limits) -> Stop | None:
+    def _reached(self, limits: StoppingCriteria) -> StopReason | None:
         norm = self.point.gradient_norm
         if not math.isfinite(self.point.objective) or not math.isfinite(norm):
-            return Stop.NOT_FINITE
+            return StopReason.NOT_FINITE
         share = norm / self._first_norm if norm else 0.0
         return limits.reached(self._objectives, share, self.passes)
 
@@ -152,7 +152,7 @@ class Solver:
 
         The first one does, except near an optimum, where rounding hides the gain of several steps.
         """
-        here, self._saved = self.point, self.kept
+        here, self._saved = self.point, self.live_vectors
         for _ in range(MAX_STEPS):
             step = await self._search(here)
             if step is None and self._method.restart():
@@ -200,7 +200,14 @@ class Solver:
         self._trials += 1
         position = f"{self._prefix}x{self._trials}"
         made = {**new, position: {here.position: 1.0, direction: length}}
-        needed = [*self._saved, *self.kept, here.position, here.gradient, direction, position]
+        needed = [
+            *self._saved,
+            *self.live_vectors,
+            here.position,
+            here.gradient,
+            direction,
+            position,
+        ]
         dropped = [name for name in self._there if name not in needed]
         self._there = list(dict.fromkeys(needed))
         return await self._vectors.compute(made, [(name, here.gradient) for name in new], dropped)

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.models import Model
-from nodes.models.config import LOSSES_OF_LABELS, Loss
+from nodes.models.config import CLASSIFICATION_LOSSES, Loss
 from nodes.models.execution import Activations
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops import losses
@@ -18,8 +18,8 @@ from paramserver_kernels.ops.merge import copy_columns
 _LOSSES: dict[Loss, Callable[..., None]] = {
     "cross_entropy": losses.softmax_cross_entropy,
     "hinge": losses.hinge,
-    "mean_squared": losses.mean_squared_error,
-    "mean_absolute": losses.mean_absolute_error,
+    "mean_squared_error": losses.mean_squared_error,
+    "mean_absolute_error": losses.mean_absolute_error,
     "binary_cross_entropy": losses.binary_cross_entropy,
 }
 
@@ -33,7 +33,7 @@ class Answers:
     def __init__(self, engine: Engine, model: Model, rows: int) -> None:
         self._engine = engine
         self._model = model
-        if model.loss in LOSSES_OF_LABELS:
+        if model.loss in CLASSIFICATION_LOSSES:
             self._given = engine.staging((rows, model.positions), np.int32)
         else:
             self._given = engine.staging((rows, model.outputs))
@@ -55,7 +55,7 @@ class Answers:
         for index, (head, output) in enumerate(zip(self._model.heads, outputs, strict=True)):
             units = output.shape[-1]
             answers = rows * self._model.positions
-            if head.loss in LOSSES_OF_LABELS:
+            if head.loss in CLASSIFICATION_LOSSES:
                 target = given.view(0, (answers,))
             else:
                 target = given.view(0, (rows, given.shape[1]))
@@ -67,7 +67,7 @@ class Answers:
                 engine,
                 output.view(0, (answers, units)),
                 target,
-                activations.delta(index, rows).view(0, (answers, units)),
+                activations.grad_output(index, rows).view(0, (answers, units)),
                 stats.view(2 * index, (2,)),
                 self._work,
                 weight=head.weight,

@@ -52,7 +52,7 @@ class ModelCompute:
         held = max(len(dataset.test_x), len(dataset.validation_x), 1)
         self._pieces = pieces
         self._piece: Floats | None = None
-        self._rows = max(-(-largest // pieces), model.rows_at_once(min(EVALUATE_ROWS, held)))
+        self._rows = max(-(-largest // pieces), model.max_batch_rows(min(EVALUATE_ROWS, held)))
         self._learner = Learner(
             engine, model, self._rows, clip=clip, local=local, pretraining=pretraining
         )

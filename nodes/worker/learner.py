@@ -11,11 +11,11 @@ import numpy.typing as npt
 
 from nodes.errors import ModelError
 from nodes.models import Model
-from nodes.models.config import LOSSES_OF_LABELS
+from nodes.models.config import CLASSIFICATION_LOSSES
 from nodes.models.execution import Activations, Parameters, plan_activations
-from nodes.models.forward import collect
-from nodes.pretraining.machines import Machines
+from nodes.models.forward import download_outputs
 from nodes.pretraining.plan import Pretraining
+from nodes.pretraining.pretrainer import Pretrainer
 from nodes.worker.answers import Answers
 from nodes.worker.host_vectors import HostVectors
 from nodes.worker.local_optimizer import LocalOptimizer
@@ -116,7 +116,7 @@ class Learner:
         self._draw(0, place)
         gradient = self._host.result(out)
 
-        what = self._machines.key(self._number_at(place), place.share)
+        what = self._pretrainer.replay_key(self._number_at(place), place.share)
         self._replay(
             ("gradient", what, rows, id(given), id(gradient)),
             lambda: self._enqueue_gradient(given, rows, 0, gradient, place),
@@ -215,7 +215,7 @@ class Learner:
 
         self._replay(("evaluate", rows, id(given)), compute)
         if outputs is not None:
-            collect(self._engine, self._activations.outputs(rows), outputs)
+            download_outputs(self._engine, self._activations.outputs(rows), outputs)
         return self._finish(rows, 1)
 
     def load(self, weights: Floats) -> None:
@@ -230,7 +230,7 @@ class Learner:
         """Build every kernel of a step, so that no step waits for a compiler."""
         weights, gradient = self._host.for_building()
         with self._engine.recording():
-            begins = self._pretraining.begins if self._pretraining is not None else (0,)
+            begins = self._pretraining.start_epochs if self._pretraining is not None else (0,)
             for epoch in begins:
                 self._enqueue_gradient(weights, 1, 0, gradient, Place(0, epoch, 0))
             if self._local is not None:
@@ -254,7 +254,7 @@ class Learner:
         x, y, place = minibatch
         rows, number = self._load(x, y), self._number_at(place)
         self._draw(step, place)
-        what = self._machines.key(number, place.share)
+        what = self._pretrainer.replay_key(number, place.share)
         self._replay(
             ("local", what, rows, step, id(current), id(gradient)),
             lambda: self._enqueue_gradient(current, rows, step, gradient, place),
@@ -267,7 +267,9 @@ class Learner:
             rate=rate,
             step=step + 1,
             momentum=momentum,
-            learning=None if self._pretraining is None else self._pretraining.learning(number),
+            learning=None
+            if self._pretraining is None
+            else self._pretraining.trainable_spans(number),
         )
         return rows
 
@@ -277,13 +279,13 @@ class Learner:
         number = self._number_at(place)
         if number is not None:
             x, stats = self._input.array.view(0, (rows, self._model.inputs)), self._stats_of(step)
-            self._machines.enqueue(
+            self._pretrainer.enqueue(
                 number, x, self._activations, weights, gradient, stats, place.share
             )
         else:
             x = self._forward(weights, rows, step, training=True)
             self._activations.backward(x, weights, gradient)
-            self._machines.clear_kept(gradient)
+            self._pretrainer.zero_frozen_gradients(gradient)
         # The gradient is a sum over the rows; the bounds apply to its mean.
         clipped = gradient.flat.view(0, (self._weights,))
         if self._clip.value is not None:
@@ -319,17 +321,17 @@ class Learner:
     def _draw(self, step: int, place: Place) -> None:
         """Choose a step's random numbers."""
         number = self._number_at(place)
-        if number is None and not self._model.draws:
+        if number is None and not self._model.is_stochastic:
             return
         self._streams[step] = rng_state(place.seed, place.epoch, place.position)
         if number is None:
-            self._activations.draw(self._streams[step])
+            self._activations.set_rng_stream(self._streams[step])
         else:
-            self._machines.draw(number, self._streams[step], place.seed, place.share)
+            self._pretrainer.set_rng_streams(number, self._streams[step], place.seed, place.share)
 
     def _number_at(self, place: Place) -> int | None:
         """Return the number of the machine that learns there; None: the model does."""
-        return None if self._pretraining is None else self._pretraining.number_at(place.epoch)
+        return None if self._pretraining is None else self._pretraining.stage_at(place.epoch)
 
     def _make_room(self, rows: int) -> None:
         """Make buffers for minibatches of so many rows."""
@@ -339,7 +341,7 @@ class Learner:
         self._input = engine.staging((rows, model.inputs))
         self._answers = Answers(engine, model, rows)
         self._activations = Activations(engine, model, plan_activations(model, rows, training=True))
-        self._machines = Machines(engine, self._pretraining, rows)
+        self._pretrainer = Pretrainer(engine, self._pretraining, rows)
         self._max_batch = rows
 
     def _forward(self, weights: Parameters, rows: int, step: int, *, training: bool) -> Array:
@@ -366,6 +368,6 @@ class Learner:
         finite = math.isfinite(loss) and (pushed is None or is_finite(pushed))
         first = float(sum(stats[:, 0, 1]))
         if place is None or self._number_at(place) is None:
-            first = int(first) if self._model.loss in LOSSES_OF_LABELS else 0
+            first = int(first) if self._model.loss in CLASSIFICATION_LOSSES else 0
             first = first if self._model.positions == 1 else first / self._model.positions
         return StepResult(loss_sum=loss, correct=first, examples=examples, finite=finite)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from nodes.data import load_dataset
 from nodes.pretraining.plan import Pretraining
-from nodes.recipe.keys import Recipe
+from nodes.recipe.config import Recipe
 from nodes.worker.compute import ModelCompute
 from nodes.worker.step import Clip, Local
 from paramserver.base.identity import PeerId
@@ -281,7 +281,7 @@ class WorkerRole:
             dataset,
             seed=spec.seed,
             largest=min(-(-microbatch // spec.local_steps), spec.examples),
-            pieces=train.accumulate,
+            pieces=train.gradient_accumulation_steps,
             clip=Clip(train.clip_value, train.clip_norm),
             local=_local(spec),
             pretraining=pretraining,

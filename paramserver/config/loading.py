@@ -6,7 +6,7 @@ raises one `ConfigurationError`, with one line for each fault, which begins with
     recipe.toml: model.layers.2.units: must be positive
 
 Only this module and the command line read the process environment. The keys are declared elsewhere:
-a peer's in `paramserver.config.sections`; a recipe's own in `nodes.recipe.keys`,
+a peer's in `paramserver.config.sections`; a recipe's own in `nodes.recipe.config`,
 `nodes.models.config` and `nodes.data.config`.
 """
 

@@ -2,7 +2,7 @@
 
 Sections are frozen, refuse unknown keys, and are strict: the text "3" is no number. Text from the
 environment and the command line is parsed before, in `paramserver.config.fields`. A recipe has these
-three sections and its own: `nodes.recipe.keys` lists them all.
+three sections and its own: `nodes.recipe.config` lists them all.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class EarlyStopping:
     def record(self, epoch: int, steps: int, tally: Tally) -> str | None:
         """Record a validation after so many epochs; return why training should stop, None: go on.
 
-        An improvement is one by more than ``threshold``.
+        An improvement is one by more than ``min_delta``.
         """
         self._before = self.snapshot()
         self.last = {
@@ -72,12 +72,12 @@ class EarlyStopping:
         times = pluralize(self._since, "validation")
         return (
             f"early stopping: validation {self._limits.metric} not better by more than "
-            f"{self._limits.threshold:g} in {times}, since epoch {self.best['epoch']}"
+            f"{self._limits.min_delta:g} in {times}, since epoch {self.best['epoch']}"
         )
 
     def check_time_limit(self, seconds: float) -> None:
         """Stop training that has taken its ``seconds``."""
-        limit = self._limits.seconds
+        limit = self._limits.max_seconds
         if limit is not None and self.reason is None and seconds >= limit:
             self.reason = f"early stopping: {limit:g} s of training are over"
 
@@ -88,7 +88,7 @@ class EarlyStopping:
         assert value is not None
         assert best is not None
         gain = best - value if self._limits.metric == "loss" else value - best
-        return gain > self._limits.threshold
+        return gain > self._limits.min_delta
 
     def snapshot(self) -> dict[str, object]:
         """Return the results as JSON-able values, for `restore`."""

@@ -33,14 +33,14 @@ Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
 class EarlyStoppingSpec(FrozenModel):
     """The conditions under which training ends before its epochs are over.
 
-    It ends after ``patience`` epochs without a validation ``metric`` better by more than ``threshold``,
-    or after so many ``seconds`` of training; None: never.
+    It ends after ``patience`` epochs without a validation ``metric`` better by more than ``min_delta``,
+    or after ``max_seconds`` of training; None: never.
     """
 
     patience: Count | None = None
-    threshold: Annotated[float, Field(ge=0)] = 0.0
+    min_delta: Annotated[float, Field(ge=0)] = 0.0
     metric: Literal["loss", "accuracy"] = "loss"
-    seconds: Annotated[float, Field(gt=0)] | None = None
+    max_seconds: Annotated[float, Field(gt=0)] | None = None
 
 
 class PretrainedLayer(FrozenModel):

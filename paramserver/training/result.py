@@ -26,7 +26,7 @@ class Result:
     `nodes.inference.metrics`. Tables of over `MAX_TABLE` rows are None there. ``resume`` is the
     command that goes on with a run that is not done, None if it has no checkpoint. ``model_file`` is
     None if the run left no model; there may be one of an earlier attempt in its folder. ``objective``
-    is what a solver has minimized: see `nodes.recipe.keys.TrainConfig`.
+    is what a solver has minimized: see `nodes.recipe.config.TrainConfig`.
 
     ``seconds`` is training only, ``total_seconds`` from the command to its end, ``longest_pause``
     the longest time between two steps of the run. ``replaced_peers`` counts the local peers that died

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from nodes.models.file import BEST_FILE, unpack
+from nodes.models.file import BEST_FILE, read_model
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 from tests.harness.cluster import recipe_of, train
 from tests.harness.computes import Huge
@@ -73,7 +73,7 @@ async def test_a_loss_that_explodes_ends_the_run_and_the_best_model_is_kept(
     best = result.validation["best"]
     assert f"the best model, of epoch {best['epoch']}, is kept" in str(result.error)
     assert best["accuracy"] > 0.3
-    np.testing.assert_array_equal(weights, unpack(tmp_path / BEST_FILE).weights)
+    np.testing.assert_array_equal(weights, read_model(tmp_path / BEST_FILE).weights)
 
 
 async def test_without_validation_the_model_of_the_last_checkpoint_is_kept(tmp_path: Path) -> None:

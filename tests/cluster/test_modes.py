@@ -33,7 +33,7 @@ async def test_one_worker_adds_what_it_learns_in_each_local_steps(
     result, weights = await train(recipe, tmp_path, shards=2, workers=1, device="auto")
     assert (result.status, result.examples, result.steps) == ("done", 2876, 46)
     plan = plan_of(recipe)
-    optimizer = recipe.train.make_optimizer()
+    optimizer = recipe.train.build_optimizer()
     engine = open_engine("auto")
     local = Local(optimizer_spec(optimizer), 4)
     compute = ModelCompute(engine, plan.model, plan.dataset, seed=1, largest=16, local=local)

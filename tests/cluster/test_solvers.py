@@ -17,7 +17,7 @@ from nodes.driver.driver import Driver
 from nodes.driver.solving.checks import check_solver
 from nodes.driver.solving.state import SolverState
 from nodes.models.file import BEST_FILE
-from nodes.recipe.keys import Recipe
+from nodes.recipe.config import Recipe
 from nodes.worker.compute import ModelCompute
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import load
@@ -135,8 +135,8 @@ async def test_a_run_that_is_done_only_tests_its_weights_again(
             {"batch_size": 500, "local_steps": 7},
         ),
         (
-            {"train__epochs": 500, "early_stopping__seconds": 0.05},
-            {"train__epochs": 30, "early_stopping__seconds": 60.0},
+            {"train__epochs": 500, "early_stopping__max_seconds": 0.05},
+            {"train__epochs": 30, "early_stopping__max_seconds": 60.0},
             {"batch_size": 1438},
         ),
     ],
@@ -255,7 +255,7 @@ async def test_a_solver_over_all_data_is_validated_at_its_end(tmp_path: Path) ->
     )
     result, _ = await train(recipe, tmp_path, shards=1, workers=1)
     assert (result.status, result.steps, result.epochs) == ("done", 7, 7)
-    assert result.stopped_because == "the passes are used up"
+    assert result.stopped_because == "reached the maximum number of passes"
     assert result.validation is not None
     assert (tmp_path / BEST_FILE).exists()
 

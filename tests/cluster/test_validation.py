@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from nodes.models.file import BEST_FILE, validation_of
+from nodes.models.file import BEST_FILE, read_validation
 from tests.harness.cluster import recipe_of, train
 
 
@@ -53,6 +53,6 @@ async def test_validation_is_the_same_on_any_workers_and_the_best_weights_are_ke
         best = np.concatenate([tensors[name].ravel() for name in sorted(tensors)])
         assert result.validation is not None
         for place in (folder, Path(str(result.checkpoint))):
-            assert validation_of(place / BEST_FILE) == result.validation["best"]
+            assert read_validation(place / BEST_FILE) == result.validation["best"]
         seen.append((result.validation, result.test_loss, best.tobytes(), weights.tobytes()))
     assert seen[0] == seen[1]

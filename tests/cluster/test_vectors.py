@@ -12,9 +12,9 @@ from scipy.optimize import minimize, rosen, rosen_der
 
 from nodes.solvers.conjugate_gradient import ConjugateGradient
 from nodes.solvers.lbfgs import Lbfgs
-from nodes.solvers.limits import Limits
 from nodes.solvers.method import Method
 from nodes.solvers.solver import Solver
+from nodes.solvers.stopping import StoppingCriteria
 from paramserver import Optimizer
 from paramserver.base.arrays import Doubles
 from paramserver.client.connect import Client, open_client
@@ -201,7 +201,9 @@ async def test_the_minimizer_is_that_of_scipy(
             await vectors.compute({"start": {"weights": 1.0}})
             objective = Function(vectors, function, slope)
             solver = await Solver.start(vectors, objective, method, "start")
-            async for _ in solver.run(Limits(gradient=1e-9, decrease=0, passes=800)):
+            async for _ in solver.run(
+                StoppingCriteria(gradient_tolerance=1e-9, objective_tolerance=0, max_passes=800)
+            ):
                 pass
             found = await vectors.get(solver.point.position)
     assert np.abs(found - wanted).max() < 1e-6

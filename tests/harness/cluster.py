@@ -16,9 +16,9 @@ from nodes.data import Dataset, load_dataset
 from nodes.driver.driver import Driver
 from nodes.driver.plan import Plan, name_run
 from nodes.driver.sanity_checks import untrained_loss
-from nodes.models.file import MODEL_FILE, unpack
+from nodes.models.file import MODEL_FILE, read_model
 from nodes.pretraining.plan import Pretraining
-from nodes.recipe.keys import Recipe
+from nodes.recipe.config import Recipe
 from nodes.worker.compute import ModelCompute
 from nodes.worker.role import WorkerRole
 from nodes.worker.step import Clip, Local
@@ -73,7 +73,7 @@ def make_folder(output: Path) -> None:
 def final_weights(output: Path) -> Floats:
     """Return the weights of the model in a run's folder; none if there is no model."""
     model = output / MODEL_FILE
-    return unpack(model).weights if model.exists() else aligned(0)
+    return read_model(model).weights if model.exists() else aligned(0)
 
 
 async def until(what: Callable[[], bool], seconds: float = 8.0) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.models.file import unpack
+from nodes.models.file import read_model
 from nodes.recipe.loading import load_recipe
 from paramserver.checkpoint.files import load_latest
 from tests.harness.cluster import train_alone
@@ -62,7 +62,7 @@ def survive(tmp_path: Path, seed: int, kills: int, epochs: int, longest: float) 
         if made.is_dir() and any(made.glob("[!.]*")):
             command = ["train", "--json", "--resume", "killed", *frequent]
     assert (result["epochs"], result["examples"]) == (epochs, epochs * 1438)
-    weights = unpack(tmp_path / "killed" / "model.safetensors").weights
+    weights = read_model(tmp_path / "killed" / "model.safetensors").weights
     alone = train_alone(load_recipe("digits", flags={"train.epochs": epochs}).config, 4)
     assert weights.tobytes() == alone.tobytes()
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.models.file import unpack
+from nodes.models.file import read_model
 from nodes.recipe.loading import load_recipe
 from paramserver.checkpoint.files import load_latest
 from tests.harness.cluster import train_alone
@@ -44,7 +44,7 @@ def freeze_and_thaw(
         assert result["status"] == "stopped", paused.said
     if consistency == "bsp":
         recipe = load_recipe("digits", flags={"train.epochs": EPOCHS}).config
-        weights = unpack(folder / "run" / "model.safetensors").weights
+        weights = read_model(folder / "run" / "model.safetensors").weights
         alone = train_alone(recipe, 2, steps=result["steps"])
         assert weights.tobytes() == alone.tobytes()
 

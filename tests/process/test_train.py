@@ -155,7 +155,7 @@ def test_a_signal_before_the_run_began_ends_it_as_stopped(tmp_path: Path, late: 
 def test_a_run_that_loses_a_peer_with_slices_says_which(tmp_path: Path) -> None:
     never = (
         "--set",
-        "train.restart=0",
+        "train.max_restarts=0",
         "--set",
         "cluster.replicas=1",
         "--set",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nodes.data import Dataset
 from nodes.models import Model
-from nodes.recipe.keys import LARGEST_BATCH, Recipe
+from nodes.recipe.config import MAX_BATCH_SIZE, Recipe
 from paramserver.errors import ConfigurationError
 from paramserver.spec.table import Hyperparameters
 
@@ -19,7 +19,7 @@ def check_solver(recipe: Recipe, model: Model, dataset: Dataset) -> list[str]:
         ConfigurationError: the solver would not work, or make no step.
     """
     train, examples = recipe.train, dataset.examples
-    if model.state or model.draws:
+    if model.state or model.is_stochastic:
         raise ConfigurationError(
             "train.solver: it needs the same loss for the same weights, which batch_norm and layers "
             "that draw random numbers do not give: leave them out, or train.solver"
@@ -39,7 +39,7 @@ def check_solver(recipe: Recipe, model: Model, dataset: Dataset) -> list[str]:
     if train.batch_size < min(examples, SMALL):
         notes.append(
             f"train.batch_size = {train.batch_size} is an optimizer's: a solver learns so few examples "
-            f"by heart, and forgets the others: set {min(examples, LARGEST_BATCH)}"
+            f"by heart, and forgets the others: set {min(examples, MAX_BATCH_SIZE)}"
         )
     keys = ("optimizer", *Hyperparameters.model_fields)
     ignored = [f"train.{key}" for key in keys if key in train.model_fields_set]

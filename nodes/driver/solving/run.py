@@ -13,10 +13,10 @@ from nodes.driver.solving.objective import PATIENCE, PENALISED, RunObjective, St
 from nodes.driver.solving.state import Found, SolverState
 from nodes.solvers.conjugate_gradient import ConjugateGradient
 from nodes.solvers.lbfgs import Lbfgs
-from nodes.solvers.limits import Limits, Stop
 from nodes.solvers.line_gradient_descent import LineGradientDescent
 from nodes.solvers.method import Method
 from nodes.solvers.solver import Solver
+from nodes.solvers.stopping import StoppingCriteria, StopReason
 from paramserver.base.arrays import Floats
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS, TableVectors
@@ -127,12 +127,14 @@ class Solving:
                 solver = await Solver.start(
                     vectors, objective, self._method(), self._lowest, prefix
                 )
-            limits = Limits(passes=min(local_steps, passes - self._passes))
+            limits = StoppingCriteria(max_passes=min(local_steps, passes - self._passes))
             await self._minimize(solver, limits, vectors)
             over = whole or self._passes + solver.passes >= passes
             if over:
                 self.found = self.found._replace(stopped_because=solver.stopped)
-            if whole or (over and solver.passes < local_steps and solver.stopped is Stop.PASSES):
+            if whole or (
+                over and solver.passes < local_steps and solver.stopped is StopReason.MAX_PASSES
+            ):
                 return  # with more epochs it goes on with this minibatch
             self._passes += solver.passes
             self._last = None, ()
@@ -143,7 +145,9 @@ class Solving:
             await vectors.compute(drop=[name for name in vectors.names if name not in needed])
             solver = None
 
-    async def _minimize(self, solver: Solver, limits: Limits, vectors: TableVectors) -> None:
+    async def _minimize(
+        self, solver: Solver, limits: StoppingCriteria, vectors: TableVectors
+    ) -> None:
         """Minimize over one minibatch, and save what is asked for."""
         self._note(solver)
         async for _ in solver.run(limits):
@@ -157,7 +161,7 @@ class Solving:
         self._lowest = solver.point.position
         if solver.point.objective != self.found.objective:
             self.found = Found(solver.point.objective)
-        self._last = solver.save(), solver.kept
+        self._last = solver.save(), solver.live_vectors
 
     async def _keep(self, vectors: TableVectors) -> SolverState:
         """Return the solver's state after its last step."""

@@ -2,20 +2,20 @@
 
 from nodes.models.layers.convolution import Conv2d
 from nodes.models.layers.dense import Dense
-from nodes.models.layers.interface import Below, Layer, Shape, Visit, Weight
-from nodes.models.layers.joining import Subset
+from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape, Weight
+from nodes.models.layers.merging import Slice
 from nodes.models.layers.normalization import BatchNorm
 from nodes.models.layers.pooling import Pool2d
 
 __all__ = [
     "BatchNorm",
-    "Below",
     "Conv2d",
     "Dense",
+    "InputGrad",
     "Layer",
+    "LayerContext",
     "Pool2d",
     "Shape",
-    "Subset",
-    "Visit",
+    "Slice",
     "Weight",
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import Below, Layer, Shape, Visit, Weight
+from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape, Weight
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.engine.window import Window
@@ -19,7 +19,7 @@ class Conv2d(Layer):
     filters: int
     window: Window
     activation: str = "identity"
-    fuses = True
+    fuses_activation_grad = True
 
     @property
     def outputs(self) -> Shape:
@@ -35,24 +35,26 @@ class Conv2d(Layer):
         weight = Weight("weight", (self.filters, self.inputs[0], *self.window.size), fans=fans)
         return weight, Weight("bias", (self.filters,))
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the convolution with bias and activation."""
-        weight, bias = visit.weights
+        weight, bias = ctx.weights
         epilogue = Epilogue(bias, self.activation)
-        visit.engine.convolve(visit.inputs[0], weight, visit.out, self.window, epilogue)
+        ctx.engine.convolve(ctx.inputs[0], weight, ctx.out, self.window, epilogue)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the convolutions that are its gradients."""
-        engine, (x,) = visit.engine, visit.inputs
-        if gradients is not None:
-            weight, bias = gradients
-            engine.convolve_backward_filter(x, delta, weight, self.window, grad_bias=bias)
-        if (to := below[0]) is not None:
+        engine, (x,) = ctx.engine, ctx.inputs
+        if grad_weights is not None:
+            weight, bias = grad_weights
+            engine.convolve_backward_filter(x, grad_output, weight, self.window, grad_bias=bias)
+        if (to := grad_inputs[0]) is not None:
             epilogue = Epilogue(derivative=(to.activation, x))
-            engine.convolve_backward_data(delta, visit.weights[0], to.out, self.window, epilogue)
+            engine.convolve_backward_data(
+                grad_output, ctx.weights[0], to.out, self.window, epilogue
+            )

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import Below, Layer, Shape, Visit, Weight, folded
+from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape, Weight, as_matrix
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.max_norm import max_norm, max_norm_gradient
@@ -26,7 +26,7 @@ class Dense(Layer):
     activation: str = "identity"
     steps: int | None = None
     max_norm: float | None = None
-    fuses = True
+    fuses_activation_grad = True
 
     @property
     def outputs(self) -> Shape:
@@ -44,38 +44,38 @@ class Dense(Layer):
         weight = Weight("weight", (self.width, self.units), fans=(self.width, self.units))
         return weight, Weight("bias", (self.units,))
 
-    def kept(self, rows: int) -> int:
+    def saved_size(self, rows: int) -> int:
         """Keep the weights that it computes with, if they are bounded."""
         return self.width * self.units if self.max_norm is not None else 0
 
-    def _weight(self, visit: Visit) -> Array:
+    def _weight(self, ctx: LayerContext) -> Array:
         """Return the weights that it computes with."""
-        own = visit.weights[0]
-        return own if self.max_norm is None else visit.kept.view(0, own.shape)
+        own = ctx.weights[0]
+        return own if self.max_norm is None else ctx.saved.view(0, own.shape)
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the product with bias and activation."""
-        weight, bias = self._weight(visit), visit.weights[1]
+        weight, bias = self._weight(ctx), ctx.weights[1]
         if self.max_norm is not None:
-            max_norm(visit.engine, visit.weights[0], weight, limit=self.max_norm)
-        x, out = folded(visit.inputs[0], self.width), folded(visit.out, self.units)
-        visit.engine.matmul(x, weight, out, Epilogue(bias, self.activation))
+            max_norm(ctx.engine, ctx.weights[0], weight, limit=self.max_norm)
+        x, out = as_matrix(ctx.inputs[0], self.width), as_matrix(ctx.out, self.units)
+        ctx.engine.matmul(x, weight, out, Epilogue(bias, self.activation))
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the products that are its gradients."""
-        x, by = folded(visit.inputs[0], self.width), folded(delta, self.units)
-        if gradients is not None:
-            own, to_bias = gradients
-            visit.engine.matmul(x, by, own, layout="tn", column_sums=to_bias)
+        x, by = as_matrix(ctx.inputs[0], self.width), as_matrix(grad_output, self.units)
+        if grad_weights is not None:
+            own, to_bias = grad_weights
+            ctx.engine.matmul(x, by, own, layout="tn", column_sums=to_bias)
             if self.max_norm is not None:
-                max_norm_gradient(visit.engine, own, visit.weights[0], own, limit=self.max_norm)
-        if (to := below[0]) is not None:
+                max_norm_gradient(ctx.engine, own, ctx.weights[0], own, limit=self.max_norm)
+        if (to := grad_inputs[0]) is not None:
             epilogue = Epilogue(derivative=(to.activation, x))
-            out = folded(to.out, self.width)
-            visit.engine.matmul(by, self._weight(visit), out, epilogue, layout="nt")
+            out = as_matrix(to.out, self.width)
+            ctx.engine.matmul(by, self._weight(ctx), out, epilogue, layout="nt")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import Below, Layer, Shape, Visit
+from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.activations import activate, gelu, gelu_gradient
 from paramserver_kernels.ops.random import dropout
@@ -30,40 +30,40 @@ class Activation(_Elementwise):
 
     activation: str = "identity"
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the activation."""
-        activate(visit.engine, self.activation, visit.inputs[0], visit.out)
+        activate(ctx.engine, self.activation, ctx.inputs[0], ctx.out)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Pass the gradient on, which was multiplied by the derivative before."""
-        if (to := below[0]) is not None:
-            affine(visit.engine, delta, to.out)
+        if (to := grad_inputs[0]) is not None:
+            affine(ctx.engine, grad_output, to.out)
 
 
 @dataclass(frozen=True)
 class Gelu(_Elementwise):
     """The Gaussian error linear unit, in its exact form."""
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the activation."""
-        gelu(visit.engine, visit.inputs[0], visit.out)
+        gelu(ctx.engine, ctx.inputs[0], ctx.out)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradient by its input."""
-        if (to := below[0]) is not None:
-            gelu_gradient(visit.engine, delta, visit.inputs[0], to.out)
+        if (to := grad_inputs[0]) is not None:
+            gelu_gradient(ctx.engine, grad_output, ctx.inputs[0], to.out)
 
 
 @dataclass(frozen=True)
@@ -73,20 +73,20 @@ class Affine(_Elementwise):
     scale: float = 1.0
     shift: float = 0.0
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the product and the sum."""
-        affine(visit.engine, visit.inputs[0], visit.out, scale=self.scale, shift=self.shift)
+        affine(ctx.engine, ctx.inputs[0], ctx.out, scale=self.scale, shift=self.shift)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradient by its input."""
-        if (to := below[0]) is not None:
-            affine(visit.engine, delta, to.out, scale=self.scale)
+        if (to := grad_inputs[0]) is not None:
+            affine(ctx.engine, grad_output, to.out, scale=self.scale)
 
 
 @dataclass(frozen=True)
@@ -94,26 +94,26 @@ class Dropout(_Elementwise):
     """Dropout, in training alone; an example's mask depends on its place in the epoch."""
 
     rate: float
-    draws = True
+    is_stochastic = True
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the mask, or a copy."""
-        self._mask(visit, visit.inputs[0], visit.out)
+        self._mask(ctx, ctx.inputs[0], ctx.out)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the same mask for the gradient."""
-        if (to := below[0]) is not None:
-            self._mask(visit, delta, to.out)
+        if (to := grad_inputs[0]) is not None:
+            self._mask(ctx, grad_output, to.out)
 
-    def _mask(self, visit: Visit, x: Array, out: Array) -> None:
-        if visit.training:
-            engine, stream = visit.engine, visit.stream
-            dropout(engine, x, out, stream, rate=self.rate, stream_id=visit.purpose)
+    def _mask(self, ctx: LayerContext, x: Array, out: Array) -> None:
+        if ctx.training:
+            engine, stream = ctx.engine, ctx.stream
+            dropout(engine, x, out, stream, rate=self.rate, stream_id=ctx.purpose)
         else:
-            affine(visit.engine, x, out)
+            affine(ctx.engine, x, out)

@@ -34,11 +34,11 @@ class Weight:
         return math.prod(self.shape)
 
 
-class Below(NamedTuple):
+class InputGrad(NamedTuple):
     """Where the gradient by an input goes, and the activation whose derivative it is multiplied by.
 
     The input is that activation's output. The activation is "identity" for layers without
-    ``fuses``.
+    ``fuses_activation_grad``.
     """
 
     out: Array
@@ -46,7 +46,7 @@ class Below(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Visit:
+class LayerContext:
     """What a layer is given for a minibatch: arrays of float32 [rows, ...] on one engine.
 
     ``kept`` stays from the forward to the backward pass, ``scratch`` within one of them. ``stream`` and
@@ -58,7 +58,7 @@ class Visit:
     inputs: tuple[Array, ...]
     out: Array
     weights: Sequence[Array]
-    kept: Array
+    saved: Array
     scratch: Array
     stream: Array
     purpose: int
@@ -75,11 +75,11 @@ class Layer(ABC):
 
     activation: str = "identity"
     """The function applied last, by the layer itself."""
-    fuses: bool = False
+    fuses_activation_grad: bool = False
     """True if the gradient by the input can be multiplied by an activation's derivative on the way."""
-    rereads: bool = False
+    needs_output: bool = False
     """True if the backward pass reads the layer's own output."""
-    draws: bool = False
+    is_stochastic: bool = False
     """True if it draws random numbers in training."""
 
     @property
@@ -92,29 +92,29 @@ class Layer(ABC):
         """Its parameters."""
         return ()
 
-    def kept(self, rows: int) -> int:
+    def saved_size(self, rows: int) -> int:
         """Return how many elements it keeps for the backward pass of so many rows."""
         return 0
 
-    def scratch(self, rows: int, *, training: bool) -> int:
+    def scratch_size(self, rows: int, *, training: bool) -> int:
         """Return how many elements it needs within a pass, forward or backward."""
         return 0
 
     @abstractmethod
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the output."""
 
     @abstractmethod
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradients by the weights and by the inputs."""
 
 
-def folded(array: Array, columns: int) -> Array:
+def as_matrix(array: Array, columns: int) -> Array:
     """Return an array as a matrix with so many columns."""
     return array.view(0, (array.size // columns, columns))

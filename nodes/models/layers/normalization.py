@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import Below, Layer, Shape, Visit, Weight, folded
+from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape, Weight, as_matrix
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.batch_norm import (
     batch_norm,
@@ -49,44 +49,44 @@ class BatchNorm(Layer):
     def _planes(self) -> bool:
         return math.prod(self.shape[1:]) > 1
 
-    def kept(self, rows: int) -> int:
+    def saved_size(self, rows: int) -> int:
         """Keep the moments."""
         return 2 * self.shape[0]
 
-    def scratch(self, rows: int, *, training: bool) -> int:
+    def scratch_size(self, rows: int, *, training: bool) -> int:
         """Hold the sums over planes."""
         return 2 * rows * self.shape[0] if training and self._planes else 0
 
-    def _arrays(self, visit: Visit) -> tuple[Array, Array]:
+    def _arrays(self, ctx: LayerContext) -> tuple[Array, Array]:
         """Return the arrays of moments and of sums."""
-        rows, channels = visit.out.shape[0], self.shape[0]
-        sums = visit.scratch.view(0, (2, rows, channels) if self._planes else (0,))
-        return visit.kept.view(0, (2, channels)), sums
+        rows, channels = ctx.out.shape[0], self.shape[0]
+        sums = ctx.scratch.view(0, (2, rows, channels) if self._planes else (0,))
+        return ctx.saved.view(0, (2, channels)), sums
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the normalization, by the running moments unless it trains."""
-        (gain, bias, running), (x,) = visit.weights, visit.inputs
-        engine, out, epsilon = visit.engine, visit.out, self.epsilon
-        if visit.training:
-            batch_norm(engine, x, gain, bias, out, *self._arrays(visit), epsilon=epsilon)
+        (gain, bias, running), (x,) = ctx.weights, ctx.inputs
+        engine, out, epsilon = ctx.engine, ctx.out, self.epsilon
+        if ctx.training:
+            batch_norm(engine, x, gain, bias, out, *self._arrays(ctx), epsilon=epsilon)
         else:
-            moments = visit.kept.view(0, running.shape)
+            moments = ctx.saved.view(0, running.shape)
             batch_norm_inference(engine, x, gain, bias, running, out, moments, epsilon=epsilon)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradients, and what the running moments move by."""
-        engine, (x,), (gain, _, running) = visit.engine, visit.inputs, visit.weights
-        assert gradients is not None, "frozen normalization is `Affine`"
-        moments, sums = self._arrays(visit)
-        out = below[0].out if below[0] is not None else delta
-        by_gain, by_bias, moved = gradients
-        batch_norm_gradient(engine, delta, x, gain, moments, sums, out, by_gain, by_bias)
+        engine, (x,), (gain, _, running) = ctx.engine, ctx.inputs, ctx.weights
+        assert grad_weights is not None, "frozen normalization is `Affine`"
+        moments, sums = self._arrays(ctx)
+        out = grad_inputs[0].out if grad_inputs[0] is not None else grad_output
+        by_gain, by_bias, moved = grad_weights
+        batch_norm_gradient(engine, grad_output, x, gain, moments, sums, out, by_gain, by_bias)
         if x.size == self.shape[0]:  # one number a channel has no variance
             fill(engine, moved, 0.0)
             return
@@ -113,37 +113,37 @@ class LayerNorm(Layer):
         """Gain and bias."""
         return Weight("weight", self.shape[-1:], fill=1.0), Weight("bias", self.shape[-1:])
 
-    def kept(self, rows: int) -> int:
+    def saved_size(self, rows: int) -> int:
         """Keep the moments."""
         return 2 * rows * math.prod(self.shape[:-1])
 
-    def scratch(self, rows: int, *, training: bool) -> int:
+    def scratch_size(self, rows: int, *, training: bool) -> int:
         """Hold the gradients of frozen weights."""
         return 2 * self.shape[-1] if training else 0
 
-    def _moments(self, visit: Visit) -> Array:
-        return visit.kept.view(0, (2, visit.out.size // self.shape[-1]))
+    def _moments(self, ctx: LayerContext) -> Array:
+        return ctx.saved.view(0, (2, ctx.out.size // self.shape[-1]))
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the normalization."""
-        width, (gain, bias) = self.shape[-1], visit.weights
-        x, out = folded(visit.inputs[0], width), folded(visit.out, width)
-        layer_norm(visit.engine, x, gain, bias, out, self._moments(visit), epsilon=self.epsilon)
+        width, (gain, bias) = self.shape[-1], ctx.weights
+        x, out = as_matrix(ctx.inputs[0], width), as_matrix(ctx.out, width)
+        layer_norm(ctx.engine, x, gain, bias, out, self._moments(ctx), epsilon=self.epsilon)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue its gradients."""
         width = self.shape[-1]
-        if gradients is None:
-            gradients = [visit.scratch.view(at, (width,)) for at in (0, width)]
-        x, by = folded(visit.inputs[0], width), folded(delta, width)
-        out = folded(below[0].out, width) if below[0] is not None else by
-        moments = self._moments(visit)
+        if grad_weights is None:
+            grad_weights = [ctx.scratch.view(at, (width,)) for at in (0, width)]
+        x, by = as_matrix(ctx.inputs[0], width), as_matrix(grad_output, width)
+        out = as_matrix(grad_inputs[0].out, width) if grad_inputs[0] is not None else by
+        moments = self._moments(ctx)
         layer_norm_gradient(
-            visit.engine, by, x, visit.weights[0], moments, out, gradients[0], gradients[1]
+            ctx.engine, by, x, ctx.weights[0], moments, out, grad_weights[0], grad_weights[1]
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import Below, Layer, Shape, Visit
+from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
@@ -18,7 +18,7 @@ class Pool2d(Layer):
     kind: Pooling
     inputs: Shape
     window: Window
-    fuses = True
+    fuses_activation_grad = True
 
     @property
     def outputs(self) -> Shape:
@@ -26,18 +26,20 @@ class Pool2d(Layer):
         channels, height, width = self.inputs
         return (channels, *self.window.output_size((height, width)))
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the pooling."""
-        pool(visit.engine, self.kind, visit.inputs[0], visit.out, self.window)
+        pool(ctx.engine, self.kind, ctx.inputs[0], ctx.out, self.window)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradient by its input."""
-        if (to := below[0]) is not None:
-            x, name = visit.inputs[0], to.activation
-            pool_gradient(visit.engine, self.kind, delta, x, to.out, self.window, derivative=name)
+        if (to := grad_inputs[0]) is not None:
+            x, name = ctx.inputs[0], to.activation
+            pool_gradient(
+                ctx.engine, self.kind, grad_output, x, to.out, self.window, derivative=name
+            )

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import Below, Layer, Shape, Visit, Weight, folded
+from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape, Weight, as_matrix
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
 from paramserver_kernels.ops.embedding import embedding, embedding_gradient
@@ -26,7 +26,7 @@ class Embedding(Layer):
     """Rows of ``weight[vocabulary, units]`` by ids, which are whole numbers from 0."""
 
     inputs: Shape
-    vocabulary: int
+    vocab_size: int
     units: int
 
     @property
@@ -37,23 +37,23 @@ class Embedding(Layer):
     @property
     def weights(self) -> tuple[Weight, ...]:
         """The table."""
-        return (Weight("weight", (self.vocabulary, self.units), fans=(self.units, self.units)),)
+        return (Weight("weight", (self.vocab_size, self.units), fans=(self.units, self.units)),)
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the lookup."""
-        embedding(visit.engine, visit.weights[0], visit.inputs[0], visit.out)
+        embedding(ctx.engine, ctx.weights[0], ctx.inputs[0], ctx.out)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradient by the table. Ids have none."""
-        if gradients is not None:
-            embedding_gradient(visit.engine, delta, visit.inputs[0], gradients[0])
-        _clear(visit, below)
+        if grad_weights is not None:
+            embedding_gradient(ctx.engine, grad_output, ctx.inputs[0], grad_weights[0])
+        _clear(ctx, grad_inputs)
 
 
 @dataclass(frozen=True)
@@ -72,25 +72,25 @@ class PositionEmbedding(Layer):
         """One vector a step."""
         return (Weight("weight", self.shape, fans=(self.shape[-1], self.shape[-1])),)
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the sum."""
         size = math.prod(self.shape)
-        x, out = folded(visit.inputs[0], size), folded(visit.out, size)
-        add_row(visit.engine, x, visit.weights[0].view(0, (size,)), out)
+        x, out = as_matrix(ctx.inputs[0], size), as_matrix(ctx.out, size)
+        add_row(ctx.engine, x, ctx.weights[0].view(0, (size,)), out)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradients."""
         size = math.prod(self.shape)
-        if gradients is not None:
-            column_sum(visit.engine, folded(delta, size), gradients[0].view(0, (size,)))
-        if (to := below[0]) is not None:
-            affine(visit.engine, delta, to.out)
+        if grad_weights is not None:
+            column_sum(ctx.engine, as_matrix(grad_output, size), grad_weights[0].view(0, (size,)))
+        if (to := grad_inputs[0]) is not None:
+            affine(ctx.engine, grad_output, to.out)
 
 
 @dataclass(frozen=True)
@@ -120,42 +120,42 @@ class Lstm(Layer):
             Weight("bias", (gates,)),
         )
 
-    def kept(self, rows: int) -> int:
+    def saved_size(self, rows: int) -> int:
         """Keep gates and cells of all steps."""
         return lstm_saved_size(rows, self.steps, self.units)
 
-    def scratch(self, rows: int, *, training: bool) -> int:
+    def scratch_size(self, rows: int, *, training: bool) -> int:
         """Hold what one step passes to the next."""
         return lstm_workspace_size(rows, self.units)
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue all steps."""
-        x, *masks = visit.inputs
+        x, *masks = ctx.inputs
         mask = masks[0] if masks else None
-        weights = LstmWeights(*visit.weights)
-        lstm(visit.engine, weights, x, visit.out, visit.kept, visit.scratch, mask=mask)
+        weights = LstmWeights(*ctx.weights)
+        lstm(ctx.engine, weights, x, ctx.out, ctx.saved, ctx.scratch, mask=mask)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue all steps backwards."""
-        x, *masks = visit.inputs
+        x, *masks = ctx.inputs
         lstm_gradient(
-            visit.engine,
-            LstmWeights(*visit.weights),
-            delta,
+            ctx.engine,
+            LstmWeights(*ctx.weights),
+            grad_output,
             x,
-            visit.kept,
-            visit.scratch,
-            LstmWeights(*gradients) if gradients is not None else None,
-            grad_input=below[0].out if below[0] is not None else None,
+            ctx.saved,
+            ctx.scratch,
+            LstmWeights(*grad_weights) if grad_weights is not None else None,
+            grad_input=grad_inputs[0].out if grad_inputs[0] is not None else None,
             mask=masks[0] if masks else None,
         )
-        _clear(visit, below[1:])
+        _clear(ctx, grad_inputs[1:])
 
 
 @dataclass(frozen=True)
@@ -169,25 +169,25 @@ class Attention(Layer):
     units: int
     heads: int
     causal: bool
-    rereads = True
+    needs_output = True
 
     @property
     def outputs(self) -> Shape:
         """What each step gathered."""
         return self.steps, self.units
 
-    def kept(self, rows: int) -> int:
+    def saved_size(self, rows: int) -> int:
         """Keep what the gradient needs of the softmax."""
         return attention_saved_size(rows, self.steps, self.heads)
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the attention of all heads."""
-        x, *masks = visit.inputs
+        x, *masks = ctx.inputs
         attention(
-            visit.engine,
+            ctx.engine,
             x,
-            visit.out,
-            visit.kept,
+            ctx.out,
+            ctx.saved,
             heads=self.heads,
             causal=self.causal,
             mask=masks[0] if masks else None,
@@ -195,30 +195,30 @@ class Attention(Layer):
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradient by queries, keys and values."""
-        x, *masks = visit.inputs
-        if (to := below[0]) is not None:
+        x, *masks = ctx.inputs
+        if (to := grad_inputs[0]) is not None:
             attention_gradient(
-                visit.engine,
-                delta,
+                ctx.engine,
+                grad_output,
                 x,
-                visit.out,
-                visit.kept,
+                ctx.out,
+                ctx.saved,
                 to.out,
                 heads=self.heads,
                 causal=self.causal,
                 mask=masks[0] if masks else None,
             )
-        _clear(visit, below[1:])
+        _clear(ctx, grad_inputs[1:])
 
 
-def _clear(visit: Visit, below: Sequence[Below | None]) -> None:
+def _clear(ctx: LayerContext, grad_inputs: Sequence[InputGrad | None]) -> None:
     """Give ids and masks the gradient zero, in case that they come from a layer with weights."""
-    for to in below:
+    for to in grad_inputs:
         if to is not None:
-            fill(visit.engine, to.out, 0.0)
+            fill(ctx.engine, to.out, 0.0)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.models import Model
-from nodes.models.graph import DATA
+from nodes.models.graph import INPUT_VERTEX
 from nodes.models.layers import Dense, Layer
 from nodes.models.layers.elementwise import Gelu
-from nodes.models.layers.joining import Combined, Subset
+from nodes.models.layers.merging import ElementwiseMerge, Slice
 from nodes.models.layers.normalization import LayerNorm
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
 from paramserver.errors import ParamserverError
@@ -20,7 +20,9 @@ def outputs_of(jax: Any, model: Model, weights: list[Any], x: Any) -> Any:
     made: list[Any] = []
     for vertex in model.vertices:
         inputs = [
-            (x if source.vertex == DATA else made[source.vertex]).reshape(len(x), *source.shape)
+            (x if source.vertex == INPUT_VERTEX else made[source.vertex]).reshape(
+                len(x), *source.shape
+            )
             for source in vertex.sources
         ]
         own = [next(left) for _ in vertex.layer.weights]
@@ -46,9 +48,9 @@ def _compute(jax: Any, layer: Layer, own: list[Any], inputs: list[Any]) -> Any:
             return (x - mean) / numpy.sqrt(variance + layer.epsilon) * own[0] + own[1]
         case Gelu():
             return jax.nn.gelu(x, approximate=False)
-        case Combined(kind="add"):
+        case ElementwiseMerge(kind="add"):
             return sum(inputs[1:], x)
-        case Subset():
+        case Slice():
             return jax.lax.slice_in_dim(x, layer.start, layer.stop, axis=layer.axis + 1)
         case Attention() if len(inputs) == 1:
             shape = (len(x), layer.steps, layer.heads, layer.units // layer.heads)

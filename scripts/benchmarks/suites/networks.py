@@ -27,7 +27,7 @@ TRANSFORMER: tuple[dict[str, object], ...] = (
         "repeat": 4,
         "layers": [
             {"type": "layer_norm"},
-            {"type": "self_attention", "heads": 4, "causal": True},
+            {"type": "self_attention", "num_heads": 4, "causal": True},
             {"type": "add", "name": "attended", "inputs": ["input", "1"]},
             {"type": "layer_norm"},
             {"units": 512, "activation": "gelu", "time_distributed": True},

@@ -8,15 +8,15 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.models import Model
-from nodes.models.graph import DATA
+from nodes.models.graph import INPUT_VERTEX
 from nodes.models.layers import BatchNorm, Conv2d, Dense, Layer, Pool2d
 from nodes.models.layers.elementwise import Activation, Affine, Gelu
-from nodes.models.layers.joining import (
-    Combined,
+from nodes.models.layers.merging import (
+    Concatenate,
     Distance,
-    Merged,
-    Subset,
-    Transposed,
+    ElementwiseMerge,
+    Slice,
+    Transpose,
     UnitNorm,
 )
 from nodes.models.layers.normalization import LayerNorm
@@ -39,7 +39,7 @@ def network_of(torch: Any, model: Model, weights: Floats) -> Any:
             made: list[Any] = []
             for vertex, part in zip(model.vertices, self.parts, strict=True):
                 inputs = [
-                    (x if source.vertex == DATA else made[source.vertex]).reshape(
+                    (x if source.vertex == INPUT_VERTEX else made[source.vertex]).reshape(
                         len(x), *source.shape
                     )
                     for source in vertex.sources
@@ -70,7 +70,9 @@ def gradient_of(torch: Any, model: Model, network: Any) -> Floats:
 def _pairs(torch: Any, model: Model, network: Any) -> list[tuple[Any, Any, bool]]:
     """Return each tensor with PyTorch's parameter, and whether that is transposed."""
     found = []
-    for vertex, places, part in zip(model.vertices, model.places, network.parts, strict=False):
+    for vertex, places, part in zip(
+        model.vertices, model.vertex_tensors, network.parts, strict=False
+    ):
         layer = vertex.layer
         if isinstance(layer, Dense):
             theirs = [(part.weight, True), (part.bias, False)]
@@ -108,7 +110,7 @@ def _module(torch: Any, layer: Layer) -> Any:
         case LayerNorm():
             return nn.LayerNorm(layer.shape[-1], layer.epsilon)
         case Embedding():
-            return nn.Embedding(layer.vocabulary, layer.units)
+            return nn.Embedding(layer.vocab_size, layer.units)
         case PositionEmbedding():
             return nn.Embedding(*layer.shape)
         case Lstm():
@@ -143,16 +145,16 @@ def _compute(torch: Any, layer: Layer, part: Any, inputs: list[Any]) -> Any:
             return functional.gelu(x)
         case Affine():
             return x * layer.scale + layer.shift
-        case Combined(kind=kind):
+        case ElementwiseMerge(kind=kind):
             stacked = torch.stack(inputs)
             if kind == "max":
                 return stacked.max(0).values
             return {"add": stacked.sum, "average": stacked.mean, "multiply": stacked.prod}[kind](0)
-        case Merged():
+        case Concatenate():
             return torch.cat(inputs, layer.axis + 1)
-        case Subset():
+        case Slice():
             return x.narrow(layer.axis + 1, layer.start, layer.stop - layer.start)
-        case Transposed():
+        case Transpose():
             return x.transpose(1, 2)
         case UnitNorm():
             return functional.normalize(x.reshape(len(x), -1)).reshape(x.shape)

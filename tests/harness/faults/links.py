@@ -24,7 +24,7 @@ from nodes.driver.driver import Driver
 from nodes.driver.plan import Plan, name_run
 from nodes.inference.trained import load
 from nodes.models import Model
-from nodes.recipe.keys import Recipe
+from nodes.recipe.config import Recipe
 from nodes.worker.role import WorkerRole
 from paramserver.base.identity import Consistency, new_identity
 from paramserver.client.connect import Client, connect

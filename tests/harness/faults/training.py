@@ -61,7 +61,7 @@ class Training:
             *(sys.executable, "-m", "nodes", "train", self.recipe, "--json"),
             *("--epochs", str(self.epochs), "--peers", str(self.peers)),
             *("--consistency", self.consistency, "--output", str(output), *microbatches),
-            *("--set", f"cluster.replicas={COPIES}", "--set", "train.restart=0"),
+            *("--set", f"cluster.replicas={COPIES}", "--set", "train.max_restarts=0"),
         ]
 
 

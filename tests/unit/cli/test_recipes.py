@@ -13,7 +13,7 @@ from nodes.cli.recipes import recipes
 from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.models import Model
 from nodes.pretraining.plan import Pretraining
-from nodes.recipe.loading import load_recipe, shipped
+from nodes.recipe.loading import bundled_recipes, load_recipe
 
 EXAMPLES = {
     "a9a": ((123,), 2, 1),
@@ -38,8 +38,8 @@ def test_each_recipe_has_a_line_with_its_size(
 ) -> None:
     recipes()
     lines = capsys.readouterr().out.splitlines()
-    assert [line.split()[0] for line in lines] == list(shipped())
-    for name, line in zip(shipped(), lines, strict=True):
+    assert [line.split()[0] for line in lines] == list(bundled_recipes())
+    for name, line in zip(bundled_recipes(), lines, strict=True):
         recipe = load_recipe(name, environ={}).config
         source = recipe.data.kind
         config = recipe.model.model_copy(update={"loss": "cross_entropy"})

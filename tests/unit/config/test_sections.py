@@ -3,7 +3,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from nodes.recipe.keys import TrainConfig
+from nodes.recipe.config import TrainConfig
 from paramserver.config.address import is_loopback
 from paramserver.config.sections import (
     ClusterConfig,
@@ -149,7 +149,7 @@ def test_the_optimizer_takes_every_number() -> None:
         l1=0.03,
         reset_every=7,
     )
-    optimizer = train.make_optimizer()
+    optimizer = train.build_optimizer()
     assert (optimizer.name, optimizer.beta1, optimizer.beta2) == ("adam", 0.5, 0.9)
     assert (optimizer.decay, optimizer.epsilon, optimizer.momentum) == (0.8, 1e-6, 0.3)
     assert (optimizer.learning_rate, optimizer.warmup) == (((0, 0.1), (100, 0.01)), 5)

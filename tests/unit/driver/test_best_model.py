@@ -15,7 +15,7 @@ from nodes.data import Schema
 from nodes.driver.best_model import bring_best, hold_best, link, link_best
 from nodes.models import Model
 from nodes.models.config import ModelConfig
-from nodes.models.file import BEST_FILE, validation_of, write_model
+from nodes.models.file import BEST_FILE, read_validation, write_model
 from paramserver.errors import NotReady
 
 MODEL = Model(ModelConfig.model_validate({"layers": [{}]}), (2,), 3)
@@ -44,11 +44,11 @@ def test_what_a_life_set_aside_found_is_replaced_by_the_checkpoints(tmp_path: Pa
     best = write(tmp_path / "c" / BEST_FILE, 2)
     ahead = write(folder / BEST_FILE, 5)
     bring_best(checkpoint(tmp_path / "c", best), folder, folder)
-    assert validation_of(folder / BEST_FILE) == best
-    assert validation_of(folder / "best-epoch-5.safetensors") == ahead
+    assert read_validation(folder / BEST_FILE) == best
+    assert read_validation(folder / "best-epoch-5.safetensors") == ahead
     # The next best takes the name, and the checkpoint keeps its own.
     write(folder / BEST_FILE, 7)
-    assert validation_of(tmp_path / "c" / BEST_FILE) == best
+    assert read_validation(tmp_path / "c" / BEST_FILE) == best
 
 
 def test_a_checkpoint_has_the_best_of_its_moment(tmp_path: Path) -> None:
@@ -58,14 +58,14 @@ def test_a_checkpoint_has_the_best_of_its_moment(tmp_path: Path) -> None:
     for number, wanted in enumerate((best, later, None)):
         (tmp_path / str(number)).mkdir()
         link_best(wanted, tmp_path, tmp_path / str(number) / BEST_FILE)
-        assert validation_of(tmp_path / str(number) / BEST_FILE) == wanted
+        assert read_validation(tmp_path / str(number) / BEST_FILE) == wanted
 
 
 def test_another_folder_gets_the_best_of_the_run(tmp_path: Path) -> None:
     best = write(tmp_path / "old" / BEST_FILE, 2)
     (tmp_path / "new").mkdir()
     bring_best(checkpoint(tmp_path / "c", best), tmp_path / "old", tmp_path / "new")
-    assert validation_of(tmp_path / "new" / BEST_FILE) == best
+    assert read_validation(tmp_path / "new" / BEST_FILE) == best
     bring_best(checkpoint(tmp_path / "c", None), tmp_path / "old", tmp_path / "new")
     assert not (tmp_path / "new" / BEST_FILE).exists(), "nothing was validated yet"
 
@@ -74,7 +74,7 @@ def test_no_model_is_no_error(tmp_path: Path) -> None:
     link(tmp_path / BEST_FILE, tmp_path / "there")
     assert list(tmp_path.iterdir()) == []
     (tmp_path / "damaged").write_bytes(b"x")
-    assert validation_of(tmp_path / "damaged") is None
+    assert read_validation(tmp_path / "damaged") is None
 
 
 def test_a_disk_without_links_that_is_full_is_an_error_of_ours(

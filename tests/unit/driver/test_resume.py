@@ -35,7 +35,7 @@ def test_keys_that_are_new_since_then_have_their_defaults() -> None:
 def test_how_a_run_trains_on_may_change_and_is_said() -> None:
     sets = [
         *("train.batch_size=64", "train.learning_rate=0.5", "train.clip_norm=1", "staleness=2"),
-        *("checkpoint.every=5", "early_stopping.seconds=9", "cluster.timeout=5"),
+        *("checkpoint.every=5", "early_stopping.max_seconds=9", "cluster.timeout=5"),
     ]
     recipe = recipe_of(stored(), sets, {})
     assert (recipe.train.batch_size, recipe.train.learning_rate) == (64, 0.5)

@@ -37,7 +37,7 @@ def iris_text() -> str:
 
 def network(schema: Schema, *activations: str) -> Model:
     layers = [{"units": 6, "activation": name} for name in activations]
-    loss = "cross_entropy" if schema.task == "classification" else "mean_squared"
+    loss = "cross_entropy" if schema.task == "classification" else "mean_squared_error"
     config = ModelConfig.model_validate({"layers": [*layers, {}], "loss": loss})
     return Model(config, schema.shape, schema.outputs)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodes.recipe.keys import TrainConfig
+from nodes.recipe.config import TrainConfig
 from paramserver.spec.table import Optimizer, optimizer_spec
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.optimizer import OPTIMIZERS, OptimizerSpec, state_count
@@ -13,7 +13,7 @@ def test_a_table_and_a_recipe_know_every_optimizer_with_its_constants(name: str)
     spec = OptimizerSpec(name)
     assert optimizer_spec(Optimizer.model_validate({"name": name})) == spec
     config = TrainConfig.model_validate({"optimizer": name})
-    assert optimizer_spec(config.make_optimizer()) == spec
+    assert optimizer_spec(config.build_optimizer()) == spec
 
 
 def test_state_counts_follow_the_names() -> None:

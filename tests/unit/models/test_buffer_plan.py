@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from nodes.models import Model, ModelConfig, execution
-from nodes.models.buffer_plan import Needed, lay_out
-from nodes.models.flow import rooms
-from nodes.models.forward import ROWS, HostForward
+from nodes.models.backward_plan import live_ranges
+from nodes.models.buffer_plan import LiveRange, assign_offsets
+from nodes.models.forward import MAX_BATCH_ROWS, HostForward
 from nodes.recipe.loading import load_recipe
 from nodes.worker.learner import Learner
 from paramserver_kernels.device.discovery import devices
@@ -22,12 +22,12 @@ def test_what_is_needed_together_lies_apart(rng: np.random.Generator) -> None:
     for _ in range(200):
         firsts = rng.integers(0, 12, 20)
         buffers = [
-            Needed(int(size), int(first), int(first + length))
+            LiveRange(int(size), int(first), int(first + length))
             for size, first, length in zip(
                 rng.integers(1, 300, 20), firsts, rng.integers(0, 6, 20), strict=True
             )
         ]
-        offsets, total = lay_out(buffers)
+        offsets, total = assign_offsets(buffers)
         for i, one in enumerate(buffers):
             assert offsets[i] + one.size <= total
             for j, other in enumerate(buffers[:i]):
@@ -41,8 +41,10 @@ def test_gradients_take_the_room_of_outputs_that_have_served() -> None:
     model = Model(ModelConfig.model_validate({"layers": layers}), (16,), 16)
 
     def total(*, training: bool) -> int:
-        found = rooms(model.vertices, model.ends, model.flow, 1, training=training)
-        return lay_out([need for room in found for need in room])[1]
+        found = live_ranges(
+            model.vertices, model.output_vertices, model.backward_plan, 1, training=training
+        )
+        return assign_offsets([need for room in found for need in room])[1]
 
     # Of the way back's widest step: two outputs below, two gradients.
     assert total(training=True) == 512 * 4 + 16
@@ -78,11 +80,13 @@ def test_a_step_takes_little_more_than_weights_gradients_and_activations(
 def test_predictions_plan_each_number_of_rows_once(monkeypatch: pytest.MonkeyPatch) -> None:
     planned: list[int] = []
     monkeypatch.setattr(
-        execution, "lay_out", lambda needs: [planned.append(needs[0].size), lay_out(needs)][1]
+        execution,
+        "assign_offsets",
+        lambda needs: [planned.append(needs[0].size), assign_offsets(needs)][1],
     )
     model = Model(ModelConfig.model_validate({"layers": [{"units": 3}, {}]}), (4,), 2)
     forward = HostForward(model, model.initial_weights(1))
-    x = np.ones((2 * ROWS + 5, 4), np.float32)
-    for rows in (x, x[:ROWS], x[:5], x):
+    x = np.ones((2 * MAX_BATCH_ROWS + 5, 4), np.float32)
+    for rows in (x, x[:MAX_BATCH_ROWS], x[:5], x):
         assert forward(rows).shape == (len(rows), 2)
-    assert planned == [3 * ROWS, 3 * 5]
+    assert planned == [3 * MAX_BATCH_ROWS, 3 * 5]

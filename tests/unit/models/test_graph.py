@@ -16,7 +16,7 @@ from nodes.data.transforms.target import TargetScale
 from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
 from nodes.models.forward import EngineForward, HostForward
-from nodes.models.layer_config import FIELDS
+from nodes.models.layer_config import ALLOWED_KEYS
 from nodes.worker.learner import Learner
 from nodes.worker.step import Place
 from paramserver_kernels.device.discovery import devices
@@ -72,7 +72,7 @@ MODELS: dict[str, list[dict[str, Any]]] = {
             "repeat": 2,
             "layers": [
                 {"type": "layer_norm"},
-                {"type": "self_attention", "heads": 2, "causal": True},
+                {"type": "self_attention", "num_heads": 2, "causal": True},
                 {"type": "add", "name": "attended", "inputs": ["input", "1"]},
                 {"type": "layer_norm"},
                 {"units": 6, "activation": "gelu", "time_distributed": True},
@@ -81,13 +81,17 @@ MODELS: dict[str, list[dict[str, Any]]] = {
             ],
         },
     ],
-    "lstm": [*SEQUENCE, {"type": "lstm", "units": 5}, {"type": "lstm", "units": 4, "last": True}],
+    "lstm": [
+        *SEQUENCE,
+        {"type": "lstm", "units": 5},
+        {"type": "lstm", "units": 4, "return_sequences": False},
+    ],
     "masked": [
         *SEQUENCE,
-        {"type": "subset", "start": 0, "stop": 1, "inputs": ["steps"]},
-        {"type": "subset", "axis": 1, "start": 1, "stop": 5, "name": "mask"},
+        {"type": "slice", "start": 0, "stop": 1, "inputs": ["steps"]},
+        {"type": "slice", "axis": 1, "start": 1, "stop": 5, "name": "mask"},
         {"type": "lstm", "units": 4, "inputs": ["1", "mask"], "name": "read"},
-        {"type": "self_attention", "heads": 2, "inputs": ["read", "mask"]},
+        {"type": "self_attention", "num_heads": 2, "inputs": ["read", "mask"]},
     ],
     "joined": [
         {"units": 6, "activation": "tanh", "name": "a"},
@@ -95,7 +99,7 @@ MODELS: dict[str, list[dict[str, Any]]] = {
         {"type": "multiply", "inputs": ["a", "b"], "name": "product"},
         {"type": "average", "inputs": ["a", "b", "product"], "name": "mean"},
         {"type": "max", "inputs": ["mean", "b"], "activation": "tanh"},
-        {"type": "merge", "inputs": ["4", "a", "a"]},
+        {"type": "concatenate", "inputs": ["4", "a", "a"]},
     ],
     "shapes": [
         {"units": 6, "activation": "tanh", "name": "a"},
@@ -107,14 +111,14 @@ MODELS: dict[str, list[dict[str, Any]]] = {
         {"type": "transpose"},
         {"type": "unstack", "index": 1, "name": "second"},
         {"type": "flatten", "inputs": ["both"]},
-        {"type": "merge", "inputs": ["8", "second"]},
+        {"type": "concatenate", "inputs": ["8", "second"]},
     ],
     "distances": [
         {"units": 6, "activation": "tanh", "name": "a"},
         {"type": "l2_norm", "name": "unit"},
         {"units": 6, "activation": "identity", "name": "b", "inputs": ["input"]},
         {"type": "distance", "inputs": ["unit", "b"], "name": "far"},
-        {"type": "merge", "inputs": ["far", "unit"]},
+        {"type": "concatenate", "inputs": ["far", "unit"]},
     ],
 }
 
@@ -142,7 +146,7 @@ def test_every_type_of_layer_is_in_one_of_the_models() -> None:
             yield from types(layer.get("layers", []))
 
     found = {one for layers in MODELS.values() for one in types(layers)}
-    assert found == FIELDS.keys() - {"embedding"}  # whose ids have a test of their own
+    assert found == ALLOWED_KEYS.keys() - {"embedding"}  # whose ids have a test of their own
 
 
 @pytest.mark.parametrize("name", MODELS)
@@ -268,11 +272,11 @@ def test_several_inputs_and_outputs_share_an_example() -> None:
                 {"name": "a", "units": 3, "inputs": ["left"]},
                 {"name": "b", "units": 2, "inputs": ["right"]},
                 {"name": "price", "units": 1, "inputs": ["a"]},
-                {"type": "merge", "name": "both", "inputs": ["a", "b"]},
+                {"type": "concatenate", "name": "both", "inputs": ["a", "b"]},
                 {"name": "sold", "units": 2, "inputs": ["both"]},
             ],
             "outputs": [
-                {"layer": "price", "loss": "mean_squared"},
+                {"layer": "price", "loss": "mean_squared_error"},
                 {"layer": "sold", "loss": "binary_cross_entropy", "weight": 0.5},
             ],
         }
@@ -312,14 +316,14 @@ def test_several_inputs_and_outputs_share_an_example() -> None:
             r"\[5, 5\] has 25 numbers, but is given \[24\]",
         ),
         (
-            [{"type": "reshape", "shape": [4, 6]}, {"type": "self_attention", "heads": 4}, {}],
+            [{"type": "reshape", "shape": [4, 6]}, {"type": "self_attention", "num_heads": 4}, {}],
             "heads: 4 do not divide the 6 features",
         ),
         ([{"units": 3}, {"type": "batch_norm", "frozen": True}, {}], "a layer below it learns"),
         ([{"units": 3, "frozen": True}], "an output has no layer that learns"),
         ([{"type": "block", "layers": [{"units": 3}]}], "that of an activation, but losses take"),
         ([{"type": "block", "layers": [{}]}, {}], r"layers\.0\.layers\.0: units: missing"),
-        ([{"type": "subset", "start": 0, "stop": 3}, {"type": "flatten"}], "no layer that learns"),
+        ([{"type": "slice", "start": 0, "stop": 3}, {"type": "flatten"}], "no layer that learns"),
         (
             [
                 {
@@ -379,7 +383,7 @@ def test_a_loss_for_probabilities_takes_targets_as_they_are(rng: np.random.Gener
 
 
 def test_ids_are_whole_numbers_of_the_vocabulary(rng: np.random.Generator) -> None:
-    layers = [{"type": "embedding", "units": 2, "vocabulary": 5}, {}]
+    layers = [{"type": "embedding", "units": 2, "vocab_size": 5}, {}]
     config = ModelConfig.model_validate({"layers": layers})
     x, y = rng.integers(0, 6, (40, 3)).astype(np.float32), np.zeros(40, np.int32)
     x[0] = 5
@@ -392,9 +396,9 @@ def test_masks_and_ids_among_several_inputs_are_not_standardized(rng: np.random.
     x, y = rng.integers(0, 2, (40, 9)).astype(np.float32), np.zeros(40, np.int32)
     x[:, 3] = 1  # a step that every row has would be 0, and hidden
     layers = [
-        {"type": "embedding", "units": 2, "vocabulary": 2, "inputs": ["words"]},
-        {"type": "lstm", "units": 2, "inputs": ["0", "mask"], "last": True},
-        {"type": "merge", "inputs": ["1", "others"]},
+        {"type": "embedding", "units": 2, "vocab_size": 2, "inputs": ["words"]},
+        {"type": "lstm", "units": 2, "inputs": ["0", "mask"], "return_sequences": False},
+        {"type": "concatenate", "inputs": ["1", "others"]},
         {},
     ]
     inputs = {"words": [3], "mask": [3], "others": [3]}

@@ -55,8 +55,8 @@ def test_the_last_layer_must_fit_the_data() -> None:
 def test_the_loss_must_fit_the_task() -> None:
     digits = load_dataset(DataConfig(source="digits"))
     assert Model.for_dataset(config(64, None), digits).size == 64 * 64 + 64 + 640 + 10
-    with pytest.raises(ModelError, match=r'model\.loss: is "mean_squared"'):
-        Model.for_dataset(config(64, None, loss="mean_squared"), digits)
+    with pytest.raises(ModelError, match=r'model\.loss: is "mean_squared_error"'):
+        Model.for_dataset(config(64, None, loss="mean_squared_error"), digits)
 
 
 @pytest.mark.parametrize(

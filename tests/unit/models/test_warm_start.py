@@ -10,7 +10,7 @@ from nodes.data import Schema, Transform
 from nodes.models import Model, ModelConfig
 from nodes.models.file import write_model
 from nodes.models.forward import HostForward
-from nodes.models.warm_start import adopt
+from nodes.models.warm_start import warm_start
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def adopted(
     weights, first = model.initial_weights(1), model.initial_weights(2)
     schema = Schema("classification", (4,), 2, transform=old)
     write_model(folder / "old.safetensors", weights, model, schema, "{}")
-    told = adopt(model, folder / "old.safetensors", first, new)
+    told = warm_start(model, folder / "old.safetensors", first, new)
     return HostForward(model, weights), old, HostForward(model, first), new, told
 
 
@@ -62,5 +62,5 @@ def test_equal_scales_leave_the_weights_as_they_are(tmp_path: Path, rows: np.nda
     schema = Schema("classification", (4,), 2, transform=Transform.fit(rows))
     write_model(tmp_path / "old.safetensors", model.initial_weights(1), model, schema, "{}")
     weights = model.initial_weights(2)
-    adopt(model, tmp_path / "old.safetensors", weights, schema.transform)
+    warm_start(model, tmp_path / "old.safetensors", weights, schema.transform)
     np.testing.assert_array_equal(weights, model.initial_weights(1))

@@ -33,18 +33,18 @@ def plan(layers: list[dict[str, Any]], dataset: Dataset, **pretrain: Any) -> Pre
 
 def test_units_follow_from_data_and_activations() -> None:
     layers = [{"units": 9, "activation": name} for name in ("sigmoid", "relu", "tanh", "identity")]
-    found = plan([*layers, {}], data()).machines
+    found = plan([*layers, {}], data()).stages
     assert [(one.visible, one.hidden) for one in found] == [
         ("binary", "binary"),
         ("binary", "rectified"),
         ("rectified", "binary"),
         ("gaussian", "gaussian"),
     ]
-    assert plan([{"units": 9}, {}], data("iris")).machines[0].visible == "gaussian"
+    assert plan([{"units": 9}, {}], data("iris")).stages[0].visible == "gaussian"
     unit = data("iris", standardize="min_max")
     assert (unit.train_x.min(), unit.train_x.max()) == (0, 1)
-    assert plan([{"units": 9}, {}], unit).machines[0].visible == "binary"
-    coded = plan([{"units": 9}, {"units": 8}, {}], data(), method="autoencoder").machines
+    assert plan([{"units": 9}, {}], unit).stages[0].visible == "binary"
+    coded = plan([{"units": 9}, {"units": 8}, {}], data(), method="autoencoder").stages
     assert [one.visible for one in coded] == ["binary", "gaussian"]
 
 
@@ -52,7 +52,7 @@ def test_each_layer_learns_alone_and_a_frozen_one_never_again() -> None:
     layers = [{"units": 3, "frozen": True}, {"units": 2, "activation": "sigmoid"}, {}]
     found = plan(layers, data(), epochs=[2, 3], learning_rate=[0.1, 0.2], persistent=True, chains=4)
     model = found.model
-    assert [found.number_at(epoch) for epoch in range(6)] == [0, 0, 1, 1, 1, None]
+    assert [found.stage_at(epoch) for epoch in range(6)] == [0, 0, 1, 1, 1, None]
     names = {one.name: (one.offset, one.offset + one.size) for one in model.layout}
     first = (names["layers.0.weight"][0], names["layers.0.bias"][1])
     second = (names["layers.1.weight"][0], names["layers.1.bias"][1])
@@ -77,7 +77,7 @@ def test_an_unrolled_network_begins_as_its_own_mirror() -> None:
     dataset = data(reproduce=True)
     layers = [{"units": 9, "activation": "sigmoid"}, {"units": 4}, {"units": 9}, {}]
     found = plan(layers, dataset, unroll=True)
-    assert len(found.machines) == 2
+    assert len(found.stages) == 2
     assert not found.model.extras
     flat = found.initial_weights(1)
     tensors = {

@@ -34,7 +34,7 @@ def validated(limits: EarlyStoppingSpec, losses: list[float]) -> tuple[EarlyStop
 
 
 def test_patience_counts_epochs_without_an_improvement_beyond_the_threshold() -> None:
-    limits = EarlyStoppingSpec(patience=2, threshold=0.1)
+    limits = EarlyStoppingSpec(patience=2, min_delta=0.1)
     stopping, why = validated(limits, [1.0, 0.95, 0.8, 0.75, 0.72, 0.1])
     assert stopping.best is not None
     assert (stopping.best["epoch"], stopping.validated) == (3, 5)
@@ -104,7 +104,7 @@ def test_training_stops_when_validation_gets_no_better_and_is_still_tested() -> 
 
 
 def test_training_stops_when_its_time_is_over() -> None:
-    run = run_of(seconds=7.0)
+    run = run_of(max_seconds=7.0)
     now = 0.0
     while not run.finished:
         now += 1.0
@@ -166,7 +166,7 @@ def test_a_run_that_stopped_early_has_stopped_in_its_next_attempt_too() -> None:
     snapshot.restore(going_on, state, state["steps"], 0.0)
     assert going_on.phase is Phase.TRAIN, "there is more patience"
     state["seconds"] = 5.0
-    timed = run.spec.model_copy(update={"early_stopping": EarlyStoppingSpec(seconds=5.0)})
+    timed = run.spec.model_copy(update={"early_stopping": EarlyStoppingSpec(max_seconds=5.0)})
     late = Run(timed, 0.0)
     snapshot.restore(late, state, state["steps"], 0.0)
     assert late.phase is Phase.EVALUATE, "not one step more"

@@ -10,9 +10,9 @@ from scipy.optimize import minimize
 
 from nodes.solvers.conjugate_gradient import ConjugateGradient
 from nodes.solvers.lbfgs import Lbfgs
-from nodes.solvers.limits import Limits
 from nodes.solvers.method import Method
 from nodes.solvers.solver import Solver
+from nodes.solvers.stopping import StoppingCriteria
 from tests.unit.solvers.logistic import LogisticRegression
 from tests.unit.solvers.vectors import Function, MemoryVectors
 
@@ -32,7 +32,7 @@ async def passes(function: LogisticRegression, goal: float, method: Method) -> i
     """Return the passes after which the objective has reached the goal."""
     vectors = MemoryVectors(np.float32, start=np.zeros(function.size))
     solver = await Solver.start(vectors, Function(vectors, function), method, "start")
-    async for iteration in solver.run(Limits()):
+    async for iteration in solver.run(StoppingCriteria()):
         if iteration.objective <= goal:
             return iteration.passes
     pytest.fail(f"{solver} stopped above {goal}: {solver.stopped}")

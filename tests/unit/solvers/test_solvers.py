@@ -12,10 +12,10 @@ from scipy.optimize import minimize, rosen, rosen_der
 
 from nodes.solvers.conjugate_gradient import ConjugateGradient
 from nodes.solvers.lbfgs import Lbfgs
-from nodes.solvers.limits import Limits, Stop
 from nodes.solvers.line_gradient_descent import LineGradientDescent
 from nodes.solvers.method import Method
 from nodes.solvers.solver import Iteration, Solver
+from nodes.solvers.stopping import StoppingCriteria, StopReason
 from tests.unit.solvers.vectors import Array, Function, MemoryVectors
 
 METHODS: dict[str, Callable[[int], Method]] = {
@@ -23,7 +23,7 @@ METHODS: dict[str, Callable[[int], Method]] = {
     "conjugate_gradient": ConjugateGradient,
     "line_gradient_descent": lambda size: LineGradientDescent(),
 }
-PRECISE = Limits(gradient=1e-11, decrease=0, passes=2000)
+PRECISE = StoppingCriteria(gradient_tolerance=1e-11, objective_tolerance=0, max_passes=2000)
 each_method = pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
 fast_methods = pytest.mark.parametrize("method", [METHODS["lbfgs"], ConjugateGradient])
 
@@ -44,7 +44,7 @@ async def minimized(
     function: Callable[[Array], tuple[float, Array]],
     method: Callable[[int], Method],
     start: Sequence[float] | Array,
-    limits: Limits = PRECISE,
+    limits: StoppingCriteria = PRECISE,
     dtype: type[np.floating] = np.float64,
 ) -> tuple[Solver, MemoryVectors, list[Iteration]]:
     vectors = MemoryVectors(dtype, start=start)
@@ -79,19 +79,19 @@ async def test_a_badly_conditioned_quadratic_has_the_minimizer_that_scipy_finds(
     solver, vectors, _ = await minimized(function, METHODS[name], start)
     theirs = minimize(function, start, jac=True, method="BFGS", options={"gtol": 1e-9})
     np.testing.assert_allclose(vectors.arrays[solver.point.position], theirs.x, atol=1e-6)
-    assert solver.stopped is Stop.GRADIENT
+    assert solver.stopped is StopReason.GRADIENT_TOLERANCE
 
 
 @each_method
 async def test_a_pass_takes_two_requests_and_the_vectors_are_few(
     method: Callable[[int], Method],
 ) -> None:
-    limits = Limits(passes=200)
+    limits = StoppingCriteria(max_passes=200)
     solver, vectors, iterations = await minimized(rosenbrock, method, [-1.2, 1.0] * 5, limits)
     assert len(iterations) > 20
     assert vectors.requests <= 2 * solver.passes
     assert vectors.most <= (2 * 11 + 7 if method is METHODS["lbfgs"] else 8)
-    assert set(solver.kept) <= set(vectors.arrays)
+    assert set(solver.live_vectors) <= set(vectors.arrays)
 
 
 async def test_lbfgs_asks_for_new_dot_products_only() -> None:
@@ -105,17 +105,19 @@ async def test_a_loaded_solver_goes_on_to_the_bit(method: Callable[[int], Method
     solver = await Solver.start(vectors, Function(vectors, rosenbrock), method(10), "start")
     saved: list[tuple[str, dict[str, Array]]] = []
     whole = []
-    async for iteration in solver.run(Limits(passes=100)):
+    async for iteration in solver.run(StoppingCriteria(max_passes=100)):
         whole.append(iteration)
-        saved.append((json.dumps(solver.save()), {n: vectors.arrays[n] for n in solver.kept}))
+        saved.append(
+            (json.dumps(solver.save()), {n: vectors.arrays[n] for n in solver.live_vectors})
+        )
     for at in (0, 5, 17, len(whole) - 1):
         state, arrays = saved[at]
         kept = MemoryVectors(np.float32, **arrays)
         loaded = Solver.load(json.loads(state), kept, Function(kept, rosenbrock), method(10))
         assert json.dumps(loaded.save()) == state
-        assert [i async for i in loaded.run(Limits(passes=100))] == whole[at + 1 :]
+        assert [i async for i in loaded.run(StoppingCriteria(max_passes=100))] == whole[at + 1 :]
         assert loaded.save() == solver.save()
-        for name in loaded.kept:
+        for name in loaded.live_vectors:
             assert kept.arrays[name].tobytes() == vectors.arrays[name].tobytes()
 
 
@@ -125,14 +127,18 @@ async def test_each_limit_stops_a_run_that_may_go_on(method: Callable[[int], Met
     objective = Function(vectors, quadratic(30, least=1))
     solver = await Solver.start(vectors, objective, method(10), "start")
     first = solver.point.gradient_norm
-    assert [i async for i in solver.run(Limits(passes=1))] == []
-    assert solver.stopped is Stop.PASSES
-    async for iteration in solver.run(Limits(gradient=0, decrease=1e-2)):
+    assert [i async for i in solver.run(StoppingCriteria(max_passes=1))] == []
+    assert solver.stopped is StopReason.MAX_PASSES
+    async for iteration in solver.run(
+        StoppingCriteria(gradient_tolerance=0, objective_tolerance=1e-2)
+    ):
         assert iteration.passes == objective.passes
-    assert solver.stopped is Stop.DECREASE
-    async for iteration in solver.run(Limits(gradient=1e-6, decrease=0)):
+    assert solver.stopped is StopReason.OBJECTIVE_TOLERANCE
+    async for iteration in solver.run(
+        StoppingCriteria(gradient_tolerance=1e-6, objective_tolerance=0)
+    ):
         assert iteration.passes == objective.passes
-    assert solver.stopped is Stop.GRADIENT
+    assert solver.stopped is StopReason.GRADIENT_TOLERANCE
     assert solver.point.gradient_norm <= 1e-6 * first
 
 
@@ -144,12 +150,14 @@ async def test_a_run_keeps_to_its_passes_and_may_go_on_after_any_of_them(
         vectors = MemoryVectors(np.float32, start=[-1.2, 1.0] * 5)
         objective = Function(vectors, rosenbrock)
         solver = await Solver.start(vectors, objective, method(10), "start")
-        async for _ in solver.run(Limits(gradient=0, decrease=-1, passes=passes)):
+        async for _ in solver.run(
+            StoppingCriteria(gradient_tolerance=0, objective_tolerance=-1, max_passes=passes)
+        ):
             pass
-        if solver.stopped is Stop.PASSES:
+        if solver.stopped is StopReason.MAX_PASSES:
             assert solver.passes == objective.passes <= passes
         reached = solver.point.objective
-        async for _ in solver.run(Limits(passes=passes + 20)):
+        async for _ in solver.run(StoppingCriteria(max_passes=passes + 20)):
             pass
         assert solver.point.objective <= reached
 
@@ -159,9 +167,9 @@ async def test_a_start_at_the_minimum_or_out_of_reach_ends_the_run(
     method: Callable[[int], Method],
 ) -> None:
     solver, _, iterations = await minimized(quadratic(10), method, np.ones(20))
-    assert (solver.stopped, iterations) == (Stop.GRADIENT, [])
+    assert (solver.stopped, iterations) == (StopReason.GRADIENT_TOLERANCE, [])
     solver, _, iterations = await minimized(lambda x: (math.nan, x), method, [1.0])
-    assert (solver.stopped, iterations) == (Stop.NOT_FINITE, [])
+    assert (solver.stopped, iterations) == (StopReason.NOT_FINITE, [])
 
 
 @each_method
@@ -173,9 +181,13 @@ async def test_rounding_ends_a_run_that_has_no_other_limit(
         return float(np.float32(1000 + value)), slopes
 
     solver, vectors, _ = await minimized(
-        lifted, method, np.full(20, 3.0), Limits(gradient=0, decrease=-1), np.float32
+        lifted,
+        method,
+        np.full(20, 3.0),
+        StoppingCriteria(gradient_tolerance=0, objective_tolerance=-1),
+        np.float32,
     )
-    assert solver.stopped in (Stop.NO_LOWER_POINT, Stop.GRADIENT)
+    assert solver.stopped in (StopReason.LINE_SEARCH_FAILED, StopReason.GRADIENT_TOLERANCE)
     np.testing.assert_allclose(vectors.arrays[solver.point.position], 1, atol=1e-2)
 
 
@@ -183,7 +195,7 @@ async def test_solvers_with_their_own_prefix_share_vectors() -> None:
     vectors = MemoryVectors(np.float64, start=[-1.2, 1.0])
     objective = Function(vectors, rosenbrock)
     first = await Solver.start(vectors, objective, Lbfgs(), "start", prefix="1/")
-    async for _ in first.run(Limits(passes=10)):
+    async for _ in first.run(StoppingCriteria(max_passes=10)):
         pass
     second = await Solver.start(vectors, objective, Lbfgs(), first.point.position, prefix="2/")
     async for _ in second.run(PRECISE):
@@ -198,12 +210,12 @@ async def test_what_was_saved_stays_until_the_next_iteration(
     vectors = MemoryVectors(np.float64, start=[-1.2, 1.0] * 5)
     objective = Function(vectors, rosenbrock)
     solver = await Solver.start(vectors, objective, method(10), "start")
-    kept = solver.kept
+    kept = solver.live_vectors
 
     def watched(x: Array) -> tuple[float, Array]:
         assert set(kept) <= set(vectors.arrays)
         return rosenbrock(x)
 
     objective.function = watched
-    async for _ in solver.run(Limits(passes=60)):
-        kept = solver.kept
+    async for _ in solver.run(StoppingCriteria(max_passes=60)):
+        kept = solver.live_vectors

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from nodes.recipe.keys import TrainConfig
+from nodes.recipe.config import TrainConfig
 from paramserver.errors import UserError
 from paramserver.spec.table import Optimizer, TableSpec, check_table_name, parse_table_spec
 
@@ -57,7 +57,7 @@ def test_a_program_s_slip_with_an_optimizer_is_one_line_of_ours() -> None:
 
 def test_a_recipe_s_optimizer_is_the_table_s() -> None:
     numbers = {"momentum": 0.5, "beta1": 0.6, "epsilon": 1e-5, "warmup": 3, "learning_rate": 0.2}
-    made = TrainConfig(optimizer="nesterov", **numbers).make_optimizer()
+    made = TrainConfig(optimizer="nesterov", **numbers).build_optimizer()
     assert made == Optimizer(name="nesterov", **numbers)
 
 

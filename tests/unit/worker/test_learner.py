@@ -65,7 +65,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     opened.close()
 
 
-@pytest.mark.parametrize("loss", ["cross_entropy", "mean_squared"])
+@pytest.mark.parametrize("loss", ["cross_entropy", "mean_squared_error"])
 @pytest.mark.parametrize(
     "hidden", [(), ("relu",), ("tanh",), ("sigmoid",), ("identity", "relu", "tanh")]
 )
@@ -92,7 +92,7 @@ def test_the_gradient_is_the_loss_s_derivative(
     assert close.all() or ("relu" in hidden and (~close).mean() < 0.05)
 
 
-@pytest.mark.parametrize("loss", ["cross_entropy", "mean_squared"])
+@pytest.mark.parametrize("loss", ["cross_entropy", "mean_squared_error"])
 def test_every_device_computes_what_float64_does(
     engine: Engine, loss: str, rng: np.random.Generator
 ) -> None:
@@ -218,7 +218,7 @@ def test_arrays_of_another_worker_are_let_go(engine: Engine, rng: np.random.Gene
 
 
 def test_a_minibatch_of_more_rows_makes_room(engine: Engine, rng: np.random.Generator) -> None:
-    which = model("mean_squared", "tanh")
+    which = model("mean_squared_error", "tanh")
     x, y = minibatch(which, rng, 40)
     weights = weights_of(which, rng)
     small, large = np.empty(which.size, np.float32), np.empty(which.size, np.float32)

@@ -31,7 +31,7 @@ from paramserver.spec.run import MAX_EPOCHS, MAX_LOCAL_STEPS, Mode
 from paramserver.spec.table import Hyperparameters, Optimizer
 from paramserver_kernels.optimizer import OptimizerName
 
-LARGEST_BATCH = 1 << 20
+MAX_BATCH_SIZE = 1 << 20
 BATCH = 128
 PASSES, PASSES_OF_ONE = 500, 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
@@ -45,22 +45,22 @@ WORDS: dict[str, tuple[Mode, Consistency]] = {
 MODES = tuple(dict.fromkeys((*get_args(Mode), *WORDS)))
 NOT_OF_THE_MODEL: dict[str, bool | set[str]] = {
     **dict.fromkeys(("cluster", "device", "status", "checkpoint"), True),
-    "train": {"restart"},
+    "train": {"max_restarts"},
 }
 
 
 class EarlyStoppingConfig(Section):
     """When training ends before its last epoch.
 
-    After ``patience`` validations in a row whose ``metric`` improved by no more than ``threshold``,
+    After ``patience`` validations in a row whose ``metric`` improved by no more than ``min_delta``,
     which needs validation data, or after ``seconds`` of training. There is one an epoch, and with a
     solver one a minibatch.
     """
 
     patience: PositiveInt | None = None
-    threshold: Annotated[float, Field(ge=0)] = 0.0
+    min_delta: Annotated[float, Field(ge=0)] = 0.0
     metric: Literal["loss", "accuracy"] = "loss"
-    seconds: Seconds | None = None
+    max_seconds: Seconds | None = None
 
 
 class CheckpointConfig(Section):
@@ -98,7 +98,7 @@ class TrainConfig(Section, Hyperparameters):
 
     A ``solver`` takes the place of an optimizer. It minimizes the sum of the losses, and ``l2`` / 2
     times the squared norm of the weights without their biases. Unless ``batch_size`` is given, the
-    minibatch is all of the training data, up to `LARGEST_BATCH`. It makes ``local_steps`` passes at most
+    minibatch is all of the training data, up to `MAX_BATCH_SIZE`. It makes ``local_steps`` passes at most
     over each of several minibatches. An epoch is as many examples as there are: `PASSES` unless given.
 
     If the last copy of some slices is lost, the run goes on by itself from its newest checkpoint,
@@ -113,24 +113,24 @@ class TrainConfig(Section, Hyperparameters):
     RENAMED: ClassVar[Mapping[str, str]] = {"rule": "optimizer", "rate": "learning_rate"}
     """Old names of keys and the names of today; an error for an old one names the new."""
 
-    batch_size: Annotated[int, Field(gt=0, le=LARGEST_BATCH)] = BATCH
+    batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = BATCH
     microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
-    accumulate: Annotated[int, Field(gt=0, le=LARGEST_BATCH)] = 1
+    gradient_accumulation_steps: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = 1
     optimizer: OptimizerName = "momentum"
     solver: SolverName | None = None
     l2: Annotated[float, Field(ge=0, le=1e30)] = 0.0
     clip_value: Limit | None = None
     clip_norm: Limit | None = None
-    restart: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] | None = None
+    max_restarts: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] | None = None
 
     @model_validator(mode="after")
     def _check(self) -> TrainConfig:
         if self.solver is not None:
             self._set_default("epochs", PASSES)
-            self._set_default("batch_size", LARGEST_BATCH)
+            self._set_default("batch_size", MAX_BATCH_SIZE)
             self._set_default("local_steps", PASSES_OF_ONE)
             for key in ("clip_value", "clip_norm"):
                 if getattr(self, key) is not None:
@@ -149,7 +149,7 @@ class TrainConfig(Section, Hyperparameters):
             )
         return self
 
-    def make_optimizer(self) -> Optimizer:
+    def build_optimizer(self) -> Optimizer:
         """Return the optimizer with its learning rate, as servers and workers take it."""
         numbers = {key: getattr(self, key) for key in Hyperparameters.model_fields}
         # Read as a document: that may have numbers which the optimizer ignores.
@@ -225,8 +225,10 @@ class Recipe(Section):
                 "consistency",
                 f'mode "average" needs "bsp", not "{self.consistency}": a mean takes every microbatch',
             )
-        if self.mode != "gradient" and self.train.accumulate != 1:
-            raise field_error("train.accumulate", 'over 1 needs the mode "gradient"')
+        if self.mode != "gradient" and self.train.gradient_accumulation_steps != 1:
+            raise field_error(
+                "train.gradient_accumulation_steps", 'over 1 needs the mode "gradient"'
+            )
         if self.pretrain.persistent:
             for key, needed in (("consistency", "bsp"), ("mode", "gradient")):
                 if getattr(self, key) != needed:

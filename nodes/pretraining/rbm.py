@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from nodes.pretraining.plan import Machine
-from nodes.pretraining.step import PURPOSE, Reconstruction, Step, chains_of, mirror
+from nodes.pretraining.plan import Stage
+from nodes.pretraining.step import PURPOSE, ReconstructionLoss, StepContext, chain_rows, mirror
 from nodes.pretraining.units import mean, sample
 from paramserver.base.spans import Span
 from paramserver_kernels.engine.epilogue import Epilogue
@@ -13,7 +13,7 @@ from paramserver_kernels.ops.reductions import column_sum
 from paramserver_kernels.ops.vectors import add_row, affine, difference, fill
 
 
-class Boltzmann:
+class Rbm:
     """One layer whose weights are those between visible and hidden units.
 
     The gradient by the weights is that of the chains' ends less that of the data. It is one product: of
@@ -25,25 +25,25 @@ class Boltzmann:
     the worker.
     """
 
-    def __init__(self, engine: Engine, machine: Machine, rows: int) -> None:
+    def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
         self._engine = engine
-        self._machine = machine
-        self._reconstruction = Reconstruction(engine, machine, rows)
-        chains = machine.chains.shape[0] if machine.chains is not None else rows
+        self._stage = stage
+        self._reconstruction = ReconstructionLoss(engine, stage, rows)
+        chains = stage.chains.shape[0] if stage.chains is not None else rows
         most = max(rows, chains)
-        self._visible = engine.empty((rows + chains, machine.inputs))
-        self._hidden = engine.empty((rows + chains, machine.units))
-        self._given_visible = engine.empty((most, machine.inputs))
-        self._given_hidden = engine.empty((most, machine.units))
-        self._state = engine.empty((most, machine.units))
-        self._spare = engine.empty((rows, machine.inputs))
-        self._sum = engine.empty((machine.inputs,))
+        self._visible = engine.empty((rows + chains, stage.inputs))
+        self._hidden = engine.empty((rows + chains, stage.units))
+        self._given_visible = engine.empty((most, stage.inputs))
+        self._given_hidden = engine.empty((most, stage.units))
+        self._state = engine.empty((most, stage.units))
+        self._spare = engine.empty((rows, stage.inputs))
+        self._sum = engine.empty((stage.inputs,))
         self._energies = engine.empty((rows,))
 
-    def __call__(self, step: Step) -> None:
+    def __call__(self, step: StepContext) -> None:
         """Enqueue the gradient of a minibatch."""
-        engine, one, rows = self._engine, self._machine, step.x.shape[0]
-        own = Span(0, rows) if one.chains is None else chains_of(one, step.share)
+        engine, one, rows = self._engine, self._stage, step.x.shape[0]
+        own = Span(0, rows) if one.chains is None else chain_rows(one, step.share)
         chains = len(own)
         visible = self._visible.view(0, (rows + chains, one.inputs))
         hidden = self._hidden.view(0, (rows + chains, one.units))
@@ -76,18 +76,18 @@ class Boltzmann:
         self._compare(step, visible, hidden)
         mirror(engine, one, step.gradient)
 
-    def _up(self, step: Step, visible: Array) -> Array:
+    def _up(self, step: StepContext, visible: Array) -> Array:
         """Enqueue what the hidden units are given by the visible ones; return its place."""
-        one, rows = self._machine, visible.shape[0]
+        one, rows = self._stage, visible.shape[0]
         weight = step.weights.view(one.weight.offset, one.weight.shape)
         bias = step.weights.view(one.bias.offset, one.bias.shape)
         given = self._given_hidden.view(0, (rows, one.units))
         self._engine.matmul(visible, weight, given, Epilogue(bias))
         return given
 
-    def _down(self, step: Step, hidden: Array) -> Array:
+    def _down(self, step: StepContext, hidden: Array) -> Array:
         """Enqueue what the visible units are given by the hidden ones; return its place."""
-        one, rows = self._machine, hidden.shape[0]
+        one, rows = self._stage, hidden.shape[0]
         weight = step.weights.view(one.weight.offset, one.weight.shape)
         bias = step.weights.view(one.visible_bias.offset, one.visible_bias.shape)
         given = self._given_visible.view(0, (rows, one.inputs))
@@ -95,14 +95,21 @@ class Boltzmann:
         return given
 
     def _go_on(
-        self, step: Step, state: Array, ends: Array, of_ends: Array, stream: Array, *, begun: bool
+        self,
+        step: StepContext,
+        state: Array,
+        ends: Array,
+        of_ends: Array,
+        stream: Array,
+        *,
+        begun: bool,
     ) -> None:
         """Enqueue the chains' k steps from their hidden ``state``, which a persistent one keeps.
 
         ``ends`` takes the visible units, and has those of the first step if that has ``begun``;
         ``of_ends`` takes the means of the hidden ones.
         """
-        engine, one = self._engine, self._machine
+        engine, one = self._engine, self._stage
         for turn in range(one.k):
             purpose = PURPOSE + 1 + 2 * turn
             if turn or not begun:
@@ -113,9 +120,9 @@ class Boltzmann:
             if turn < one.k - 1 or one.chains is not None:
                 sample(engine, one.hidden, given, state, stream, purpose + 1)
 
-    def _compare(self, step: Step, visible: Array, hidden: Array) -> None:
+    def _compare(self, step: StepContext, visible: Array, hidden: Array) -> None:
         """Enqueue the gradient by weights and biases: the chains' less the data's."""
-        engine, one, rows = self._engine, self._machine, step.x.shape[0]
+        engine, one, rows = self._engine, self._stage, step.x.shape[0]
         data, ends = _parted(visible, rows)
         of_data, of_ends = _parted(hidden, rows)
         more = rows / ends.shape[0]  # persistent chains stand for all rows
@@ -141,9 +148,9 @@ class Boltzmann:
         column_sum(engine, data, self._sum)
         difference(engine, back, self._sum, back)
 
-    def _judge_likelihood(self, step: Step, data: Array) -> None:
+    def _judge_likelihood(self, step: StepContext, data: Array) -> None:
         """Enqueue the sum of the pseudo-likelihoods times -1, of the data rounded to bits."""
-        engine, one, rows = self._engine, self._machine, data.shape[0]
+        engine, one, rows = self._engine, self._stage, data.shape[0]
         sums = step.stats.view(1, (1,))
         if not one.is_binary:
             fill(engine, sums, 0.0)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import Below, Layer, Shape, Visit, folded
+from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape, as_matrix
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.merge import (
     Combination,
@@ -23,7 +23,7 @@ from paramserver_kernels.ops.vectors import fill
 
 
 @dataclass(frozen=True)
-class Combined(Layer):
+class ElementwiseMerge(Layer):
     """The sum, product, mean or maximum of inputs of one shape, element by element."""
 
     kind: Combination
@@ -34,25 +34,25 @@ class Combined(Layer):
         """The inputs' own shape."""
         return self.shape
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the combination."""
-        combine(visit.engine, self.kind, visit.inputs, visit.out)
+        combine(ctx.engine, self.kind, ctx.inputs, ctx.out)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradient by each input."""
-        for index, to in enumerate(below):
+        for index, to in enumerate(grad_inputs):
             if to is not None:
-                combine_gradient(visit.engine, self.kind, delta, visit.inputs, index, to.out)
+                combine_gradient(ctx.engine, self.kind, grad_output, ctx.inputs, index, to.out)
 
 
 @dataclass(frozen=True)
-class Merged(Layer):
+class Concatenate(Layer):
     """Inputs side by side along an axis, on which they may differ."""
 
     inputs: tuple[Shape, ...]
@@ -70,30 +70,30 @@ class Merged(Layer):
         return [(sum(widths[:index]), width) for index, width in enumerate(widths)]
 
     def _whole(self, array: Array) -> Array:
-        return folded(array, math.prod(self.outputs[self.axis :]))
+        return as_matrix(array, math.prod(self.outputs[self.axis :]))
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue a copy of each input."""
-        out = self._whole(visit.out)
-        for x, (first, width) in zip(visit.inputs, self._places(), strict=True):
-            copy_columns(visit.engine, folded(x, width), out, first)
+        out = self._whole(ctx.out)
+        for x, (first, width) in zip(ctx.inputs, self._places(), strict=True):
+            copy_columns(ctx.engine, as_matrix(x, width), out, first)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue a copy of each input's part of the gradient."""
-        by = self._whole(delta)
-        for to, (first, width) in zip(below, self._places(), strict=True):
+        by = self._whole(grad_output)
+        for to, (first, width) in zip(grad_inputs, self._places(), strict=True):
             if to is not None:
-                copy_columns(visit.engine, by, folded(to.out, width), first)
+                copy_columns(ctx.engine, by, as_matrix(to.out, width), first)
 
 
 @dataclass(frozen=True)
-class Subset(Layer):
+class Slice(Layer):
     """The indices ``[start, stop)`` of an axis."""
 
     inputs: Shape
@@ -106,32 +106,32 @@ class Subset(Layer):
         """One example's output."""
         return (*self.inputs[: self.axis], self.stop - self.start, *self.inputs[self.axis + 1 :])
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the copy."""
-        self._copy(visit, visit.inputs[0], visit.out)
+        self._copy(ctx, ctx.inputs[0], ctx.out)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradient by its input: zero outside of the part."""
-        if (to := below[0]) is not None:
-            fill(visit.engine, to.out, 0.0)
-            self._copy(visit, delta, to.out)
+        if (to := grad_inputs[0]) is not None:
+            fill(ctx.engine, to.out, 0.0)
+            self._copy(ctx, grad_output, to.out)
 
-    def _copy(self, visit: Visit, source: Array, out: Array) -> None:
+    def _copy(self, ctx: LayerContext, source: Array, out: Array) -> None:
         inner = math.prod(self.inputs[self.axis + 1 :])
-        rows = visit.out.shape[0] * math.prod(self.inputs[: self.axis])
+        rows = ctx.out.shape[0] * math.prod(self.inputs[: self.axis])
         at, views = self.start * inner, (source, out)
         source, out = (one.view(0, (rows, one.size // rows)) for one in views)
-        copy_columns(visit.engine, source, out, at)
+        copy_columns(ctx.engine, source, out, at)
 
 
 @dataclass(frozen=True)
-class Transposed(Layer):
+class Transpose(Layer):
     """A matrix with rows and columns exchanged, as steps and features of a sequence."""
 
     inputs: Shape
@@ -141,20 +141,20 @@ class Transposed(Layer):
         """One example's output."""
         return self.inputs[1], self.inputs[0]
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the exchange."""
-        transpose(visit.engine, visit.inputs[0], visit.out)
+        transpose(ctx.engine, ctx.inputs[0], ctx.out)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the exchange of the gradient."""
-        if (to := below[0]) is not None:
-            transpose(visit.engine, delta, to.out)
+        if (to := grad_inputs[0]) is not None:
+            transpose(ctx.engine, grad_output, to.out)
 
 
 @dataclass(frozen=True)
@@ -168,23 +168,23 @@ class UnitNorm(Layer):
         """The input's own shape."""
         return self.shape
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the division."""
         size = math.prod(self.shape)
-        l2_normalize(visit.engine, folded(visit.inputs[0], size), folded(visit.out, size))
+        l2_normalize(ctx.engine, as_matrix(ctx.inputs[0], size), as_matrix(ctx.out, size))
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradient by its input."""
-        if (to := below[0]) is not None:
-            arrays = (delta, visit.inputs[0], to.out)
-            by, x, out = (folded(array, math.prod(self.shape)) for array in arrays)
-            l2_normalize_gradient(visit.engine, by, x, out)
+        if (to := grad_inputs[0]) is not None:
+            arrays = (grad_output, ctx.inputs[0], to.out)
+            by, x, out = (as_matrix(array, math.prod(self.shape)) for array in arrays)
+            l2_normalize_gradient(ctx.engine, by, x, out)
 
 
 @dataclass(frozen=True)
@@ -198,21 +198,21 @@ class Distance(Layer):
         """One number."""
         return (1,)
 
-    def forward(self, visit: Visit) -> None:
+    def forward(self, ctx: LayerContext) -> None:
         """Enqueue the distance."""
-        a, b = (folded(x, math.prod(self.shape)) for x in visit.inputs)
-        distance(visit.engine, a, b, visit.out)
+        a, b = (as_matrix(x, math.prod(self.shape)) for x in ctx.inputs)
+        distance(ctx.engine, a, b, ctx.out)
 
     def backward(
         self,
-        visit: Visit,
-        delta: Array,
-        gradients: Sequence[Array] | None,
-        below: Sequence[Below | None],
+        ctx: LayerContext,
+        grad_output: Array,
+        grad_weights: Sequence[Array] | None,
+        grad_inputs: Sequence[InputGrad | None],
     ) -> None:
         """Enqueue the gradient by each input."""
         size = math.prod(self.shape)
-        pair = [folded(x, size) for x in visit.inputs]
-        for to, a, b in zip(below, pair, reversed(pair), strict=True):
+        pair = [as_matrix(x, size) for x in ctx.inputs]
+        for to, a, b in zip(grad_inputs, pair, reversed(pair), strict=True):
             if to is not None:
-                distance_gradient(visit.engine, delta, a, b, folded(to.out, size))
+                distance_gradient(ctx.engine, grad_output, a, b, as_matrix(to.out, size))

@@ -7,8 +7,8 @@ import pytest
 
 from nodes.data import load_dataset
 from nodes.errors import DataError
-from nodes.recipe.keys import Recipe
-from nodes.recipe.loading import load_recipe, title_of
+from nodes.recipe.config import Recipe
+from nodes.recipe.loading import load_recipe, recipe_name
 from paramserver.errors import ConfigurationError
 
 PEOPLE = "id,name,sex,age,fare,survived\n" + "".join(
@@ -127,15 +127,15 @@ def test_arrays_get_a_recipe_too(tmp_path: Path) -> None:
     [("digits", "digits"), ("a/b.toml", "b"), ("a/b.csv", "b"), ("a/b.csv.gz", "b")],
 )
 def test_a_run_is_called_by_its_file(wanted: str, title: str) -> None:
-    assert title_of(wanted) == title
+    assert recipe_name(wanted) == title
 
 
 def test_a_recipe_that_has_a_name_gives_it_to_its_runs(tmp_path: Path) -> None:
     path = tmp_path / "recipe.toml"
     path.write_text('name = "pumps"\n')
-    assert title_of(path) == "pumps"
+    assert recipe_name(path) == "pumps"
     path.write_text("name = ")
-    assert title_of(path) == "recipe", "the error is told when the recipe is loaded"
+    assert recipe_name(path) == "recipe", "the error is told when the recipe is loaded"
 
 
 def test_a_folder_of_images_is_brought_to_one_size(
@@ -166,7 +166,7 @@ def test_a_folder_of_images_may_lie_in_the_home_folder(
     (tmp_path / "photos/cat").mkdir(parents=True)
     (tmp_path / "photos/cat/1.jpg").touch()
     assert load_recipe("~/photos", environ={}).config.data.path == tmp_path / "photos"
-    assert title_of("~/photos") == "photos"
+    assert recipe_name("~/photos") == "photos"
 
 
 def test_data_of_the_root_keep_their_name_because_each_machine_has_its_own_root(

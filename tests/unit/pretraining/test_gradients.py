@@ -13,7 +13,7 @@ from nodes.data import load_dataset
 from nodes.data.config import DataConfig
 from nodes.models import ModelConfig
 from nodes.pretraining.config import PretrainConfig
-from nodes.pretraining.plan import Machine, Pretraining
+from nodes.pretraining.plan import Pretraining, Stage
 from nodes.pretraining.step import PURPOSE
 from nodes.worker.learner import Learner
 from nodes.worker.step import Place
@@ -46,17 +46,17 @@ class Trial:
     """One step of the second layer's machine, and its tensors."""
 
     def __init__(self, which: Pretraining, rng: np.random.Generator) -> None:
-        self.which, self.machine = which, which.machines[1]
+        self.which, self.stage = which, which.stages[1]
         self.weights = rng.standard_normal(which.model.size) * 0.5
-        if self.machine.chains is not None:
-            self._of(self.weights, self.machine.chains)[:] = rng.random((8, 5)).round()
+        if self.stage.chains is not None:
+            self._of(self.weights, self.stage.chains)[:] = rng.random((8, 5)).round()
         self.x = rng.random((ROWS, 64)).astype(np.float32)
         self.learner = Learner(Float64Engine(), which.model, ROWS, pretraining=which)
         self.gradient = np.full(which.model.size, np.nan)
         self.result = self.step(self.weights, self.gradient)
-        first = which.machines[0]
+        first = which.stages[0]
         self.v = sigmoid(self.x.astype(float) @ self.get(first.weight) + self.get(first.bias))
-        tensors = self.machine.weight, self.machine.bias, self.machine.visible_bias
+        tensors = self.stage.weight, self.stage.bias, self.stage.visible_bias
         self.w, self.b, self.c = map(self.get, tensors)
 
     @staticmethod
@@ -74,12 +74,12 @@ class Trial:
         return self.learner.gradient(weights.copy(), self.x, labels, gradient, PLACE)
 
     def assert_gradient(self, w: Doubles, b: Doubles, c: Doubles) -> None:
-        machine = self.machine
-        for tensor, wanted in ((machine.weight, w), (machine.bias, b), (machine.visible_bias, c)):
+        stage = self.stage
+        for tensor, wanted in ((stage.weight, w), (stage.bias, b), (stage.visible_bias, c)):
             np.testing.assert_allclose(self.by(tensor), wanted, rtol=1e-9, atol=1e-11)
             self.by(tensor)[:] = 0
-        if machine.chains is not None:
-            self.by(machine.chains)[:] = 0
+        if stage.chains is not None:
+            self.by(stage.chains)[:] = 0
         assert not self.gradient.any(), "nothing else learns"
 
 
@@ -101,8 +101,8 @@ def test_the_gradient_is_contrastive_divergence(
     h0 = sigmoid(v0 @ w + b)
     state, drawn = bits(rows, 0)(h0), rows
     if persistent:
-        assert trial.machine.chains is not None
-        held = trial.get(trial.machine.chains)
+        assert trial.stage.chains is not None
+        held = trial.get(trial.stage.chains)
         state, drawn = held[4:], rng_state(3, 5, 4)  # the second microbatch's half of the chains
     for turn in range(k):
         vk = bits(drawn, 1 + 2 * turn)(sigmoid(state @ w.T + c))
@@ -110,8 +110,8 @@ def test_the_gradient_is_contrastive_divergence(
         state = bits(drawn, 2 + 2 * turn)(hk)
     more = ROWS / len(vk)
     if persistent:
-        assert trial.machine.chains is not None
-        pushed = trial.by(trial.machine.chains)
+        assert trial.stage.chains is not None
+        pushed = trial.by(trial.stage.chains)
         assert not pushed[:4].any()
         np.testing.assert_array_equal(pushed[4:], 10 * (held[4:] - state))
     trial.assert_gradient(
@@ -133,11 +133,11 @@ def test_a_sparsity_target_moves_what_hidden_units_are_given(rng: np.random.Gene
     )
     h0 = sigmoid(plain.v @ plain.w + plain.b)
     more = 0.5 * (h0.mean(axis=0) - 0.1)
-    machine: Machine = plain.machine
+    stage: Stage = plain.stage
     sparse.assert_gradient(
-        plain.by(machine.weight) + np.outer(plain.v.sum(axis=0), more),
-        plain.by(machine.bias) + ROWS * more,
-        plain.by(machine.visible_bias),
+        plain.by(stage.weight) + np.outer(plain.v.sum(axis=0), more),
+        plain.by(stage.bias) + ROWS * more,
+        plain.by(stage.visible_bias),
     )
 
 
@@ -156,8 +156,8 @@ def test_an_autoencoder_s_gradient_is_its_loss_s_derivative(
         loss = np.square(found - v).sum()
     assert trial.result.loss_sum == pytest.approx(loss)
 
-    machine, other = trial.machine, np.empty_like(trial.gradient)
-    for tensor in (machine.weight, machine.bias, machine.visible_bias):
+    stage, other = trial.stage, np.empty_like(trial.gradient)
+    for tensor in (stage.weight, stage.bias, stage.visible_bias):
         for index in range(tensor.offset, tensor.offset + tensor.size):
             losses = []
             for step in (1e-6, -1e-6):
@@ -175,7 +175,7 @@ def test_chains_have_the_moments_of_their_units(units: str, rng: np.random.Gener
     which = plan(visible=units, hidden=hidden)
     trial = Trial(which, rng)
     assert trial.result.finite
-    ends = trial.by(trial.machine.visible_bias) + trial.v.sum(axis=0)
+    ends = trial.by(trial.stage.visible_bias) + trial.v.sum(axis=0)
     if units == "softmax":
         assert ends.sum() == pytest.approx(ROWS)
     elif units == "continuous":

@@ -7,8 +7,8 @@ import pytest
 
 from nodes.data import load_dataset, permutation
 from nodes.models import Model
-from nodes.recipe.keys import LARGEST_BATCH, Recipe
-from nodes.recipe.loading import load_recipe, shipped
+from nodes.recipe.config import MAX_BATCH_SIZE, Recipe
+from nodes.recipe.loading import bundled_recipes, load_recipe
 from nodes.worker.learner import Learner
 from paramserver.config.loading import list_values
 from paramserver.errors import ConfigurationError
@@ -59,7 +59,7 @@ def test_a_file_of_one_s_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_an_unknown_recipe_lists_the_names() -> None:
     assert lines("mnits") == [
-        f"unknown recipe 'mnits' (did you mean mnist?): use {', '.join(shipped())}, or the path of a "
+        f"unknown recipe 'mnits' (did you mean mnist?): use {', '.join(bundled_recipes())}, or the path of a "
         ".toml or .json file"
     ]
     assert lines("none.toml") == ["none.toml: no such file"]
@@ -172,7 +172,7 @@ def test_a_solver_takes_all_the_data_unless_told_otherwise() -> None:
     recipe = load({"data": {"source": "iris"}, "mode": "sandblaster"})
     assert (recipe.mode, recipe.consistency) == ("gradient", "bsp")
     assert (recipe.train.solver, recipe.train.epochs) == ("lbfgs", 500)
-    assert recipe.train.batch_size == load("a9a").train.batch_size == LARGEST_BATCH
+    assert recipe.train.batch_size == load("a9a").train.batch_size == MAX_BATCH_SIZE
     cg = load("digits", sets=["mode=sandblaster", "train.solver=cg", "train.batch_size=500"])
     assert (cg.train.solver, cg.train.batch_size, cg.train.local_steps) == ("cg", 500, 20)
 
@@ -254,7 +254,7 @@ def test_a_mode_decides_which_rule_runs_where() -> None:
         spec = plan_of(recipe).spec(workers=2, min_workers=2, min_shards=1)
         assert RunSpec.model_validate(json.loads(spec.model_dump_json())) == spec
         assert spec.mode == mode
-        own = recipe.train.make_optimizer()
+        own = recipe.train.build_optimizer()
         assert own.weight_decay == 0.01
         if mode == "gradient":
             assert (spec.table.optimizer, spec.local_optimizer) == (own, None)
@@ -274,7 +274,10 @@ def test_downpour_has_the_optimizer_on_the_shards_and_two_periods() -> None:
         recipe = load("digits", sets=sets)
         spec = plan_of(recipe).spec(workers=2, min_workers=2, min_shards=1)
         assert (spec.mode, spec.local_steps, spec.pull_every) == ("downpour", 10, every)
-        assert (spec.table.optimizer, spec.local_optimizer) == (recipe.train.make_optimizer(), None)
+        assert (spec.table.optimizer, spec.local_optimizer) == (
+            recipe.train.build_optimizer(),
+            None,
+        )
         assert spec.table.consistency == "asp"
 
 
@@ -294,7 +297,7 @@ def test_every_form_of_a_rate_is_shown_and_checked(tmp_path: Path) -> None:
     form = '{ kind = "cosine", start = 0.1, end = 0.001, steps = 2000 }'
     path.write_text(f"{OWN}[train]\nwarmup = 100\nlearning_rate = {form}\n")
     loaded = load_recipe(path, sets=["train.learning_rate.steps=500"], environ={})
-    optimizer = loaded.config.train.make_optimizer()
+    optimizer = loaded.config.train.build_optimizer()
     assert (optimizer.rate_at(0), optimizer.rate_at(500)) == (
         pytest.approx(0.001),
         pytest.approx(0.001),
@@ -358,7 +361,7 @@ def trained(recipe: Recipe) -> float:
     data = load_dataset(recipe.data)
     which = Model.for_dataset(recipe.model, data)
     learner = Learner(open_engine("numpy"), which, 512)
-    optimizer = recipe.train.make_optimizer()
+    optimizer = recipe.train.build_optimizer()
     assert optimizer.name == "momentum"
     weights = which.initial_weights(recipe.seed)
     velocity, gradient = np.zeros_like(weights), np.empty_like(weights)
