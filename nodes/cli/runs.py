@@ -138,11 +138,13 @@ def _outcome(place: Path, at_work: bool) -> Outcome:
         except (OSError, ValueError):
             return Outcome(status=f"{RESULT_FILE} is damaged")
     status = "under way" if at_work else "broken off"
-    with contextlib.suppress(OSError, ValueError, RecursionError, LookupError, TypeError):
+    with contextlib.suppress(
+        OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError
+    ):
         with open_file(place / EVENTS_FILE) as file:
             file.seek(max((place / EVENTS_FILE).stat().st_size - TAIL, 0))
             event = json.loads(file.read().rpartition(b"\n")[0].rpartition(b"\n")[2])
-        return Outcome(status=status, epochs=event["epoch"], loss=event["loss"])
+        return Outcome(status=status, epochs=event["epoch"], loss=event["metrics"].get("loss"))
     return Outcome(status=status)
 
 

@@ -11,7 +11,14 @@ from paramserver.base.wording import format_columns, pluralize
 from paramserver.cli.operate import operating, place_of
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.cli.tables import TableDocument, describe
-from paramserver.training.events.progress import State, epoch, number, trains, waiting, workers
+from paramserver.training.events.progress import (
+    State,
+    epoch,
+    format_metrics,
+    trains,
+    waiting,
+    workers,
+)
 from paramserver.transport.tcp.sockets import is_local
 
 if TYPE_CHECKING:
@@ -103,11 +110,7 @@ def _progress(state: State) -> str:
     """Return how far a run is."""
     if not trains(state):
         return waiting(state) or str(state["status"])
-    parts = [epoch(state), f"step {state['steps']:,}"]
-    if state["recent_loss"] is not None:
-        parts.append(f"loss {number(state['recent_loss'])}")
-    if state["recent_accuracy"] is not None:
-        parts.append(f"accuracy {number(state['recent_accuracy'])}")
+    parts = [epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
     return ", ".join([*parts, f"{state['samples_per_second']:,.0f} examples/s", workers(state)])
 
 

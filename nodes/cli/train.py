@@ -10,6 +10,7 @@ import typer
 from nodes.data.config import column_of
 from nodes.models.file import BEST_FILE, MODEL_FILE, read_validation
 from nodes.recipe.loading import load_recipe, recipe_name
+from nodes.reports.metrics_text import headline
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import at_end
@@ -161,13 +162,8 @@ async def _follow(session: TrainingSession, progress: Progress, signals: list[Si
 
 def _tell(result: Result) -> None:
     """Print a result for a person."""
-    if result.accuracy is not None:
-        f1 = f"  macro F1 {result.metrics['macro']['f1']:.4f}" if result.metrics is not None else ""
-        print(f"test accuracy {result.accuracy:.4f}  test loss {result.test_loss or 0.0:.4f}{f1}")
-    elif result.test_loss is not None:
-        r2 = f"R2 {result.r2:.4f}  " if result.r2 is not None else ""
-        error = f"mean absolute error {result.mae:.6g}  " if result.mae is not None else ""
-        print(f"test {r2}{error}loss {result.test_loss:.4f}")
+    if result.metrics:
+        print(f"test {headline(result)}")
     if result.validation is not None and result.validation["best"] is not None:
         best = result.validation["best"]
         kept = (
@@ -177,7 +173,8 @@ def _tell(result: Result) -> None:
         if kept is not None:
             others = kept["epoch"] != best["epoch"]  # the disk was full then, or the driver away
             where = f" ({BEST_FILE} is of epoch {kept['epoch']})" if others else f" ({BEST_FILE})"
-        print(f"best validation: loss {best['loss']:.4f} after epoch {best['epoch']}{where}")
+        loss = f"{best['metrics']['loss']:.4f}"
+        print(f"best validation: loss {loss} after epoch {best['epoch']}{where}")
     if result.stopped_because is not None and result.status == "done":
         print(result.stopped_because)
     if result.steps:

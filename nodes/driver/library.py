@@ -46,7 +46,7 @@ class Trained(Result):
 
     def __repr__(self) -> str:
         accuracy = f", accuracy {self.accuracy:.4f}" if self.accuracy is not None else ""
-        accuracy += f", R2 {self.r2:.4f}" if self.r2 is not None else ""
+        accuracy += f", R2 {r2:.4f}" if (r2 := self.metrics.get("r2")) is not None else ""
         epochs = pluralize(self.epochs, "epoch")
         return f"<Trained {self.run}: {self.status} after {epochs}{accuracy}, {self.output}>"
 

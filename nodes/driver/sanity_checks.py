@@ -63,7 +63,7 @@ def remedy_after_divergence(
     state: RunDocument, untrained: float | None, pretrain: PretrainConfig
 ) -> str:
     """Return the learning rate for a run that has diverged to go on with, as ``--set`` takes it."""
-    ends = [(end.get("pretraining"), end["loss"]) for end in state["epoch_ends"]]
+    ends = [(end.get("pretraining"), end["metrics"].get("loss")) for end in state["epoch_ends"]]
     if state["pretraining"] is not None or exploded_since_pretraining(ends, untrained):
         return f"pretrain.learning_rate={min(pretrain.learning_rate) / 10:.3g}"
     return f"train.learning_rate={rate_after_divergence(state, untrained):.3g}"
@@ -77,7 +77,7 @@ def rate_after_divergence(state: RunDocument, untrained: float | None) -> float:
     ends = [
         end
         for end in state["epoch_ends"]
-        if end.get("pretraining") is None and not exploded(end["loss"], untrained)
+        if end.get("pretraining") is None and not exploded(end["metrics"].get("loss"), untrained)
     ]
     last = float(state["learning_rate"])
     good = min((float(end["learning_rate"]) for end in ends[-2:]), default=last)

@@ -34,7 +34,6 @@ from paramserver.launch.children import Children
 from paramserver.training.events.history import History, earlier_epochs
 from paramserver.training.events.progress import Progress, State
 from paramserver.training.result import RESULT_FILE, Result
-from paramserver.wire.messages.run_document import Validations
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.errors import KernelError
 
@@ -255,8 +254,6 @@ class TrainingSession:
             def note(state: State) -> None:
                 nonlocal last
                 last = state
-                if plan.dataset.task == "regression":
-                    state = _without_accuracy(state)
                 events(state)
                 history(state)
                 page(state)
@@ -288,10 +285,6 @@ class TrainingSession:
             finally:
                 if result.status != "done":
                     result.resume = plan.command_to_go_on(self.folder, *remedy)
-                if plan.dataset.task == "regression":
-                    result.accuracy = None
-                    if result.validation is not None:
-                        result.validation = _validations_without_accuracy(result.validation)
                 result.history = history.columns()
                 events.end(result)
                 progress.end(result)
@@ -327,27 +320,6 @@ class TrainingSession:
         self._driver = driver
         if self._page is not None:
             self._page.waits_for = driver.waits_for
-
-
-def _without_accuracy(state: State) -> State:
-    """Return a state without accuracies, which a regression has not."""
-    return {
-        **state,
-        "recent_accuracy": None,
-        "test_accuracy": None,
-        "epoch_ends": [{**end, "accuracy": None} for end in state["epoch_ends"]],
-        "validations": [{**one, "accuracy": None} for one in state["validations"]],
-        "curves": {name: {**one, "accuracy": None} for name, one in state["curves"].items()},
-        "validation": _validations_without_accuracy(state["validation"]),
-    }
-
-
-def _validations_without_accuracy(found: Validations) -> Validations:
-    last, best = found["last"], found["best"]
-    return {
-        "last": {**last, "accuracy": None} if last is not None else None,
-        "best": {**best, "accuracy": None} if best is not None else None,
-    }
 
 
 def _failure(result: Result) -> ParamserverError:

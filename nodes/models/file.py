@@ -39,7 +39,7 @@ Metadata, all of it text:
                layer); target (mean and deviation of each, null if a regression learned its target's own
                numbers); and text_labels (true if the labels were an array of texts)
     recipe     JSON: what of the recipe makes the weights; the run's result.json has all of it
-    validation JSON, only of a run's best model: epoch, steps, loss and accuracy of its validation
+    validation JSON, only of a run's best model: epoch, steps and metrics of its validation
     checksum   xxh3-128, in hex, of the texts model and recipe and of the tensors' bytes in the order
                of their names; it is optional: leave it out of a file that you change
 """

@@ -155,7 +155,6 @@ class Pretraining:
             PretrainedLayer(
                 name=f"layer {number} of {count} ({one.method} {one.inputs}-{one.units})",
                 epochs=one.epochs,
-                likelihood=one.is_binary,
             )
             for number, one in enumerate(self.stages, 1)
         )

@@ -7,7 +7,7 @@ sections `cluster`, `device` and `status` are a peer's too, in `paramserver.conf
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar, Literal, get_args
+from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
@@ -27,7 +27,7 @@ from paramserver.config.sections import (
     field_error,
 )
 from paramserver.spec.rates import MAX_SAFE_INTEGER
-from paramserver.spec.run import MAX_EPOCHS, MAX_LOCAL_STEPS, Mode
+from paramserver.spec.run import MAX_EPOCHS, MAX_LOCAL_STEPS, MetricName, Mode, check_metric_mode
 from paramserver.spec.table import Hyperparameters, Optimizer
 from paramserver_kernels.optimizer import OptimizerName
 
@@ -54,13 +54,20 @@ class EarlyStoppingConfig(Section):
 
     After ``patience`` validations in a row whose ``metric`` improved by no more than ``min_delta``,
     which needs validation data, or after ``seconds`` of training. There is one an epoch, and with a
-    solver one a minibatch.
+    solver one a minibatch. ``metric`` is any metric that the run reports; for others than loss and
+    accuracy, ``mode`` must say whether lower ("min") or higher ("max") values are better.
     """
 
     patience: PositiveInt | None = None
     min_delta: Annotated[float, Field(ge=0)] = 0.0
-    metric: Literal["loss", "accuracy"] = "loss"
+    metric: MetricName = "loss"
+    mode: Literal["min", "max"] | None = None
     max_seconds: Seconds | None = None
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        check_metric_mode(self.metric, self.mode)
+        return self
 
 
 class CheckpointConfig(Section):

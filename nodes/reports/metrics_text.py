@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from paramserver.training.result import Result
+
 MAX_SHOWN = 20
 """The most classes or targets that have a line, and the most classes whose confusion is shown."""
 
@@ -96,3 +98,14 @@ def _r2(found: Mapping[str, Any]) -> str:
 def shown(name: str) -> str:
     """Return a class's name as it can stand in a line: characters that cannot be seen are quoted."""
     return name if name.isprintable() and name.strip() == name else repr(name)
+
+
+def headline(result: Result) -> str:
+    """Return the main test metrics of a run that has some, as one line."""
+    metrics, loss = result.metrics, f"loss {result.test_loss:.4f}"
+    if "macro" in metrics:
+        return f"accuracy {result.accuracy:.4f}  test {loss}  macro F1 {metrics['macro']['f1']:.4f}"
+    if "targets" in metrics:
+        r2 = f"R2 {metrics['r2']:.4f}  " if metrics["r2"] is not None else ""
+        return f"{r2}mean absolute error {metrics['mae']:.6g}  {loss}"
+    return "  test ".join(f"{name} {value:.4f}" for name, value in sorted(metrics.items()))

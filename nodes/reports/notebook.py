@@ -45,19 +45,18 @@ def _figures(result: Result) -> Iterator[tuple[str, str]]:
         ("training loss", result.loss),
         ("test loss", result.test_loss),
         ("test accuracy", result.accuracy),
-        *(
-            summary(result.metrics).items()
-            if result.accuracy is not None and result.metrics
-            else ()
-        ),
-        ("R²", result.r2),
-        ("mean absolute error", result.mae),
+        *(summary(result.metrics).items() if "macro" in result.metrics else ()),
+        ("R²", result.metrics.get("r2")),
+        ("mean absolute error", result.metrics.get("mae")),
     ):
         if value is not None:
             yield name, number(value)
     if result.validation is not None and result.validation["best"] is not None:
         best = result.validation["best"]
-        yield "best validation loss", f"{number(best['loss'])}, after epoch {best['epoch']}"
+        yield (
+            "best validation loss",
+            f"{number(best['metrics']['loss'])}, after epoch {best['epoch']}",
+        )
     if result.device is not None:
         yield "device", result.device
     if result.output is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from typing import Any
 
 from nodes.data.schema import Schema
 from nodes.errors import DataError
@@ -16,6 +17,15 @@ from paramserver.training.result import Result
 from paramserver.wire.messages.scheduler import FetchEvalStats
 
 log = logging.getLogger(__name__)
+
+TABLES = ("classes", "confusion", "targets")
+MAX_TABLE_ROWS = 200
+"""Longer tables are omitted from a run's result; ``paramserver evaluate --json`` has them."""
+
+
+def without_long_tables(metrics: dict[str, Any]) -> dict[str, Any]:
+    """Return `metrics` with None in place of each table of more than `MAX_TABLE_ROWS` rows."""
+    return metrics | {key: None for key in TABLES if len(metrics.get(key) or ()) > MAX_TABLE_ROWS}
 
 
 async def add_metrics(result: Result, schema: Schema, spec: RunSpec, peer: Peer) -> None:
@@ -31,7 +41,7 @@ async def add_metrics(result: Result, schema: Schema, spec: RunSpec, peer: Peer)
         tally = merge(parts)
         if tally.rows != examples * schema.positions:
             raise DataError(f"{tally.rows:,} rows were counted of {examples:,} test examples")
-        result.measured(figures(schema, tally))
+        result.metrics |= without_long_tables(figures(schema, tally))
     except (ParamserverError, ArithmeticError) as error:
         log.warning("the test data have a loss, but no metrics: %s", error)
 

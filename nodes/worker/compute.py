@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -148,7 +149,7 @@ class ModelCompute:
         if weights is not None:
             self._learner.load(weights)
         out[:] = 0
-        return StepResult(loss_sum=0.0, correct=0, examples=0, finite=True)
+        return StepResult(0, {"loss": 0.0})
 
     def _minibatches(
         self, epoch: int, pieces: Sequence[Span]
@@ -172,30 +173,20 @@ class ModelCompute:
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
-        """Compute loss and correct answers over examples ``[start, stop)`` of a split."""
+        """Compute the metrics over examples ``[start, stop)`` of a split."""
         batch = self._dataset.test_batch if split == "test" else self._dataset.validation_batch
-        loss, finite = 0.0, True
-        correct: float = 0  # whole, unless an example has several answers
+        total = StepResult(0, {"loss": 0.0})
         tallies = []
         for first in range(start, stop, self._rows):
             last = min(first + self._rows, stop)
             rows = last - first
             batch(first, last, self._x[:rows], self._y[:rows])
             outputs = np.empty((rows, self._model.width), np.float32) if split == "test" else None
-            result = self._learner.evaluate(weights, self._x[:rows], self._y[:rows], outputs)
+            total += self._learner.evaluate(weights, self._x[:rows], self._y[:rows], outputs)
             weights = None
-            loss += result.loss_sum
-            correct += result.correct
-            finite = finite and result.finite
             if outputs is not None and np.isfinite(outputs).all():
                 tallies.append(self._count(outputs, self._y[:rows]))
-        return StepResult(
-            loss_sum=loss,
-            correct=correct,
-            examples=stop - start,
-            finite=finite,
-            measured=pack(merge(tallies)) if tallies else b"",
-        )
+        return replace(total, measured=pack(merge(tallies))) if tallies else total
 
     def _count(self, outputs: npt.NDArray[Any], answers: npt.NDArray[Any]) -> Tally:
         """Count the outputs for some test examples, in a regression in the targets' own units."""

@@ -366,8 +366,13 @@ class Learner:
         stats = self._stats.host[:steps]
         loss = sum(map(float, stats[:, :, 0].reshape(-1)))
         finite = math.isfinite(loss) and (pushed is None or is_finite(pushed))
-        first = float(sum(stats[:, 0, 1]))
-        if place is None or self._number_at(place) is None:
-            first = int(first) if self._model.loss in CLASSIFICATION_LOSSES else 0
-            first = first if self._model.positions == 1 else first / self._model.positions
-        return StepResult(loss_sum=loss, correct=first, examples=examples, finite=finite)
+        sums, second = {"loss": loss}, float(sum(stats[:, 0, 1]))
+        number = None if place is None else self._number_at(place)
+        if number is None:
+            if (
+                self._model.loss in CLASSIFICATION_LOSSES
+            ):  # a sequence counts by its mean over positions
+                sums["accuracy"] = second / self._model.positions
+        elif self._pretraining is not None and self._pretraining.stages[number].is_binary:
+            sums["pseudo_likelihood"] = -second  # the kernel sums the negative log
+        return StepResult(examples, sums, finite)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from paramserver.base.wording import pluralize
-from paramserver.scheduler.state import EPOCH_ENDS_KEPT, Tally
+from paramserver.scheduler.state import EPOCH_ENDS_KEPT, MetricSums
 from paramserver.scheduler.statistics import Statistics
 from paramserver.spec.run import EarlyStoppingSpec
 from paramserver.wire.messages.run_document import JudgedValidation, Validation
@@ -45,18 +45,13 @@ class EarlyStopping:
         """True if the last validation was the best."""
         return self.last is not None and self.last == self.best
 
-    def record(self, epoch: int, steps: int, tally: Tally) -> str | None:
+    def record(self, epoch: int, steps: int, sums: MetricSums) -> str | None:
         """Record a validation after so many epochs; return why training should stop, None: go on.
 
         An improvement is one by more than ``min_delta``.
         """
         self._before = self.snapshot()
-        self.last = {
-            "epoch": epoch,
-            "steps": steps,
-            "loss": tally.mean_loss,
-            "accuracy": tally.accuracy,
-        }
+        self.last = {"epoch": epoch, "steps": steps, "metrics": sums.means()}
         if self._improves(self.last):
             self.best, self._since = self.last, 0
         else:
@@ -81,14 +76,22 @@ class EarlyStopping:
         if limit is not None and self.reason is None and seconds >= limit:
             self.reason = f"early stopping: {limit:g} s of training are over"
 
-    def _improves(self, found: Validation) -> bool:
-        if self.best is None:
+    def missing_metric(self, sums: MetricSums) -> str | None:
+        """Return an error message if a validation lacks the monitored metric, else None."""
+        metrics = sums.means()
+        if self._limits.metric in metrics:
+            return None
+        return (
+            f"early_stopping.metric: validation reported no finite {self._limits.metric!r}: "
+            f"choose one of {', '.join(metrics)}"
+        )
+
+    def _improves(self, validation: Validation) -> bool:
+        name = self._limits.metric
+        if self.best is None or name not in self.best["metrics"]:  # a resume changed the metric
             return True
-        value, best = found[self._limits.metric], self.best[self._limits.metric]
-        assert value is not None
-        assert best is not None
-        gain = best - value if self._limits.metric == "loss" else value - best
-        return gain > self._limits.min_delta
+        gain = validation["metrics"][name] - self.best["metrics"][name]
+        return (gain if self._limits.maximizes else -gain) > self._limits.min_delta
 
     def snapshot(self) -> dict[str, object]:
         """Return the results as JSON-able values, for `restore`."""
@@ -130,17 +133,16 @@ def divergence(statistics: Statistics, untrained: float | None, *, over: bool) -
     loss = statistics.loss
     if statistics.pretrained is not None or loss is None or not exploded(loss, untrained):
         return None
+    ends = [(end["pretraining"], end["metrics"].get("loss")) for end in statistics.epoch_ends]
     if not over:
-        before = [end.loss for end in statistics.epoch_ends if end.pretraining is None][-2:-1]
+        before = [loss for layer, loss in ends if layer is None][-2:-1]
         if not before or not exploded(before[0], untrained) or loss < (before[0] or 0.0):
             return None
     what = (
         f"training diverged: after {pluralize(statistics.epochs_done, 'epoch')} the loss is "
         f"{loss:,.4g}, and an untrained model's is {untrained:,.4g}"
     )
-    if exploded_since_pretraining(
-        ((end.pretraining, end.loss) for end in statistics.epoch_ends), untrained
-    ):
+    if exploded_since_pretraining(ends, untrained):
         return f"{what}, as it was right after pretraining: lower pretrain.learning_rate"
     return (
         f"{what}: lower train.learning_rate (it is {statistics.learning_rate:g} now), or set "

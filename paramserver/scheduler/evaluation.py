@@ -12,7 +12,7 @@ from typing import Literal
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
 from paramserver.scheduler.leases import Leases
-from paramserver.scheduler.state import Lease, Tally, Worker
+from paramserver.scheduler.state import Lease, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.scheduler import Evaluate
@@ -39,7 +39,7 @@ class Evaluation:
         self._free = deque(
             Span(start, min(start + RANGE, examples)) for start in range(0, examples, RANGE)
         )
-        self._results: dict[int, Tally] = {}
+        self._results: dict[int, MetricSums] = {}
         self.measured: dict[int, bytes] = {}
         self._room = MAX_MEASURED
 
@@ -59,11 +59,11 @@ class Evaluation:
         if span not in self._free:
             self._free.appendleft(span)
 
-    def record(self, span: Span, tally: Tally, measured: bytes) -> bool:
+    def record(self, span: Span, sums: MetricSums, measured: bytes) -> bool:
         """Record the result of a range; False if it is a repeat: two workers may have done it."""
         if span.start in self._results:
             return False
-        self._results[span.start] = tally
+        self._results[span.start] = sums
         self._left -= len(span)
         self._room -= len(measured)
         if self._room >= 0:
@@ -77,9 +77,9 @@ class Evaluation:
         """True if every range has its result."""
         return not self._left
 
-    def total(self) -> Tally:
+    def total(self) -> MetricSums:
         """Return the sum over all ranges, in their order."""
-        total = Tally()
+        total = MetricSums()
         total.add(*(self._results[start] for start in sorted(self._results)))
         return total
 
@@ -132,7 +132,7 @@ class Evaluations:
         """Take what a worker measured on a lease, which it reports next."""
         self._measured = lease, measured
 
-    def record(self, worker: Worker, number: int, tally: Tally) -> bool:
+    def record(self, worker: Worker, number: int, sums: MetricSums) -> bool:
         """Record the result of a worker's range; False if it is none of the pass under way.
 
         Raises:
@@ -141,13 +141,13 @@ class Evaluations:
         lease, current = worker.lease, self.current
         if lease is None or lease.number != number or not lease.evaluate:
             return False
-        if tally.examples != len(lease.span):
-            raise BadMessage(f"{tally.examples} examples evaluated of {lease}")
+        if sums.examples != len(lease.span):
+            raise BadMessage(f"{sums.examples} examples evaluated of {lease}")
         worker.lease = None
         if current is None or current.number != lease.epoch:
             return False
         measured = self._measured[1] if self._measured[0] == number else b""
-        return current.record(lease.span, tally, measured)
+        return current.record(lease.span, sums, measured)
 
     def give_back(self, lease: Lease) -> None:
         """Take back the range of a worker that was dropped, if it is one of the pass under way."""

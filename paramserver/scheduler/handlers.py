@@ -26,7 +26,7 @@ from paramserver.scheduler.commands.instructions import (
     StatusChanged,
 )
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.state import Tally, Worker
+from paramserver.scheduler.state import MetricSums, Worker
 from paramserver.scheduler.workers import LEFT
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.scheduler import (
@@ -210,15 +210,15 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     worker.pushes += report.repeated > 0  # it was given up, and had a number as the others
     if report.initialized:
         run.initialized(now)
-    for step, microbatch, examples, loss, correct in report.microbatches:
+    for step, microbatch, examples, sums in report.microbatches:
         if report.chain_version >= run.step.kept_since:
-            run.microbatch_done(worker, step, microbatch, Tally(examples, loss, correct), now)
+            run.microbatch_done(worker, step, microbatch, MetricSums(examples, sums), now)
     if report.ranges:
         run.leases.bound.chain_version = max(run.leases.bound.chain_version, report.chain_version)
-    for lease, reached, examples, loss, correct in report.ranges:
-        run.range_done(worker, lease, reached, Tally(examples, loss, correct), now)
-    for lease, examples, loss, correct in report.evaluated:
-        run.range_evaluated(worker, lease, Tally(examples, loss, correct), now)
+    for lease, reached, examples, sums in report.ranges:
+        run.range_done(worker, lease, reached, MetricSums(examples, sums), now)
+    for lease, examples, sums in report.evaluated:
+        run.range_evaluated(worker, lease, MetricSums(examples, sums), now)
     if report.non_finite_error is not None:
         error = run.workers.record_non_finite(worker, report.non_finite_error, run.statistics, now)
         run.drop(worker.id, f"quarantined: {report.non_finite_error}", now, bar=True)

@@ -15,7 +15,7 @@ from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
 from paramserver.scheduler.staleness import StalenessBound
-from paramserver.scheduler.state import Epoch, Lease, Tally, Worker
+from paramserver.scheduler.state import Epoch, Lease, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import RunSpec
@@ -96,7 +96,7 @@ class Leases:
         return current.number, Span(start, current.lent)
 
     def record(
-        self, worker: Worker, number: int, reached: int, tally: Tally, now: float
+        self, worker: Worker, number: int, reached: int, sums: MetricSums, now: float
     ) -> Lease | None:
         """Record how far a worker has come in its lease; None if the report is a repeat.
 
@@ -106,23 +106,23 @@ class Leases:
         lease, statistics = worker.lease, self._statistics
         if lease is None or lease.number != number or reached <= lease.done:
             return None
-        if reached > lease.span.stop or reached - lease.done != tally.examples:
+        if reached > lease.span.stop or reached - lease.done != sums.examples:
             raise BadMessage(f"progress to {reached} does not fit the lease {lease}")
         lease.done = reached
         worker.pushes += 1
         self.bound.advance(worker.step)
         worker.step += 1
-        worker.examples += tally.examples
-        statistics.count_step(tally, tally.examples, now)
+        worker.examples += sums.examples
+        statistics.count_step(sums, sums.examples, now)
         if self._in_asp:
             statistics.staleness.add(worker.step - (self.bound.min_step or 0))
-        self._epochs[lease.epoch].tally.add(tally)
+        self._epochs[lease.epoch].sums.add(sums)
         while self._epochs:  # in their order: a slow worker may keep an earlier one open
             first = self._epochs[min(self._epochs)]
-            if first.tally.examples < self._examples:
+            if first.sums.examples < self._examples:
                 break
             del self._epochs[first.number]
-            statistics.count_epoch(first.tally, now)
+            statistics.count_epoch(first.sums, now)
         return lease
 
     def end(self, worker: Worker) -> None:
@@ -174,16 +174,14 @@ class Leases:
             for lease in lent
             if lease is not None and not lease.evaluate and lease.done < lease.span.stop
         ]
-        epochs = [
-            (one.number, one.lent, (one.tally.examples, one.tally.loss, one.tally.correct))
-            for one in self._epochs.values()
-        ]
+        epochs = [(one.number, one.lent, one.sums.save()) for one in self._epochs.values()]
         return {"next": self._next, "undone": sorted(undone), "epochs": epochs}
 
     def restore(self, values: Mapping[str, Any]) -> None:
         """Take over the progress that `snapshot` returned."""
         self._epochs = {
-            number: Epoch(number, lent, Tally(*sums)) for number, lent, sums in values["epochs"]
+            number: Epoch(number, lent, MetricSums(*sums))
+            for number, lent, sums in values["epochs"]
         }
         self._next = values["next"]
         self._returned = deque(

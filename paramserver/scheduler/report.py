@@ -5,36 +5,19 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import cast
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel
 
 from paramserver.scheduler.assignment import stragglers
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.statistics import pseudo_likelihood
 from paramserver.scheduler.workers import LEFT
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.run_document import (
     CheckpointDocument,
-    CurveDocument,
     EpochDocument,
     RunDocument,
+    Validation,
 )
 from paramserver.wire.messages.scheduler import BestWeights, Directive
-
-
-class _Epoch(BaseModel):
-    epoch: int
-    steps: int
-    loss: float | None
-    accuracy: float | None
-    seconds: float
-    pretraining: str | None = None
-    pseudo_likelihood: float | None = None
-
-
-class _Validation(BaseModel):
-    epoch: int
-    loss: float | None
-    accuracy: float | None
 
 
 class RunSummary(BaseModel):
@@ -49,8 +32,8 @@ class RunSummary(BaseModel):
     epochs: int
     epochs_wanted: int
     loss: float | None
-    epoch_ends: list[_Epoch]
-    validations: list[_Validation] = Field(default_factory=list)
+    epoch_ends: list[EpochDocument]
+    validations: list[Validation]
     workers: dict[str, object]
     late: dict[str, str]
     dropped: dict[str, str]
@@ -82,10 +65,7 @@ def describe(run: Run, now: float) -> RunDocument:
     """Return the run's status for people, as JSON-able values: progress lines, pages, results."""
     statistics, layer = run.statistics, run.statistics.pretrained
     spent = run.seconds(now)
-    # A regression has no accuracy: its examples are never counted as right.
-    accurate = any(
-        one.correct for one in (statistics.recent, statistics.last_epoch, statistics.test)
-    )
+    trains = _phase(run) in (Phase.TRAIN, Phase.VALIDATE) or not statistics.last_epoch.examples
     here = {who.name for who in run.workers.active}
     dropped = {who.name: why for who, why in run.workers.dropped.items()}
     return {
@@ -106,16 +86,13 @@ def describe(run: Run, now: float) -> RunDocument:
         "examples_wanted": run.spec.examples * run.spec.epochs,
         "repeated_examples": statistics.repeated_examples,
         "learning_rate": statistics.learning_rate,
-        "epoch_ends": [cast(EpochDocument, end._asdict()) for end in statistics.epoch_ends],
+        "epoch_ends": list(statistics.epoch_ends),
         "seconds": spent,
         "longest_pause": statistics.longest_pause,
         "samples_per_second": _rate(statistics.examples, spent),
         "loss": statistics.loss,
-        "recent_loss": statistics.recent.mean_loss,
-        "recent_accuracy": statistics.recent.accuracy if layer is None and accurate else None,
-        "recent_pseudo_likelihood": pseudo_likelihood(layer, statistics.recent),
-        "test_loss": statistics.test.mean_loss,
-        "test_accuracy": statistics.test.accuracy if accurate else None,
+        "metrics": (statistics.recent if trains else statistics.last_epoch).means(),
+        "test_metrics": statistics.test.means(),
         "staleness": {
             "mean": statistics.staleness.mean,
             "max": statistics.staleness.max,
@@ -133,7 +110,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "stopped_because": run.stopped_because,
         "waits_for": None if run.finished else run.workers.waits_for(now),
         "curves": {
-            "training": _training_curve(run),
+            "training": statistics.training.dump(),
             "validation": statistics.validation.dump(),
         },
         "events": run.workers.journal.dump(),
@@ -156,14 +133,6 @@ def describe(run: Run, now: float) -> RunDocument:
         "left": [name for name, why in dropped.items() if name not in here and why == LEFT],
         "back": {name: why for name, why in dropped.items() if name in here},
     }
-
-
-def _training_curve(run: Run) -> CurveDocument:
-    """Return the training curve; a layer that is pretrained has no accuracy."""
-    curve = run.statistics.training.dump()
-    if run.statistics.pretrained is not None:
-        curve["accuracy"] = [None] * len(curve["examples"])
-    return curve
 
 
 def _rate(examples: int, seconds: float) -> float:

@@ -12,10 +12,9 @@ Times are seconds of a monotonic clock given by the caller as ``now``.
 from __future__ import annotations
 
 import math
-from dataclasses import astuple
 
 from paramserver.base.identity import PeerId
-from paramserver.errors import ParamserverError
+from paramserver.errors import ParamserverError, UserError
 from paramserver.scheduler.commands.instructions import (
     EvictWorker,
     Instruction,
@@ -24,14 +23,14 @@ from paramserver.scheduler.commands.instructions import (
 from paramserver.scheduler.early_stopping import EarlyStopping, divergence
 from paramserver.scheduler.evaluation import Evaluations, Split
 from paramserver.scheduler.leases import Leases
-from paramserver.scheduler.state import Checkpoints, Tally, Worker
+from paramserver.scheduler.state import Checkpoints, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.scheduler.step import BspStep
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.wire.messages.scheduler import SnapshotAt
 
-FORMAT = 3
+FORMAT = 4
 
 
 class Run:
@@ -122,12 +121,12 @@ class Run:
             self._train_on(now)
 
     def microbatch_done(
-        self, worker: Worker, step: int, microbatch: int, tally: Tally, now: float
+        self, worker: Worker, step: int, microbatch: int, sums: MetricSums, now: float
     ) -> None:
         """Record a microbatch of a step (bsp); the last one closes the step."""
         if self.phase is not Phase.TRAIN:
-            self.step.record_replayed(step, microbatch, tally)
-        elif self.step.record(worker, step, microbatch, tally):
+            self.step.record_replayed(step, microbatch, sums)
+        elif self.step.record(worker, step, microbatch, sums):
             self.close_step(now)
 
     def close_step(self, now: float) -> None:
@@ -172,11 +171,11 @@ class Run:
             self.turn()
 
     def range_done(
-        self, worker: Worker, number: int, reached: int, tally: Tally, now: float
+        self, worker: Worker, number: int, reached: int, sums: MetricSums, now: float
     ) -> None:
         """Record a worker's progress in its lease (ssp, asp)."""
         epochs = self.statistics.epochs_done
-        lease = self.leases.record(worker, number, reached, tally, now)
+        lease = self.leases.record(worker, number, reached, sums, now)
         if lease is None:
             return
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
@@ -245,9 +244,9 @@ class Run:
         self.evaluations.begin(split, now)
         self.turn()
 
-    def range_evaluated(self, worker: Worker, number: int, tally: Tally, now: float) -> None:
+    def range_evaluated(self, worker: Worker, number: int, sums: MetricSums, now: float) -> None:
         """Record the result of a range of the pass under way; the last one ends the pass."""
-        if not self.evaluations.record(worker, number, tally):
+        if not self.evaluations.record(worker, number, sums):
             return
         self.serial += 1
         evaluation = self.evaluations.current
@@ -266,8 +265,11 @@ class Run:
             self.statistics.test = found
             self._finish("stopped" if self._stop_reason is not None else "done", now)
 
-    def _validated(self, found: Tally, now: float) -> None:
+    def _validated(self, found: MetricSums, now: float) -> None:
         """Record a validation. Its weights are kept by the driver if they are the best so far."""
+        if (error := self.early_stopping.missing_metric(found)) is not None:
+            self.fail(error, UserError.exit_code, now)
+            return
         epochs = self.statistics.epochs_done
         self.statistics.count_validation(found)
         reason = self.early_stopping.record(epochs, self.statistics.steps, found)
@@ -341,8 +343,8 @@ class Run:
             "pushes": list(statistics.pushes),
             "versions": list(statistics.versions),
             "staleness": statistics.staleness.save(),
-            "last_epoch": [*astuple(statistics.last_epoch)],
-            "epoch_tally": [*astuple(self.step.epoch_tally)],
+            "last_epoch": statistics.last_epoch.save(),
+            "epoch_sums": self.step.epoch_sums.save(),
             "leases": self.leases.snapshot(),
             "early_stopping": stopping.snapshot() if kept else stopping.snapshot_before_last(),
             "epochs_wanted": self.spec.epochs,

@@ -18,17 +18,17 @@ from paramserver.base.identity import Consistency
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import BadCheckpoint, InvalidDocument
 from paramserver.scheduler.run import FORMAT, Run
-from paramserver.scheduler.state import MAX_POINTS, Curve, Tally
-from paramserver.spec.run import MAX_EXAMPLES
+from paramserver.scheduler.state import MAX_POINTS, Curve, MetricSums
+from paramserver.spec.run import MAX_EXAMPLES, MAX_METRICS, MetricName
 from paramserver.spec.table import FrozenModel
 
 Count = Annotated[int, Field(ge=0, le=1 << 53)]
 Number = Annotated[float, Field(allow_inf_nan=False)]
-Correct = Annotated[float, Field(ge=0, le=1 << 53)]
-SavedTally = tuple[Count, Number, Correct]
-"""Examples, the sum of their losses, and how many were classified right."""
-SavedPoint = tuple[Count, Number, Count, Number, Correct]
-"""A point of a curve: the run's examples, its learning rate, and the point's `SavedTally`."""
+SavedMetrics = Annotated[dict[MetricName, Number], Field(max_length=MAX_METRICS)]
+SavedSums = tuple[Count, SavedMetrics]
+"""A number of examples, and the sums of their metrics by name."""
+SavedPoint = tuple[Count, Number, Count, SavedMetrics]
+"""A point of a curve: the run's examples, its learning rate, and the point's `SavedSums`."""
 SavedCurve = tuple[
     Annotated[int, Field(gt=0)], Count, Annotated[list[SavedPoint], Field(max_length=MAX_POINTS)]
 ]
@@ -37,8 +37,7 @@ SavedCurve = tuple[
 class _SavedValidation(FrozenModel):
     epoch: Count
     steps: Count
-    loss: Number | None
-    accuracy: Number | None
+    metrics: SavedMetrics
 
 
 class _EarlyStopping(FrozenModel):
@@ -52,7 +51,7 @@ class _Leases(FrozenModel):
 
     next: Count
     undone: list[tuple[Count, Count, Count]]
-    epochs: list[tuple[Count, Count, SavedTally]]
+    epochs: list[tuple[Count, Count, SavedSums]]
 
     def contradiction(self, examples: int, epochs_done: int) -> str | None:
         """Return what does not fit in epochs of so many examples, None if all does."""
@@ -92,8 +91,8 @@ class RunState(FrozenModel):
     pushes: tuple[Count, Count, Count]
     versions: tuple[Count, Count]
     staleness: tuple[list[tuple[Count, Count]], Count, Count, Count]
-    last_epoch: SavedTally
-    epoch_tally: SavedTally
+    last_epoch: SavedSums
+    epoch_sums: SavedSums
     leases: _Leases
     early_stopping: _EarlyStopping
     epochs_wanted: Count
@@ -154,14 +153,14 @@ def restore(run: Run, state: Mapping[str, object], updates: int, now: float) -> 
     run.step.number = found.step
     run.step.epoch = found.epoch
     run.step.position = found.position
-    run.step.epoch_tally = Tally(*found.epoch_tally)
+    run.step.epoch_sums = MetricSums(*found.epoch_sums)
     statistics.epochs_done = found.epochs_done
     statistics.steps = found.steps
     statistics.examples = found.examples
     statistics.pushes = list(found.pushes)
     statistics.versions = list(found.versions)
     statistics.staleness = Histogram.load(found.staleness)
-    statistics.last_epoch = Tally(*found.last_epoch)
+    statistics.last_epoch = MetricSums(*found.last_epoch)
     statistics.longest_pause = found.longest_pause
     run.leases.restore(found.leases.model_dump())
     stopping.restore(found.early_stopping.model_dump())

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
-from paramserver.wire.messages.run_document import CurveDocument, EventDocument
+from paramserver.spec.run import MAX_METRICS
+from paramserver.wire.messages.run_document import CurveDocument, EventDocument, Metrics
 from paramserver.wire.messages.scheduler import Microbatches
 
 EPOCH_ENDS_KEPT = 64
@@ -17,29 +19,51 @@ EPOCH_ENDS_KEPT = 64
 
 
 @dataclass(slots=True)
-class Tally:
-    """Sums over examples; one with several answers is ``correct`` by the share of right ones."""
+class MetricSums:
+    """Metrics summed over examples, by name.
+
+    Attributes:
+        examples: Number of examples that the sums cover.
+        by_name: Sum of each metric. A result that lacks a name contributes 0 to its sum.
+    """
 
     examples: int = 0
-    loss: float = 0.0
-    correct: float = 0
+    by_name: dict[str, float] = field(default_factory=dict)
 
-    def add(self, *results: Tally) -> None:
-        """Add results, one after another."""
-        for one in results:
-            self.examples += one.examples
-            self.loss += one.loss
-            self.correct += one.correct
+    def add(self, *results: MetricSums) -> None:
+        """Add `results` in the given order; names beyond the first `MAX_METRICS` are ignored."""
+        totals = self.by_name
+        for result in results:
+            self.examples += result.examples
+            for name, value in result.by_name.items():
+                if name in totals:
+                    totals[name] += value
+                elif len(totals) < MAX_METRICS:
+                    totals[name] = value
+
+    @property
+    def loss(self) -> float:
+        """Sum of the losses."""
+        return self.by_name.get("loss", 0.0)
 
     @property
     def mean_loss(self) -> float | None:
-        """Loss per example, None without examples."""
+        """Loss per example, or None without examples."""
         return self.loss / self.examples if self.examples else None
 
-    @property
-    def accuracy(self) -> float | None:
-        """Share of examples classified right, None without examples."""
-        return self.correct / self.examples if self.examples else None
+    def means(self) -> Metrics:
+        """Return the mean of each metric that `save` keeps; empty without examples."""
+        examples, totals = self.save()
+        return {name: total / examples for name, total in totals.items()} if examples else {}
+
+    def save(self) -> tuple[int, dict[str, float]]:
+        """Return the constructor's arguments: the loss first, then the other metrics by name.
+
+        Other metrics that are NaN or infinite are omitted, because JSON cannot store them.
+        """
+        totals = self.by_name
+        others = {name: totals[name] for name in sorted(totals) if math.isfinite(totals[name])}
+        return self.examples, {"loss": self.loss, **others}
 
 
 MAX_POINTS = 128
@@ -52,7 +76,7 @@ class CurvePoint:
 
     examples: int
     learning_rate: float
-    tally: Tally
+    sums: MetricSums
 
 
 class Curve:
@@ -70,39 +94,37 @@ class Curve:
     def __repr__(self) -> str:
         return f"<Curve of {len(self.points)} points, {self.every} results each>"
 
-    def add(self, result: Tally, examples: int, learning_rate: float) -> None:
+    def add(self, result: MetricSums, examples: int, learning_rate: float) -> None:
         """Add a result that the run had after so many examples."""
         if self._covered == self.every or not self.points:
             if len(self.points) == MAX_POINTS:
                 self._halve()
-            self.points.append(CurvePoint(examples, learning_rate, Tally()))
+            self.points.append(CurvePoint(examples, learning_rate, MetricSums()))
             self._covered = 0
         last = self.points[-1]
         last.examples, last.learning_rate = examples, learning_rate
-        last.tally.add(result)
+        last.sums.add(result)
         self._covered += 1
 
     def _halve(self) -> None:
         for one, other in zip(self.points[::2], self.points[1::2], strict=True):
-            other.tally.add(one.tally)
+            other.sums.add(one.sums)
         self.points = self.points[1::2]
         self.every *= 2
 
     def dump(self) -> CurveDocument:
         """Return the points as columns of JSON-able values."""
+        means = [point.sums.means() for point in self.points]
+        names = dict.fromkeys(name for metrics in means for name in metrics)
         return {
             "examples": [point.examples for point in self.points],
-            "loss": [point.tally.mean_loss for point in self.points],
-            "accuracy": [point.tally.accuracy for point in self.points],
             "learning_rate": [point.learning_rate for point in self.points],
+            "metrics": {name: [metrics.get(name) for metrics in means] for name in names},
         }
 
     def save(self) -> list[object]:
         """Return the whole curve as JSON-able values, for `load`."""
-        points = [
-            (one.examples, one.learning_rate, one.tally.examples, one.tally.loss, one.tally.correct)
-            for one in self.points
-        ]
+        points = [(one.examples, one.learning_rate, *one.sums.save()) for one in self.points]
         return [self.every, self._covered, points]
 
     @classmethod
@@ -110,7 +132,7 @@ class Curve:
         """Return the curve whose values `save` returned."""
         loaded = cls()
         loaded.every, loaded._covered, points = values
-        loaded.points = [CurvePoint(at, rate, Tally(*sums)) for at, rate, *sums in points]
+        loaded.points = [CurvePoint(at, rate, MetricSums(*sums)) for at, rate, *sums in points]
         return loaded
 
 
@@ -189,30 +211,11 @@ class Worker:
 
 @dataclass(slots=True)
 class Epoch:
-    """An epoch under way in ssp or asp: positions up to ``lent`` are lent, ``tally`` is done."""
+    """An epoch under way in ssp or asp: positions up to ``lent`` are lent, ``sums`` is done."""
 
     number: int
     lent: int = 0
-    tally: Tally = field(default_factory=Tally)
-
-
-class EpochEnd(NamedTuple):
-    """A run's progress when an epoch was done; loss and accuracy are of its training.
-
-    ``learning_rate`` is the next update's, ``seconds`` the time spent in training so far. If a layer
-    was pretrained, ``pretraining`` is its name, the loss its reconstruction error, and
-    ``pseudo_likelihood`` the mean logarithm of that.
-    """
-
-    epoch: int
-    steps: int
-    examples: int
-    loss: float | None
-    accuracy: float | None
-    learning_rate: float
-    seconds: float
-    pretraining: str | None = None
-    pseudo_likelihood: float | None = None
+    sums: MetricSums = field(default_factory=MetricSums)
 
 
 @dataclass(slots=True)

@@ -9,8 +9,9 @@ from collections import deque
 from collections.abc import Sequence
 
 from paramserver.base.histogram import Histogram
-from paramserver.scheduler.state import EPOCH_ENDS_KEPT, Curve, EpochEnd, Tally
+from paramserver.scheduler.state import EPOCH_ENDS_KEPT, Curve, MetricSums
 from paramserver.spec.run import PretrainedLayer, RunSpec
+from paramserver.wire.messages.run_document import EpochDocument
 
 RECENT_EXAMPLES = 4096
 """Examples after which `Statistics.recent` begins anew."""
@@ -32,12 +33,12 @@ class Statistics:
         self.examples = 0
         self.repeated_examples = 0
         self.epochs_done = 0
-        self.last_epoch = Tally()
-        self.epoch_ends: deque[EpochEnd] = deque(maxlen=EPOCH_ENDS_KEPT)
-        self.recent = Tally()
+        self.last_epoch = MetricSums()
+        self.epoch_ends: deque[EpochDocument] = deque(maxlen=EPOCH_ENDS_KEPT)
+        self.recent = MetricSums()
         self.training = Curve()
         self.validation = Curve()
-        self.test = Tally()
+        self.test = MetricSums()
         self.staleness = Histogram()
         self.versions = [0, 0]
         self.pushes = [0, 0, 0]
@@ -101,50 +102,38 @@ class Statistics:
         self.versions[1] += slices
         self.repeated_examples += repeated
 
-    def count_step(self, result: Tally, examples: int, now: float) -> None:
+    def count_step(self, result: MetricSums, examples: int, now: float) -> None:
         """Count an update of the weights: its result, and the examples that it covers."""
         self.examples += examples
         self.training.add(result, self.examples, self.learning_rate)
         if self.recent.examples >= RECENT_EXAMPLES:
-            self.recent = Tally()
+            self.recent = MetricSums()
         self.recent.add(result)
         self.steps += 1
         if now - self._last_step > self.longest_pause:
             self.longest_pause = now - self._last_step
         self._last_step = now
 
-    def count_validation(self, result: Tally) -> None:
+    def count_validation(self, result: MetricSums) -> None:
         """Count a validation."""
         self.validation.add(result, self.examples, self.learning_rate)
 
-    def count_epoch(self, epoch: Tally, now: float) -> None:
+    def count_epoch(self, epoch: MetricSums, now: float) -> None:
         """Count an epoch that is done."""
         layer = self.pretrained
         self.epochs_done += 1
         self.last_epoch = epoch
         self.epoch_ends.append(
-            EpochEnd(
-                self.epochs_done,
-                self.steps,
-                self.examples,
-                epoch.mean_loss,
-                epoch.accuracy if layer is None else None,
-                self.learning_rate,
-                self.seconds(now),
-                layer.name if layer is not None else None,
-                pseudo_likelihood(layer, epoch),
-            )
+            {
+                "epoch": self.epochs_done,
+                "steps": self.steps,
+                "examples": self.examples,
+                "metrics": epoch.means(),
+                "learning_rate": self.learning_rate,
+                "seconds": self.seconds(now),
+                "pretraining": layer.name if layer is not None else None,
+            }
         )
         if layer is not None and self.pretrained is not layer:
             # Another loss begins, which must not be mixed with this one.
-            self.last_epoch, self.recent, self.training = Tally(), Tally(), Curve()
-
-
-def pseudo_likelihood(layer: PretrainedLayer | None, found: Tally) -> float | None:
-    """Return the mean logarithm of the examples' pseudo-likelihood, None for layers without one.
-
-    In pretraining a tally has it, times -1, in place of the examples that are classified right.
-    """
-    if layer is None or not layer.likelihood or found.accuracy is None:
-        return None
-    return -found.accuracy
+            self.last_epoch, self.recent, self.training = MetricSums(), MetricSums(), Curve()

@@ -11,7 +11,7 @@ from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
 from paramserver.scheduler.speculation import Speculation
-from paramserver.scheduler.state import Tally, Worker
+from paramserver.scheduler.state import MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import RunSpec
@@ -31,7 +31,7 @@ class StepMicrobatches:
         self.span = span
         self.steps = steps
         self._edges = span.edges(microbatches)
-        self._results: list[Tally | None] = [None] * microbatches
+        self._results: list[MetricSums | None] = [None] * microbatches
         self._missing = microbatches
         self.free = list(range(microbatches))
         self._held: defaultdict[PeerId, list[int]] = defaultdict(list)
@@ -104,7 +104,7 @@ class StepMicrobatches:
     def _described(self, microbatch: int) -> MicrobatchSpan:
         return MicrobatchSpan(microbatch, self._edges[microbatch], self._edges[microbatch + 1])
 
-    def record(self, microbatch: int, tally: Tally) -> bool:
+    def record(self, microbatch: int, sums: MetricSums) -> bool:
         """Record a microbatch's result; False if it is a repeat.
 
         Raises:
@@ -113,11 +113,11 @@ class StepMicrobatches:
         known = 0 <= microbatch < len(self._results)
         if known and self._results[microbatch] is not None:
             return False
-        if not known or tally.examples != self._edges[microbatch + 1] - self._edges[microbatch]:
+        if not known or sums.examples != self._edges[microbatch + 1] - self._edges[microbatch]:
             raise BadMessage(
-                f"microbatch {microbatch} with {tally.examples} examples is not lent: {self!r}"
+                f"microbatch {microbatch} with {sums.examples} examples is not lent: {self!r}"
             )
-        self._results[microbatch] = tally
+        self._results[microbatch] = sums
         self._missing -= 1
         return True
 
@@ -126,7 +126,7 @@ class StepMicrobatches:
         """True if every microbatch is done."""
         return not self._missing
 
-    def results(self) -> list[Tally]:
+    def results(self) -> list[MetricSums]:
         """Return the results of the microbatches that are done, in microbatch order."""
         return [one for one in self._results if one is not None]
 
@@ -134,8 +134,8 @@ class StepMicrobatches:
 class BspStep:
     """Progress of a bsp run: the number of its step, and the position in its epoch.
 
-    ``position`` counts the epoch's examples of closed steps, and ``epoch_tally`` sums over them.
-    ``last_tally`` is that of the step that closed last.
+    ``position`` counts the epoch's examples of closed steps, and ``epoch_sums`` sums over them.
+    ``last_sums`` is that of the step that closed last.
 
     Until a step has all its microbatches, only the slice's primary holds them. If it dies, they are computed
     again. So are those of the step before, unless a report for the open step has proved that every
@@ -151,8 +151,8 @@ class BspStep:
         self.kept_since = 0
         self.epoch = 0
         self.position = 0
-        self.epoch_tally = Tally()
-        self.last_tally = Tally()
+        self.epoch_sums = MetricSums()
+        self.last_sums = MetricSums()
         self._microbatches: StepMicrobatches | None = None
         self._before: StepMicrobatches | None = None
         self._repeating: set[PeerId] = set()
@@ -217,7 +217,7 @@ class BspStep:
             if microbatches is not None:
                 microbatches.repeat()
 
-    def record(self, worker: Worker, step: int, microbatch: int, tally: Tally) -> bool:
+    def record(self, worker: Worker, step: int, microbatch: int, sums: MetricSums) -> bool:
         """Record a microbatch that a worker has done; True if it was the last one of the open step.
 
         A repeat, and a microbatch of a step that is closed, are passed over.
@@ -225,31 +225,31 @@ class BspStep:
         Raises:
             BadMessage: it is no microbatch of the open step.
         """
-        self.record_replayed(step, microbatch, tally)
+        self.record_replayed(step, microbatch, sums)
         if step != self.number:
             return False
         assert self._microbatches is not None
         self._before = None
-        if not self._microbatches.record(microbatch, tally):
+        if not self._microbatches.record(microbatch, sums):
             return False
         self._statistics.pushes[0] += 1  # the shards' answers may come after the run's end
-        worker.examples += tally.examples
+        worker.examples += sums.examples
         worker.step = step + 1
         return self._microbatches.closed
 
-    def record_replayed(self, step: int, microbatch: int, tally: Tally) -> None:
+    def record_replayed(self, step: int, microbatch: int, sums: MetricSums) -> None:
         """Record a microbatch of the step before, which had to be done again; others are passed over."""
         if self._before is not None and step == self._before.number:
-            self._before.record(microbatch, tally)
+            self._before.record(microbatch, sums)
 
     def close(self, now: float) -> None:
         """Count the open step, whose microbatches are in the weights, and go on to the next number."""
         microbatches, statistics = self._microbatches, self._statistics
         assert microbatches is not None
-        results, total = microbatches.results(), Tally()
+        results, total = microbatches.results(), MetricSums()
         total.add(*results)
-        self.last_tally = total
-        self.epoch_tally.add(*results)
+        self.last_sums = total
+        self.epoch_sums.add(*results)
         statistics.count_step(total, len(microbatches.span), now)
         statistics.staleness.add(0)
         self.number += 1
@@ -262,8 +262,8 @@ class BspStep:
             self._move_to(microbatches.span.stop)
             is_over = self.position == 0
         if is_over:
-            statistics.count_epoch(self.epoch_tally, now)
-            self.epoch_tally = Tally()
+            statistics.count_epoch(self.epoch_sums, now)
+            self.epoch_sums = MetricSums()
 
     def _move_to(self, position: int) -> None:
         """Go on in the epoch, or begin the next one at its end."""
@@ -281,7 +281,7 @@ class BspStep:
         """Return examples and loss of the step that closed last; None if it is another."""
         if step != self.number - 1:
             return None
-        return self.last_tally.examples, self.last_tally.loss
+        return self.last_sums.examples, self.last_sums.loss
 
     def take_from(self, worker: PeerId) -> None:
         """Assign what a worker has not done to the others."""

@@ -6,10 +6,11 @@ need (sizes, consistency, optimizer). The workers' microbatch of the recipe is a
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import Enum
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
-from pydantic import Field
+from pydantic import AfterValidator, Field, model_validator
 
 from paramserver.base.timing import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT
 from paramserver.spec.rates import MAX_SAFE_INTEGER
@@ -30,28 +31,65 @@ Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
 """The number of a run's attempt. Each frame has it in 32 bits, which leaves room for later ones."""
 
 
+MAX_METRICS = 16
+MetricName = Annotated[str, Field(max_length=40, pattern=r"^[A-Za-z][A-Za-z0-9_./-]*$")]
+METRIC_MODES = {"loss": "min", "accuracy": "max"}
+"""The metrics for which early stopping knows whether lower or higher values are better."""
+
+
+def _require_loss(sums: Mapping[str, float]) -> Mapping[str, float]:
+    if "loss" not in sums:
+        raise ValueError('the metrics must include "loss"')
+    return sums
+
+
+Sums = Annotated[
+    dict[MetricName, float], Field(max_length=MAX_METRICS), AfterValidator(_require_loss)
+]
+"""Metrics summed over examples, by name: "loss" and up to 15 others, named in 40 characters."""
+
+
 class EarlyStoppingSpec(FrozenModel):
     """The conditions under which training ends before its epochs are over.
 
     It ends after ``patience`` epochs without a validation ``metric`` better by more than ``min_delta``,
-    or after ``max_seconds`` of training; None: never.
+    or after ``max_seconds`` of training; None: never. ``mode`` says whether lower ("min") or
+    higher ("max") values are better; it is required unless `METRIC_MODES` has the metric.
     """
 
     patience: Count | None = None
     min_delta: Annotated[float, Field(ge=0)] = 0.0
-    metric: Literal["loss", "accuracy"] = "loss"
+    metric: MetricName = "loss"
+    mode: Literal["min", "max"] | None = None
     max_seconds: Annotated[float, Field(gt=0)] | None = None
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        check_metric_mode(self.metric, self.mode)
+        return self
+
+    @property
+    def maximizes(self) -> bool:
+        """True if higher values of the metric are better."""
+        return (self.mode or METRIC_MODES[self.metric]) == "max"
+
+
+def check_metric_mode(metric: str, mode: str | None) -> None:
+    """Raise ValueError if early stopping cannot tell whether `metric` should rise or fall."""
+    if mode is None and metric not in METRIC_MODES:
+        raise ValueError(
+            f'metric {metric!r} is not "loss" or "accuracy": set early_stopping.mode to "min" or "max"'
+        )
 
 
 class PretrainedLayer(FrozenModel):
     """A layer that learns alone for some epochs, and what people are told of it.
 
-    Its loss is a reconstruction error. With ``likelihood`` its examples have a pseudo-likelihood too.
+    Its loss is a reconstruction error.
     """
 
     name: Annotated[str, Field(max_length=200)]
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)]
-    likelihood: bool = False
 
 
 class RunSpec(FrozenModel):

@@ -18,21 +18,20 @@ WIDTH = 80
 class EpochResult(NamedTuple):
     """An epoch that is done; ``step`` and ``seconds`` of training count from the run's start.
 
-    ``loss`` and ``accuracy`` are over the epoch's examples as they were trained, ``val_loss`` and
-    ``val_accuracy`` over the validation data with the weights after it. If a layer was pretrained,
-    ``pretraining`` is its name, and the loss its reconstruction error. What a run does not have is
-    None.
+    ``metrics`` has the training metrics, and the validation metrics prefixed with ``val_``. If a
+    layer was pretrained, ``pretraining`` is its name, and the loss its reconstruction error.
     """
 
     epoch: int
     step: int
-    loss: float | None
-    accuracy: float | None
-    val_loss: float | None
-    val_accuracy: float | None
+    metrics: dict[str, float]
     seconds: float
     pretraining: str | None = None
-    pseudo_likelihood: float | None = None
+
+
+def prefixed(metrics: dict[str, float]) -> dict[str, float]:
+    """Return validation metrics under the names that a history gives them."""
+    return {f"val_{name}": value for name, value in metrics.items()}
 
 
 class EpochWatch:
@@ -46,7 +45,7 @@ class EpochWatch:
         """Return the epochs that ended since this was last asked, each once it is validated."""
         if state["attempt"] != self._attempt:
             self._attempt, self._reported = state["attempt"], 0
-        validations = {one["epoch"]: one for one in state["validations"]}
+        validations = {one["epoch"]: one["metrics"] for one in state["validations"]}
         found = []
         for end in state["epoch_ends"]:
             epoch = end["epoch"]
@@ -55,32 +54,18 @@ class EpochWatch:
             if state["phase"] == "validate" and not any(known >= epoch for known in validations):
                 break
             self._reported = epoch
-            validation = validations.get(epoch, {"loss": None, "accuracy": None})
+            metrics = end["metrics"] | prefixed(validations.get(epoch, {}))
             found.append(
-                EpochResult(
-                    epoch,
-                    end["steps"],
-                    end["loss"],
-                    end["accuracy"],
-                    validation["loss"],
-                    validation["accuracy"],
-                    end["seconds"],
-                    end.get("pretraining"),
-                    end.get("pseudo_likelihood"),
-                )
+                EpochResult(epoch, end["steps"], metrics, end["seconds"], end["pretraining"])
             )
         return found
 
 
 class EpochLines:
-    """One line for each epoch; for short ones the latest every ``pause`` seconds, and the last.
+    """One line for each epoch; for short ones the latest every ``pause`` seconds, and the last."""
 
-    Without ``accuracy`` the lines have losses only.
-    """
-
-    def __init__(self, pause: float = PAUSE, *, accuracy: bool = True) -> None:
+    def __init__(self, pause: float = PAUSE) -> None:
         self._pause = pause
-        self._accuracy = accuracy
         self._watch = EpochWatch()
         self._untold: list[EpochResult] = []
         self._told_at: float | None = None
@@ -103,19 +88,11 @@ class EpochLines:
         return [self._line(one) for one in self._untold[-1:]]
 
     def _line(self, done: EpochResult) -> str:
+        figures = [f"{name} {value:.4f}" for name, value in done.metrics.items()]
         if done.pretraining is not None:
-            error = f"{done.loss:.4f}" if done.loss is not None else "none"
-            found = f"pretraining {done.pretraining}: reconstruction error {error}"
-            if done.pseudo_likelihood is not None:
-                found += f", pseudo-likelihood {done.pseudo_likelihood:.2f}"
+            found = f"pretraining {done.pretraining}: {', '.join(figures)}"
+            found = found.replace(": loss ", ": reconstruction error ")
             return f"epoch {done.epoch}/{self._wanted}  {found}  {done.seconds:,.1f} s"
-        fields = {
-            "loss": done.loss,
-            "accuracy": done.accuracy if self._accuracy else None,
-            "val_loss": done.val_loss,
-            "val_accuracy": done.val_accuracy if self._accuracy else None,
-        }
-        figures = [f"{name} {value:.4f}" for name, value in fields.items() if value is not None]
         ends = f"epoch {done.epoch}/{self._wanted}", f"{done.seconds:,.1f} s"
         line = "  ".join([ends[0], f"step {done.step:,}", *figures, ends[1]])
         return line if len(line) <= WIDTH else "  ".join([ends[0], *figures, ends[1]])

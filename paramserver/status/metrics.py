@@ -89,18 +89,6 @@ RUN = (
         "loss",
         "Training loss of the last complete epoch, or of the examples so far.",
     ),
-    Reading("paramserver_run_recent_loss", "recent_loss", "Training loss of recent examples."),
-    Reading(
-        "paramserver_run_recent_accuracy_ratio",
-        "recent_accuracy",
-        "Share of recent training examples classified correctly.",
-    ),
-    Reading("paramserver_run_test_loss", "test_loss", "Loss on the test examples."),
-    Reading(
-        "paramserver_run_test_accuracy_ratio",
-        "test_accuracy",
-        "Share of test examples classified correctly.",
-    ),
     Reading(
         "paramserver_run_staleness_mean_versions",
         "staleness.versions_mean",
@@ -218,6 +206,18 @@ def _run(run: dict[str, object]) -> Iterator[Metric]:
     attempt = [name, _text(run.get("attempt"))]
     yield from _families(RUN, ["run"], [([name], run)])
     yield from _families(RUN_COUNTERS, ["run", "attempt"], [(attempt, run)])
+    means = GaugeMetricFamily(
+        "paramserver_run_metric",
+        "Mean of a metric over recent training examples, the last validation, or the test data.",
+        labels=["run", "split", "metric"],
+    )
+    paths = {"train": "metrics", "validation": "validation.last.metrics", "test": "test_metrics"}
+    for split, path in paths.items():
+        for metric, mean in _map(_at(run, path)).items():
+            if (number := _number(mean)) is not None:
+                means.add_metric([name, split, _text(metric)], number)
+    if means.samples:
+        yield means
     phase = StateSetMetricFamily("paramserver_run_phase", "Phase of the run.", labels=["run"])
     shown = [known.value for known in Phase if known is not Phase.SOLVE]  # it is told as training
     phase.add_metric([name], {value: run["phase"] == value for value in shown})

@@ -12,18 +12,14 @@ from paramserver.status.document import encode
 from paramserver.wire.messages.run_document import RunDocument, Validations
 
 RESULT_FILE = "result.json"
-TABLES = ("classes", "confusion", "targets")
-MAX_TABLE = 200
-"""Rows of a table in a result's metrics; ``paramserver evaluate --json`` has longer ones too."""
 
 
 @dataclass(slots=True)
 class Result:
     """A run's result as ``--json`` prints it; ``accuracy`` and ``test_loss`` are over test data.
 
-    A regression has ``r2`` and ``mae`` instead, the latter in the target's own units; its losses are
-    those of the standardized target. ``metrics`` has all figures of the test data; see
-    `nodes.inference.metrics`. Tables of over `MAX_TABLE` rows are None there. ``resume`` is the
+    ``metrics`` has the means of all test metrics by name, plus whatever details the task adds.
+    ``resume`` is the
     command that goes on with a run that is not done, None if it has no checkpoint. ``model_file`` is
     None if the run left no model; there may be one of an earlier attempt in its folder. ``objective``
     is what a solver has minimized: see `nodes.recipe.config.TrainConfig`.
@@ -52,9 +48,7 @@ class Result:
     objective: float | None = None
     test_loss: float | None = None
     accuracy: float | None = None
-    r2: float | None = None
-    mae: float | None = None
-    metrics: dict[str, Any] | None = None
+    metrics: dict[str, Any] = field(default_factory=dict)
     staleness: dict[str, float] = field(
         default_factory=lambda: {"mean": 0.0, "max": 0, "versions_mean": 0.0}
     )
@@ -88,12 +82,12 @@ class Result:
             "longest_pause",
             "samples_per_second",
             "loss",
-            "test_loss",
             "pushes",
             "stopped_because",
         ):
             setattr(self, key, state[key])
-        self.accuracy = state["test_accuracy"]
+        self.metrics = dict(state["test_metrics"])
+        self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
         found = state["validation"]
         if found["last"] is not None:
             self.validation = {"last": found["last"], "best": found["best"]}
@@ -112,12 +106,6 @@ class Result:
         if self.status == "stopped":
             way = f"go on with `{self.resume}`" if self.resume else "it has no checkpoint"
             raise TryAgain(f"the run was stopped: {self.stopped_because}; {way}")
-
-    def measured(self, metrics: dict[str, Any]) -> None:
-        """Take over the metrics of the test data, without tables that would make the file large."""
-        long = [key for key in TABLES if len(metrics.get(key) or ()) > MAX_TABLE]
-        self.metrics = {**metrics, **dict.fromkeys(long)}
-        self.r2, self.mae = metrics.get("r2"), metrics.get("mae")
 
     def dump(self) -> dict[str, object]:
         """Return what ``--json`` prints: all but the exit code."""

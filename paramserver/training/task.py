@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -31,28 +31,26 @@ WHOLE = Share()
 class StepResult:
     """The result of one minibatch, or of the minibatches of several local steps.
 
-    ``loss_sum`` is summed over the examples, ``correct`` counts those whose largest output is the
-    label's (0 in a regression). An example with several positions counts by their means, so that
-    ``correct`` may be no whole number. In pretraining the two are the sums of the reconstruction error
-    and of the logarithm of the pseudo-likelihood, times -1. ``finite`` is True if the loss, and in
-    training what is pushed, are free of NaN and infinity. ``measured`` is a packed
-    `nodes.inference.tally.Tally`, of test examples only.
+    Attributes:
+        examples: Number of examples in the minibatches.
+        sums: Metrics summed over the examples, by name: "loss" and whatever else the task
+            measures, such as "accuracy" (the number of correct predictions). Runs report each sum
+            divided by the number of examples. `paramserver.spec.run.Sums` has the limits.
+        finite: False if the loss, or the update to be pushed, contains NaN or infinity.
+        measured: Task-defined statistics of test examples, passed to the driver unchanged.
     """
 
-    loss_sum: float
-    correct: float
     examples: int
-    finite: bool
+    sums: Mapping[str, float]
+    finite: bool = True
     measured: bytes = b""
 
     def __add__(self, other: StepResult) -> StepResult:
-        """Return the result of both minibatches together."""
-        return StepResult(
-            loss_sum=self.loss_sum + other.loss_sum,
-            correct=self.correct + other.correct,
-            examples=self.examples + other.examples,
-            finite=self.finite and other.finite,
-        )
+        """Return the combined result of both minibatches, without `measured`."""
+        sums = dict(self.sums)
+        for name, value in other.sums.items():
+            sums[name] = sums.get(name, 0.0) + value
+        return StepResult(self.examples + other.examples, sums, self.finite and other.finite)
 
 
 class Compute(Protocol):
@@ -112,4 +110,4 @@ class Compute(Protocol):
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
-        """Compute loss and correct answers over examples ``[start, stop)`` of a split."""
+        """Compute the metrics over examples ``[start, stop)`` of a split."""

@@ -72,7 +72,7 @@ async def test_a_loss_that_explodes_ends_the_run_and_the_best_model_is_kept(
     assert result.validation is not None
     best = result.validation["best"]
     assert f"the best model, of epoch {best['epoch']}, is kept" in str(result.error)
-    assert best["accuracy"] > 0.3
+    assert best["metrics"]["accuracy"] > 0.3
     np.testing.assert_array_equal(weights, read_model(tmp_path / BEST_FILE).weights)
 
 

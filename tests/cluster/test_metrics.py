@@ -45,10 +45,9 @@ async def test_a_regression_has_them_in_its_own_units(tmp_path: Path) -> None:
         train__epochs=20,
     )
     result, _ = await train(recipe, tmp_path / "run", shards=1, workers=2)
-    assert result.metrics is not None
-    assert (result.r2, result.mae) == (result.metrics["r2"], result.metrics["mae"])
-    assert (result.r2 or 0.0) > 0.9
-    assert 0.0 < (result.mae or 0.0) < 100.0
+    assert (result.accuracy, "accuracy" in result.history) == (None, False)
+    assert result.metrics["r2"] > 0.9
+    assert 0.0 < result.metrics["mae"] < 100.0
     assert result.metrics["loss"] == pytest.approx(result.test_loss, rel=1e-4)
 
 
@@ -59,10 +58,10 @@ async def test_workers_that_count_nothing_leave_a_result_without_metrics(
 
     def as_earlier(self: ModelCompute, *where: Any) -> StepResult:
         one = evaluate(self, *where)
-        return StepResult(one.loss_sum, one.correct, one.examples, one.finite)
+        return StepResult(one.examples, one.sums, one.finite)
 
     monkeypatch.setattr(ModelCompute, "evaluate", as_earlier)
     result, _ = await train(recipe_of(train__epochs=1), tmp_path, shards=1, workers=1)
-    assert (result.status, result.metrics) == ("done", None)
+    assert (result.status, list(result.metrics)) == ("done", ["loss", "accuracy"])
     assert result.accuracy is not None
     assert "no metrics: nothing was counted from test example 0 on" in caplog.text

@@ -49,7 +49,7 @@ async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:
         run = shown()
         assert (run["run"], run["status"], run["waits_for"]) == (plan.run, "done", None)
         assert run["curves"]["training"]["examples"][-1] == run["examples"]
-        assert len(run["curves"]["validation"]["loss"]) == 2
+        assert len(run["curves"]["validation"]["metrics"]["loss"]) == 2
         assert {"peer-0 joined", "second joined", "training began"} <= {
             event["text"] for event in run["events"]
         }

@@ -102,7 +102,9 @@ async def test_a_run_that_was_stopped_goes_on_to_the_same_bits(
     assert (weights == expected).all()
     assert again.validation is not None
     assert whole.validation is not None
-    assert again.validation["best"]["loss"] == whole.validation["best"]["loss"]
+    assert (
+        again.validation["best"]["metrics"]["loss"] == whole.validation["best"]["metrics"]["loss"]
+    )
 
 
 @pytest.mark.parametrize("minibatches", [{}, {"batch_size": 800, "local_steps": 6}])
@@ -168,7 +170,9 @@ async def test_a_run_that_gets_more_goes_on_as_if_it_had_had_it_before(
     assert (weights == expected).all()
     assert again.validation is not None
     assert whole.validation is not None
-    assert again.validation["last"]["loss"] == whole.validation["last"]["loss"]
+    assert (
+        again.validation["last"]["metrics"]["loss"] == whole.validation["last"]["metrics"]["loss"]
+    )
 
 
 @pytest.mark.parametrize("stopped", [True, False])
@@ -205,7 +209,7 @@ async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
     assert state.values is not None
     assert state.values["point"]["objective"] == result.objective
     compute = ModelCompute(open_engine("numpy"), plan.model, plan.dataset, seed=1, largest=1438)
-    found = compute.gradient(weights, 0, 0, 1438, np.empty_like(weights)).loss_sum
+    found = compute.gradient(weights, 0, 0, 1438, np.empty_like(weights)).sums["loss"]
     penalized = weights[: 64 * 10].astype(float)
     assert result.objective == pytest.approx(found + 0.05 * penalized @ penalized, rel=1e-5)
     assert result.loss == pytest.approx(found / 1438, rel=1e-5)
@@ -337,4 +341,6 @@ class Overflowing:
     def gradient(self, *where: Any) -> StepResult:
         """Compute as the other does, but for one step."""
         found = self._compute.gradient(*where)
-        return replace(found, loss_sum=math.inf, finite=False) if where[-1].step == 1 else found
+        return (
+            replace(found, sums={"loss": math.inf}, finite=False) if where[-1].step == 1 else found
+        )

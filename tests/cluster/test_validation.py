@@ -29,7 +29,7 @@ async def test_a_run_stops_when_validation_gets_no_better(tmp_path: Path, consis
     assert result.validation is not None
     best, last = result.validation["best"], result.validation["last"]
     assert last["epoch"] == result.epochs == best["epoch"] + 2 < 200
-    assert last["accuracy"] <= best["accuracy"]
+    assert last["metrics"]["accuracy"] <= best["metrics"]["accuracy"]
     assert result.examples == result.epochs * 1151  # each epoch whole: 1438 less a fifth
     assert (result.accuracy or 0.0) > 0.8, "the test data are evaluated at the end"
 

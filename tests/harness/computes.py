@@ -68,7 +68,7 @@ class Poisoned(Wrapped):
 
     def _poison(self, result: StepResult, out: Floats) -> StepResult:
         out[3] = np.nan
-        return StepResult(result.loss_sum, result.correct, result.examples, not self._honest)
+        return StepResult(result.examples, result.sums, not self._honest)
 
 
 class Huge(Wrapped):

@@ -30,6 +30,7 @@ from paramserver.wire.messages.scheduler import (
 
 A, B = PeerId("a", 1), PeerId("b", 1)
 NUMBERS = itertools.count(1)
+SUMS = {"loss": 1.0, "accuracy": 1.0}
 
 
 def spec(consistency: str = "bsp", **other: Any) -> RunSpec:
@@ -90,22 +91,22 @@ def dropped(run: Run, now: float) -> list[PeerId]:
     return [one.worker for one in handled(run, Tick(), now) if isinstance(one, EvictWorker)]
 
 
-def done(work: Work | None, loss: float = 1.0, correct: float = 1) -> dict[str, Any]:
+def done(work: Work | None, loss: float = 1.0, accuracy: float = 1) -> dict[str, Any]:
     """Return the fields of a report of work that is done: all of it, but one minibatch of a range."""
+    sums = {"loss": loss, "accuracy": accuracy}
     if isinstance(work, InitWeights):
         return {"initialized": True}
     if isinstance(work, Microbatches):
         return {
             "microbatches": [
-                (work.step, microbatch, b - a, loss, correct)
-                for microbatch, a, b in work.microbatches
+                (work.step, microbatch, b - a, sums) for microbatch, a, b in work.microbatches
             ]
         }
     if isinstance(work, TrainRange):
         stop = min(work.start + work.batch_size, work.stop)
-        return {"ranges": [(work.lease, stop, stop - work.start, loss, correct)]}
+        return {"ranges": [(work.lease, stop, stop - work.start, sums)]}
     if isinstance(work, Evaluate):
-        return {"evaluated": [(work.lease, work.stop - work.start, loss, correct)]}
+        return {"evaluated": [(work.lease, work.stop - work.start, sums)]}
     return {}
 
 

@@ -165,13 +165,15 @@ def test_a_regression_from_a_file_to_predictions(tmp_path: Path) -> None:
     result = json.loads(done.stdout)
     assert result["accuracy"] is None
     assert result["test_loss"] < 0.02, "of a target with variance 1"
-    assert result["r2"] > 0.98
-    assert result["mae"] < 1, "in the units of y, whose deviation is 6"
+    assert result["metrics"]["r2"] > 0.98
+    assert result["metrics"]["mae"] < 1, "in the units of y, whose deviation is 6"
     done = run("nodes", "evaluate", "run", "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     metrics = json.loads(done.stdout)
     assert (metrics["rows"], metrics["loss"]) == (80, pytest.approx(result["test_loss"], rel=1e-5))
-    assert (metrics["r2"], metrics["mae"]) == pytest.approx((result["r2"], result["mae"]), rel=1e-4)
+    assert (metrics["r2"], metrics["mae"]) == pytest.approx(
+        (result["metrics"]["r2"], result["metrics"]["mae"]), rel=1e-4
+    )
     (tmp_path / "new.csv").write_text("a,b\n1,1\n0,0\n")
     done = run("nodes", "predict", "run", "new.csv", cwd=tmp_path)
     assert done.returncode == 0, done.stderr

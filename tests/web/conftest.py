@@ -117,12 +117,10 @@ def document() -> dict[str, Any]:
             "seconds": 9.4,
             "samples_per_second": 19227.2,
             "loss": 0.08123,
-            "recent_loss": 0.0521,
-            "recent_accuracy": 0.9843,
+            "metrics": {"loss": 0.0521, "accuracy": 0.9843},
             "learning_rate": 0.05,
             "batch_size": 128,
-            "test_loss": None,
-            "test_accuracy": None,
+            "test_metrics": {},
             "staleness": {"mean": 0.134, "max": 3, "versions_mean": 1.2, "steps": {"0": 9}},
             "pushes": {"applied": 1412, "duplicate": 3, "refused": 0},
             "workers": {
@@ -148,20 +146,25 @@ def document() -> dict[str, Any]:
             "left": ["peer-3"],
             "waits_for": None,
             "validation": {
-                "last": {"epoch": 3, "steps": 1407, "loss": 0.0913, "accuracy": 0.9712},
-                "best": {"epoch": 2, "steps": 938, "loss": 0.0899, "accuracy": 0.9733},
+                "last": {
+                    "epoch": 3,
+                    "steps": 1407,
+                    "metrics": {"loss": 0.0913, "accuracy": 0.9712},
+                },
+                "best": {"epoch": 2, "steps": 938, "metrics": {"loss": 0.0899, "accuracy": 0.9733}},
             },
             "curves": {
                 "training": {
                     "examples": [30000, 60000, 90000, 120000, 150000, 180736],
-                    "loss": [0.9, 0.31, 0.2, 0.12, 0.09, 0.0521],
-                    "accuracy": [0.71, 0.9, 0.94, 0.96, 0.975, 0.9843],
+                    "metrics": {
+                        "loss": [0.9, 0.31, 0.2, 0.12, 0.09, 0.0521],
+                        "accuracy": [0.71, 0.9, 0.94, 0.96, 0.975, 0.9843],
+                    },
                     "learning_rate": [0.1, 0.1, 0.1, 0.05, 0.05, 0.05],
                 },
                 "validation": {
                     "examples": [60000, 120000, 180000],
-                    "loss": [0.21, 0.0899, 0.0913],
-                    "accuracy": [0.93, 0.9733, 0.9712],
+                    "metrics": {"loss": [0.21, 0.0899, 0.0913], "accuracy": [0.93, 0.9733, 0.9712]},
                     "learning_rate": [0.1, 0.05, 0.05],
                 },
             },

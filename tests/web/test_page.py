@@ -158,15 +158,19 @@ async def test_curves_are_drawn_and_told(visit: Visit) -> None:
         "learning-rate": "Learning rate by epoch. now: 0.1 at first, 0.05 at last.",
     }
     for figure, words in told.items():
-        await expect(visit.page.locator(f"#{figure} svg")).to_have_attribute("aria-label", words)
+        await expect(visit.page.locator(f"#chart-{figure} svg")).to_have_attribute(
+            "aria-label", words
+        )
     lines = [await line.get_attribute("points") for line in await visit.lines()]
     assert [len(str(line).split()) for line in lines] == [6, 3, 6, 3, 6]
     curves = visit.document["run"]["curves"]
-    curves["training"]["loss"][2] = None  # it was not finite
-    await expect(visit.page.locator("#loss polyline")).to_have_count(3)
-    for curve in curves.values():  # a regression has none
-        curve["accuracy"] = [0.0] * len(curve["accuracy"])
-    await expect(visit.page.locator("#accuracy")).to_be_hidden()
+    curves["training"]["metrics"]["loss"][2] = None  # it was not finite
+    await expect(visit.page.locator("#chart-loss polyline")).to_have_count(3)
+    run = visit.document["run"]
+    for part in (*curves.values(), run, run["validation"]["last"]):  # another task's metric
+        part["metrics"]["perplexity"] = part["metrics"].pop("accuracy")
+    await visit.shows("#chart-perplexity h2", "Perplexity")
+    await expect(visit.page.locator("#chart-accuracy")).to_be_hidden()
     assert visit.complaints == []
 
 
@@ -182,8 +186,7 @@ async def test_the_page_says_what_a_run_waits_for(visit: Visit) -> None:
 async def test_the_last_run_stays_until_the_next(visit: Visit) -> None:
     run = visit.document["run"]
     over = {"phase": "finished", "status": "done", "examples": 300000, "epochs": 5}
-    ends = [{"epoch": 5, "loss": 0.0617, "accuracy": 0.98}]
-    last = {**run, **over, "ended": 1000.0, "epoch_ends": ends}
+    last = {**run, **over, "ended": 1000.0, "metrics": {"loss": 0.0617, "accuracy": 0.98}}
     visit.document |= {"run": None, "last_run": last, "time": 4723.0}  # the browser's clock differs
     await visit.open()
     await visit.shows("#place", "Last run on cluster local, seen from peer-0")
@@ -191,7 +194,7 @@ async def test_the_last_run_stays_until_the_next(visit: Visit) -> None:
     ended = "Ended after 5 epochs and 9.4 s of training. That was 1 h 2 min ago."
     await visit.shows("#run-note", ended)
     assert len(await visit.lines()) == 5
-    told = await visit.page.locator("#loss figcaption b").first.inner_text()
+    told = await visit.page.locator("#chart-loss figcaption b").first.inner_text()
     assert told == "0.0617", "the last epoch's loss, as the terminal says it"
     visit.document["last_run"] = {"run": "mnist-mlp", "at": "peer-1"}
     await visit.shows("#run-note", "It has ended. Its scheduler was on peer-1. Look at it there")
@@ -213,7 +216,11 @@ async def test_a_page_whose_run_is_over_stays_calm_without_its_server(visit: Vis
 async def test_the_page_follows_the_peer(visit: Visit) -> None:
     await visit.open()
     run = visit.document["run"]
-    run |= {"phase": "evaluate", "examples": 300000, "test_loss": 0.07, "test_accuracy": 0.9791}
+    run |= {
+        "phase": "evaluate",
+        "examples": 300000,
+        "test_metrics": {"loss": 0.07, "accuracy": 0.9791},
+    }
     del run["workers"]["peer-1"]
     run["late"] = run["dropped"] = {}
     await visit.shows("#run-phase", "testing")

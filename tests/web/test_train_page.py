@@ -35,7 +35,7 @@ async def test_the_page_shows_the_run_to_its_end_and_stays(
         phase, rows = page.locator("#run-phase"), page.locator("#workers tbody tr")
         await expect(phase).to_have_text(re.compile("training|validating"), timeout=20_000)
         await expect(rows).to_have_count(2)
-        curves = page.locator("#loss polyline")
+        curves = page.locator("#chart-loss polyline")
         await expect(curves).to_have_count(2, timeout=20_000)
         await page.reload()
         await expect(curves).to_have_count(2, timeout=20_000)

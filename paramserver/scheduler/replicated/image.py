@@ -26,10 +26,9 @@ from paramserver.scheduler.state import (
     Curve,
     CurvePoint,
     Epoch,
-    EpochEnd,
     Journal,
     Lease,
-    Tally,
+    MetricSums,
     Worker,
 )
 from paramserver.scheduler.statistics import Statistics
@@ -61,10 +60,10 @@ _RECORDS = {
             Lease,
             Span,
         ),
-        *(Microbatches, Speculation, Tally, Worker),
+        *(Microbatches, Speculation, MetricSums, Worker),
     )
 }
-_TUPLES = {cls.__name__: cls for cls in (EpochEnd, MicrobatchSpan, PeerId)}
+_TUPLES = {cls.__name__: cls for cls in (MicrobatchSpan, PeerId)}
 _COLLECTIONS = {cls.__name__: cls for cls in (list, set, tuple)}
 _MAPS: dict[str, Callable[..., object]] = {
     "Counter": Counter,

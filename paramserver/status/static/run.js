@@ -115,47 +115,48 @@ function renderNumbers(run) {
     ["Speed", count(rate), "examples per second"],
     ["Steps", count(run.steps), `by ${count(workers)} ${workers === 1 ? "worker" : "workers"}`],
   ];
-  if (isNumber(run.test_loss) || isNumber(run.test_accuracy)) {
-    const accurate = isNumber(run.test_accuracy) && run.test_accuracy > 0;
-    entries.unshift(accurate ? ["Test accuracy", percent(run.test_accuracy), `loss ${loss(run.test_loss)}`] : ["Test loss", loss(run.test_loss), ""]);
-  } else if (isNumber(validated.loss)) {
-    entries.unshift(["Best validation", loss(validated.loss), `loss after epoch ${count(validated.epoch)}`]);
+  const tested = Object.entries(map(run.test_metrics));
+  if (tested.length > 0) {
+    const [name, value] = tested.find(([key]) => key !== "loss") ?? tested[0];
+    const others = tested.filter(([key]) => key !== name).map(([key, mean]) => `${label(key)} ${styleOf(key).format(mean)}`);
+    entries.unshift([`Test ${label(name)}`, styleOf(name).format(value), others.join(", ")]);
+  } else if (isNumber(map(validated.metrics).loss)) {
+    entries.unshift(["Best validation", loss(validated.metrics.loss), `loss after epoch ${count(validated.epoch)}`]);
   } else {
     entries.unshift(["Epochs", count(run.epochs), `of ${count(run.epochs_wanted)} done`]);
   }
   facts("run-numbers", entries);
 }
 
-// The value that stands beside a training curve: of the latest examples, and after training of the last
-// epoch, as the terminal says it.
-function latest(run, key) {
-  const end = map(list(run.epoch_ends).at(-1))[key];
-  const trains = run.phase === "train" || run.phase === "validate";
-  return (trains ? null : end) ?? run[`recent_${key}`] ?? run[key];
+const label = (name) => name.replaceAll("_", " ");
+
+// How a metric is formatted and scaled. Metrics that are not named here are plain numbers.
+function styleOf(name) {
+  if (name === "accuracy") return { format: percent, tick: (value) => `${short(100 * value)} %`, ceiling: 1 };
+  return { format: loss, tick: short, floor: name === "loss" ? 0 : Infinity };
 }
 
+// Draws one chart per metric that the run reports, then the learning rate.
 function renderCurves(run) {
   const epoch = run.examples_wanted / run.epochs_wanted;
-  const curves = map(run.curves);
-  const points = (which, key) => {
-    const columns = map(curves[which]);
-    const values = list(columns[key]);
-    return list(columns.examples).map((examples, index) => ({ x: examples / epoch, y: values[index] }));
-  };
-  const last = map(map(run.validation).last);
-  const both = (key) => [
-    { name: "training", points: points("training", key), latest: latest(run, key) },
-    ...(isNumber(last[key]) ? [{ name: "validation", points: points("validation", key), latest: last[key] }] : []),
-  ];
-  const title = run.pretraining ? "Reconstruction error" : "Loss";
-  draw(page("loss"), { title, curves: both("loss"), format: loss, tick: short, floor: 0 });
-  const accuracy = both("accuracy");
-  // A regression has no accuracy: its examples are never counted as right.
-  const accurate = accuracy.some((curve) => curve.points.some((point) => point.y > 0));
-  show(page("accuracy"), accurate);
-  if (accurate) draw(page("accuracy"), { title: "Accuracy", curves: accuracy, format: percent, tick: (value) => `${short(100 * value)} %`, ceiling: 1 });
-  const rate = [{ name: "rate", label: "now", points: points("training", "learning_rate"), latest: run.learning_rate }];
-  draw(page("learning-rate"), { title: "Learning rate", curves: rate, format: short, tick: short, floor: 0 });
+  const [training, validation] = [map(map(run.curves).training), map(map(run.curves).validation)];
+  const points = (curve, values) => list(curve.examples).map((examples, index) => ({ x: examples / epoch, y: list(values)[index] }));
+  const validated = map(map(map(run.validation).last).metrics);
+  const charts = Object.keys({ loss: null, ...map(training.metrics), ...validated }).map((name) => {
+    const series = (split, curve, latest) => ({ name: split, points: points(curve, map(curve.metrics)[name]), latest: map(latest)[name] });
+    const curves = [series("training", training, run.metrics)];
+    if (isNumber(validated[name])) curves.push(series("validation", validation, validated));
+    const title = name === "loss" && run.pretraining ? "reconstruction error" : label(name);
+    return { name, title: title.replace(/^./, (first) => first.toUpperCase()), curves, ...styleOf(name) };
+  });
+  const rate = [{ name: "rate", label: "now", points: points(training, training.learning_rate), latest: run.learning_rate }];
+  charts.push({ name: "learning-rate", title: "Learning rate", curves: rate, format: short, tick: short, floor: 0 });
+  charts.forEach((chart, index) => {
+    const figure = child(page("curves"), index, "figure");
+    figure.id = `chart-${chart.name}`;
+    draw(figure, chart);
+  });
+  trim(page("curves"), charts.length);
 }
 
 // A worker's state in words; those that are gone are listed below the others.

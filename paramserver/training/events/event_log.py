@@ -68,6 +68,7 @@ class EventLog:
         self._latest = 0.0
         self._step = 0
         self._standing = _standing(None)
+        self._test_metrics: dict[str, float] = {}
 
     def __repr__(self) -> str:
         return f"<EventLog {self._path}, step {self._step}>"
@@ -87,7 +88,7 @@ class EventLog:
             self._attempt, self._phase = state["attempt"], None
             self._epoch = self._step = self._saved = self._validated = 0
             self._workers = WorkerWatch()
-        self._standing = _standing(state)
+        self._standing, self._test_metrics = _standing(state), state["test_metrics"]
         for end in state["epoch_ends"]:
             if end["epoch"] > self._epoch:
                 self._epoch = end["epoch"]
@@ -119,8 +120,7 @@ class EventLog:
             status=result.status,
             error=result.error,
             stopped_because=result.stopped_because,
-            test_loss=result.test_loss,
-            test_accuracy=result.accuracy,
+            test_metrics=self._test_metrics,
             seconds=result.seconds,
         )
 
@@ -130,8 +130,7 @@ class EventLog:
             now,
             step=validation["steps"],
             epoch=validation["epoch"],
-            validation_loss=validation["loss"],
-            validation_accuracy=validation["accuracy"],
+            metrics=validation["metrics"],
             best=validation["best"],
         )
 
@@ -147,8 +146,7 @@ class EventLog:
             step=end["steps"],
             epoch=end["epoch"],
             examples=end["examples"],
-            loss=end["loss"],
-            accuracy=end["accuracy"],
+            metrics=end["metrics"],
             learning_rate=end["learning_rate"],
             samples_per_second=end["examples"] / end["seconds"] if end["seconds"] > 0 else 0.0,
             **_pretrained(end),
@@ -183,7 +181,7 @@ def _pretrained(end: EpochDocument) -> dict[str, object]:
     """Return what only epochs of pretraining say."""
     if end.get("pretraining") is None:
         return {}
-    return {"pretraining": end["pretraining"], "pseudo_likelihood": end["pseudo_likelihood"]}
+    return {"pretraining": end["pretraining"]}
 
 
 def _standing(state: State | None) -> dict[str, object]:
@@ -193,8 +191,7 @@ def _standing(state: State | None) -> dict[str, object]:
             "step": 0,
             "epoch": 0,
             "examples": 0,
-            "loss": None,
-            "accuracy": None,
+            "metrics": {},
             "learning_rate": None,
             "staleness": 0.0,
             "samples_per_second": 0.0,
@@ -204,8 +201,7 @@ def _standing(state: State | None) -> dict[str, object]:
         "step": state["steps"],
         "epoch": state["epochs"],
         "examples": state["examples"],
-        "loss": state["recent_loss"],
-        "accuracy": state["recent_accuracy"],
+        "metrics": state["metrics"],
         "learning_rate": state["learning_rate"],
         "staleness": state["staleness"]["mean"],
         "samples_per_second": state["samples_per_second"],

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from paramserver.status.epochs import EpochResult, EpochWatch
+from paramserver.status.epochs import EpochResult, EpochWatch, prefixed
 from paramserver.training.events.event_log import EVENTS_FILE
 from paramserver.training.events.progress import State
 
@@ -31,16 +31,15 @@ class History:
 
     def columns(self) -> dict[str, list[Any]]:
         """Return a list for each field of `EpochResult`, without those that the run does not have."""
-        found = {name: [getattr(one, name) for one in self._epochs] for name in EpochResult._fields}
-        return {
-            name: values
-            for name, values in found.items()
-            if name in LASTING or any(value is not None for value in values)
+        names = dict.fromkeys(["loss", *(name for one in self._epochs for name in one.metrics)])
+        columns: dict[str, list[Any]] = {
+            name: [one.metrics.get(name) for one in self._epochs] for name in names
         }
-
-
-LASTING = ("epoch", "step", "loss", "seconds")
-"""The columns that every history has."""
+        for name in ("epoch", "step", "seconds", "pretraining"):
+            values = [getattr(one, name) for one in self._epochs]
+            if name != "pretraining" or any(values):
+                columns[name] = values
+        return columns
 
 
 def earlier_epochs(folder: Path, done: int) -> list[EpochResult]:
@@ -56,15 +55,11 @@ def earlier_epochs(folder: Path, done: int) -> list[EpochResult]:
                 speed = event["samples_per_second"]
                 seconds = event["examples"] / speed if speed else 0.0  # both count from the start
                 found[epoch] = EpochResult(
-                    *(epoch, event["step"], event["loss"], event["accuracy"], None, None, seconds),
-                    event.get("pretraining"),
-                    event.get("pseudo_likelihood"),
+                    epoch, event["step"], dict(event["metrics"]), seconds, event.get("pretraining")
                 )
             elif kind == "validation" and epoch in found:
-                found[epoch] = found[epoch]._replace(
-                    val_loss=event["validation_loss"], val_accuracy=event["validation_accuracy"]
-                )
-        except (KeyError, TypeError):
+                found[epoch].metrics.update(prefixed(dict(event["metrics"])))
+        except (KeyError, TypeError, ValueError):
             continue  # a line that a person has changed
     return [found[epoch] for epoch in sorted(found)]
 

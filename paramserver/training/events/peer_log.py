@@ -150,7 +150,7 @@ class _RunLines:
 
     def __init__(self, name: str, attempt: int) -> None:
         self.key = name, attempt
-        self._epochs = EpochLines(EPOCHS_EVERY, accuracy=False)
+        self._epochs = EpochLines(EPOCHS_EVERY)
         self._lost, self._late, self._alone = _Conditions(), _Conditions(), _Conditions()
         self._ended = False
 

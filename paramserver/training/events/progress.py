@@ -93,14 +93,6 @@ def trains(state: State) -> bool:
     return state["phase"] in ("train", "validate")
 
 
-def latest(state: State) -> tuple[float | None, float | None]:
-    """Return a run's loss and accuracy: of the latest examples, or after training of the last epoch."""
-    ends = state["epoch_ends"]
-    if trains(state) or not ends:
-        return state["recent_loss"], state["recent_accuracy"]
-    return ends[-1]["loss"], ends[-1]["accuracy"]
-
-
 def waiting(state: State) -> str | None:
     """Return the activity of a run that does not train now, None for one that trains."""
     texts = {
@@ -130,6 +122,7 @@ def epoch(state: State) -> str:
     return found if layer is None else f"{found}, pretraining {layer}"
 
 
-def loss_name(state: State) -> str:
-    """Return what the loss of the epoch under way is called."""
-    return "loss" if state.get("pretraining") is None else "reconstruction error"
+def format_metrics(state: State) -> list[str]:
+    """Return each current training metric of a run as "name value", the loss first."""
+    labels = {"loss": "reconstruction error"} if state["pretraining"] is not None else {}
+    return [f"{labels.get(name, name)} {value:.4f}" for name, value in state["metrics"].items()]

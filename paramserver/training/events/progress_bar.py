@@ -23,9 +23,8 @@ from paramserver.training.events.progress import (
     State,
     WorkerWatch,
     epoch,
+    format_metrics,
     in_foreground,
-    latest,
-    loss_name,
     number,
     trains,
     waiting,
@@ -226,12 +225,14 @@ class _Content:
 
     def _figures(self, state: State, width: int) -> Iterator[Text]:
         """Return the lines with the figures: as many as they need, or one if all fit."""
-        loss, accuracy = latest(state)
         validated = state["validation"]["last"]
         fields = [
-            *([Text(f"{loss_name(state)} {number(loss)}")] if loss is not None else []),
-            *([Text(f"accuracy {number(accuracy)}")] if accuracy is not None else []),
-            *([Text(f"validation loss {number(validated['loss'])}")] if validated else []),
+            *map(Text, format_metrics(state)),
+            *(
+                [Text(f"validation loss {number(validated['metrics']['loss'])}")]
+                if validated
+                else []
+            ),
             Text(f"{state['samples_per_second']:,.0f} examples/s"),
             Text(f"staleness {state['staleness']['mean']:.1f}"),
             _peers(state),

@@ -15,9 +15,8 @@ from paramserver.training.events.progress import (
     State,
     WorkerWatch,
     epoch,
+    format_metrics,
     in_foreground,
-    loss_name,
-    number,
     trains,
     waiting,
     workers,
@@ -108,19 +107,17 @@ class RowsDone:
 def _line(state: State) -> str:
     """Return how far an epoch under way is, in `WIDTH` columns."""
     stale = f"stale {state['staleness']['mean']:.1f}" if state["consistency"] != "bsp" else ""
-    accuracy = state["recent_accuracy"]
+    metrics = format_metrics(state)
     fields = {
         "epoch": epoch(state),
         "step": f"step {state['steps']:,}",
-        "loss": f"{loss_name(state)} {number(state['recent_loss'])}"
-        if state["recent_loss"] is not None
-        else "",
-        "accuracy": f"accuracy {number(accuracy)}" if accuracy is not None else "",
+        "loss": _joined(metrics[:1]),
+        "metrics": _joined(metrics[1:]),
         "speed": f"{state['samples_per_second']:,.0f}/s",
         "stale": stale,
         "workers": workers(state),
     }
-    for left_out in ("", "stale", "step", "accuracy", "workers"):
+    for left_out in ("", "stale", "step", "metrics", "workers"):
         fields.pop(left_out, None)
         line = _joined(list(fields.values()))
         if len(line) <= WIDTH:

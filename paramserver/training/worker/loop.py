@@ -244,7 +244,7 @@ class RunWorker:
             result = await self._train(work.epoch, span, pieces, work.step, gradient, share)
             if self._spec.uses_solver and not result.finite:
                 gradient[:] = 0  # a trial that went too far is no fault: its solver goes back
-                result = StepResult(OVERFLOW_LOSS, 0, result.examples, finite=True)
+                result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
             if not self._sound(result, f"microbatch {microbatch} of step {work.step}"):
                 return
             last, chain_version = (
@@ -255,9 +255,7 @@ class RunWorker:
             if self._reporter.pending.non_finite_error is not None:
                 return
             self._reporter.pending.microbatch_done(
-                MicrobatchDone(
-                    work.step, microbatch, result.examples, result.loss_sum, result.correct
-                ),
+                MicrobatchDone(work.step, microbatch, result.examples, dict(result.sums)),
                 chain_version,
             )
             if closed:  # idle workers have done the rest
@@ -366,7 +364,7 @@ class RunWorker:
                 raise
             self._reporter.pending.pushed(outcome)
             self._reporter.pending.range_done(
-                RangeDone(work.lease, stop, result.examples, result.loss_sum, result.correct),
+                RangeDone(work.lease, stop, result.examples, dict(result.sums)),
                 self._table.chain_version,
             )
             iteration += 1
@@ -413,7 +411,7 @@ class RunWorker:
             self._compute.evaluate, self._pulling.weights(), work.start, work.stop, work.split
         )
         self._reporter.pending.evaluated.append(
-            RangeEvaluated(work.lease, result.examples, result.loss_sum, result.correct)
+            RangeEvaluated(work.lease, result.examples, dict(result.sums))
         )
         self._reporter.pending.measured = result.measured
 

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 from typing_extensions import TypedDict
 
+Metrics = dict[str, float]
+"""Means over examples by metric name: "loss" first, then the others in alphabetical order."""
+
 
 class Validation(TypedDict):
     """What a validation found, after so many epochs and steps."""
 
     epoch: int
     steps: int
-    loss: float | None
-    accuracy: float | None
+    metrics: Metrics
 
 
 class JudgedValidation(Validation):
@@ -31,17 +33,15 @@ class Validations(TypedDict):
 
 
 class EpochDocument(TypedDict):
-    """An epoch that is done; see `paramserver.scheduler.state.EpochEnd`."""
+    """An epoch that is done; ``learning_rate`` is that of the next update."""
 
     epoch: int
     steps: int
     examples: int
-    loss: float | None
-    accuracy: float | None
+    metrics: Metrics
     learning_rate: float
     seconds: float
     pretraining: str | None
-    pseudo_likelihood: float | None
 
 
 class StalenessDocument(TypedDict):
@@ -54,11 +54,10 @@ class StalenessDocument(TypedDict):
 
 
 class CurveDocument(TypedDict):
-    """The points of a curve, in columns; a regression has no accuracy."""
+    """The points of a curve, in columns."""
 
     examples: list[int]
-    loss: list[float | None]
-    accuracy: list[float | None] | None
+    metrics: dict[str, list[float | None]]
     learning_rate: list[float]
 
 
@@ -115,11 +114,8 @@ class RunDocument(TypedDict):
     longest_pause: float
     samples_per_second: float
     loss: float | None
-    recent_loss: float | None
-    recent_accuracy: float | None
-    recent_pseudo_likelihood: float | None
-    test_loss: float | None
-    test_accuracy: float | None
+    metrics: Metrics
+    test_metrics: Metrics
     staleness: StalenessDocument
     pushes: dict[str, int]
     validation: Validations

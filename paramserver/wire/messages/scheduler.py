@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import SkipValidation
 
+from paramserver.spec.run import Sums
 from paramserver.wire.messages.run_document import RunDocument, Validation
 from paramserver.wire.registry import RequestMessage, message
 
@@ -94,13 +95,12 @@ Work = InitWeights | Microbatches | TrainRange | Evaluate | Finished
 
 
 class MicrobatchDone(NamedTuple):
-    """What a worker found on a microbatch of a step (bsp); ``loss`` is a sum over the examples."""
+    """What a worker found on a microbatch of a step (bsp)."""
 
     step: int
     microbatch: int
     examples: int
-    loss: float
-    correct: int | float
+    sums: Sums
 
 
 class RangeDone(NamedTuple):
@@ -109,8 +109,7 @@ class RangeDone(NamedTuple):
     lease: int
     position: int
     examples: int
-    loss: float
-    correct: int | float
+    sums: Sums
 
 
 class RangeEvaluated(NamedTuple):
@@ -118,8 +117,7 @@ class RangeEvaluated(NamedTuple):
 
     lease: int
     examples: int
-    loss: float
-    correct: int | float
+    sums: Sums
 
 
 class PushCounts(NamedTuple):
@@ -141,7 +139,7 @@ class VersionStaleness(NamedTuple):
 class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Evaluate | Finished]):
     """What a worker did since its last report; ``wants_work`` asks for work.
 
-    An example with several answers is correct by the share of right ones. Reports of a worker are
+    Reports of a worker are
     numbered from 1; a report sent twice under one number counts once. Body: what was measured on the
     test examples of ``evaluated``, which is one range then; only learners read it.
 

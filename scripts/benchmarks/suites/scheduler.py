@@ -110,11 +110,13 @@ def _report(who: PeerId, number: int, work: Work | None) -> Report:
     pushes, versions = PushCounts(), VersionStaleness()
     if isinstance(work, Microbatches):
         microbatches = [
-            MicrobatchDone(work.step, microbatch, b - a, 1.0, 1)
+            MicrobatchDone(work.step, microbatch, b - a, {"loss": 1.0, "accuracy": 1.0})
             for microbatch, a, b in work.microbatches
         ]
     elif isinstance(work, TrainRange):
-        ranges = [RangeDone(work.lease, work.stop, work.stop - work.start, 1.0, 1)]
+        ranges = [
+            RangeDone(work.lease, work.stop, work.stop - work.start, {"loss": 1.0, "accuracy": 1.0})
+        ]
         pushes, versions = PushCounts(applied=1), VersionStaleness(slices=1)
     return Report(
         run="run",

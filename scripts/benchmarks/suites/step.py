@@ -73,7 +73,7 @@ class Ours(Looped):
         weights[:] = model.initial_weights(1)
 
         def step(number: int) -> float:
-            loss = learner.gradient(weights, *data[number], gradient).loss_sum
+            loss = learner.gradient(weights, *data[number], gradient).sums["loss"]
             runner.apply([Update(weights, weights, (), gradient, 1 / batch, RATE, 1)])
             return loss / batch
 

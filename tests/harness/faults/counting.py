@@ -36,4 +36,4 @@ class Counting:
     ) -> StepResult:
         """Write the number of examples to every element."""
         out[:] = np.float32(stop - start)
-        return StepResult(loss_sum=0.0, correct=0, examples=stop - start, finite=True)
+        return StepResult(stop - start, {"loss": 0.0})

@@ -121,7 +121,7 @@ class Arithmetic:
 
 
 def _result(examples: int) -> StepResult:
-    return StepResult(float(examples), examples, examples, finite=True)
+    return StepResult(examples, {"loss": float(examples), "accuracy": float(examples)})
 
 
 class ArithmeticRole(WorkerRole):

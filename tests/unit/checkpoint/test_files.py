@@ -175,8 +175,11 @@ FORGED = [
     ("run.format", 99),
     ("run.kinds", [{}]),
     ("run.pushes", [1]),
-    ("run.epoch_tally", [1, None, 1]),
-    ("run.early_stopping.best", {"epoch": "../../x", "steps": 1, "loss": 1.0, "accuracy": 1.0}),
+    ("run.epoch_sums", [1, {"loss": None}]),
+    (
+        "run.early_stopping.best",
+        {"epoch": "../../x", "steps": 1, "metrics": {"loss": 1.0, "accuracy": 1.0}},
+    ),
     ("more", 1),
 ]
 

@@ -35,7 +35,7 @@ def test_runs_are_listed_by_time_with_their_end(
 ) -> None:
     done = Result("a", "digits", "done", epochs=30, accuracy=0.97214, test_loss=0.1, loss=0.2)
     failed = Result("b", "my prices", "failed", epochs=1, test_loss=None, loss=0.25)
-    event = json.dumps({"kind": "progress", "epoch": 4, "loss": 0.5, "accuracy": 0.9})
+    event = json.dumps({"kind": "progress", "epoch": 4, "metrics": {"loss": 0.5, "accuracy": 0.9}})
     write(tmp_path / "it's done", 300, done.line())
     write(tmp_path / "failed run", 200, failed.line())
     write(tmp_path / "my flowers", 100, events=f'{event}\n{{"kind": "pro')
@@ -72,7 +72,10 @@ def test_a_run_under_way_is_no_run_to_go_on_with(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     write(
-        tmp_path / "one", 0, Result("one", "iris", "stopped").line(), '{"epoch": 7, "loss": null}\n'
+        tmp_path / "one",
+        0,
+        Result("one", "iris", "stopped").line(),
+        '{"epoch": 7, "metrics": {}}\n',
     )
     with RunFolder(tmp_path / "one", again=True):
         ((_, *row),) = listed(capsys, tmp_path)

@@ -22,7 +22,7 @@ MODEL = Model(ModelConfig.model_validate({"layers": [{}]}), (2,), 3)
 
 
 def write(path: Path, epoch: int) -> dict[str, Any]:
-    found = {"epoch": epoch, "steps": epoch * 10, "loss": 0.1 * epoch, "accuracy": 0.5}
+    found = {"epoch": epoch, "steps": epoch * 10, "metrics": {"loss": 0.1 * epoch, "accuracy": 0.5}}
     path.parent.mkdir(parents=True, exist_ok=True)
     weights = np.zeros(MODEL.size, np.float32)
     write_model(path, weights, MODEL, Schema("classification", (2,), 3), "{}", found)

@@ -92,8 +92,8 @@ def by_hand(
         first = weights[:count]
         reference.apply(Update(first, first, state, gradient[:count], 1 / len(x), RATE, step))
         weights[count:] -= gradient[count:] * np.float32(1 / len(x))
-        loss += result.loss_sum
-        correct += result.correct
+        loss += result.sums["loss"]
+        correct += result.sums["accuracy"]
     return weights, loss, correct
 
 
@@ -123,7 +123,11 @@ def test_local_steps_are_those_one_takes_by_hand(
             before = engine.waits
             result = learner.local_steps(given, iter(pairs), RATE, out)
             assert engine.waits == before + 1
-            assert (result.loss_sum, result.correct, result.examples) == (loss, correct, 81)
+            assert (result.sums["loss"], result.sums["accuracy"], result.examples) == (
+                loss,
+                correct,
+                81,
+            )
             assert result.finite
             assert np.array_equal(results.setdefault(key, out.copy()), out)
     cpu = engine.info.type in ("cpu", "numpy")

@@ -93,7 +93,7 @@ def test_the_untrained_loss_is_that_of_the_first_weights_or_of_a_constant(tmp_pa
 def test_a_run_that_diverged_goes_on_with_a_rate_that_trained_or_a_lower_one(
     ends: list[tuple[float, float]], last: float, next_rate: float
 ) -> None:
-    epochs = [{"loss": loss, "learning_rate": rate} for loss, rate in ends]
+    epochs = [{"metrics": {"loss": loss}, "learning_rate": rate} for loss, rate in ends]
     state = {"epoch_ends": epochs, "learning_rate": last}
     assert rate_after_divergence(state, 2.3) == pytest.approx(next_rate)
 
@@ -102,8 +102,11 @@ def test_a_run_whose_pretraining_diverged_goes_on_with_a_lower_rate_of_that() ->
     pretrain = PretrainConfig(method="rbm", learning_rate=(5.0, 3.0))
 
     def remedy(layer: str | None, *losses: float) -> str:
-        ends = [{"loss": 0.1, "learning_rate": 3.0, "pretraining": "layer 1 of 1"}]
-        ends += [{"loss": loss, "learning_rate": 0.5, "pretraining": None} for loss in losses]
+        ends = [{"metrics": {"loss": 0.1}, "learning_rate": 3.0, "pretraining": "layer 1 of 1"}]
+        ends += [
+            {"metrics": {"loss": loss}, "learning_rate": 0.5, "pretraining": None}
+            for loss in losses
+        ]
         state = {"epoch_ends": ends, "learning_rate": 0.5, "pretraining": layer}
         return remedy_after_divergence(state, 2.3, pretrain)
 

@@ -95,11 +95,11 @@ def test_a_worker_evaluates_the_split_it_is_asked_for() -> None:
     weights = compute.initial_weights(1)
     whole = compute.evaluate(weights, 0, 24, "validation")
     microbatches = [compute.evaluate(None, *span, "validation") for span in ((0, 7), (7, 24))]
-    assert whole.loss_sum == pytest.approx(
-        sum(microbatch.loss_sum for microbatch in microbatches), rel=1e-6
+    assert whole.sums["loss"] == pytest.approx(
+        sum(microbatch.sums["loss"] for microbatch in microbatches), rel=1e-6
     )
-    assert whole.correct == sum(microbatch.correct for microbatch in microbatches)
-    assert compute.evaluate(None, 0, 24).loss_sum != pytest.approx(whole.loss_sum)
+    assert whole.sums["accuracy"] == sum(microbatch.sums["accuracy"] for microbatch in microbatches)
+    assert compute.evaluate(None, 0, 24).sums["loss"] != pytest.approx(whole.sums["loss"])
     swapped = Dataset(
         data.name, data.schema, data.train_x, data.train_y, data.test_x, data.test_y,
         data.validation_x, data.validation_y,

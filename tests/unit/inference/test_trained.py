@@ -75,7 +75,7 @@ def test_a_model_predicts_what_training_computed(tmp_path: Path, standardized: D
         (standardized.train_x, standardized.train_y),
         (standardized.test_x, standardized.test_y),
     ):
-        total += learner.evaluate(model.weights, x, y).loss_sum  # type: ignore[arg-type]
+        total += learner.evaluate(model.weights, x, y).sums["loss"]  # type: ignore[arg-type]
     picked = chances[np.arange(60), ["abc".index(name) for name in names]]
     assert -np.log(picked.astype(np.float64)).sum() == pytest.approx(total, rel=1e-5)
     assert model.schema == standardized.schema

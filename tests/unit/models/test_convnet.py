@@ -90,7 +90,7 @@ def test_the_gradient_is_the_loss_s_derivative(rng: np.random.Generator) -> None
         for sign in (1, -1):
             moved = weights.copy()
             moved[index] += sign * 1e-6
-            sides.append(learner.evaluate(moved, x, y).loss_sum)
+            sides.append(learner.evaluate(moved, x, y).sums["loss"])
         slope = (sides[0] - sides[1]) / 2e-6
         assert gradient[index] == pytest.approx(slope, abs=1e-6 * np.abs(gradient).max())
 
@@ -104,7 +104,7 @@ def test_every_device_computes_what_float64_does(engine: Engine, rng: np.random.
     learner = Learner(engine, which, ROWS)
     result = learner.gradient(weights, x, y, found)
     np.testing.assert_allclose(found, precise, atol=1e-5 * np.abs(precise).max())
-    assert result.loss_sum == pytest.approx(wanted.loss_sum, rel=1e-5)
+    assert result.sums["loss"] == pytest.approx(wanted.sums["loss"], rel=1e-5)
     again = np.empty_like(found)
     learner.gradient(None, x, y, again)
     np.testing.assert_array_equal(found, again)

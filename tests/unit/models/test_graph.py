@@ -163,7 +163,7 @@ def test_the_gradient_is_the_loss_s_derivative(name: str, rng: np.random.Generat
         for sign in (1, -1):
             moved = weights.copy()
             moved[index] += sign * 1e-6
-            sides.append(learner.gradient(moved, x, y, other, PLACE).loss_sum)
+            sides.append(learner.gradient(moved, x, y, other, PLACE).sums["loss"])
         slope = (sides[0] - sides[1]) / 2e-6
         assert gradient[index] == pytest.approx(slope, abs=1e-6 * np.abs(gradient).max())
 
@@ -190,7 +190,7 @@ def test_every_device_computes_what_float64_does(
     result = learner.gradient(weights, x, y, found, PLACE)
     assert engine.waits == before + 1
     np.testing.assert_allclose(found, precise, atol=1e-5 * np.abs(precise).max())
-    assert result.loss_sum == pytest.approx(wanted.loss_sum, rel=1e-5)
+    assert result.sums["loss"] == pytest.approx(wanted.sums["loss"], rel=1e-5)
     again = np.empty_like(found)
     learner.gradient(None, x, y, again, PLACE)
     np.testing.assert_array_equal(found, again)
@@ -233,7 +233,7 @@ def test_ids_are_embedded(rng: np.random.Generator) -> None:
     moved = weights.copy()
     moved[4 * x[1, 0]] += 1e-6
     slope = (
-        learner.evaluate(moved, x.astype(np.float32), answers).loss_sum - result.loss_sum
+        learner.evaluate(moved, x.astype(np.float32), answers).sums["loss"] - result.sums["loss"]
     ) / 1e-6
     assert table[x[1, 0], 0] == pytest.approx(slope, abs=1e-5)
 
@@ -290,7 +290,7 @@ def test_several_inputs_and_outputs_share_an_example() -> None:
     outputs = HostForward(which, weights.astype(np.float32))(x)
     price = np.square(outputs[:, 0] - targets[:, 0]).sum()
     sold = (np.logaddexp(0, outputs[:, 1:]) - outputs[:, 1:] * targets[:, 1:]).mean(axis=1).sum()
-    assert result.loss_sum == pytest.approx(price + 0.5 * sold, rel=1e-5)
+    assert result.sums["loss"] == pytest.approx(price + 0.5 * sold, rel=1e-5)
     assert gradient.any()
 
 

@@ -104,7 +104,13 @@ def run(**changes: Any) -> dict[str, Any]:
 
 
 def end(epoch: int) -> dict[str, Any]:
-    return {"epoch": epoch, "steps": epoch, "loss": 1 / epoch, "accuracy": 0.0, "seconds": epoch}
+    return {
+        "epoch": epoch,
+        "steps": epoch,
+        "metrics": {"loss": 1 / epoch},
+        "pretraining": None,
+        "seconds": epoch,
+    }
 
 
 def test_a_run_is_told_from_its_start_to_its_end() -> None:

@@ -121,7 +121,7 @@ def test_the_gradient_is_contrastive_divergence(
     )
     back = sigmoid(bits(rows, 0)(h0) @ w.T + c)
     error = -(v0 * np.log(back) + (1 - v0) * np.log(1 - back)).sum()
-    assert trial.result.loss_sum == pytest.approx(error)
+    assert trial.result.sums["loss"] == pytest.approx(error)
 
 
 def test_a_sparsity_target_moves_what_hidden_units_are_given(rng: np.random.Generator) -> None:
@@ -154,7 +154,7 @@ def test_an_autoencoder_s_gradient_is_its_loss_s_derivative(
         loss = (np.logaddexp(0, found) - v * found).sum()
     else:
         loss = np.square(found - v).sum()
-    assert trial.result.loss_sum == pytest.approx(loss)
+    assert trial.result.sums["loss"] == pytest.approx(loss)
 
     stage, other = trial.stage, np.empty_like(trial.gradient)
     for tensor in (stage.weight, stage.bias, stage.visible_bias):
@@ -163,7 +163,7 @@ def test_an_autoencoder_s_gradient_is_its_loss_s_derivative(
             for step in (1e-6, -1e-6):
                 moved = trial.weights.copy()
                 moved[index] += step
-                losses.append(trial.step(moved, other).loss_sum)
+                losses.append(trial.step(moved, other).sums["loss"])
             numeric = (losses[0] - losses[1]) / 2e-6
             assert trial.gradient[index] == pytest.approx(numeric, rel=1e-6, abs=1e-6)
 
@@ -182,4 +182,4 @@ def test_chains_have_the_moments_of_their_units(units: str, rng: np.random.Gener
         assert ((ends > 0) & (ends < ROWS)).all()
     elif units == "rectified":
         assert (ends > -1e-9).all()
-    assert trial.result.correct == 0
+    assert list(trial.result.sums) == ["loss"]

@@ -381,7 +381,7 @@ def trained(recipe: Recipe) -> float:
             step += 1
     count = len(data.test_x)
     data.test_batch(0, count, x[:count], y[:count])
-    return learner.evaluate(weights, x[:count], y[:count]).correct / count
+    return learner.evaluate(weights, x[:count], y[:count]).sums["accuracy"] / count
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2])

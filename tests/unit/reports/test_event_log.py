@@ -31,8 +31,7 @@ def end(epoch: int, seconds: float) -> dict[str, Any]:
         "epoch": epoch,
         "steps": 45 * epoch,
         "examples": 1438 * epoch,
-        "loss": 1.0 / epoch,
-        "accuracy": 0.9,
+        "metrics": {"loss": 1.0 / epoch, "accuracy": 0.9},
         "learning_rate": 0.05,
         "seconds": seconds,
     }
@@ -49,14 +48,14 @@ def test_each_event_says_when_and_where_the_run_stood(tmp_path: Path) -> None:
         events(state(steps=20, seconds=1.1))  # too soon after the last
         ends = [end(1, 1.25), end(2, 2.0)]
         told = [
-            {"epoch": 1, "steps": 45, "loss": 0.6, "accuracy": 0.7, "best": True},
-            {"epoch": 2, "steps": 90, "loss": 0.7, "accuracy": 0.8, "best": False},
+            {"epoch": 1, "steps": 45, "metrics": {"loss": 0.6, "accuracy": 0.7}, "best": True},
+            {"epoch": 2, "steps": 90, "metrics": {"loss": 0.7, "accuracy": 0.8}, "best": False},
         ]
         clock.now = 1003.5
         events(state(seconds=3.0, epoch_ends=ends, dropped={"worker-1": "not heard of"},
                      validations=told))  # fmt: skip
         clock.now = 1004.0
-        events(state(phase="finished", epoch_ends=ends, dropped={"worker-1": "not heard of"},
+        events(state(phase="finished", test_metrics={"loss": 0.1, "accuracy": 0.97},epoch_ends=ends, dropped={"worker-1": "not heard of"},
                      validations=told))  # fmt: skip
         events.end(Result("x", "x", status="done", loss=0.5, accuracy=0.97, test_loss=0.1))
     found = read(path)
@@ -73,17 +72,17 @@ def test_each_event_says_when_and_where_the_run_stood(tmp_path: Path) -> None:
         ("phase", 1004.0, 1234),
         ("end", 1004.0, 1234),
     ]
-    common = {"time", "kind", "attempt", "step", "epoch", "examples", "loss", "accuracy",
+    common = {"time", "kind", "attempt", "step", "epoch", "examples", "metrics",
               "learning_rate", "staleness", "samples_per_second", "workers"}  # fmt: skip
     assert all(common <= set(one) for one in found)
-    assert found[4]["loss"] == 0.5
+    assert found[4]["metrics"]["loss"] == 0.5
     assert found[4]["samples_per_second"] == 1438
-    assert [(one["validation_loss"], one["best"]) for one in found[5:7]] == [
+    assert [(one["metrics"]["loss"], one["best"]) for one in found[5:7]] == [
         (0.6, True),
         (0.7, False),
     ]
     assert (found[7]["name"], found[7]["reason"]) == ("worker-1", "not heard of")
-    assert (found[-1]["status"], found[-1]["test_accuracy"]) == ("done", 0.97)
+    assert (found[-1]["status"], found[-1]["test_metrics"]["accuracy"]) == ("done", 0.97)
 
 
 def test_checkpoints_are_told_and_why_there_was_none(tmp_path: Path) -> None:

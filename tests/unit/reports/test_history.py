@@ -24,8 +24,8 @@ def end(epoch: int, seconds: float, accuracy: float | None = 0.9) -> dict[str, A
         "epoch": epoch,
         "steps": 45 * epoch,
         "examples": 1438 * epoch,
-        "loss": 1.0 / epoch,
-        "accuracy": accuracy,
+        "metrics": {"loss": 1.0 / epoch, **({"accuracy": accuracy} if accuracy else {})},
+        "pretraining": None,
         "learning_rate": 0.05,
         "seconds": seconds,
     }
@@ -33,7 +33,12 @@ def end(epoch: int, seconds: float, accuracy: float | None = 0.9) -> dict[str, A
 
 def validation(epoch: int) -> dict[str, Any]:
     """A validation as the scheduler tells it."""
-    return {"epoch": epoch, "steps": 45 * epoch, "loss": 0.5, "accuracy": 0.8, "best": epoch == 1}
+    return {
+        "epoch": epoch,
+        "steps": 45 * epoch,
+        "metrics": {"loss": 0.5, "accuracy": 0.8},
+        "best": epoch == 1,
+    }
 
 
 def test_an_epoch_is_one_line_once_it_is_validated() -> None:
@@ -114,19 +119,27 @@ def test_a_resumed_run_has_the_epochs_of_its_earlier_attempts(tmp_path: Path) ->
     assert earlier_epochs(tmp_path, 3) == []
     with EventLog(tmp_path / EVENTS_FILE) as events:
         for attempt, loss in ((1, 0.5), (2, 0.25)):
-            ends = [{**end(epoch, 1.5 * epoch), "loss": loss} for epoch in (attempt, attempt + 1)]
+            ends = [
+                {**end(epoch, 1.5 * epoch), "metrics": {"loss": loss}}
+                for epoch in (attempt, attempt + 1)
+            ]
             events(state(attempt=attempt, epoch_ends=ends, validations=[validation(attempt)]))
     with (tmp_path / EVENTS_FILE).open("a") as file:
         file.write('[]\n{"kind": "epoch"}\n{"kind": "epoch", "epo')
     found = earlier_epochs(tmp_path, 2)
     assert found == [
-        EpochResult(1, 45, 0.5, 0.9, 0.5, 0.8, pytest.approx(1.5)),
-        EpochResult(2, 90, 0.25, 0.9, 0.5, 0.8, pytest.approx(3.0)),
+        EpochResult(1, 45, {"loss": 0.5, "val_loss": 0.5, "val_accuracy": 0.8}, pytest.approx(1.5)),
+        EpochResult(
+            2, 90, {"loss": 0.25, "val_loss": 0.5, "val_accuracy": 0.8}, pytest.approx(3.0)
+        ),
     ]
 
 
 def test_epochs_of_pretraining_name_their_layer(tmp_path: Path) -> None:
-    layer = {"pretraining": "layer 1 of 1 (rbm 4-3)", "pseudo_likelihood": -2.5}
+    layer = {
+        "pretraining": "layer 1 of 1 (rbm 4-3)",
+        "metrics": {"loss": 1.0, "pseudo_likelihood": -2.5},
+    }
     told = state(epoch_ends=[{**end(1, 1.0, None), **layer}, end(2, 2.0)])
     history = History()
     history(told)
@@ -138,7 +151,7 @@ def test_epochs_of_pretraining_name_their_layer(tmp_path: Path) -> None:
     assert History(earlier_epochs(tmp_path, 2)).columns() == columns
     (line,) = EpochLines().news(state(epoch_ends=told["epoch_ends"][:1]), 0.0)
     text = (
-        "pretraining layer 1 of 1 (rbm 4-3): reconstruction error 1.0000, pseudo-likelihood -2.50"
+        "pretraining layer 1 of 1 (rbm 4-3): reconstruction error 1.0000, pseudo_likelihood -2.5000"
     )
     assert line == f"epoch 1/30  {text}  1.0 s"
 
@@ -148,7 +161,7 @@ def test_a_notebook_shows_figures_and_curves_and_no_code_of_others() -> None:
     history = History()
     history(state(epoch_ends=[end(1, 1.0), end(2, 2.0)], validations=[validation(1)]))
     result = Result(evil, evil, status="failed", error=evil, device=evil, output=evil,
-                    stopped_because=evil, r2=0.97, history=history.columns())  # fmt: skip
+                    stopped_because=evil, metrics={"r2": 0.97}, history=history.columns())  # fmt: skip
     shown = as_html(result)
     assert "<script" not in shown
     assert "&lt;script&gt;" in shown

@@ -10,6 +10,7 @@ from nodes.data import Schema
 from nodes.inference.metrics import measure
 from nodes.reports.metrics_text import as_text
 from nodes.reports.notebook import as_html
+from nodes.reports.run_metrics import without_long_tables
 from paramserver.training.result import Result
 
 
@@ -63,10 +64,7 @@ def test_a_notebook_shows_them() -> None:
 
 
 def test_a_result_has_no_table_that_would_make_it_large() -> None:
-    result = Result("x", "x")
-    result.measured(classified("".join(map(chr, range(200, 700)))))
-    assert result.metrics is not None
-    assert (result.metrics["classes"], result.metrics["confusion"]) == (None, None)
-    assert result.metrics["accuracy"] == 0.998
-    result.measured(classified("abc"))
-    assert len(result.metrics["classes"]) == len(result.metrics["confusion"]) == 3
+    metrics = without_long_tables(classified("".join(map(chr, range(200, 700)))))
+    assert (metrics["classes"], metrics["confusion"], metrics["accuracy"]) == (None, None, 0.998)
+    metrics = without_long_tables(classified("abc"))
+    assert len(metrics["classes"]) == len(metrics["confusion"]) == 3

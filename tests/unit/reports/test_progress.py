@@ -133,13 +133,10 @@ def test_the_last_drawing_says_how_it_ended(status: str, text: str) -> None:
     assert first.rstrip().endswith("step 1,234  1:02:03")
 
 
-def test_the_last_drawing_has_the_loss_of_the_last_epoch() -> None:
+def test_bar_shows_every_metric() -> None:
     content = _Content()
-    ends = [{"loss": 0.5, "accuracy": 0.9}, {"loss": 0.25, "accuracy": 0.95}]
-    content.state = state(epoch_ends=ends)
-    assert "  loss 0.1234  accuracy 0.9721  " in drawn(content, 120)[1]
-    content.state = state(epoch_ends=ends, phase="finished")
-    assert "  loss 0.2500  accuracy 0.9500  " in drawn(content, 120)[1]
+    content.state = state(metrics={"loss": 0.25, "perplexity": 1.284})
+    assert "  loss 0.2500  perplexity 1.2840  " in drawn(content, 120)[1]
 
 
 @contextlib.contextmanager

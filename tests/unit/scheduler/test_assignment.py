@@ -11,7 +11,7 @@ from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
 from paramserver.spec.table import Combine, TableSpec
 from paramserver.wire.messages.scheduler import Evaluate, InitWeights, Microbatches, TrainRange
-from tests.harness.runs import A, B, admitted, done, handled, report, spec, started, work_for
+from tests.harness.runs import SUMS, A, B, admitted, done, handled, report, spec, started, work_for
 
 D = 10.0
 
@@ -76,7 +76,7 @@ def test_a_late_worker_gets_copies_until_it_brings_work_in_time() -> None:
     reassign(run, 11.0)
     bring(run, A, 11.0)
     assert microbatches_of(run, A, 11.0) == [0, 1, 2, 3], "the others do not wait for it again"
-    handled(run, report(B, microbatches=[(0, 2, 4, 1.0, 1), (0, 3, 4, 1.0, 1)]), 60.0)
+    handled(run, report(B, microbatches=[(0, 2, 4, SUMS), (0, 3, 4, SUMS)]), 60.0)
     assert microbatches_of(run, B, 60.0) == [3], "it came far too late"
     bring(run, B, 61.0)
     assert stragglers(run, 61.0) == {}
@@ -124,7 +124,7 @@ def test_large_microbatches_are_judged_by_the_time_that_others_took() -> None:
     started(run, A, B)
     work_for(run, A, 0.0)
     work_for(run, B, 0.0)
-    handled(run, report(A, microbatches=[(0, 0, 4, 1.0, 1), (0, 1, 4, 1.0, 1)]), 40.0)
+    handled(run, report(A, microbatches=[(0, 0, 4, SUMS), (0, 1, 4, SUMS)]), 40.0)
     assert work_for(run, A, 40.0) is None
     assert reassign(run, 119.0) == {}
     assert set(reassign(run, 121.0)) == {B}
@@ -213,7 +213,7 @@ def test_steps_longer_than_the_timeout_come_to_their_end_though_another_worker_w
                 handled(run, report(who), now)
             work = work_for(run, who, now)
             if isinstance(work, TrainRange) and now - begun.setdefault(who, (now, work))[0] > 15.0:
-                handled(run, report(who, ranges=[(work.lease, 16, 16, 1.0, 1)]), now)
+                handled(run, report(who, ranges=[(work.lease, 16, 16, SUMS)]), now)
         for who in reassign(run, now):
             run.confirm_eviction(who, -1)
     assert run.statistics.examples == 16
@@ -229,7 +229,7 @@ def test_an_evaluation_is_done_twice_rather_than_waited_for_and_the_first_result
     assert work_for(run, B, 0.0) is None
     assert set(reassign(run, 10.1)) == {A}
     assert isinstance(work_for(run, B, 10.1), Evaluate)
-    handled(run, report(A, evaluated=[(first.lease, 30, 1.0, 1)]), 12.0)
+    handled(run, report(A, evaluated=[(first.lease, 30, SUMS)]), 12.0)
     assert run.finished
     assert run.statistics.test.examples == 30
 

@@ -12,7 +12,7 @@ from paramserver.base.identity import PeerId
 from paramserver.scheduler import snapshot
 from paramserver.scheduler.early_stopping import EarlyStopping
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.state import Tally
+from paramserver.scheduler.state import MetricSums
 from paramserver.spec.run import EarlyStoppingSpec, Phase, RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import Evaluate, Report
@@ -24,7 +24,9 @@ ME = PeerId("me", 1)
 def validated(limits: EarlyStoppingSpec, losses: list[float]) -> tuple[EarlyStopping, str | None]:
     stopping, why = EarlyStopping(limits), None
     for epoch, loss in enumerate(losses, 1):
-        why = stopping.record(epoch, epoch * 10, Tally(10, loss * 10, 5))
+        why = stopping.record(
+            epoch, epoch * 10, MetricSums(10, {"loss": loss * 10, "accuracy": 5, "bleu": loss})
+        )
         again = EarlyStopping(limits)
         again.restore(json.loads(json.dumps(stopping.snapshot())))
         stopping = again
@@ -43,6 +45,25 @@ def test_patience_counts_epochs_without_an_improvement_beyond_the_threshold() ->
     assert validated(EarlyStoppingSpec(), [1.0, 2.0, 3.0])[1] is None
     better = validated(EarlyStoppingSpec(metric="accuracy", patience=1), [1.0, 0.5])
     assert better[1] is not None, "the accuracy was the same"
+
+
+@pytest.mark.parametrize(("mode", "best"), [("min", 2), ("max", 3)])
+def test_custom_metric_needs_a_mode(mode: Any, best: int) -> None:
+    stopping, _ = validated(EarlyStoppingSpec(metric="bleu", mode=mode), [2.0, 1.0, 3.0])
+    assert stopping.best is not None
+    assert stopping.best["epoch"] == best
+    with pytest.raises(ValueError, match=r"set early_stopping\.mode"):
+        EarlyStoppingSpec(metric="bleu")
+
+
+def test_unreported_metric_fails_the_run() -> None:
+    limits = EarlyStoppingSpec(metric="bleu", mode="max")
+    run = Run(run_of().spec.model_copy(update={"early_stopping": limits}), 0.0)
+    tell(run, 0.0)
+    while not run.finished:
+        play(run, 1.0, 0.0)
+    assert (run.status, run.exit_code) == ("failed", 2)
+    assert str(run.error).endswith("no finite 'bleu': choose one of loss, accuracy")
 
 
 NUMBERS = itertools.count(1)

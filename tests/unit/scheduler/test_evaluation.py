@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from paramserver.scheduler.evaluation import Evaluation
-from paramserver.scheduler.state import Tally
+from paramserver.scheduler.state import MetricSums
 
 
 def test_the_sum_is_the_same_bits_in_whatever_order_ranges_come() -> None:
@@ -22,7 +22,9 @@ def test_the_sum_is_the_same_bits_in_whatever_order_ranges_come() -> None:
         chance.shuffle(lent)
         for span in lent:
             assert not evaluation.done
-            evaluation.record(span, Tally(len(span), 0.1 * span.start + 1e-9, 1), b"")
+            evaluation.record(
+                span, MetricSums(len(span), {"loss": 0.1 * span.start + 1e-9, "accuracy": 1}), b""
+            )
         assert evaluation.done
-        totals.add((evaluation.total().loss, evaluation.total().correct))
+        totals.add(tuple(evaluation.total().by_name.values()))
     assert len(totals) == 1

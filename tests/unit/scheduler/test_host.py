@@ -12,7 +12,15 @@ from paramserver.scheduler.host import SchedulerHost
 from paramserver.status.epochs import EpochWatch
 from tests.harness.run_states import state
 
-EPOCH = {"epoch": 1, "steps": 9, "loss": 0.5, "accuracy": None, "seconds": 1.0}
+EPOCH = {
+    "epoch": 1,
+    "steps": 9,
+    "metrics": {"loss": 0.5},
+    "examples": 9,
+    "learning_rate": 0.1,
+    "pretraining": None,
+    "seconds": 1.0,
+}
 TOLD = state(run="r", loss=0.5, error=None, stopped_because=None, epoch_ends=[EPOCH])
 
 
@@ -31,9 +39,8 @@ def host_that_hears(answer: dict[str, Any]) -> SchedulerHost:
     return SchedulerHost(PeerId("me", 1), links, view, {}, no, no, timeout=1.0)  # type: ignore[arg-type]
 
 
-async def test_a_scheduler_of_an_earlier_release_is_understood() -> None:
-    earlier = {key: value for key, value in TOLD.items() if key != "validations"}
-    found = await host_that_hears(earlier).fetch_summary()
+async def test_remote_run_document_is_read() -> None:
+    found = await host_that_hears(TOLD).fetch_summary()
     assert found is not None
     assert [one.epoch for one in EpochWatch().news(found)] == [1]
 

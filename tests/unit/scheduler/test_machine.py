@@ -158,12 +158,15 @@ class Cluster(RuleBasedStateMachine):
         elif isinstance(work, Microbatches):
             microbatches = work.microbatches if all_of_it else work.microbatches[:1]
             done = [
-                (work.step, microbatch, b - a, loss(a, b), 1) for microbatch, a, b in microbatches
+                (work.step, microbatch, b - a, {"loss": loss(a, b)})
+                for microbatch, a, b in microbatches
             ]
             self.report(member, microbatches=done)
         elif isinstance(work, Evaluate):
             size = work.stop - work.start
-            self.report(member, evaluated=[(work.lease, size, loss(work.start, work.stop), 1)])
+            self.report(
+                member, evaluated=[(work.lease, size, {"loss": loss(work.start, work.stop)})]
+            )
         elif isinstance(work, TrainRange):
             self.do_minibatch(member, work)
         elif work is None:
@@ -176,7 +179,7 @@ class Cluster(RuleBasedStateMachine):
             self.handle(ask)
             return
         stop = min(work.start + work.batch_size, work.stop)
-        done = [(work.lease, stop, stop - work.start, loss(work.start, stop), 1)]
+        done = [(work.lease, stop, stop - work.start, {"loss": loss(work.start, stop)})]
         member.step += 1
         if stop == work.stop:
             self.report(member, ranges=done)
@@ -252,9 +255,9 @@ class Cluster(RuleBasedStateMachine):
         if not hasattr(self, "run"):
             return
         for end in self.run.statistics.epoch_ends:
-            assert end.loss == loss(0, EXAMPLES) / EXAMPLES
+            assert end["metrics"]["loss"] == loss(0, EXAMPLES) / EXAMPLES
         for found in self.run.early_stopping.recent:
-            assert found["loss"] == loss(0, VALIDATION) / VALIDATION
+            assert found["metrics"]["loss"] == loss(0, VALIDATION) / VALIDATION
         validated = [found["epoch"] for found in self.run.early_stopping.recent]
         assert validated == list(range(1, len(validated) + 1)), "each epoch is validated once"
 

@@ -17,12 +17,12 @@ from tests.harness.runs import A, B, done, handled, report, spec, started, work_
 from tests.unit.scheduler.test_early_stopping import ME, play, run_of, tell
 
 LAYERS = (
-    PretrainedLayer(name="layer 1 of 2 (rbm 8-4)", epochs=2, likelihood=True),
+    PretrainedLayer(name="layer 1 of 2 (rbm 8-4)", epochs=2),
     PretrainedLayer(name="layer 2 of 2 (rbm 4-3)", epochs=1),
 )
 
 
-def play_until(run: Run, epochs: int, loss: float, correct: float = 0) -> None:
+def play_until(run: Run, epochs: int, loss: float, **sums: float) -> None:
     """Train until so many epochs are done, with this loss an example."""
     while run.statistics.epochs_done < epochs and not run.finished:
         work = work_for(run, ME, 0.0)
@@ -31,7 +31,8 @@ def play_until(run: Run, epochs: int, loss: float, correct: float = 0) -> None:
             play(run, loss, 0.0)
         else:
             told = [
-                (run.step.number, p, b - a, loss * (b - a), correct) for p, a, b in microbatches
+                (run.step.number, p, b - a, {"loss": loss * (b - a), **sums})
+                for p, a, b in microbatches
             ]
             tell(run, 0.0, microbatches=told)
         if run.evaluations.to_keep is not None:
@@ -44,15 +45,14 @@ def test_pretraining_is_told_apart_from_training() -> None:
     )
     run = Run(spec, 0.0)
     tell(run, 0.0)
-    play_until(run, 1, 500.0, correct=905)
+    play_until(run, 1, 500.0, pseudo_likelihood=-905)
     seen: dict[str, Any] = describe(run, 1.0)
     assert seen["pretraining"] == LAYERS[0].name
-    assert (seen["recent_loss"], seen["recent_pseudo_likelihood"]) == (500, -90.5)
-    assert seen["recent_accuracy"] is None
-    assert seen["curves"]["training"]["accuracy"] == [None, None]
+    assert seen["metrics"] == {"loss": 500, "pseudo_likelihood": -90.5}
+    assert list(seen["curves"]["training"]["metrics"]) == ["loss", "pseudo_likelihood"]
     assert EpochLines().news(seen, 1.0) == [
         "epoch 1/5  pretraining layer 1 of 2 (rbm 8-4): reconstruction error 500.0000, "
-        "pseudo-likelihood -90.50  0.0 s"
+        "pseudo_likelihood -90.5000  0.0 s"
     ]
     play_until(run, 3, 400.0)
 
@@ -97,5 +97,5 @@ def test_epochs_count_in_their_order_though_a_slow_worker_keeps_an_earlier_one_o
     handled(run, report(A, **done(slow, loss=0.0)), 2.0)
     while isinstance(work := work_for(run, B, 3.0), TrainRange):
         handled(run, report(B, **done(work, loss=16.0 * work.epoch)), 3.0)
-    assert [end.loss for end in run.statistics.epoch_ends] == [0.0, 1.0, 2.0]
+    assert [end["metrics"]["loss"] for end in run.statistics.epoch_ends] == [0.0, 1.0, 2.0]
     assert run.finished

@@ -11,7 +11,7 @@ from paramserver.scheduler.commands.events import Event, Tick
 from paramserver.scheduler.commands.instructions import Assign, Instruction
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.wire.messages.scheduler import Microbatches, Work
-from tests.harness.runs import A, B, report, spec
+from tests.harness.runs import SUMS, A, B, report, spec
 
 SPEC = spec("bsp", microbatches=2, timeout=10.0)
 SECOND, THIRD = PeerId("second", 1), PeerId("third", 1)
@@ -75,7 +75,7 @@ def test_the_next_scheduler_assigns_what_was_not_received_to_the_same_worker() -
     mine = work_of(A, said(first))
     assert isinstance(mine, Microbatches)
     (microbatch, start, stop) = mine.microbatches[0]
-    done = report(A, microbatches=[(mine.step, microbatch, stop - start, 1.0, 1)], wants_work=True)
+    done = report(A, microbatches=[(mine.step, microbatch, stop - start, SUMS)], wants_work=True)
     first.handle(done, 1002.0)
     pass_on(first, second)  # and the first one dies before it answers
 

@@ -50,6 +50,7 @@ def test_the_status_has_the_whole_course_of_a_run() -> None:
     assert len(training["examples"]) == run.statistics.steps
     assert training["examples"][-1] == 300
     assert validation["examples"] == [100, 200, 300]
+    assert state["metrics"] == state["epoch_ends"][-1]["metrics"], "the last epoch's, once finished"
     speed = state["workers"]["a"]["samples_per_second"]
     assert speed == state["samples_per_second"] == 300 / state["seconds"]
     assert [event["text"] for event in state["events"]] == ["a joined", "training began"]

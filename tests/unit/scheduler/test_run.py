@@ -31,6 +31,7 @@ from paramserver.wire.messages.scheduler import (
     TrainRange,
 )
 from tests.harness.runs import (
+    SUMS,
     A,
     B,
     admitted,
@@ -64,14 +65,14 @@ def test_microbatches_of_a_step_are_shared_and_a_lost_workers_are_done_by_others
     assert second == Microbatches(
         step=0, epoch=0, microbatches=[(2, 8, 12), (3, 12, 16)], examples=16
     )
-    handled(run, report(A, microbatches=[(0, 0, 4, 1.0, 1), (0, 1, 4, 1.0, 1)]), 0.0)
+    handled(run, report(A, microbatches=[(0, 0, 4, SUMS), (0, 1, 4, SUMS)]), 0.0)
     assert work_for(run, A, 0.0) is None
-    handled(run, report(B, microbatches=[(0, 2, 4, 1.0, 1)]), 0.0)
+    handled(run, report(B, microbatches=[(0, 2, 4, SUMS)]), 0.0)
     run.drop(B, "gone", 0.0)
     assert work_for(run, A, 0.0) == Microbatches(
         step=0, epoch=0, microbatches=[(3, 12, 16)], examples=16
     )
-    handled(run, report(A, microbatches=[(0, 3, 4, 1.0, 1)]), 0.0)
+    handled(run, report(A, microbatches=[(0, 3, 4, SUMS)]), 0.0)
     assert run.step.number == 1
     assert run.statistics.examples == 16
     with pytest.raises(Evicted, match="gone"):
@@ -124,7 +125,7 @@ def test_a_lease_is_lent_again_only_when_every_primary_refuses_its_worker() -> N
     assert other.start == 16
     run.confirm_eviction(A, 0)
     assert run.statistics.repeated_examples == 16
-    handled(run, report(B, ranges=[(other.lease, 32, 16, 1.0, 1)]), 0.0)
+    handled(run, report(B, ranges=[(other.lease, 32, 16, SUMS)]), 0.0)
     again = work_for(run, B, 0.0)
     assert isinstance(again, TrainRange)
     assert (again.start, again.stop) == (0, 16)
@@ -151,7 +152,7 @@ def test_ssp_admits_within_the_bound_and_does_not_wait_for_workers_without_a_lea
     run.drop(B, "gone", 0.0)
     assert admitted(run, A, 2, 0.0) == 0
     assert admitted(run, A, 3, 0.0) is None, "its own iterations count too"
-    handled(run, report(A, ranges=[(fast.lease, 16, 16, 1.0, 1)]), 0.0)
+    handled(run, report(A, ranges=[(fast.lease, 16, 16, SUMS)]), 0.0)
     assert admitted(run, A, 3, 0.0) == 3, "without a lease there is nothing to wait for"
     assert run.statistics.staleness.max == 2
 
@@ -234,7 +235,7 @@ def test_a_report_sent_again_counts_once() -> None:
     started(run, A)
     work = work_for(run, A, 0.0)
     assert isinstance(work, TrainRange)
-    said = report(A, ranges=[(work.lease, 16, 16, 1.0, 1)], pushes=(1, 0, 0), repeated=3)
+    said = report(A, ranges=[(work.lease, 16, 16, SUMS)], pushes=(1, 0, 0), repeated=3)
     handled(run, said, 0.0)
     handled(run, said, 0.0)
     assert (run.statistics.pushes, run.statistics.repeated_examples, run.statistics.examples) == (
@@ -251,7 +252,7 @@ def test_a_stopped_run_finishes_what_is_under_way() -> None:
     assert isinstance(work, TrainRange)
     run.stop("Ctrl-C", 0.0)
     assert not run.finished
-    handled(run, report(A, ranges=[(work.lease, 16, 16, 1.0, 1)]), 0.0)
+    handled(run, report(A, ranges=[(work.lease, 16, 16, SUMS)]), 0.0)
     assert work_for(run, A, 0.0) == Finished("stopped", None)
 
 
@@ -308,7 +309,7 @@ def test_every_example_is_counted_once_whichever_workers_die(
         if isinstance(work, Microbatches):
             some = chance.sample(work.microbatches, chance.randint(1, len(work.microbatches)))
             said["microbatches"] = [
-                (work.step, microbatch, b - a, 1.0, 1) for microbatch, a, b in some
+                (work.step, microbatch, b - a, SUMS) for microbatch, a, b in some
             ]
         elif isinstance(work, TrainRange):
             stop = min(work.start + work.batch_size, work.stop)
@@ -321,7 +322,7 @@ def test_every_example_is_counted_once_whichever_workers_die(
     if validation:
         assert run.early_stopping.validated == 2
         assert run.early_stopping.last is not None
-        assert run.early_stopping.last["accuracy"] == -(-validation // 1000) / validation
+        assert run.early_stopping.last["metrics"]["accuracy"] == -(-validation // 1000) / validation
     if consistency != "bsp":
         assert trained == {(epoch, position) for epoch in (0, 1) for position in range(100)}
     assert run.statistics.test.examples == 30
@@ -354,7 +355,7 @@ def test_a_microbatch_that_may_have_died_with_its_primary_before_its_report_is_d
     assert isinstance(mine, Microbatches)
     handled(run, PrimaryLost(7), 0.0)
     microbatches = [
-        (0, microbatch, stop - start, 1.0, 1) for microbatch, start, stop in mine.microbatches
+        (0, microbatch, stop - start, SUMS) for microbatch, start, stop in mine.microbatches
     ]
     handled(run, report(A, microbatches=microbatches, chain_version=6), 0.0)
     assert work_for(run, A, 0.0) == mine
@@ -367,7 +368,7 @@ def test_ssp_admits_to_chains_that_have_all_pushes_which_count() -> None:
     started(run, A, B)
     lease = work_for(run, A, 0.0)
     assert isinstance(lease, TrainRange)
-    handled(run, report(A, ranges=[(lease.lease, 16, 16, 1.0, 1)], chain_version=7), 0.0)
+    handled(run, report(A, ranges=[(lease.lease, 16, 16, SUMS)], chain_version=7), 0.0)
     handled(run, report(B, chain_version=3), 0.0)
     assert PermitPull(B, 0, 7) in handle(run, RequestPull("run", *B, 0), 0.0)
 

@@ -56,7 +56,7 @@ from tests.harness.runs import done, report, spec
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "0b2e32b23b8637338e93b7d1f6865c4adfc7900c4da54b93a27a210abadad9ad"
+STATES = 9, "75e19e71a798d7fe152c1158fcfbc9450a608ee09790d1ab8e5c068272561ed0"
 """The protocol, and the SHA-256 of the states that scenarios lead to: a new one changes it, too."""
 
 

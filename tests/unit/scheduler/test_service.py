@@ -26,7 +26,7 @@ from paramserver.transport.requests import Request
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.scheduler import Ack, Leave, Microbatches, Report
-from tests.harness.runs import A, B, report, spec, started
+from tests.harness.runs import SUMS, A, B, report, spec, started
 from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
 ME = Identity("cluster", "scheduler", 1)
@@ -57,7 +57,7 @@ async def freeze_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
     await elapse(0.5)
     assert set(run.workers.active) == {A, B}, "it heard nobody because it was frozen itself"
     service.handle(report(A))
-    service.handle(report(B, microbatches=[(0, microbatch, 4, 1.0, 1) for microbatch in range(4)]))
+    service.handle(report(B, microbatches=[(0, microbatch, 4, SUMS) for microbatch in range(4)]))
     assert run.statistics.longest_pause > 60.0, "the run paused all the same"
     await elapse(8.5)
     assert not run.workers.active, "a worker that is silent while the scheduler runs is dropped"
@@ -116,7 +116,7 @@ async def answer_workers_that_wait() -> None:
     first, second = await ask(A), await ask(B)
     assert isinstance(first, Microbatches)
     assert isinstance(second, Microbatches)
-    done = [(0, microbatch, 4, 1.0, 1) for microbatch in (0, 1)]
+    done = [(0, microbatch, 4, SUMS) for microbatch in (0, 1)]
     waiting = ask(A, microbatches=done)
     await elapse(D / 5)
     assert not waiting.done(), "the others have yet to do their microbatches"
@@ -126,10 +126,10 @@ async def answer_workers_that_wait() -> None:
 
     before, waiting = ask(A), ask(A)
     assert await before == Ack(), "its connection broke, and it asked on another"
-    last = ask(B, microbatches=[(0, microbatch, 4, 1.0, 1) for microbatch in (2, 3)])
+    last = ask(B, microbatches=[(0, microbatch, 4, SUMS) for microbatch in (2, 3)])
     assert (await last).step == (await waiting).step == 1
 
-    waiting = ask(A, microbatches=[(1, microbatch, 4, 1.0, 1) for microbatch in (0, 1)])
+    waiting = ask(A, microbatches=[(1, microbatch, 4, SUMS) for microbatch in (0, 1)])
     await elapse(0.1)
     await channel.request(Leave("run", *A), timeout=D, attempt=1)
     with pytest.raises(Evicted, match="told to leave"):

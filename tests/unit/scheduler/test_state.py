@@ -3,38 +3,66 @@
 from __future__ import annotations
 
 import json
+import math
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.scheduler.state import MAX_EVENTS, MAX_POINTS, Curve, Journal, Tally
+from paramserver.errors import BadMessage
+from paramserver.scheduler.state import MAX_EVENTS, MAX_POINTS, Curve, Journal, MetricSums
+from paramserver.spec.run import MAX_METRICS
+from paramserver.wire.registry import decode, encode
+from tests.harness.runs import A, report
 
 
 @given(st.integers(0, 20 * MAX_POINTS), st.integers(0, 20 * MAX_POINTS))
 def test_a_curve_holds_every_result_in_few_points(results: int, saved_at: int) -> None:
     curve = Curve()
     for number in range(1, results + 1):
-        curve.add(Tally(10, float(number), 1), 10 * number, 0.5)
+        curve.add(MetricSums(10, {"loss": float(number)}), 10 * number, 0.5)
         if number == saved_at:
             curve = Curve.load(json.loads(json.dumps(curve.save())))
     points = curve.points
     assert len(points) <= MAX_POINTS
     assert len(points) >= min(results, MAX_POINTS // 2)
-    assert sum(point.tally.loss for point in points) == results * (results + 1) / 2
-    assert all(point.tally.examples == 10 * curve.every for point in points[:-1])
+    assert sum(point.sums.loss for point in points) == results * (results + 1) / 2
+    assert all(point.sums.examples == 10 * curve.every for point in points[:-1])
     columns = curve.dump()
     assert columns["examples"][-1:] == [10 * results] * (results > 0)
     assert columns["examples"] == sorted(set(columns["examples"]))
-    assert {len(values) for values in columns.values()} == {len(points)}
+    assert len(columns["metrics"].get("loss", ())) == len(columns["learning_rate"]) == len(points)
+
+
+def test_metric_sums_are_ordered_bounded_and_finite() -> None:
+    total = MetricSums()
+    total.add(MetricSums(1, {"z": 1.0, "loss": 2.0, "bad": math.inf}), MetricSums(3, {"a": 2.0}))
+    assert list(total.means().items()) == [("loss", 0.5), ("a", 0.5), ("z", 0.25)]
+    total.add(*(MetricSums(1, {f"m{number}": 1.0}) for number in range(100)))
+    assert len(total.by_name) == MAX_METRICS
+
+
+@pytest.mark.parametrize(
+    "sums",
+    [{"a": 1.0}, {"loss": "1"}, {"loss": 1.0, "a b": 1.0}, {"loss": 1.0, "a" * 41: 1.0},
+     {"loss": 1.0} | {f"m{number}": 1.0 for number in range(MAX_METRICS)}],
+)  # fmt: skip
+def test_invalid_sums_are_rejected(sums: dict[str, float]) -> None:
+    with pytest.raises(BadMessage, match=r"Report\.evaluated"):
+        decode(*encode(report(A, evaluated=[(1, 1, sums)])))
 
 
 def test_a_curve_point_is_the_mean_over_its_examples() -> None:
     curve = Curve()
     for number in range(MAX_POINTS + 1):
-        curve.add(Tally(30 if number % 2 else 10, 40.0 * (number % 2), 10), number, 0.1)
+        curve.add(
+            MetricSums(30 if number % 2 else 10, {"loss": 40.0 * (number % 2), "accuracy": 10}),
+            number,
+            0.1,
+        )
     columns = curve.dump()
-    assert columns["loss"] == [1.0] * (MAX_POINTS // 2) + [0.0]
-    assert columns["accuracy"] == [0.5] * (MAX_POINTS // 2) + [1.0]
+    assert columns["metrics"]["loss"] == [1.0] * (MAX_POINTS // 2) + [0.0]
+    assert columns["metrics"]["accuracy"] == [0.5] * (MAX_POINTS // 2) + [1.0]
 
 
 def test_the_journal_keeps_the_latest_events_with_their_times() -> None:

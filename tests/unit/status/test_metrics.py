@@ -72,7 +72,10 @@ def run_snapshot() -> dict[str, Any]:
             "",
             True,
             3,
-            microbatches=[(0, 0, 16, 8.0, 12), (0, 1, 16, 24.0, 4)],
+            microbatches=[
+                (0, 0, 16, {"loss": 8.0, "accuracy": 12}),
+                (0, 1, 16, {"loss": 24.0, "accuracy": 4}),
+            ],
             pushes=(0, 1, 0),
         ),
         2.0,
@@ -151,7 +154,9 @@ def test_a_run() -> None:
     assert found["paramserver_run_examples_wanted", run] == 128
     assert found["paramserver_run_steps_total", attempt] == 1
     assert found["paramserver_run_loss", run] == 1.0
-    assert found["paramserver_run_recent_accuracy_ratio", run] == 0.5
+    assert (
+        found["paramserver_run_metric", (("metric", "accuracy"), *run, ("split", "train"))] == 0.5
+    )
     assert found["paramserver_run_training_seconds_total", attempt] == 4.0
     assert found["paramserver_run_examples_per_second", run] == 8.0
     assert found["paramserver_run_workers", run] == 1
@@ -166,7 +171,7 @@ def test_a_run() -> None:
     train = labelled(run="mnist", paramserver_run_phase="train")
     assert found["paramserver_run_phase", train] == 1
     # Nothing was tested yet.
-    assert ("paramserver_run_test_loss", run) not in found
+    assert not any(("split", "test") in labels for _, labels in found)
 
 
 def test_the_staleness_of_a_run_is_a_histogram() -> None:

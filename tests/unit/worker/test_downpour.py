@@ -60,7 +60,7 @@ async def test_pulls_and_pushes_have_periods_of_their_own(
     ) -> StepResult:
         taken.append((None if weights is None else int(weights[0]), len(pieces), more))
         rates.append(rate)
-        return StepResult(1.0, 1, sum(map(len, pieces)), finite=True)
+        return StepResult(sum(map(len, pieces)), {"loss": 1.0})
 
     pulls: Any = Pulls()
     optimizer = Optimizer(learning_rate=[(0, 1.0), (11, 0.5)])

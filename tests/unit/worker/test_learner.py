@@ -84,7 +84,7 @@ def test_the_gradient_is_the_loss_s_derivative(
         for sign in (1, -1):
             moved = weights.copy()
             moved[index] += sign * STEP
-            sides.append(learner.evaluate(moved, x, y).loss_sum)
+            sides.append(learner.evaluate(moved, x, y).sums["loss"])
         numeric[index] = (sides[0] - sides[1]) / (2 * STEP)
     scale = np.abs(gradient).max()
     close = np.abs(numeric - gradient) <= 1e-6 * scale
@@ -103,8 +103,12 @@ def test_every_device_computes_what_float64_does(
     wanted = exact_learner(which, ROWS).gradient(weights.astype(np.float64), x, y, precise)
     result = Learner(engine, which, 32).gradient(weights, x, y, found)
     np.testing.assert_allclose(found, precise, atol=2e-6 * np.abs(precise).max())
-    assert result.loss_sum == pytest.approx(wanted.loss_sum, rel=1e-5)
-    assert (result.correct, result.examples, result.finite) == (wanted.correct, ROWS, True)
+    assert result.sums["loss"] == pytest.approx(wanted.sums["loss"], rel=1e-5)
+    assert (result.sums.get("accuracy", 0), result.examples, result.finite) == (
+        wanted.sums.get("accuracy", 0),
+        ROWS,
+        True,
+    )
 
 
 def test_a_step_waits_once(engine: Engine, rng: np.random.Generator) -> None:
@@ -131,11 +135,11 @@ def test_a_minibatch_is_the_sum_of_its_rows(engine: Engine, rng: np.random.Gener
     for start, stop in ((0, 1), (1, 5), (5, ROWS)):
         one = learner.gradient(None, x[start:stop], y[start:stop], microbatch)
         total += microbatch
-        loss += one.loss_sum
-        correct += one.correct
+        loss += one.sums["loss"]
+        correct += one.sums.get("accuracy", 0)
     np.testing.assert_allclose(total, whole, atol=1e-5)
-    assert loss == pytest.approx(result.loss_sum, rel=1e-5)
-    assert correct == result.correct
+    assert loss == pytest.approx(result.sums["loss"], rel=1e-5)
+    assert correct == result.sums.get("accuracy", 0)
 
 
 def test_what_is_not_finite_is_told(engine: Engine, rng: np.random.Generator) -> None:
