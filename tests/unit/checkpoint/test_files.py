@@ -218,7 +218,7 @@ def test_a_forged_manifest_is_one_line_and_the_checkpoint_before_it_is_taken(
         {"undone": [[0, 50, 101]]},
         {"undone": [[1, 0, 10]]},
         {"undone": []},
-        {"epochs": [[0, 101, [91, 1.0, 1]]]},
+        {"epochs": [[0, 101, [91, {"loss": 1.0}]]]},
         {"next": 1},
         {"epochs": [], "undone": [], "next": 3},
     ],
@@ -226,7 +226,7 @@ def test_a_forged_manifest_is_one_line_and_the_checkpoint_before_it_is_taken(
 def test_leases_that_would_never_end_are_refused(change: dict[str, Any]) -> None:
     spec = SPEC.model_copy(update={"table": SPEC.table.model_copy(update={"consistency": "asp"})})
     state = Run(spec, 0.0).progress(0.0)
-    state["leases"] = {"next": 0, "undone": [[0, 10, 20]], "epochs": [[0, 20, [10, 1.0, 1]]]}
+    state["leases"] = {"next": 0, "undone": [[0, 10, 20]], "epochs": [[0, 20, [10, {"loss": 1.0}]]]}
     RunState.model_validate(state)
     with pytest.raises(ValidationError):
         RunState.model_validate({**state, "leases": {**state["leases"], **change}})
