@@ -19,7 +19,6 @@ from nodes.errors import ModelError
 from nodes.models import Model
 from nodes.models.file import SavedModel, read_model
 from nodes.recipe.config import Recipe
-from nodes.recipe.earlier import by_todays_names
 from nodes.recipe.loading import (
     ENV_ALIASES,
     check_auth_file_source,
@@ -185,9 +184,9 @@ def _changes(stored: Mapping[str, object], recipe: Recipe) -> list[tuple[str, An
 
 
 def _recipe(checkpoint: Checkpoint) -> dict[str, Any]:
-    """Return the recipe of a checkpoint's run, with every key: an older version's may lack some."""
+    """Return the recipe of a checkpoint's run, validated and with every key."""
     try:
-        return Recipe.model_validate(by_todays_names(checkpoint.spec.recipe)).dump()
+        return Recipe.model_validate(checkpoint.spec.recipe).dump()
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         place = ".".join(str(part) for part in ("recipe", *first["loc"]))

@@ -25,7 +25,6 @@ from nodes.errors import DataError, ModelError
 from nodes.models.file import MODEL_FILE, SavedModel, read_model
 from nodes.models.forward import MAX_BATCH_ROWS, Forward, HostForward
 from nodes.models.model import Model
-from nodes.recipe.earlier import by_todays_names
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.config.sections import expand_path
@@ -84,12 +83,12 @@ class TrainedModel:
 
     @property
     def recipe(self) -> Mapping[str, Any]:
-        """The recipe that it was trained by, in today's names; empty if the file has none."""
+        """The recipe that it was trained by; empty if the file has none."""
         try:
             recipe = json.loads(self._recipe or "{}")
         except (ValueError, RecursionError) as error:
             raise ModelError(f"{self.path}: damaged: its recipe is no JSON: {error}") from None
-        return by_todays_names(recipe) if isinstance(recipe, dict) else {}
+        return recipe if isinstance(recipe, dict) else {}
 
     @property
     def class_names(self) -> tuple[str, ...]:

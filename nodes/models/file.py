@@ -1,47 +1,49 @@
-"""The file of a trained model, ``model.safetensors``: all that it takes to predict on raw data.
+"""The model file, `model.safetensors`: the weights and all that is needed to predict from raw data.
 
-Equal weights of equal recipes make equal files, byte by byte. It is plain safetensors, which any reader
-of that format opens:
+The same weights and recipe always produce a byte-identical file. It is plain safetensors:
 
     from safetensors import safe_open
     with safe_open("model.safetensors", "numpy") as file:
-        weight, facts = file.get_tensor("layers.0.weight"), file.metadata()
+        weight, metadata = file.get_tensor("layers.0.weight"), file.metadata()
 
-Tensors, for each layer that has weights, by its name, or else by its number i from 0; a dense layer's
-output is ``activation(x @ weight + bias)``, a convolution's is PyTorch's conv2d with its activation:
+Tensors. `<i>` is the layer's name or, if it has none, its index. A dense layer computes
+`activation(x @ weight + bias)`; a convolution matches PyTorch's conv2d followed by its activation.
 
-    layers.<i>.weight   float32 [inputs, units], conv2d: [filters, channels, height, width]
-    layers.<i>.bias     float32 [units], conv2d: [filters]
-    layers.<i>.<...>    float32, of other types of layers: see their classes in nodes.models.layers
-    pretraining.<...>   float32, what pretraining alone needs
+    layers.<i>.weight   float32 [inputs, units]; conv2d: [filters, channels, height, width]
+    layers.<i>.bias     float32 [units]; conv2d: [filters]
+    layers.<i>.<...>    float32, for other layer types: see their classes in nodes.models.layers
+    pretraining.<...>   float32, used only by pretraining
     input.mean          float64 [features], only if the data was standardized
-    input.factor        float64 [features], as above
-    input.fill          float64 [features], only if empty cells were filled in: it takes their place
+    input.factor        float64 [features], only if the data was standardized
+    input.fill          float64 [features], only if missing values were imputed
 
-Raw features become the first layer's x by ``(raw - input.mean) * input.factor``, or by ``raw *
-scale`` if there are no such tensors. The last layer's outputs are the predictions of a regression,
-by ``output * deviation + mean`` if the metadata has a target; in a classification, softmax makes
-probabilities of them.
+The first layer's input is `(raw - input.mean) * input.factor`, or `raw * scale` without those
+tensors. In a regression, the prediction is the last layer's output, or `output * deviation + mean`
+if the metadata has a `target`. In a classification, apply softmax to get probabilities.
 
-Metadata, all of it text:
+Metadata (all values are strings):
 
-    format     paramserver-model/6; 5, whose models are stacks of dense, convolution and pooling
-               layers, 4, which knows neither columns nor a scale of targets, 3, whose
-               recipe has older names of keys, and 2, in which all layers were dense, are read too
-    model      JSON: task (classification or regression), shape (of one example, its product is the
-               number of features), outputs, class_names (empty if the classes are numbers from 0),
-               scale, columns (of the table that it was trained on, in the order of the features:
-               name, and categories if it held texts: one feature each, 1 for the row's own), label
-               (the name of that column), layout (places: the index of each column in that table, its
-               label's not counted, and width: how many it had), and network: layers (each with its
-               type and what that takes), input_shape, loss, init; positions (the answers an example, 1
-               unless it is a sequence); extras (name, shape and state of tensors that belong to no
-               layer); target (mean and deviation of each, null if a regression learned its target's own
-               numbers); and text_labels (true if the labels were an array of texts)
-    recipe     JSON: what of the recipe makes the weights; the run's result.json has all of it
-    validation JSON, only of a run's best model: epoch, steps and metrics of its validation
-    checksum   xxh3-128, in hex, of the texts model and recipe and of the tensors' bytes in the order
-               of their names; it is optional: leave it out of a file that you change
+    format      paramserver-model/7
+    model       JSON with these keys:
+        task         classification or regression
+        shape        shape of one example; its product is the number of features
+        outputs      number of classes or targets
+        class_names  empty if the classes are integers from 0
+        scale        factor for raw features that are not standardized
+        columns      the training table's feature columns, in feature order: name and, for a
+                     one-hot encoded text column, categories
+        label        name of the label column
+        layout       index of each feature column in that table and the number of columns,
+                     both not counting the label
+        positions    targets per example: 1, or the sequence length
+        extras       name, shape and state flag of the tensors that belong to no layer
+        network      the recipe's model section, with defaults resolved
+        target       mean and deviation of each target; null if targets were not standardized
+        text_labels  true if the labels were an array of strings
+    recipe      JSON: the recipe keys that determine the weights; result.json has the full recipe
+    validation  JSON, only in a run's best model: epoch, steps and metrics of its validation
+    checksum    xxh3-128 (hex) of the strings model and recipe, then of the tensors' bytes in name
+                order. Optional: remove it if you edit the file.
 """
 
 from __future__ import annotations
@@ -71,8 +73,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size, write_atomic
 from paramserver.config.sections import PositiveInt, Section, field_error
 
-FORMAT = "paramserver-model/6"
-READ = (FORMAT, *(f"paramserver-model/{earlier}" for earlier in (5, 4, 3, 2)))
+FORMAT = "paramserver-model/7"
 MEAN, FACTOR, FILL = "input.mean", "input.factor", "input.fill"
 
 MODEL_FILE = "model.safetensors"
@@ -126,14 +127,14 @@ class _ModelInfo(Section):
     outputs: PositiveInt
     class_names: tuple[str, ...]
     scale: float
-    columns: tuple[_Column, ...] = ()
-    label: str = ""
-    layout: _Layout | None = None
-    positions: PositiveInt = 1
-    extras: tuple[_Extra, ...] = ()
+    columns: tuple[_Column, ...]
+    label: str
+    layout: _Layout | None
+    positions: PositiveInt
+    extras: tuple[_Extra, ...]
     network: ModelConfig
-    target: _Target | None = None
-    text_labels: bool = False
+    target: _Target | None
+    text_labels: bool
 
     @model_validator(mode="after")
     def _check(self) -> _ModelInfo:
@@ -244,10 +245,13 @@ def read_validation(path: Path) -> dict[str, object] | None:
 
 def _unpack(path: Path, file: Any) -> SavedModel:
     metadata: Mapping[str, str] = file.metadata() or {}
-    if metadata.get("format") not in READ:
+    file_format = metadata.get("format", "")
+    if not file_format.startswith("paramserver-model/"):
+        raise ModelError(f"{path}: not a paramserver model: its metadata has no format {FORMAT!r}")
+    if file_format != FORMAT:
         raise ModelError(
-            f"{path}: not a model of this version of paramserver: its metadata says format "
-            f"{metadata.get('format')!r} instead of {FORMAT!r}"
+            f"{path}: unsupported model format {file_format!r}, expected {FORMAT!r}: retrain the "
+            "model, or load it with the version of paramserver that wrote it"
         )
     try:
         info = _ModelInfo.model_validate_json(metadata.get("model", ""))

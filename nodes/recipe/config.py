@@ -6,8 +6,7 @@ sections `cluster`, `device` and `status` are a peer's too, in `paramserver.conf
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar, Literal, Self, get_args
+from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
@@ -116,9 +115,6 @@ class TrainConfig(Section, Hyperparameters):
     so the result depends neither on which worker computes nor on a resume. In downpour it runs on the
     shards. Workers take steps of plain SGD with its learning rate, and pull after ``pull_every``.
     """
-
-    RENAMED: ClassVar[Mapping[str, str]] = {"rule": "optimizer", "rate": "learning_rate"}
-    """Old names of keys and the names of today; an error for an old one names the new."""
 
     batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = BATCH
     microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None

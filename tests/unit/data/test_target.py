@@ -11,7 +11,6 @@ from nodes.data.transforms.target import TargetScale
 from nodes.models import Model
 from nodes.models.config import ModelConfig
 from nodes.models.file import write_model
-from nodes.recipe.earlier import by_todays_names
 
 
 def prices(folder: Path, **keys: object) -> Dataset:
@@ -56,10 +55,3 @@ def test_a_scale_can_be_undone_at_any_size() -> None:
         y = (np.array([[1.0], [2.0], [4.0]]) * size).astype(np.float32)
         scale = TargetScale.fit(y)
         np.testing.assert_allclose(scale.undo(scale.apply(y)), y, rtol=1e-6)
-
-
-def test_a_recipe_that_was_stored_before_there_was_a_scale_has_none() -> None:
-    before = by_todays_names({"data": {"task": "regression"}})
-    assert before["data"] == {"task": "regression", "standardize_target": False}
-    kept = {"data": {"task": "regression", "standardize_target": True}}
-    assert by_todays_names(kept) == kept

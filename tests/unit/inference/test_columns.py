@@ -244,17 +244,13 @@ def test_a_model_of_arrays_has_no_names(tmp_path: Path) -> None:
         model.predict({"a": 1})
 
 
-def test_a_model_of_an_earlier_version_takes_columns_in_order(tmp_path: Path) -> None:
+def test_model_without_column_metadata_reads_columns_in_order(tmp_path: Path) -> None:
     numbers = {"a": TABLE["a"], "b": TABLE["b"], "colour": TABLE["colour"]}
     new = model_of(tmp_path, text(numbers), label="colour")
     with safe_open(new.path, "numpy") as file:
         facts = json.loads(file.metadata()["model"])
-    for key in ("columns", "label", "layout", "target"):
-        del facts[key]
-    changed(
-        new.path,
-        {"format": "paramserver-model/4", "model": json.dumps(facts), "checksum": None},
-    )
+    facts |= {"columns": [], "label": "", "layout": None}
+    changed(new.path, {"model": json.dumps(facts), "checksum": None})
     old = nodes.load(new.path)
     assert old.schema.columns == ()
     found = predict(old, tmp_path, text(numbers))

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from sklearn.linear_model import LogisticRegression
 
 import nodes
 from nodes.cli.model import evaluate
@@ -19,22 +20,35 @@ from nodes.models.file import write_model
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import NotReady
 
-IRIS = Path(__file__).parents[2] / "fixtures/v0.1/models/iris.safetensors"
+
+@pytest.fixture
+def iris_model(tmp_path: Path) -> Path:
+    """Write a logistic regression fitted to iris as a model file."""
+    document = {"data": {"source": "iris"}, "model": {"layers": [{}]}}
+    recipe = load_recipe(document, environ={}).config
+    iris = load_dataset(recipe.data)
+    fitted = LogisticRegression().fit(iris.train_x, iris.train_y)
+    weights = np.append(fitted.coef_.T, fitted.intercept_).astype(np.float32)
+    path, model = tmp_path / "iris.safetensors", Model.for_dataset(recipe.model, iris)
+    write_model(path, weights, model, iris.schema, json.dumps(recipe.dump_for_model()))
+    return path
 
 
-def test_a_program_measures_as_the_command_does(capsys: pytest.CaptureFixture[str]) -> None:
-    found = nodes.evaluate(IRIS, device="numpy")
+def test_a_program_measures_as_the_command_does(
+    iris_model: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    found = nodes.evaluate(iris_model, device="numpy")
     assert capsys.readouterr() == ("", ""), "a program gets the figures, and no lines"
-    evaluate(IRIS, json_=True, device="numpy")
+    evaluate(iris_model, json_=True, device="numpy")
     assert json.loads(capsys.readouterr().out) == found
     assert (found["rows"], found["task"]) == (30, "classification")
 
 
-def test_arrays_are_measured_as_a_file_of_them(tmp_path: Path) -> None:
+def test_arrays_are_measured_as_a_file_of_them(iris_model: Path, tmp_path: Path) -> None:
     iris = load_dataset(DataConfig(source="iris"))
     x = iris.train_x / iris.transform.factor + iris.transform.mean
     np.savez(tmp_path / "iris.npz", x=x, y=iris.train_y)
-    model = nodes.load(IRIS)
+    model = nodes.load(iris_model)
     of_file = nodes.evaluate(model, tmp_path / "iris.npz", device="numpy")
     of_arrays = nodes.evaluate(model, (x, iris.train_y), device="numpy")
     assert of_arrays == {**of_file, "data": None}
@@ -50,15 +64,15 @@ def test_arrays_are_measured_as_a_file_of_them(tmp_path: Path) -> None:
         ("there-is-none.csv", "there-is-none.csv: no such file"),
     ],
 )
-def test_a_mistake_is_one_line(data: Any, text: str) -> None:
+def test_a_mistake_is_one_line(iris_model: Path, data: Any, text: str) -> None:
     with pytest.raises(DataError, match=text) as caught:
-        nodes.evaluate(IRIS, data, device="numpy")
+        nodes.evaluate(iris_model, data, device="numpy")
     assert "\n" not in str(caught.value)
 
 
-def test_a_device_that_is_not_here_is_an_error_of_ours() -> None:
+def test_a_device_that_is_not_here_is_an_error_of_ours(iris_model: Path) -> None:
     with pytest.raises(NotReady):
-        nodes.evaluate(IRIS, device="there is none")
+        nodes.evaluate(iris_model, device="there is none")
 
 
 def test_a_model_of_a_data_set_in_memory_has_test_rows(tmp_path: Path) -> None:
