@@ -77,19 +77,18 @@ async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
-        failed = [task.exception() for task in tasks if task.done() and not task.cancelled()]
+        if _errors(tasks):
+            raise _most_telling(_errors(tasks))
+        return [task.result() for task in tasks]
     finally:
-        if not all(map(_went_well, tasks)):
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-    if errors := [error for error in failed if error is not None]:
-        raise _most_telling(errors)
-    return [task.result() for task in tasks]
+        if running := [task for task in tasks if task.cancel()]:
+            await asyncio.gather(*running, return_exceptions=True)
+        tasks.clear()  # a failed task and this frame would form a reference cycle
 
 
-def _went_well(task: asyncio.Task[Any]) -> bool:
-    return task.done() and not task.cancelled() and task.exception() is None
+def _errors(tasks: Iterable[asyncio.Task[Any]]) -> list[BaseException]:
+    ended = (task.exception() for task in tasks if task.done() and not task.cancelled())
+    return [error for error in ended if error is not None]
 
 
 async def hedged_request(asks: Iterable[Coroutine[Any, Any, T]], patience: float) -> T:
@@ -103,14 +102,15 @@ async def hedged_request(asks: Iterable[Coroutine[Any, Any, T]], patience: float
     """
     waiting = iter(asks)
     asking: set[asyncio.Task[T]] = set()
-    errors: list[BaseException] = []
+    errors: list[ParamserverError] = []
     try:
         while True:
             following = next(waiting, None)
             if following is not None:
                 asking.add(asyncio.create_task(following))
             if not asking:
-                raise next((one for one in errors if isinstance(one, NotReady)), errors[0])
+                # Raise copies: this frame holds the originals, which would form a reference cycle.
+                raise next((one for one in errors if isinstance(one, NotReady)), errors[0]).copy()
             done, asking = await asyncio.wait(
                 asking,
                 timeout=patience if following is not None else None,
@@ -118,10 +118,10 @@ async def hedged_request(asks: Iterable[Coroutine[Any, Any, T]], patience: float
             )
             ended = {task: task.exception() for task in done}
             for task, error in ended.items():
-                if not isinstance(error, ParamserverError) or isinstance(
-                    error, Rejected | UserError
-                ):
+                if not isinstance(error, ParamserverError):
                     return task.result()
+                if isinstance(error, Rejected | UserError):
+                    raise error.copy()
                 errors.append(error)
     finally:
         for task in asking:

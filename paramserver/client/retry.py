@@ -49,16 +49,16 @@ class RetryState:
         """The seconds left for an attempt."""
         return max(self._until - self._time(), 0.001)
 
-    async def pause(self, error: ParamserverError) -> None:
-        """Pause after an attempt that failed; a newer map ends the pause.
+    async def backoff(self) -> bool:
+        """Wait before the next attempt; return False at once if there is no time left for one.
 
-        Raises:
-            ParamserverError: ``error``, if there is no time for another attempt.
+        A newer cluster map ends the wait early.
         """
         if self.left < 2 * MIN_RETRY_DELAY:
-            raise error
+            return False
         await self._source.newer(self._source.view.map.serial, min(self._pause, self.left / 2))
         self._pause = min(self._pause * 2, MAX_RETRY_DELAY)
+        return True
 
 
 class MapPoller:
@@ -95,8 +95,9 @@ async def retry_until(
     while True:
         try:
             return await ask(attempts.left)
-        except again as error:
-            await attempts.pause(error)
+        except again:
+            if not await attempts.backoff():
+                raise
 
 
 Send = Callable[[TableEntry, SliceGroup, float], Coroutine[Any, Any, T]]
@@ -146,15 +147,16 @@ async def _deliver(router: Router, send: Send[T], until: float, group: SliceGrou
     while True:
         try:
             return [await send(router.route()[0], group, attempts.left)]
-        except (Moved, UnknownTable, WrongAttempt) as refusal:
-            peer = f"{group.member.name} at {group.member.address}"
-            error: ParamserverError = DeadlineExceeded(
-                f"{peer} does not serve the slices that the map gives it: {refusal}; if it was "
-                "started anew they are lost, and the table has to be dropped"
-            )
-        except (RequestFailed, NotReady) as failure:
-            error = failure
-        await attempts.pause(error)
+        except (Moved, UnknownTable, WrongAttempt) as rejection:
+            if not await attempts.backoff():
+                raise DeadlineExceeded(
+                    f"{group.member.name} at {group.member.address} does not serve the slices that "
+                    f"the cluster map assigns to it: {rejection}; if it was restarted they are "
+                    "lost, and the table must be dropped"
+                ) from None
+        except (RequestFailed, NotReady):
+            if not await attempts.backoff():
+                raise
         groups = router.group(group.indices)
         if groups != [group]:
             return await _deliver_all(router, send, until, groups)

@@ -110,6 +110,8 @@ class _ClientThread:
             if isinstance(error, TimeoutError):
                 raise DeadlineExceeded(f"the client has no answer after {seconds:g} s") from None
             raise
+        finally:
+            del result  # a failed future and this frame would form a reference cycle
 
     def _refuse_ended(self) -> None:
         if os.getpid() != self._process:

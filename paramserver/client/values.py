@@ -42,31 +42,34 @@ def take_apart(table: str, value: object, known: Shapes = None) -> tuple[Shapes,
         UserError: it holds something that is no array of numbers.
     """
     arrays: Arrays = {}
-
-    def visit(value: Any, path: str, depth: int, known: Any) -> Any:
-        if depth > DEEPEST:
-            raise UserError(f"table {table!r} takes dicts and lists up to {DEEPEST} deep")
-        if isinstance(value, Mapping):
-            below = known if isinstance(known, dict) else {}
-            return {
-                key: visit(one, at_key(path, key), depth + 1, below.get(key))
-                for key, one in value.items()
-            }
-        if _is_list(value, known):
-            below = dict(enumerate(known[1:])) if isinstance(known, list) else {}
-            inner = (
-                visit(one, at_index(path, at), depth + 1, below.get(at))
-                for at, one in enumerate(value)
-            )
-            return ["tuple" if isinstance(value, tuple) else "list", *inner]
-        if path in arrays:
-            raise UserError(f"table {table!r} takes no two arrays that are called {path!r:.80}")
-        arrays[path] = found = _as_array(table, path, value)
-        return list(found.shape)
-
-    shapes = visit(value, "", 0, known)
+    shapes = _collect(table, arrays, value, "", 0, known)
     flat = isinstance(shapes, list) and len(shapes) == 1 and shapes[0] not in SEQUENCES
     return (None if flat else shapes), arrays
+
+
+# The recursive functions in this module are not nested. A nested function that calls itself forms a
+# reference cycle with its closure, which keeps the arrays alive until the cycle collector runs.
+def _collect(table: str, arrays: Arrays, value: Any, path: str, depth: int, known: Any) -> Any:
+    """Add the arrays under ``path`` to ``arrays``, and return their shapes."""
+    if depth > DEEPEST:
+        raise UserError(f"table {table!r} takes dicts and lists up to {DEEPEST} deep")
+    if isinstance(value, Mapping):
+        children = known if isinstance(known, dict) else {}
+        return {
+            key: _collect(table, arrays, item, at_key(path, key), depth + 1, children.get(key))
+            for key, item in value.items()
+        }
+    if _is_list(value, known):
+        children = dict(enumerate(known[1:])) if isinstance(known, list) else {}
+        shapes = (
+            _collect(table, arrays, item, at_index(path, index), depth + 1, children.get(index))
+            for index, item in enumerate(value)
+        )
+        return ["tuple" if isinstance(value, tuple) else "list", *shapes]
+    if path in arrays:
+        raise UserError(f"table {table!r} takes no two arrays that are called {path!r:.80}")
+    arrays[path] = _as_array(table, path, value)
+    return list(arrays[path].shape)
 
 
 def _is_list(value: Any, known: object) -> bool:
@@ -185,18 +188,14 @@ def put_together(spec: TableSpec, flat: Floats) -> Any:
     return flat if spec.shapes is None else assemble(spec.shapes, dict(_places(spec, flat)))
 
 
-def assemble(shapes: Shapes, arrays: Arrays) -> Any:
+def assemble(shapes: Any, arrays: Arrays, path: str = "") -> Any:
     """Return the value that `take_apart` took apart, with these arrays."""
-
-    def visit(shapes: Any, path: str) -> Any:
-        if isinstance(shapes, dict):
-            return {key: visit(inner, at_key(path, key)) for key, inner in shapes.items()}
-        if shapes and isinstance(shapes[0], str):
-            inner = [visit(one, at_index(path, at)) for at, one in enumerate(shapes[1:])]
-            return tuple(inner) if shapes[0] == "tuple" else inner
-        return arrays[path]
-
-    return arrays[""] if shapes is None else visit(shapes, "")
+    if isinstance(shapes, dict):
+        return {key: assemble(item, arrays, at_key(path, key)) for key, item in shapes.items()}
+    if shapes and isinstance(shapes[0], str):
+        items = [assemble(item, arrays, at_index(path, at)) for at, item in enumerate(shapes[1:])]
+        return tuple(items) if shapes[0] == "tuple" else items
+    return arrays[path]
 
 
 def whole_number(number: Any) -> int:

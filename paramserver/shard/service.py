@@ -11,7 +11,7 @@ import numpy as np
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap
-from paramserver.errors import BadMessage, NonFinite, NotReady, WrongAttempt
+from paramserver.errors import BadMessage, NonFinite, NotReady, ParamserverError, WrongAttempt
 from paramserver.shard import copies
 from paramserver.shard.applier import Applier
 from paramserver.shard.computing import ComputeWork
@@ -206,10 +206,9 @@ class Shard:
     def _applied(
         self, push: SequencedPush, slices: Sequence[Slice], done: asyncio.Future[None]
     ) -> HandlerResult:
-        try:
-            done.result()
-        except NonFinite as error:
-            raise self._refusal(str(error)) from None
+        # Raising the future's own error would form a reference cycle through this frame.
+        if isinstance(error := done.exception(), ParamserverError):
+            raise self._refusal(str(error)) if isinstance(error, NonFinite) else error.copy()
         return self._settled(push.table, slices, lambda: _pushed(push, committed=not push.joined))
 
     @handles(PushMicrobatch)

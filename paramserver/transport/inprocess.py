@@ -83,6 +83,7 @@ class LoopbackChannel:
             raise self._late(message, timeout) from None
         finally:
             del self._pending[number]
+            del future  # a failed future and this frame would form a reference cycle
 
     async def _copy(self, body: Sequence[Buffer], timeout: float) -> ReceiveBuffer:
         """Copy a body into memory of the budget, once there is room."""

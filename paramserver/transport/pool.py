@@ -58,6 +58,7 @@ class ConnectionPool:
             ) from None
         finally:
             attempts.discard(attempt)
+            del attempt  # it refers to this task, which may fail with this frame in its traceback
         return found
 
     async def _connect(self, address: str, timeout: float) -> Channel:

@@ -345,6 +345,7 @@ class Connection(FrameStream):
                 await self._sender.flush(FLUSH_TIMEOUT)
             raise
         finally:
+            del future  # a failed future and this frame would form a reference cycle
             self._pending.remove(number)
             if into is not None:
                 self._receiver.forget(number)

@@ -298,7 +298,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         if self.closed:
             return
         self.closed = True
-        self._why = why
+        # A traceback would keep the buffer of the failed read alive as long as the connection.
+        self._why = why.with_traceback(None) if why is not None else None
         self._cancel_timer()
         self._fail_all()
         self._receiver.close()

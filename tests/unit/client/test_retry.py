@@ -121,7 +121,7 @@ async def test_a_peer_that_does_not_know_its_slices_is_named_at_the_timeout() ->
 
         peer.answer = refuse
         began = time.monotonic()
-        with pytest.raises(DeadlineExceeded, match=f"peer at {peer.address} .*started anew"):
+        with pytest.raises(DeadlineExceeded, match=f"peer at {peer.address} .*was restarted"):
             await table(pool, maps, 0.4).pull()
         assert 0.2 < time.monotonic() - began < 0.9
         assert len(peer.asked) > 1
