@@ -283,7 +283,7 @@ class Driver:
                 await self._look_for_outcome()
                 silent_since = self._since_when(silent_since, error)
                 seen = self._peer.view.map.serial
-                await self._peer.maps.newer(seen, 0.2)
+                await self._peer.maps.wait_for_newer(seen, 0.2)
                 continue
             await self._ask_again()
             silent_since = None

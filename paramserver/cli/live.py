@@ -15,9 +15,9 @@ from paramserver.cli.signals import Signals
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.config.sections import PeerConfig
 from paramserver.launch.lifeline import read_handover, watch_lifeline
-from paramserver.peer.abandonment import until_abandoned
 from paramserver.peer.peer import Peer
 from paramserver.peer.role import Role
+from paramserver.peer.watchdog import watch_coordinator
 from paramserver.training.events.peer_log import keep_logbook
 from paramserver.transport.tcp.sockets import is_local
 from paramserver_kernels.factory import open_optimizer_device
@@ -116,7 +116,7 @@ async def live(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
                     ready()
                     tending = [group.create_task(keep_logbook(peer))]
                     if peer.join is not None and lifeline is None:
-                        tending.append(group.create_task(until_abandoned(peer)))
+                        tending.append(group.create_task(watch_coordinator(peer)))
                     try:
                         await stop.wait()
                         if signals.got is not None:

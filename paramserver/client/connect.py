@@ -161,7 +161,7 @@ class Client:
             raise UserError(f"a table's name is text, not {name!r:.50}")
         placed = await self.cluster_map()
         if name not in placed.tables:
-            await self._maps.newer(placed.serial, MAX_MAP_LAG)
+            await self._maps.wait_for_newer(placed.serial, MAX_MAP_LAG)
         return find_table(self._maps.view.map, name)
 
     def _open(self, name: str, entry: TableEntry) -> TableClient:
@@ -173,9 +173,12 @@ class Client:
         """Have the leader change the tables, and wait for the map that says so."""
         loop = asyncio.get_running_loop()
         changed: TablesChanged = await retry_until(
-            self._maps, until, lambda left: self._maps.ask(message, left), (RequestFailed, NotReady)
+            self._maps,
+            until,
+            lambda left: self._maps.request(message, left),
+            (RequestFailed, NotReady),
         )
-        if not await self._maps.newer(changed.serial - 1, until - loop.time()):
+        if not await self._maps.wait_for_newer(changed.serial - 1, until - loop.time()):
             raise DeadlineExceeded(
                 f"table {message.name!r} is in map {changed.serial}, which no peer has yet: "
                 f"{self._maps!r}"

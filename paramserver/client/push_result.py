@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paramserver.wire.messages.shard import Pushed
+from paramserver.wire.messages.shard import PushReply
 
 
 @dataclass(slots=True)
@@ -16,12 +16,12 @@ class PushResult:
     staleness: int = 0
     duplicates: int = 0
 
-    def add(self, answer: Pushed) -> None:
+    def add(self, answer: PushReply) -> None:
         """Add one primary's answer."""
         self.committed = self.committed and answer.committed
         self.slices += answer.slices
         self.staleness += answer.staleness
-        self.duplicates += answer.repeats
+        self.duplicates += answer.duplicates
 
     @property
     def duplicate(self) -> bool:

@@ -56,7 +56,9 @@ class RetryState:
         """
         if self.left < 2 * MIN_RETRY_DELAY:
             return False
-        await self._source.newer(self._source.view.map.serial, min(self._pause, self.left / 2))
+        await self._source.wait_for_newer(
+            self._source.view.map.serial, min(self._pause, self.left / 2)
+        )
         self._pause = min(self._pause * 2, MAX_RETRY_DELAY)
         return True
 
@@ -73,7 +75,7 @@ class MapPoller:
         return f"<MapPoller over {self._source!r}>"
 
     def _look(self) -> None:
-        self._source.look()
+        self._source.start_refresh()
         self._alarm = self._loop.call_later(POLL_INTERVAL, self._look)
 
     def end(self) -> None:

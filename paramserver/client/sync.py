@@ -23,7 +23,7 @@ from paramserver.client.connect import Client, connect
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
 from paramserver.client.values import assemble, take_apart
-from paramserver.cluster.map_view import CLOSED
+from paramserver.cluster.map_view import CLIENT_CLOSED_MESSAGE
 from paramserver.errors import ClientClosed, DeadlineExceeded, UserError
 from paramserver.spec.table import Optimizer
 
@@ -96,12 +96,12 @@ class _ClientThread:
             running.close()
             work.close()
             if isinstance(error, RuntimeError):  # the loop was closed in this very moment
-                raise ClientClosed(CLOSED) from None
+                raise ClientClosed(CLIENT_CLOSED_MESSAGE) from None
             raise
         try:
             return result.result(seconds)
         except CancelledError:
-            raise ClientClosed(CLOSED) from None
+            raise ClientClosed(CLIENT_CLOSED_MESSAGE) from None
         except BaseException as error:
             if result.done():
                 raise
@@ -120,7 +120,7 @@ class _ClientThread:
                 "connect after the fork"
             )
         if self._ending:
-            raise ClientClosed(CLOSED)
+            raise ClientClosed(CLIENT_CLOSED_MESSAGE)
 
     def end(self) -> None:
         """Close the client, and wait for the end of the thread. It may be called again."""

@@ -31,9 +31,9 @@ from paramserver.wire.messages.shard import (
     Initialize,
     Pull,
     Push,
-    Pushed,
     PushedSlice,
     PushMicrobatch,
+    PushReply,
     SliceVersion,
 )
 
@@ -116,7 +116,7 @@ class TableClient:
         until = loop.time() + seconds
         with contextlib.suppress(UnknownTable):
             while self.chain_version <= since and (left := until - loop.time()) > 0:
-                await source.newer(source.view.map.serial, left)
+                await source.wait_for_newer(source.view.map.serial, left)
 
     async def wait_for_chain_version(self, chain_version: int) -> None:
         """Wait until the table's chains of ``chain_version`` are known here, or newer ones.
@@ -125,7 +125,7 @@ class TableClient:
             NotReady: they are not within the timeout.
             UnknownTable: the table was dropped.
         """
-        if self.chain_version < chain_version and not await self._router.source.newer(
+        if self.chain_version < chain_version and not await self._router.source.wait_for_newer(
             chain_version - 1, self._timeout
         ):
             raise NotReady(
@@ -258,7 +258,7 @@ class TableClient:
                 timeout=left,
                 attempt=entry.attempt,
             )
-            return answer.taken
+            return answer.initialized
 
         seconds = timeout if timeout is not None else self._timeout
         until = asyncio.get_running_loop().time() + seconds
@@ -300,7 +300,7 @@ class TableClient:
         versions = source.tolist() if source is not None else [0] * table.slices
         sent: set[int] = set()
 
-        async def one(entry: TableEntry, group: SliceGroup, left: float) -> Pushed:
+        async def one(entry: TableEntry, group: SliceGroup, left: float) -> PushReply:
             """Send a push; tell a shard that has forgotten this worker if it cannot have it yet."""
             repeats = not sent.isdisjoint(group.indices)  # the map may have grouped them otherwise
             sent.update(group.indices)
@@ -413,7 +413,7 @@ class TableClient:
         values = flatten(self.name, gradient, self._spec, finite=True)
         missing = set(range(self._router.route()[0].slices))
 
-        async def one(entry: TableEntry, group: SliceGroup, left: float) -> Pushed:
+        async def one(entry: TableEntry, group: SliceGroup, left: float) -> PushReply:
             def note(_: object) -> None:
                 missing.difference_update(group.indices)
                 if on_received is not None and not missing:
@@ -429,7 +429,7 @@ class TableClient:
                     microbatch=microbatch,
                     examples=examples,
                     slices=slice_refs(entry, group),
-                    wants=into is not None,
+                    return_weights=into is not None,
                 ),
                 [values[group.start : group.stop].data.cast("B")],
                 timeout=left,

@@ -20,7 +20,7 @@ from paramserver.base.arrays import Floats, aligned, to_scalar
 from paramserver.errors import NonFinite, UserError
 from paramserver.spec.shapes import DEEPEST, SEQUENCES, Shape, Shapes, at_index, at_key
 from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.shard import LARGEST_FLOAT32
+from paramserver.wire.messages.shard import FLOAT32_MAX
 from paramserver_kernels.engine.magnitude import is_finite
 
 LARGEST_WHOLE = 1 << 24
@@ -219,6 +219,6 @@ def scale_of(number: Any) -> float:
         UserError: it is no number, or beyond float32.
     """
     scale = to_scalar(number)
-    if not isinstance(scale, int | float) or not abs(scale) <= LARGEST_FLOAT32:
+    if not isinstance(scale, int | float) or not abs(scale) <= FLOAT32_MAX:
         raise UserError(f"a gradient cannot be scaled by {number!r:.50}, which is no float32")
     return float(scale)

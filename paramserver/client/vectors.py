@@ -15,7 +15,7 @@ from paramserver.client.values import flatten, put_together
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import ParamserverError, Rejected, UserError
 from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.vectors import Compute, Made, Pair, Term
+from paramserver.wire.messages.vectors import Compute, DotPair, LinearCombination, Term
 
 WEIGHTS, GRADIENT = "weights", "gradient"
 """The names of the table's weights among its vectors; and, if a solver makes its weights, of the sum of
@@ -89,10 +89,12 @@ class TableVectors:
         before = dict(self._numbers)
         try:
             listed = [
-                Made(self._name(name), [self._term(one, factor) for one, factor in terms.items()])
+                LinearCombination(
+                    self._name(name), [self._term(one, factor) for one, factor in terms.items()]
+                )
                 for name, terms in (create or {}).items()
             ]
-            pairs = [Pair(self._number(one), self._number(other)) for one, other in dots]
+            pairs = [DotPair(self._number(one), self._number(other)) for one, other in dots]
             leaving = [self._number(name) for name in drop]
         except UserError:
             self._numbers = before
@@ -156,8 +158,8 @@ class TableVectors:
 
     async def _send(
         self,
-        made: Sequence[Made],
-        dots: Sequence[Pair],
+        made: Sequence[LinearCombination],
+        dots: Sequence[DotPair],
         *,
         given: tuple[int, Floats] | None = None,
         wanted: tuple[int, Floats] | None = None,
@@ -177,11 +179,11 @@ class TableVectors:
                 owner=self._owner,
                 request=request,
                 slices=slice_refs(entry, group),
-                dropped=dropped,
-                given=given[0] if given is not None else None,
-                made=[*made],
+                drop=dropped,
+                put=given[0] if given is not None else None,
+                combinations=[*made],
                 dots=[*dots],
-                wanted=wanted[0] if wanted is not None else None,
+                get=wanted[0] if wanted is not None else None,
             )
             answer = await self._pool.request(
                 group.member.address,

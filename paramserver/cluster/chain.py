@@ -20,7 +20,7 @@ from paramserver.errors import Moved, NotReady, Rejected
 
 C = TypeVar("C")
 
-CONFIRMED_FOR = 1.0
+READ_LEASE_DURATION = 1.0
 """Seconds for which a primary may answer readers after it asked its chain for the chain version."""
 
 
@@ -29,124 +29,124 @@ class ReplicaRole(Enum):
 
     PRIMARY = "primary"
     BACKUP = "backup"
-    FILLING = "filling"
+    JOINING = "filling"
 
 
 class Position(NamedTuple):
     """A member's position in a chain, as the map has it under a chain version.
 
-    ``successor`` is the next member, None for the last one. ``fills`` is True if that is a newcomer
+    ``successor`` is the next member, None for the last one. ``successor_joining`` is True if that is a newcomer
     which this member fills. ``depth`` counts the members before this one.
     """
 
     chain_version: int
-    standing: ReplicaRole
+    role: ReplicaRole
     successor: PeerId | None = None
-    fills: bool = False
+    successor_joining: bool = False
     depth: int = 0
 
 
-class Filling(NamedTuple):
+class CatchUpStatus(NamedTuple):
     """A newcomer that a member fills under a chain version, and whether it lacks nothing by now.
 
     The chains are those of a ``table``, or that of the run if it is None.
     """
 
-    newcomer: PeerId
+    joining: PeerId
     chain_version: int
     table: str | None
-    is_filled: bool
+    caught_up: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Batch(Generic[C]):
-    """Changes for a successor that has all up to number ``after``, and then has all up to ``number``.
+    """Changes for a successor that has all up to number ``prev_index``, and then has all up to ``last_index``.
 
-    If ``after`` is None it is an image: it needs nothing before it, and the sender adds all that it
+    If ``prev_index`` is None it is an image: it needs nothing before it, and the sender adds all that it
     holds. A batch without changes asks the rest of the chain to confirm the chain version. A member's
-    batches are counted by ``turn``.
+    batches are counted by ``batch_seq``.
     """
 
     chain_version: int
-    turn: int
-    after: int | None
-    number: int
+    batch_seq: int
+    prev_index: int | None
+    last_index: int
     changes: tuple[C, ...]
 
 
 class Replica(Generic[C]):
     """One member's copy of what a chain keeps.
 
-    It holds the changes up to ``number``. Those up to ``settled`` are held by every member behind it.
+    It holds the changes up to ``last_index``. Those up to ``commit_index`` are held by every member behind it.
 
-    The caller sends each `next_batch` to the successor, and calls `answered` or `failed` with it. Once
-    it has taken a batch it calls `ask`, and answers when `has_answered` is true for the turn returned.
+    The caller sends each `next_batch` to the successor, and calls `on_ack` or `on_failure` with it. Once
+    it has taken a batch it calls `request_ack`, and answers when `is_acked` is true for the turn returned.
     """
 
     def __init__(self, position: Position) -> None:
         self.position = position
-        self.number = 0
-        self.settled = 0
-        self._whole = position.standing is not ReplicaRole.FILLING
-        self._kept: deque[C] = deque()  # the last changes, which the successor may lack
-        self._reached: int | None = None  # by the successor; None: it needs an image
-        self._waits = False  # for the successor, before a change is settled
-        self._sent = self._asked = self._answered = 0  # turns
-        self._under_way: tuple[Batch[C], float] | None = None
-        self._confirmed = -math.inf
-        self._follow(position)
+        self.last_index = 0
+        self.commit_index = 0
+        self._has_state = position.role is not ReplicaRole.JOINING
+        self._log: deque[C] = deque()  # the last changes, which the successor may lack
+        self._match_index: int | None = None  # by the successor; None: it needs an image
+        self._needs_acks = False  # for the successor, before a change is settled
+        self._sent_seq = self._requested_seq = self._acked_seq = 0  # turns
+        self._in_flight: tuple[Batch[C], float] | None = None
+        self._lease_start = -math.inf
+        self._set_position(position)
 
     def __repr__(self) -> str:
-        chain_version, standing, successor, *_ = self.position
+        chain_version, role, successor, *_ = self.position
         return (
-            f"<Replica, {standing.value} before {successor or 'none'} under chain version {chain_version}, "
-            f"{self.settled} of {self.number} changes settled>"
+            f"<Replica, {role.value} before {successor or 'none'} under chain version {chain_version}, "
+            f"{self.commit_index} of {self.last_index} changes settled>"
         )
 
-    def move(self, position: Position) -> None:
+    def reconfigure(self, position: Position) -> None:
         """Take another position, by a newer map. Changes that are not settled are sent again."""
         if position.chain_version <= self.position.chain_version:
             return
-        if position.standing is ReplicaRole.FILLING:
-            self._whole = False
-            self.number = self.settled = 0
-            self._kept.clear()
-        elif not self._whole:
-            raise Rejected(f"{self!r} is not filled, so it cannot be the {position.standing.value}")
-        self._follow(position)
+        if position.role is ReplicaRole.JOINING:
+            self._has_state = False
+            self.last_index = self.commit_index = 0
+            self._log.clear()
+        elif not self._has_state:
+            raise Rejected(f"{self!r} is not filled, so it cannot be the {position.role.value}")
+        self._set_position(position)
 
-    def _follow(self, position: Position) -> None:
+    def _set_position(self, position: Position) -> None:
         """Begin with a successor. One that belongs to the chain holds all that is settled."""
         self.position = position
-        self._under_way = None
-        self._waits = position.successor is not None and not position.fills
-        if self._waits:
-            self._reached = self.settled
-            self._forget(self.number - self.settled)
+        self._in_flight = None
+        self._needs_acks = position.successor is not None and not position.successor_joining
+        if self._needs_acks:
+            self._match_index = self.commit_index
+            self._truncate_log(self.last_index - self.commit_index)
         else:
-            self._reached = None
-            self._forget(0)
-            self.settled = self.number
+            self._match_index = None
+            self._truncate_log(0)
+            self.commit_index = self.last_index
 
-    def _forget(self, left: int) -> None:
+    def _truncate_log(self, keep: int) -> None:
         """Keep only the last changes, so many."""
-        while len(self._kept) > left:
-            self._kept.popleft()
+        while len(self._log) > keep:
+            self._log.popleft()
 
     # Changes
 
-    def record(self, change: C) -> int:
+    def append(self, change: C) -> int:
         """Add a change as the primary; return its number.
 
         Raises:
             Moved: this member is not the primary.
         """
-        if self.position.standing is not ReplicaRole.PRIMARY:
+        if self.position.role is not ReplicaRole.PRIMARY:
             raise Moved(f"{self!r} is not the primary", chain_version=self.position.chain_version)
-        self._add(self.number + 1, (change,))
-        return self.number
+        self._extend(self.last_index + 1, (change,))
+        return self.last_index
 
-    def take(self, batch: Batch[C]) -> tuple[C, ...] | None:
+    def receive(self, batch: Batch[C]) -> tuple[C, ...] | None:
         """Take a batch of the member before; return the changes in it that are new here.
 
         None if it brings nothing. An image that is taken replaces all that this member holds.
@@ -164,100 +164,113 @@ class Replica(Generic[C]):
             )
         if batch.chain_version > chain_version:
             raise NotReady(f"{self!r} has yet to learn of chain version {batch.chain_version}")
-        if self.position.standing is ReplicaRole.PRIMARY:
+        if self.position.role is ReplicaRole.PRIMARY:
             raise Rejected(f"a batch came to {self!r}, which takes none")
-        if self._whole and batch.number <= self.number:
+        if self._has_state and batch.last_index <= self.last_index:
             return None
-        if batch.after is None:
-            self._whole = True
-            self.number = self.settled = batch.number
+        if batch.prev_index is None:
+            self._has_state = True
+            self.last_index = self.commit_index = batch.last_index
             return ()
-        if not self._whole or batch.after > self.number:
-            raise Rejected(f"{self!r} lacks changes before a batch that begins after {batch.after}")
-        new = batch.changes[self.number - batch.after :]
-        self._add(batch.number, new)
+        if not self._has_state or batch.prev_index > self.last_index:
+            raise Rejected(
+                f"{self!r} lacks changes before a batch that begins after {batch.prev_index}"
+            )
+        new = batch.changes[self.last_index - batch.prev_index :]
+        self._extend(batch.last_index, new)
         return new
 
-    def _add(self, number: int, changes: tuple[C, ...]) -> None:
-        self.number = number
-        if self._reached is not None or self._under_way is not None:  # else an image will have them
-            self._kept.extend(changes)
-        if not self._waits:
-            self.settled = number
+    def _extend(self, last_index: int, changes: tuple[C, ...]) -> None:
+        self.last_index = last_index
+        if (
+            self._match_index is not None or self._in_flight is not None
+        ):  # else an image will have them
+            self._log.extend(changes)
+        if not self._needs_acks:
+            self.commit_index = last_index
 
     # The successor
 
     def next_batch(self, now: float) -> Batch[C] | None:
         """Return the batch to send now, None if there is nothing to send or one is under way."""
-        successor, reached = self.position.successor, self._reached
-        if successor is None or self._under_way is not None:
+        successor, match_index = self.position.successor, self._match_index
+        if successor is None or self._in_flight is not None:
             return None
-        if reached == self.number and self._asked <= self._answered:
+        if match_index == self.last_index and self._requested_seq <= self._acked_seq:
             return None
-        changes = tuple(self._kept) if reached is not None else ()
-        return self._send(reached, self.number, changes, now)
+        changes = tuple(self._log) if match_index is not None else ()
+        return self._start_batch(match_index, self.last_index, changes, now)
 
-    def next_question(self, now: float) -> Batch[C] | None:
+    def next_heartbeat(self, now: float) -> Batch[C] | None:
         """Return a batch without changes if the successor has yet to confirm the chain version."""
-        reached = self._reached
-        if reached is None or self._under_way is not None or self._asked <= self._answered:
+        match_index = self._match_index
+        if (
+            match_index is None
+            or self._in_flight is not None
+            or self._requested_seq <= self._acked_seq
+        ):
             return None
-        return self._send(reached, reached, (), now)
+        return self._start_batch(match_index, match_index, (), now)
 
-    def _send(self, after: int | None, number: int, changes: tuple[C, ...], now: float) -> Batch[C]:
-        self._sent += 1
-        batch = Batch(self.position.chain_version, self._sent, after, number, changes)
-        self._under_way = batch, now
+    def _start_batch(
+        self, prev_index: int | None, last_index: int, changes: tuple[C, ...], now: float
+    ) -> Batch[C]:
+        self._sent_seq += 1
+        batch = Batch(self.position.chain_version, self._sent_seq, prev_index, last_index, changes)
+        self._in_flight = batch, now
         return batch
 
-    def answered(self, batch: Batch[C]) -> None:
+    def on_ack(self, batch: Batch[C]) -> None:
         """Note that the successor has answered a batch: it and all behind it hold the changes."""
-        if self._under_way is None or self._under_way[0] is not batch:
+        if self._in_flight is None or self._in_flight[0] is not batch:
             return  # it was given up, or is of an earlier chain version
-        self._confirmed, self._under_way = self._under_way[1], None
-        self._answered, self._reached = batch.turn, batch.number
-        self._forget(self.number - batch.number)
-        if self._waits:
-            self.settled = max(self.settled, batch.number)
-        self._waits = True  # also for a newcomer, once it has the image
+        self._lease_start, self._in_flight = self._in_flight[1], None
+        self._acked_seq, self._match_index = batch.batch_seq, batch.last_index
+        self._truncate_log(self.last_index - batch.last_index)
+        if self._needs_acks:
+            self.commit_index = max(self.commit_index, batch.last_index)
+        self._needs_acks = True  # also for a newcomer, once it has the image
 
-    def failed(self, batch: Batch[C]) -> None:
+    def on_failure(self, batch: Batch[C]) -> None:
         """Note that a batch has got no answer: the next one brings its changes again."""
-        if self._under_way is not None and self._under_way[0] is batch:
-            self._under_way = None
+        if self._in_flight is not None and self._in_flight[0] is batch:
+            self._in_flight = None
 
     @property
-    def needs_image(self) -> bool:
+    def needs_snapshot(self) -> bool:
         """True if the successor has nothing yet that changes could follow."""
-        return self._reached is None
+        return self._match_index is None
 
     @property
-    def has_filled(self) -> bool:
+    def successor_caught_up(self) -> bool:
         """True if the newcomer that this member fills lacks nothing that is settled: it may join."""
-        reached = self._reached
+        match_index = self._match_index
         return (
-            self.position.fills and self._waits and reached is not None and reached >= self.settled
+            self.position.successor_joining
+            and self._needs_acks
+            and match_index is not None
+            and match_index >= self.commit_index
         )
 
     # Confirmation
 
-    def ask(self) -> int:
+    def request_ack(self) -> int:
         """Ask the members behind for all that is held now; return the turn that will answer it."""
-        if self._waits:
-            self._asked = self._sent + 1
-            return self._asked
+        if self._needs_acks:
+            self._requested_seq = self._sent_seq + 1
+            return self._requested_seq
         return 0
 
-    def has_answered(self, turn: int) -> bool:
-        """Return True if the members behind hold all that was held when `ask` returned the turn."""
-        return not self._waits or self._answered >= turn
+    def is_acked(self, batch_seq: int) -> bool:
+        """Return True if the members behind hold all that was held when `request_ack` returned the turn."""
+        return not self._needs_acks or self._acked_seq >= batch_seq
 
-    def may_show(self, now: float) -> bool:
+    def has_read_lease(self, now: float) -> bool:
         """Return True if the primary may show what is settled: no other can have served for long."""
-        if self.position.standing is not ReplicaRole.PRIMARY:
+        if self.position.role is not ReplicaRole.PRIMARY:
             return False
-        return not self._waits or now - self._confirmed <= CONFIRMED_FOR
+        return not self._needs_acks or now - self._lease_start <= READ_LEASE_DURATION
 
-    def grows_old(self, now: float) -> bool:
-        """Return True if it is time to `ask` again, so that the primary may go on to answer readers."""
-        return self._waits and now - self._confirmed > CONFIRMED_FOR / 2
+    def lease_needs_renewal(self, now: float) -> bool:
+        """Return True if it is time to `request_ack` again, so that the primary may go on to answer readers."""
+        return self._needs_acks and now - self._lease_start > READ_LEASE_DURATION / 2

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field
 
-from paramserver.cluster.failover import lost_chains, mend
+from paramserver.cluster.failover import lost_chains, repair_chains
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.view import View, is_here, shards_of, workers_of
+from paramserver.cluster.view import LeaderView, available_shards, is_registered, workers_of
 from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
 from paramserver.spec.table import TableSpec
 
-MAX_LISTED = 5
+MAX_LISTED_DIFFERENCES = 5
 """Differences of two tables that an error lists."""
 
 
@@ -21,24 +21,26 @@ class Decision:
 
     map: ClusterMap | None = None
     outcomes: dict[str, dict[str, object]] = field(default_factory=dict)
-    forget: list[str] = field(default_factory=list)
+    expired_outcomes: list[str] = field(default_factory=list)
 
 
-def decide(view: View) -> Decision:
+def decide(view: LeaderView) -> Decision:
     """Decide what to write; the decision is empty if nothing has to change.
 
     A run whose configuration cannot be used has failed, also if it was under way.
     """
-    if view.lost:
-        decision = _restore(view)
+    if view.map_lost:
+        decision = _restore_map(view)
     else:
-        decision = _keep(view) if view.map.run is not None else _begin(view)
-        if decision.map is None and (mended := mend(view)) is not view.map:
-            decision.map = mended
-    decision.forget = sorted(view.outcomes - set(view.runs) - set(view.refused) | view.stale)
-    for name, why in view.refused.items():
+        decision = _check_run(view) if view.map.run is not None else _start_run(view)
+        if decision.map is None and (repaired := repair_chains(view)) is not view.map:
+            decision.map = repaired
+    decision.expired_outcomes = sorted(
+        view.outcomes - set(view.runs) - set(view.invalid_runs) | view.stale_outcomes
+    )
+    for name, reason in view.invalid_runs.items():
         if name not in view.outcomes:
-            error = f"run {name} was refused: its configuration cannot be used: {why}"
+            error = f"run {name} was refused: its configuration cannot be used: {reason}"
             decision.outcomes[name] = {
                 "status": "failed",
                 "error": error,
@@ -47,25 +49,31 @@ def decide(view: View) -> Decision:
     return decision
 
 
-def _restore(view: View) -> Decision:
+def _restore_map(view: LeaderView) -> Decision:
     """Write the last known map again, once the driver of the run under way has asked for it again.
 
     Until then the run goes on, and nothing is decided: by the map alone, the run would be taken for one
     that was withdrawn.
     """
-    if not view.unclaimed:
+    if not view.run_config_lost:
         return Decision(map=view.map)
     run = view.map.run
     assert run is not None
-    return Decision(map=view.map.without_run(run.table) if view.forsaken else None)
+    return Decision(map=view.map.without_run(run.table) if view.run_abandoned else None)
 
 
 def add_table(
-    view: View, name: str, spec: TableSpec, room: int, *, creation: int = 0, exist_ok: bool = True
+    view: LeaderView,
+    name: str,
+    spec: TableSpec,
+    max_bytes: int,
+    *,
+    creation: int = 0,
+    exist_ok: bool = True,
 ) -> ClusterMap:
     """Return the map with a program's table; it is the same map if the table will do that is there.
 
-    ``room`` is the number of bytes that the map may take. See `CreateTable` for the others.
+    ``max_bytes`` is the number of bytes that the map may take. See `CreateTable` for the others.
 
     Raises:
         TableExists: there is a table of that name already.
@@ -76,30 +84,30 @@ def add_table(
     if entry is not None:
         if creation and entry.creation == creation:
             return view.map
-        differing = _differences(entry.spec, spec)
-        if exist_ok and not differing:
+        differences = _describe_differences(entry.spec, spec)
+        if exist_ok and not differences:
             return view.map
-        way = "choose another name" if differing else "create it with exist_ok=True to use it"
+        advice = "choose another name" if differences else "create it with exist_ok=True to use it"
         raise TableExists(
-            f"table {name!r} exists{' with ' if differing else ''}{differing}: {way}, or drop it with "
+            f"table {name!r} exists{' with ' if differences else ''}{differences}: {advice}, or drop it with "
             f"`paramserver tables drop {name}`"
         )
-    shards = shards_of(view)
+    shards = available_shards(view)
     if not shards:
         raise NotReady(
             "the cluster has no shard to hold a table: start one with `paramserver serve`"
         )
-    placed = view.map.with_table(name, spec, shards, replicas=view.replicas, creation=creation)
-    size = len(json.dumps(placed.dump()))
-    if size > room:
+    cluster_map = view.map.with_table(name, spec, shards, replicas=view.replicas, creation=creation)
+    size = len(json.dumps(cluster_map.dump()))
+    if size > max_bytes:
         raise Rejected(
-            f"there is no room for table {name!r}: the map of {len(placed.tables)} tables would take "
-            f"{size} bytes, and the limit is {room}; drop tables with `paramserver tables drop NAME`"
+            f"there is no room for table {name!r}: the map of {len(cluster_map.tables)} tables would take "
+            f"{size} bytes, and the limit is {max_bytes}; drop tables with `paramserver tables drop NAME`"
         )
-    return placed
+    return cluster_map
 
 
-def drop_table(view: View, name: str, attempt: int) -> ClusterMap:
+def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
     """Return the map without one table; it is the same map if that table has gone already.
 
     Raises:
@@ -115,19 +123,23 @@ def drop_table(view: View, name: str, attempt: int) -> ClusterMap:
     return view.map.without_table(name)
 
 
-def _differences(there: TableSpec, asked: TableSpec) -> str:
+def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
     """Return the first differences of two specifications in words; empty if there are none."""
-    one, other = _values(there), _values(asked)
-    found = [
-        f"{key} {one.get(key, 'none')!s:.50}, not {other.get(key, 'none')!s:.50}"
-        for key in one | other
-        if one.get(key) != other.get(key)
+    old, new = _flatten_spec(existing), _flatten_spec(requested)
+    differences = [
+        f"{key} {old.get(key, 'none')!s:.50}, not {new.get(key, 'none')!s:.50}"
+        for key in old | new
+        if old.get(key) != new.get(key)
     ]
-    more = f"; and {len(found) - MAX_LISTED} more" if len(found) > MAX_LISTED else ""
-    return "; ".join(found[:MAX_LISTED]) + more
+    more = (
+        f"; and {len(differences) - MAX_LISTED_DIFFERENCES} more"
+        if len(differences) > MAX_LISTED_DIFFERENCES
+        else ""
+    )
+    return "; ".join(differences[:MAX_LISTED_DIFFERENCES]) + more
 
 
-def _values(spec: TableSpec) -> dict[str, object]:
+def _flatten_spec(spec: TableSpec) -> dict[str, object]:
     """Return a table's specification by key: the optimizer's keys and the arrays beside the table's."""
     values = spec.model_dump(mode="json", exclude={"size", "shapes"})
     optimizer = {f"optimizer.{key}": value for key, value in values.pop("optimizer").items()}
@@ -137,17 +149,17 @@ def _values(spec: TableSpec) -> dict[str, object]:
     return {**arrays, **values, **optimizer}
 
 
-def _begin(view: View) -> Decision:
+def _start_run(view: LeaderView) -> Decision:
     """Start the first run asked for that has enough members."""
-    shards, workers = shards_of(view), workers_of(view)
-    for name in view.waiting:
+    shards, workers = available_shards(view), workers_of(view)
+    for name in view.queued_runs:
         spec = view.runs[name]
         if len(shards) >= spec.min_shards and len(workers) >= spec.min_workers:
             return Decision(map=view.map.with_run(spec, shards, replicas=view.replicas))
     return Decision()
 
 
-def _keep(view: View) -> Decision:
+def _check_run(view: LeaderView) -> Decision:
     """End the run under way if it was withdrawn, lost a peer that it needs, or delays another run.
 
     A run that has finished keeps its weights until its driver has fetched them and withdraws it, or,
@@ -161,7 +173,7 @@ def _keep(view: View) -> Decision:
         return Decision(map=view.map.without_run(table))
     if spec.attempt != run.attempt or spec.table != view.map.tables[table].spec:  # it begins anew
         return Decision(map=view.map.without_run(table))
-    if view.finished and view.waiting and not is_here(view, spec.driver):
+    if view.finished and view.queued_runs and not is_registered(view, spec.driver):
         outcome = {"status": "finished", "attempt": run.attempt}
         return Decision(map=view.map.without_run(table), outcomes={run.name: outcome})
     lost = lost_chains(view)
@@ -169,14 +181,14 @@ def _keep(view: View) -> Decision:
         return Decision()
     entry = view.map.tables[table]
     total = entry.slices
-    texts = []
+    descriptions = []
     for members, slices in lost.items():
         held = f"{slices} of {total} slices" if slices else "no slice"
-        texts.append(
-            f"{' and '.join(f'{one.name} at {one.address}' for one in members)} "
+        descriptions.append(
+            f"{' and '.join(f'{member.name} at {member.address}' for member in members)} "
             f"({held}{', the scheduler' if members[0] == view.map.scheduler() else ''})"
         )
-    error = f"lost {'; '.join(texts)}: no other peer holds a copy"
+    error = f"lost {'; '.join(descriptions)}: no other peer holds a copy"
     return Decision(
         map=view.map.without_run(table),
         outcomes={

@@ -8,7 +8,7 @@ Candidates watch the leader, and the leader watches all members. It finds two ki
 - A member that answers no probe may be frozen, cut off, or dead with its whole machine. It stays a
   member until its session ends.
 
-The leader gives the slices of both to other copies at once: they are `out`. If most members answer no
+The leader gives the slices of both to other copies at once: they are `unreachable`. If most members answer no
 probe, the leader's own network is to blame, and it lets another candidate lead. A mistake costs a copy,
 and no update. Each write of a leader checks its election node, and a member that lives registers again
 before its slices count as lost (see `paramserver.coordination.removal`).
@@ -49,7 +49,7 @@ class FailureDetector:
 
     Nothing else may use the ``pool``: a probe behind a large body would come too late. ``view`` has
     the map. A peer that ``hosts`` the coordinator is reached by all. ``changes`` is notified when
-    other peers are `out`, and when one that was `unheard` answers: a chain may wait for it.
+    other peers are `unreachable`, and when one that was `unconfirmed` answers: a chain may wait for it.
     """
 
     def __init__(
@@ -60,12 +60,12 @@ class FailureDetector:
         me: PeerId,
         timeout: float,
         *,
-        hosts: bool,
+        hosts_coordinator: bool,
     ) -> None:
         self._coordinator = coordinator
         self._pool = pool
         self._view = view
-        self._hosts = hosts
+        self._hosts_coordinator = hosts_coordinator
         self._me = me
         self._timeout = timeout
         self._changes = Notifier()
@@ -75,14 +75,14 @@ class FailureDetector:
         self._suspects: set[PeerId] = set()
         self._refusing: set[PeerId] = set()
         self._missed: dict[PeerId, int] = {}  # probes in a row
-        self._told: frozenset[PeerId] = frozenset()
+        self._reported: frozenset[PeerId] = frozenset()
         self.changes = Notifier()
 
     def __repr__(self) -> str:
         return f"<FailureDetector of {self._me} over {len(self._watched)}>"
 
     @property
-    def out(self) -> frozenset[PeerId]:
+    def unreachable(self) -> frozenset[PeerId]:
         """The peers that cannot be reached now, if this peer leads.
 
         If others fall silent with it, this peer's own network is to blame: then none is out for
@@ -93,13 +93,15 @@ class FailureDetector:
     @property
     def silent(self) -> frozenset[PeerId]:
         """Those of them that may live: they answer nothing, and refuse no connection."""
-        found = (
-            set() if self._most_missed(MAX_MISSED_PROBES - 1) else self._silent(MAX_MISSED_PROBES)
+        peers = (
+            set()
+            if self._majority_missed(MAX_MISSED_PROBES - 1)
+            else self._silent(MAX_MISSED_PROBES)
         )
-        return frozenset(found - self._refusing)
+        return frozenset(peers - self._refusing)
 
     @property
-    def unheard(self) -> frozenset[PeerId]:
+    def unconfirmed(self) -> frozenset[PeerId]:
         """The members that have not answered the last probe of this peer, while it leads."""
         others = self._members().keys() - {self._me}
         return frozenset(peer for peer in others if self._missed.get(peer) != 0)
@@ -108,7 +110,7 @@ class FailureDetector:
         """Return the peers that missed so many probes."""
         return {peer for peer, count in self._missed.items() if count >= missed}
 
-    def _most_missed(self, missed: int) -> bool:
+    def _majority_missed(self, missed: int) -> bool:
         """Return True if most places missed so many probes; this peer's own has missed none.
 
         The peers of another machine are in one place: they fall silent together if it loses power. One
@@ -116,29 +118,29 @@ class FailureDetector:
         are such, and could lead in this one's place.
         """
         silent, watched = self._silent(missed), self._watched.keys()
-        known = watched & (self._seen | {one.id for one in self._view.map.members})
-        if not known and not self._hosts:
+        known = watched & (self._seen | {member.id for member in self._view.map.members})
+        if not known and not self._hosts_coordinator:
             known = set(watched)
         addresses = {peer: self._watched[peer][0] for peer in known}
         hosts = {peer: address.rpartition(":")[0] for peer, address in addresses.items()}
         mine = self._coordinator.members.mine
-        here = mine.address.rpartition(":")[0] if mine is not None else None
+        own_host = mine.address.rpartition(":")[0] if mine is not None else None
         # Of one host's peers each is a place, if there is no other host.
-        places = {peer: host for peer, host in hosts.items() if host != here} or addresses
-        everywhere = set(places.values())
-        heard = {place for peer, place in places.items() if peer not in silent}
-        return 2 * len(everywhere - heard) > len(everywhere) + 1
+        domains = {peer: host for peer, host in hosts.items() if host != own_host} or addresses
+        all_domains = set(domains.values())
+        responsive = {domain for peer, domain in domains.items() if peer not in silent}
+        return 2 * len(all_domains - responsive) > len(all_domains) + 1
 
-    def _tell(self) -> None:
-        """Tell if other peers are `out`."""
-        out = self.out
-        for peer in sorted(out ^ self._told):
-            log.debug("%s is %s", peer, "out of reach" if peer in out else "in reach again")
-        if out != self._told:
-            self._told = out
+    def _report_changes(self) -> None:
+        """Tell if other peers are `unreachable`."""
+        unreachable = self.unreachable
+        for peer in sorted(unreachable ^ self._reported):
+            log.debug("%s is %s", peer, "out of reach" if peer in unreachable else "in reach again")
+        if unreachable != self._reported:
+            self._reported = unreachable
             self.changes.notify()
 
-    def look_again(self) -> None:
+    def wake(self) -> None:
         """Look again soon: the members or the leader may have changed."""
         self._dirty = True
         self._changes.notify()
@@ -148,21 +150,21 @@ class FailureDetector:
         try:
             while True:
                 self._dirty = False
-                there = self._members() | self._leader()
-                self._seen &= there.keys()
-                self._suspects &= there.keys()
+                known = self._members() | self._leader()
+                self._seen &= known.keys()
+                self._suspects &= known.keys()
                 suspects = sorted(self._suspects)
-                wanted = self._wanted() | {peer: there[peer] for peer in suspects}
-                for peer in [one for one in self._watched if one not in wanted]:
+                targets = self._targets() | {peer: known[peer] for peer in suspects}
+                for peer in [peer for peer in self._watched if peer not in targets]:
                     self._watched.pop(peer)[1].cancel()
                     self._refusing.discard(peer)
                     self._missed.pop(peer, None)
-                    self._told -= {peer}
-                for peer, address in wanted.items():
+                    self._reported -= {peer}
+                for peer, address in targets.items():
                     self._watch(peer, address)
                 for peer in suspects:
-                    await self._remove(peer, there[peer])
-                if self._coordinator.election.leads and self._most_missed(MAX_MISSED_PROBES):
+                    await self._remove(peer, known[peer])
+                if self._coordinator.election.leads and self._majority_missed(MAX_MISSED_PROBES):
                     await self._step_down()
                 await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
         finally:
@@ -177,13 +179,13 @@ class FailureDetector:
 
     def _members(self) -> dict[PeerId, str]:
         members = self._coordinator.members.current.values()
-        return {one.id: one.address for one in members}
+        return {member.id: member.address for member in members}
 
-    def _wanted(self) -> dict[PeerId, str]:
+    def _targets(self) -> dict[PeerId, str]:
         """Return the peers to watch, with addresses: the leader, or all others on the leader itself."""
-        found = self._members() if self._coordinator.election.leads else self._leader()
-        found.pop(self._me, None)
-        return found
+        peers = self._members() if self._coordinator.election.leads else self._leader()
+        peers.pop(self._me, None)
+        return peers
 
     def _watch(self, peer: PeerId, address: str) -> None:
         known = self._watched.get(peer)
@@ -191,12 +193,12 @@ class FailureDetector:
             return
         if known is not None:
             known[1].cancel()
-        task = asyncio.create_task(self._watch_over(peer, address), name=f"watch over {peer}")
+        task = asyncio.create_task(self._monitor(peer, address), name=f"watch over {peer}")
         self._watched[peer] = address, task
 
-    async def _watch_over(self, peer: PeerId, address: str) -> None:
+    async def _monitor(self, peer: PeerId, address: str) -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._hold(peer, address))
+            group.create_task(self._keep_connected(peer, address))
             group.create_task(self._probe(peer, address))
 
     async def _probe(self, peer: PeerId, address: str) -> None:
@@ -205,36 +207,36 @@ class FailureDetector:
         A late answer is one too: a slow link may have much to carry before it.
         """
         loop = asyncio.get_running_loop()
-        asked: asyncio.Task[bool | None] | None = None
+        probe: asyncio.Task[bool | None] | None = None
         try:
             while True:
                 next_at = loop.time() + PROBE_INTERVAL
                 if self._coordinator.election.leads:
-                    if asked is None:
-                        asked = asyncio.create_task(self._answers(peer, address))
-                    await asyncio.wait((asked,), timeout=PROBE_INTERVAL)
-                    answers = asked.result() if asked.done() else False
-                    if asked.done():
-                        asked = None
-                    if answers is not None:
+                    if probe is None:
+                        probe = asyncio.create_task(self._send_probe(peer, address))
+                    await asyncio.wait((probe,), timeout=PROBE_INTERVAL)
+                    responded = probe.result() if probe.done() else False
+                    if probe.done():
+                        probe = None
+                    if responded is not None:
                         before = self._missed.get(peer)
-                        self._missed[peer] = 0 if answers else (before or 0) + 1
-                        if answers and before != 0:
+                        self._missed[peer] = 0 if responded else (before or 0) + 1
+                        if responded and before != 0:
                             self.changes.notify()
                     if self._missed.get(peer) == MAX_MISSED_PROBES:
                         level = logging.WARNING if peer in self._seen else logging.DEBUG
                         log.log(level, "%s does not answer", peer.name)
-                        self.look_again()
+                        self.wake()
                 else:
                     self._missed.pop(peer, None)
-                self._tell()
+                self._report_changes()
                 await asyncio.sleep(next_at - loop.time())
         finally:
-            if asked is not None:
-                asked.cancel()
-                await asyncio.gather(asked, return_exceptions=True)
+            if probe is not None:
+                probe.cancel()
+                await asyncio.gather(probe, return_exceptions=True)
 
-    async def _answers(self, peer: PeerId, address: str) -> bool | None:
+    async def _send_probe(self, peer: PeerId, address: str) -> bool | None:
         """Return True if a peer answers a probe, None if it cannot be asked now."""
         try:
             await self._pool.request(address, Probe(), timeout=self._timeout)
@@ -245,7 +247,7 @@ class FailureDetector:
             return None
         return True
 
-    async def _hold(self, peer: PeerId, address: str) -> None:
+    async def _keep_connected(self, peer: PeerId, address: str) -> None:
         """Hold a connection to a peer; suspect the peer if it is gone for a moment."""
         loop = asyncio.get_running_loop()
         pause, since = MIN_RETRY_DELAY, None
@@ -254,25 +256,25 @@ class FailureDetector:
                 connection = await self._connect(peer, address)
             except PeerGone:
                 self._refusing.add(peer)
-                self._tell()
+                self._report_changes()
                 since = loop.time() if since is None else since
-                enough = (
+                grace = (
                     SUSPECT_LEADER_AFTER_REFUSED
                     if peer in self._leader()
                     else SUSPECT_AFTER_REFUSED
                 )
-                if loop.time() - since >= enough and peer not in self._suspects:
+                if loop.time() - since >= grace and peer not in self._suspects:
                     self._suspects.add(peer)
-                    self.look_again()
-                pause = min(pause, REFUSED_BACKOFF_FRACTION * enough)
+                    self.wake()
+                pause = min(pause, REFUSED_BACKOFF_FRACTION * grace)
             else:
                 since = None
                 self._refusing.discard(peer)
-                self._tell()
+                self._report_changes()
                 if connection is not None:
-                    began = loop.time()
-                    await self._until_closed(connection)
-                    if loop.time() - began > MIN_RETRY_DELAY:
+                    started = loop.time()
+                    await self._wait_closed(connection)
+                    if loop.time() - started > MIN_RETRY_DELAY:
                         pause = MIN_RETRY_DELAY
                         continue  # if the peer has died, its address refuses connections already
             await asyncio.sleep(pause)
@@ -307,7 +309,7 @@ class FailureDetector:
             raise PeerGone
         return None
 
-    async def _until_closed(self, connection: Channel) -> None:
+    async def _wait_closed(self, connection: Channel) -> None:
         closed = asyncio.Event()
         connection.add_close_callback(closed.set)
         await closed.wait()
@@ -334,9 +336,9 @@ class FailureDetector:
         except PeerGone:
             log.debug("%s is gone", peer)
         try:
-            found = coordinator.leader()
-            if found is not None and found.id == peer:
-                await coordinator.election.depose(found)
+            current = coordinator.leader()
+            if current is not None and current.id == peer:
+                await coordinator.election.depose(current)
             else:
                 await coordinator.removals.remove(*peer)
                 # If it registers again it is alive, though not reachable from here: once is enough.

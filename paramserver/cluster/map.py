@@ -26,10 +26,10 @@ from paramserver.spec.run import Attempt, RunSpec
 from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import RUN_TABLE_SUFFIX, FrozenModel, TableSpec
 
-Number = Annotated[int, Field(ge=0, lt=1 << 63)]
+NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
 """A number that fits into a message."""
 
-REQUIRED = ("serial", "members", "tables", "run")
+REQUIRED_KEYS = ("serial", "members", "tables", "run")
 """The keys that every release writes into a map; a key of a later release has a default."""
 
 
@@ -37,7 +37,7 @@ class Member(FrozenModel):
     """A peer in the map: one incarnation at one address."""
 
     name: str
-    incarnation: Number
+    incarnation: NonNegativeInt64
     address: str
 
     @property
@@ -54,34 +54,34 @@ class Member(FrozenModel):
 class Chain(NamedTuple):
     """The members that hold the same slices of a ``table`` or, if that is None, the run.
 
-    The primary comes first. ``filling`` is the newcomer that the last one fills; it does not belong to
+    The primary comes first. ``joining`` is the newcomer that the last one fills; it does not belong to
     the chain yet. The chain changed last in the map whose serial is ``chain_version``, and is to have
     ``replicas`` members.
     """
 
     members: tuple[Member, ...]
-    filling: Member | None
+    joining: Member | None
     chain_version: int
     slices: int
     replicas: int
     table: str | None
 
     @property
-    def all(self) -> tuple[Member, ...]:
+    def all_members(self) -> tuple[Member, ...]:
         """The members and the newcomer."""
-        return self.members if self.filling is None else (*self.members, self.filling)
+        return self.members if self.joining is None else (*self.members, self.joining)
 
 
 class Block(NamedTuple):
     """Neighboring slices with one chain and one chain version.
 
-    The chain holds indices of the map's members, the primary first. ``filling`` is that of a newcomer.
+    The chain holds indices of the map's members, the primary first. ``joining`` is that of a newcomer.
     """
 
     slices: Annotated[int, Field(gt=0)]
     chain: tuple[int, ...]
-    chain_version: Number
-    filling: int | None = None
+    chain_version: NonNegativeInt64
+    joining: int | None = None
 
 
 class TableEntry(FrozenModel):
@@ -102,7 +102,7 @@ class TableEntry(FrozenModel):
     @field_serializer("blocks")
     def _write_blocks(self, blocks: tuple[Block, ...]) -> list[tuple[object, ...]]:
         """Leave out that nothing is filled: a large table has many blocks."""
-        return [block if block.filling is not None else block[:3] for block in blocks]
+        return [block if block.joining is not None else block[:3] for block in blocks]
 
     @field_serializer("spec")
     def _write_spec(self, spec: TableSpec) -> dict[str, object]:
@@ -136,8 +136,8 @@ class RunEntry(FrozenModel):
     name: str
     attempt: Attempt
     chain: tuple[int, ...]
-    chain_version: Number
-    filling: int | None = None
+    chain_version: NonNegativeInt64
+    joining: int | None = None
 
     @property
     def table(self) -> str:
@@ -163,20 +163,20 @@ class ClusterMap(FrozenModel):
                 raise ValueError(
                     f"table {name!r:.100} of {slices} slices has blocks of {entry.slices}"
                 )
-            for chain, filling in {(block.chain, block.filling) for block in entry.blocks}:
-                self._check_chain(chain, filling, f"table {name!r:.100}")
+            for chain, joining in {(block.chain, block.joining) for block in entry.blocks}:
+                self._check_chain(chain, joining, f"table {name!r:.100}")
         if self.run is not None:
-            self._check_chain(self.run.chain, self.run.filling, "the run")
+            self._check_chain(self.run.chain, self.run.joining, "the run")
             table = self.tables.get(self.run.table)
             if table is None or table.attempt != self.run.attempt:
                 raise ValueError(f"run {self.run.name!r:.100} has no table of its attempt")
         return self
 
-    def _check_chain(self, chain: tuple[int, ...], filling: int | None, owner: str) -> None:
+    def _check_chain(self, chain: tuple[int, ...], joining: int | None, owner: str) -> None:
         known = range(len(self.members))
-        named = chain if filling is None else (*chain, filling)
-        if not chain or len(set(named)) < len(named) or any(one not in known for one in named):
-            raise ValueError(f"{owner} has a chain {named!r:.100} of {len(known)} members")
+        indices = chain if joining is None else (*chain, joining)
+        if not chain or len(set(indices)) < len(indices) or any(i not in known for i in indices):
+            raise ValueError(f"{owner} has a chain {indices!r:.100} of {len(known)} members")
 
     def dump(self) -> dict[str, object]:
         """Return the map as JSON-able values."""
@@ -186,7 +186,7 @@ class ClusterMap(FrozenModel):
         """Return the member that is the run's scheduler, None if no run is under way."""
         return self.members[self.run.chain[0]] if self.run is not None else None
 
-    def held_by(self, name: str, incarnation: int) -> dict[str, list[int]]:
+    def primary_slices(self, name: str, incarnation: int) -> dict[str, list[int]]:
         """Return the slices whose primary is this incarnation, by table."""
         held: dict[str, list[int]] = {}
         for table, entry in self.tables.items():
@@ -232,14 +232,14 @@ class ClusterMap(FrozenModel):
 
     def with_run(self, spec: RunSpec, shards: Sequence[Member], *, replicas: int = 1) -> ClusterMap:
         """Return this map with a run: its table, and its scheduler in the chain of the first slice."""
-        placed = self.with_table(
+        cluster_map = self.with_table(
             spec.table_name, spec.table, shards, spec.attempt, replicas=replicas
         )
-        chain = placed.tables[spec.table_name].blocks[0].chain
+        chain = cluster_map.tables[spec.table_name].blocks[0].chain
         run = RunEntry(
-            name=spec.name, attempt=spec.attempt, chain=chain, chain_version=placed.serial
+            name=spec.name, attempt=spec.attempt, chain=chain, chain_version=cluster_map.serial
         )
-        return placed.model_copy(update={"run": run})
+        return cluster_map.model_copy(update={"run": run})
 
     def without_table(self, table: str) -> ClusterMap:
         """Return this map without a table."""
@@ -276,11 +276,11 @@ class ClusterMap(FrozenModel):
         return [self._chain(block, block.slices, entry.replicas, table) for block in entry.blocks]
 
     def _chain(
-        self, named: Block | RunEntry, slices: int, replicas: int, table: str | None
+        self, entry: Block | RunEntry, slices: int, replicas: int, table: str | None
     ) -> Chain:
-        filling = self.members[named.filling] if named.filling is not None else None
-        members = tuple(self.members[one] for one in named.chain)
-        return Chain(members, filling, named.chain_version, slices, replicas, table)
+        joining = self.members[entry.joining] if entry.joining is not None else None
+        members = tuple(self.members[i] for i in entry.chain)
+        return Chain(members, joining, entry.chain_version, slices, replicas, table)
 
     def with_chains(self, change: Callable[[Chain], Chain]) -> ClusterMap:
         """Return this map with all chains as ``change`` returns them; the same map if none changes."""
@@ -289,24 +289,26 @@ class ClusterMap(FrozenModel):
         if after == before:
             return self
         serial = self.serial + 1
-        members = self._members_with([*dict.fromkeys(one for chain in after for one in chain.all)])
+        members = self._members_with(
+            [*dict.fromkeys(member for chain in after for member in chain.all_members)]
+        )
 
         def block(old: Chain, new: Chain) -> Block:
-            filling = members.index(new.filling) if new.filling is not None else None
-            chain = tuple(members.index(one) for one in new.members)
-            return Block(new.slices, chain, old.chain_version if new == old else serial, filling)
+            joining = members.index(new.joining) if new.joining is not None else None
+            chain = tuple(members.index(member) for member in new.members)
+            return Block(new.slices, chain, old.chain_version if new == old else serial, joining)
 
         blocks, run = map(block, before, after), self.run
         if run is not None:
-            _, chain, chain_version, filling = next(blocks)
+            _, chain, chain_version, joining = next(blocks)
             run = run.model_copy(
-                update={"chain": chain, "chain_version": chain_version, "filling": filling}
+                update={"chain": chain, "chain_version": chain_version, "filling": joining}
             )
         tables = {
             name: TableEntry(
                 spec=entry.spec,
                 attempt=entry.attempt,
-                blocks=_merged(islice(blocks, len(entry.blocks))),
+                blocks=_merge_blocks(islice(blocks, len(entry.blocks))),
                 creation=entry.creation,
                 replicas=entry.replicas,
             )
@@ -316,10 +318,10 @@ class ClusterMap(FrozenModel):
 
     def _members_with(self, shards: Sequence[Member]) -> list[Member]:
         """Return the members with ``shards``; new ones take the places that no chain names."""
-        named = {one for chain in self.chains for one in chain.all}
-        needed = {at for at, one in enumerate(self.members) if one in named}
+        in_use = {member for chain in self.chains for member in chain.all_members}
+        needed = {i for i, member in enumerate(self.members) if member in in_use}
         members = list(self.members)
-        free = [at for at, one in enumerate(members) if at not in needed and one not in shards]
+        free = [i for i, member in enumerate(members) if i not in needed and member not in shards]
         for shard in shards:
             if shard not in members:
                 if free:
@@ -329,7 +331,7 @@ class ClusterMap(FrozenModel):
         return members
 
 
-def _merged(blocks: Iterable[Block]) -> tuple[Block, ...]:
+def _merge_blocks(blocks: Iterable[Block]) -> tuple[Block, ...]:
     """Return blocks with neighbors of the same chain and chain version as one."""
     return tuple(
         Block(sum(block.slices for block in same), *chain)
@@ -337,19 +339,21 @@ def _merged(blocks: Iterable[Block]) -> tuple[Block, ...]:
     )
 
 
-def departed(before: ClusterMap, after: ClusterMap) -> set[Member]:
+def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
     """Return the members that lost their place in tables which both maps have."""
     kept = [
         name
         for name, entry in before.tables.items()
         if name in after.tables and after.tables[name].attempt == entry.attempt
     ]
-    there = {one for chain in after.chains for one in chain.all}
-    named = {one for name in kept for chain in before.chains_of(name) for one in chain.all}
-    return named - there
+    remaining = {member for chain in after.chains for member in chain.all_members}
+    previous = {
+        member for name in kept for chain in before.chains_of(name) for member in chain.all_members
+    }
+    return previous - remaining
 
 
-def first_map(now: float) -> ClusterMap:
+def initial_map(now: float) -> ClusterMap:
     """Return the empty map of a cluster that begins ``now``, in seconds of the system's clock.
 
     Its serial is the time in milliseconds: clients of an earlier cluster at the same address see that
@@ -378,10 +382,10 @@ def read_map(document: object) -> tuple[ClusterMap, dict[Key, object]]:
     Raises:
         Unreadable: it is no map, or its parts do not fit together.
     """
-    placed, unknown = parse_lenient(ClusterMap, document)
-    for key in REQUIRED:
-        if key not in placed.model_fields_set:
+    cluster_map, unknown = parse_lenient(ClusterMap, document)
+    for key in REQUIRED_KEYS:
+        if key not in cluster_map.model_fields_set:
             raise InvalidDocument(f"{key}: missing")
-    if placed.serial == MAX_SAFE_INTEGER:
+    if cluster_map.serial == MAX_SAFE_INTEGER:
         raise InvalidDocument("serial: there is none after it")
-    return placed, unknown
+    return cluster_map, unknown

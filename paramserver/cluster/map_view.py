@@ -15,7 +15,7 @@ from paramserver.base.timing import (
     MIN_RETRY_DELAY,
 )
 from paramserver.base.waiting import Notifier, cancel_and_wait, hedged_request
-from paramserver.cluster.map import ClusterMap, departed, parse_map
+from paramserver.cluster.map import ClusterMap, parse_map, removed_members
 from paramserver.errors import ClientClosed, NotReady, ParamserverError
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.cluster import GetMap
@@ -26,7 +26,9 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 T = TypeVar("T")
 
-CLOSED = "this client is closed: make its calls before the end of its `with`, or connect again"
+CLIENT_CLOSED_MESSAGE = (
+    "this client is closed: make its calls before the end of its `with`, or connect again"
+)
 
 
 class MapView:
@@ -40,22 +42,22 @@ class MapView:
     def __repr__(self) -> str:
         return f"<MapView of {self.map.serial}: {sorted(self.map.tables)}, run {self.map.run}>"
 
-    def address(self, who: PeerId) -> str:
+    def address(self, peer: PeerId) -> str:
         """Return a member's address.
 
         Raises:
             NotReady: the map does not name it.
         """
         for member in self.map.members:
-            if member.id == who:
+            if member.id == peer:
                 return member.address
-        raise NotReady(f"{who} is not in the map")
+        raise NotReady(f"{peer} is not in the map")
 
-    def offer(self, placed: ClusterMap) -> bool:
+    def update(self, cluster_map: ClusterMap) -> bool:
         """Take a map if it is newer than the one known; return True if it was."""
-        if placed.serial <= self.map.serial:
+        if cluster_map.serial <= self.map.serial:
             return False
-        self.map = placed
+        self.map = cluster_map
         self.changes.notify()
         return True
 
@@ -67,10 +69,10 @@ class MapSource(Protocol):
     def view(self) -> MapView:
         """The newest map known."""
 
-    async def newer(self, serial: int, seconds: float) -> bool:
-        """Wait for a map beyond ``serial``, ``seconds`` at most; return True if it is known."""
+    async def wait_for_newer(self, serial: int, timeout: float) -> bool:
+        """Wait for a map beyond ``serial``, ``timeout`` at most; return True if it is known."""
 
-    def look(self) -> None:
+    def start_refresh(self) -> None:
         """Begin to look for a newer map, if nothing does."""
 
 
@@ -88,11 +90,11 @@ class LocalMap:
         """The newest map known."""
         return self._view
 
-    async def newer(self, serial: int, seconds: float) -> bool:
-        """Wait for a map beyond ``serial``, ``seconds`` at most; return True if it is known."""
-        return await self._view.changes.until(lambda: self._view.map.serial > serial, seconds)
+    async def wait_for_newer(self, serial: int, timeout: float) -> bool:
+        """Wait for a map beyond ``serial``, ``timeout`` at most; return True if it is known."""
+        return await self._view.changes.until(lambda: self._view.map.serial > serial, timeout)
 
-    def look(self) -> None:
+    def start_refresh(self) -> None:
         """Do nothing: newer maps come by themselves."""
 
 
@@ -108,7 +110,7 @@ class RemoteMap:
         self._pool = pool
         self._addresses = tuple(addresses)
         self._view = MapView()
-        self._looking: asyncio.Task[None] | None = None
+        self._poll_task: asyncio.Task[None] | None = None
         self._closed = False
 
     def __repr__(self) -> str:
@@ -117,84 +119,84 @@ class RemoteMap:
     @property
     def view(self) -> MapView:
         """The newest map known."""
-        self._refuse_closed()
+        self._raise_if_closed()
         return self._view
 
-    def _refuse_closed(self) -> None:
+    def _raise_if_closed(self) -> None:
         if self._closed:
-            raise ClientClosed(CLOSED)
+            raise ClientClosed(CLIENT_CLOSED_MESSAGE)
 
     async def close(self) -> None:
         """Ask no more."""
         self._closed = True
-        if self._looking is not None:
-            await cancel_and_wait(self._looking)
+        if self._poll_task is not None:
+            await cancel_and_wait(self._poll_task)
 
-    async def ask(self, message: RequestMessage[A], timeout: float) -> A:
+    async def request(self, message: RequestMessage[A], timeout: float) -> A:
         """Return the answer of the first peer that has one, within ``timeout`` seconds.
 
         Raises:
             RequestFailed: no peer answers; the text names the first that was asked.
             ParamserverError: a peer's refusal.
         """
-        return await self._ask(lambda address: self._request(address, message, timeout))
+        return await self._try_peers(lambda address: self._request(address, message, timeout))
 
     async def refresh(self, timeout: float) -> None:
-        """Learn the map as a peer knows it now; see `ask`."""
-        answer = await self.ask(GetMap(after=self._view.map.serial, wait=0.0), timeout)
-        if answer.document is not None:
-            self._view.offer(parse_map(answer.document))
+        """Learn the map as a peer knows it now; see `request`."""
+        reply = await self.request(GetMap(after=self._view.map.serial, wait=0.0), timeout)
+        if reply.document is not None:
+            self._view.update(parse_map(reply.document))
 
-    async def newer(self, serial: int, seconds: float) -> bool:
-        """Wait for a map beyond ``serial``, ``seconds`` at most; return True if it is known.
+    async def wait_for_newer(self, serial: int, timeout: float) -> bool:
+        """Wait for a map beyond ``serial``, ``timeout`` at most; return True if it is known.
 
-        All that wait share one request, which goes on beyond ``seconds``: the next ones wait for it.
+        All that wait share one request, which goes on beyond ``timeout``: the next ones wait for it.
         """
         loop = asyncio.get_running_loop()
-        until = loop.time() + seconds
-        while self._view.map.serial <= serial and (left := until - loop.time()) > 0:
-            self.look()
-            looking = self._looking
-            assert looking is not None
-            await asyncio.wait({looking}, timeout=left)
-            self._refuse_closed()
-            if looking.done():
-                looking.result()
+        deadline = loop.time() + timeout
+        while self._view.map.serial <= serial and (remaining := deadline - loop.time()) > 0:
+            self.start_refresh()
+            task = self._poll_task
+            assert task is not None
+            await asyncio.wait({task}, timeout=remaining)
+            self._raise_if_closed()
+            if task.done():
+                task.result()
         return self._view.map.serial > serial
 
-    def look(self) -> None:
+    def start_refresh(self) -> None:
         """Begin to look for a newer map, if nothing does."""
-        if not self._closed and (self._looking is None or self._looking.done()):
+        if not self._closed and (self._poll_task is None or self._poll_task.done()):
             loop = asyncio.get_running_loop()
-            self._looking = loop.create_task(self._look(), name="look for a newer map")
+            self._poll_task = loop.create_task(self._poll(), name="look for a newer map")
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Ask every known peer for a newer map, until one has it."""
         try:
-            await self._ask(self._newer_of)
+            await self._try_peers(self._fetch_newer)
         except ParamserverError as error:
             log.debug("no newer map: %s", error)
             await asyncio.sleep(MIN_RETRY_DELAY)
 
-    async def _newer_of(self, address: str) -> None:
+    async def _fetch_newer(self, address: str) -> None:
         """Take a peer's map if it is newer.
 
         Raises:
             NotReady: the peer has no newer one; its map may even be older.
         """
-        ask = GetMap(after=self._view.map.serial, wait=MAX_RETRY_DELAY)
-        answer = await self._request(address, ask, MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT)
-        if answer.document is None:
-            raise NotReady(f"{address} has no map beyond {ask.after}")
-        placed, known = parse_map(answer.document), self._view.map
-        if self._view.offer(placed):
-            gone = [member.address for member in departed(known, placed)]
+        request = GetMap(after=self._view.map.serial, wait=MAX_RETRY_DELAY)
+        reply = await self._request(address, request, MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT)
+        if reply.document is None:
+            raise NotReady(f"{address} has no map beyond {request.after}")
+        cluster_map, known = parse_map(reply.document), self._view.map
+        if self._view.update(cluster_map):
+            gone = [member.address for member in removed_members(known, cluster_map)]
             await asyncio.gather(*map(self._pool.drop, gone))
 
     async def _request(self, address: str, message: RequestMessage[A], timeout: float) -> A:
         return await self._pool.request(address, message, timeout=timeout)
 
-    async def _ask(self, ask: Callable[[str], Coroutine[Any, Any, T]]) -> T:
+    async def _try_peers(self, call: Callable[[str], Coroutine[Any, Any, T]]) -> T:
         members = (member.address for member in self.view.map.members)
         known = dict.fromkeys((*self._addresses, *members))
-        return await hedged_request(map(ask, known), HEDGE_DELAY)
+        return await hedged_request(map(call, known), HEDGE_DELAY)

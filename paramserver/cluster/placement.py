@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-SPREAD = 3
+BACKUP_FANOUT = 3
 """Members among which the backups of one primary are divided: with more the map would be too large."""
 
 
@@ -38,12 +38,12 @@ def _extend(
     chain: tuple[int, ...], count: int, hosts: Sequence[str], replicas: int
 ) -> Iterator[tuple[int, tuple[int, ...]]]:
     """Yield the chains that begin with ``chain``, for so many neighboring slices."""
-    found = candidates(chain, hosts)[:SPREAD] if len(chain) < replicas else []
-    if not found:
+    choices = candidates(chain, hosts)[:BACKUP_FANOUT] if len(chain) < replicas else []
+    if not choices:
         yield count, chain
         return
-    for choice, some in Counter(assign(count, len(found))).items():
-        yield from _extend((*chain, found[choice]), some, hosts, replicas)
+    for choice, share in Counter(assign(count, len(choices))).items():
+        yield from _extend((*chain, choices[choice]), share, hosts, replicas)
 
 
 def candidates(chain: Sequence[int], hosts: Sequence[str]) -> list[int]:
@@ -53,6 +53,6 @@ def candidates(chain: Sequence[int], hosts: Sequence[str]) -> list[int]:
     """
     shards = len(hosts)
     after = [(chain[-1] + step) % shards for step in range(1, shards)]
-    free = [one for one in after if one not in chain]
-    used = {hosts[one] for one in chain}
-    return [one for one in free if hosts[one] not in used] or free
+    free = [shard for shard in after if shard not in chain]
+    used = {hosts[shard] for shard in chain}
+    return [shard for shard in free if hosts[shard] not in used] or free

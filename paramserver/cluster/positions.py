@@ -9,25 +9,25 @@ from paramserver.cluster.map import Chain, ClusterMap
 
 def position_in(chain: Chain, me: PeerId) -> Position | None:
     """Return a member's position in a chain, None if it has none there."""
-    order = [one.id for one in chain.all]
+    order = [member.id for member in chain.all_members]
     if me not in order:
         return None
-    at = order.index(me)
-    successor = order[at + 1] if at + 1 < len(order) else None
-    if at == len(chain.members):
-        return Position(chain.chain_version, ReplicaRole.FILLING, depth=at)
-    standing = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
-    fills = successor is not None and at + 1 == len(chain.members)
-    return Position(chain.chain_version, standing, successor, fills, at)
+    depth = order.index(me)
+    successor = order[depth + 1] if depth + 1 < len(order) else None
+    if depth == len(chain.members):
+        return Position(chain.chain_version, ReplicaRole.JOINING, depth=depth)
+    role = ReplicaRole.BACKUP if depth else ReplicaRole.PRIMARY
+    successor_joining = successor is not None and depth + 1 == len(chain.members)
+    return Position(chain.chain_version, role, successor, successor_joining, depth)
 
 
-def positions_of(placed: ClusterMap, table: str, me: PeerId) -> dict[int, Position]:
+def positions_of(cluster_map: ClusterMap, table: str, me: PeerId) -> dict[int, Position]:
     """Return a member's position in the chain of each slice of a table that it holds."""
-    found: dict[int, Position] = {}
+    positions: dict[int, Position] = {}
     first = 0
-    for chain in placed.chains_of(table):
+    for chain in cluster_map.chains_of(table):
         position = position_in(chain, me)
         if position is not None:
-            found.update(dict.fromkeys(range(first, first + chain.slices), position))
+            positions.update(dict.fromkeys(range(first, first + chain.slices), position))
         first += chain.slices
-    return found
+    return positions

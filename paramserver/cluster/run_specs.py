@@ -25,14 +25,14 @@ class RunSpecs:
         A document is parsed if it was written since the last call. What is no longer among the
         ``documents`` is forgotten.
         """
-        before, self._parsed = self._parsed, {}
+        previous, self._parsed = self._parsed, {}
         for name, document in documents.items():
             # A run that is asked for anew under its name begins with version 0 again.
             version = (document.version, document.request)
-            known = before.get(name)
-            if known is None or known[0] != version:
-                known = version, _parse(name, document)
-            self._parsed[name] = known
+            cached = previous.get(name)
+            if cached is None or cached[0] != version:
+                cached = version, _parse(name, document)
+            self._parsed[name] = cached
         return {
             name: spec
             for name, (_, spec) in self._parsed.items()
@@ -40,7 +40,7 @@ class RunSpecs:
         }
 
     @property
-    def refused(self) -> dict[str, str]:
+    def invalid_runs(self) -> dict[str, str]:
         """The runs whose configuration cannot be used, and why."""
         return {
             name: str(spec)

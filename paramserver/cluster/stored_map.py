@@ -22,7 +22,7 @@ class StoredMap:
     def __init__(self, records: Records, view: MapView) -> None:
         self._records = records
         self._view = view
-        self._read: tuple[tuple[int, str], ClusterMap | InvalidDocument] | None = None
+        self._cached: tuple[tuple[int, str], ClusterMap | InvalidDocument] | None = None
         self._newest = ClusterMap()
         self._unknown: dict[Key, object] = {}
 
@@ -37,43 +37,43 @@ class StoredMap:
         """
         if document is None:
             return ClusterMap()
-        if self._read is None or self._read[0] != document.written:
-            self._read = document.written, self._parse(document.value)
-        found = self._read[1]
-        if isinstance(found, InvalidDocument):
-            raise InvalidDocument(f"the map cannot be read: {found}")
-        return found
+        if self._cached is None or self._cached[0] != document.written:
+            self._cached = document.written, self._parse(document.value)
+        result = self._cached[1]
+        if isinstance(result, InvalidDocument):
+            raise InvalidDocument(f"the map cannot be read: {result}")
+        return result
 
     def _parse(self, value: object) -> ClusterMap | InvalidDocument:
         if isinstance(value, InvalidDocument):
             return value
         try:
-            placed, unknown = read_map(value)
+            cluster_map, unknown = read_map(value)
         except InvalidDocument as error:
             return InvalidDocument(str(error))
-        if placed.serial >= self._newest.serial:
-            self._newest, self._unknown = placed, unknown
-        return placed
+        if cluster_map.serial >= self._newest.serial:
+            self._newest, self._unknown = cluster_map, unknown
+        return cluster_map
 
-    def dump(self, placed: ClusterMap) -> dict[str, object]:
+    def dump(self, cluster_map: ClusterMap) -> dict[str, object]:
         """Return a map for the coordinator: with what only a newer release knew of the one before."""
-        document = placed.dump()
+        document = cluster_map.dump()
         restore_unknown_keys(self._unknown, self._newest.dump(), document)
         return document
 
-    def newer(self, document: Document | None) -> ClusterMap | None:
+    def read_if_newer(self, document: Document | None) -> ClusterMap | None:
         """Return the map of a document if it is newer than the one known; report its faults."""
         known = self._view.map.serial
         try:
-            placed = self.read(document)
+            cluster_map = self.read(document)
         except InvalidDocument as error:
-            force = f"Map {known} stays in force, and no run begins" if known else "No run begins"
+            effect = f"Map {known} stays in force, and no run begins" if known else "No run begins"
             self._report(
-                f"{error}. {force}. Unless a newer release wrote this node, delete it: the leader then "
+                f"{error}. {effect}. Unless a newer release wrote this node, delete it: the leader then "
                 "writes the last map that it could read again"
             )
             return None
-        self._view.lost = placed.serial < known
+        self._view.lost = cluster_map.serial < known
         if not self._view.lost:
             self._report(None)
         elif document is None:
@@ -82,9 +82,9 @@ class StoredMap:
             )
         else:
             self._report(
-                f"the coordinator went back to map {placed.serial}: map {known} stays in force"
+                f"the coordinator went back to map {cluster_map.serial}: map {known} stays in force"
             )
-        return placed if placed.serial > known else None
+        return cluster_map if cluster_map.serial > known else None
 
-    def _report(self, fault: str | None) -> None:
-        self._records.report("the map", {"map": fault} if fault is not None else {})
+    def _report(self, problem: str | None) -> None:
+        self._records.report("the map", {"map": problem} if problem is not None else {})

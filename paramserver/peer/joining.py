@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 WILDCARDS = ("0.0.0.0", "::")
 """Hosts to listen at that stand for every address of the machine; no other peer can connect to them."""
 
-MAX_ASKED = 3
+MAX_MEMBERS_TRIED = 3
 """The most members that a new peer connects to before it registers."""
 
 
@@ -32,7 +32,7 @@ def announced_address(bound: str, host: str, advertise: str | None) -> str:
     return bound if advertise is None else join_address(advertise, int(bound.rpartition(":")[2]))
 
 
-async def prove_membership(
+async def verify_membership(
     me: PeerId, members: Members, pool: ConnectionPool, *, timeout: float
 ) -> None:
     """Connect to the newest members until one accepts this peer.
@@ -43,20 +43,20 @@ async def prove_membership(
     Raises:
         NotReady: members answer, and none accepts this peer, as with another secret.
     """
-    others = [one for one in await members.read() if one.name != me.name]
-    others.sort(key=lambda one: one.incarnation)
-    refusal: NotReady | None = None
-    for other in others[-MAX_ASKED:]:
+    others = [member for member in await members.read() if member.name != me.name]
+    others.sort(key=lambda member: member.incarnation)
+    rejection: NotReady | None = None
+    for other in others[-MAX_MEMBERS_TRIED:]:
         try:
             await pool.connection(other.address, min(PROBE_TIMEOUT, timeout))
         except RequestFailed as error:
             log.debug("%s does not answer: %s", other.name, error)
         except NotReady as error:
-            refusal = error
+            rejection = error
         else:
             return
-    if refusal is not None:
-        raise refusal
+    if rejection is not None:
+        raise rejection
 
 
 async def register(info: MemberInfo, members: Members) -> None:

@@ -16,11 +16,11 @@ from paramserver.base.timing import (
     STORE_CONNECT_TIMEOUT_FRACTION,
 )
 from paramserver.base.waiting import root_cause
-from paramserver.cluster.broken_links import BrokenLinks
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.leader import Leader
-from paramserver.cluster.map import departed, first_map
+from paramserver.cluster.map import initial_map, removed_members
 from paramserver.cluster.map_view import LocalMap, MapView
+from paramserver.cluster.sender import LinkMonitor
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config.address import is_loopback
 from paramserver.config.sections import PeerConfig
@@ -31,12 +31,12 @@ from paramserver.coordination.store.interface import CoordinationStore
 from paramserver.coordination.store.service import StoreService
 from paramserver.errors import NotReady
 from paramserver.peer.drain import Drain
-from paramserver.peer.joining import WILDCARDS, announced_address, prove_membership, register
-from paramserver.peer.open_files import raise_limit
-from paramserver.peer.requests import Requests
+from paramserver.peer.joining import WILDCARDS, announced_address, register, verify_membership
+from paramserver.peer.open_files import raise_open_file_limit
+from paramserver.peer.requests import RequestRouter
 from paramserver.peer.role import Role
 from paramserver.peer.status_document import PeerStatus
-from paramserver.replication.forwarding import Forwarder
+from paramserver.replication.replicator import Replicator
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.applier import Applier
 from paramserver.shard.service import Shard
@@ -51,7 +51,7 @@ from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver_kernels.factory import OptimizerBackend
 
-CLOSES_WITHIN = 1.0
+CLOSE_TIMEOUT = 1.0
 """Seconds that the server's connections have to close."""
 
 
@@ -100,22 +100,24 @@ class Peer:
             self._identity, secret, idle_timeout=idle_timeout_for(timeout)
         )
         self.pool = ConnectionPool(self._network)
-        self._probed = ConnectionPool(self._network)  # on `pool` a probe would wait behind bodies
+        self._probe_links = ConnectionPool(
+            self._network
+        )  # on `pool` a probe would wait behind bodies
         self.bulk_links = ConnectionPool(self._network)
         """For whole models: what is asked on `pool` does not wait behind them."""
-        self.requests = Requests(me, self.roles, self.view, self.pool, timeout=timeout)
+        self.requests = RequestRouter(me, self.roles, self.view, self.pool, timeout=timeout)
         self.store = SliceStore()
-        broken = BrokenLinks(clock)
+        monitor = LinkMonitor(clock)
         self._applier: Applier | None = None
         self._shard: Shard | None = None
-        self._forwarder: Forwarder | None = None
+        self._replicator: Replicator | None = None
         if shard:
             if open_optimizer_device is None:
                 raise ValueError("a shard needs open_optimizer_device")
             self._applier = Applier(open_optimizer_device)
             self._shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
             self.requests.add(self._shard.handlers)
-            self._forwarder = Forwarder(
+            self._replicator = Replicator(
                 me,
                 self.store,
                 self._applier,
@@ -123,18 +125,18 @@ class Peer:
                 self.view,
                 self._leader_address,
                 timeout=timeout,
-                run=lambda: self.runs.filling(),
-                broken=broken,
+                run_catch_up=lambda: self.runs.filling(),
+                monitor=monitor,
                 clock=clock,
             )
-            self.requests.add(self._forwarder.handlers)
+            self.requests.add(self._replicator.handlers)
         self.runs = SchedulerHost(
             me,
             self.pool,
             self.view,
             self.requests.handlers,
             self._config_of,
-            broken,
+            monitor,
             timeout=timeout,
             clock=clock,
         )
@@ -168,7 +170,7 @@ class Peer:
             try:
                 await self._prepare(stack)
                 async with asyncio.TaskGroup() as group:
-                    tasks = self._begin(group)
+                    tasks = self._start_tasks(group)
                     await self._join_members()
                     try:
                         yield self
@@ -177,8 +179,8 @@ class Peer:
                             tasks.append(self.runs.task)
                         for task in tasks:
                             task.cancel()
-            except BaseExceptionGroup as several:
-                raise root_cause(several) from several
+            except BaseExceptionGroup as errors:
+                raise root_cause(errors) from errors
 
     def show_run(self, document: Callable[[], dict[str, object]]) -> None:
         """Show in the status document the run that this process drives, as ``document`` returns it."""
@@ -193,14 +195,14 @@ class Peer:
             self.runs,
             self.pool,
             self.coordinator,
-            patience=self.config.cluster.recovery_timeout,
+            recovery_timeout=self.config.cluster.recovery_timeout,
         ).run()
 
     async def _prepare(self, stack: contextlib.AsyncExitStack) -> None:
         """Open the device, listen, join: in this order, so that a peer can serve once it is seen."""
-        raise_limit()
+        raise_open_file_limit()
         stack.push_async_callback(self.pool.close)
-        stack.push_async_callback(self._probed.close)
+        stack.push_async_callback(self._probe_links.close)
         stack.push_async_callback(self.bulk_links.close)
         if self._applier is not None:
             await self._applier.prepare()
@@ -219,22 +221,22 @@ class Peer:
     async def _listen(self, stack: contextlib.AsyncExitStack) -> None:
         """Serve peers, and serve people the status page."""
         cluster, page = self.config.cluster, self.config.status
-        answer, budget = self.requests.answer, ReceiveBudget()
+        dispatch, budget = self.requests.dispatch, ReceiveBudget()
         bound, self._listener = await self._network.listen(
-            cluster.host, cluster.port, answer, budget
+            cluster.host, cluster.port, dispatch, budget
         )
-        stack.push_async_callback(self._listener.close, CLOSES_WITHIN)
+        stack.push_async_callback(self._listener.close, CLOSE_TIMEOUT)
         self.address = announced_address(bound, cluster.host, cluster.advertise)
         # An address that the operator gave may lead through a proxy, which a Unix socket would bypass.
         if cluster.host in WILDCARDS or self.address == bound:
             await self._listener.announce(self.address)
-        self.pool.add(self.address, LoopbackChannel(self._identity, answer, budget))
+        self.pool.add(self.address, LoopbackChannel(self._identity, dispatch, budget))
         self._status.address = self.address
-        shown = self._open_page(self._status.document, self._status.ready)
+        server = self._open_page(self._status.document, self._status.ready)
         name = self.address.rpartition(":")[0].strip("[]")
         known_as = None if is_loopback(name) else name
-        self.status_address = await shown.start(page.host, page.port, known_as)
-        stack.push_async_callback(shown.close)
+        self.status_address = await server.start(page.host, page.port, known_as)
+        stack.push_async_callback(server.close)
 
     async def _join_coordinator(
         self, stack: contextlib.AsyncExitStack, embedded: EmbeddedStore | None
@@ -246,11 +248,11 @@ class Peer:
         self._coordinator = Coordinator(store, cluster=cluster.name, generation=cluster.generation)
         self._status.coordinator = self._coordinator
         stack.push_async_callback(self._coordinator.close)
-        if embedded is not None and not self._returning:
-            await self._coordinator.records.begin_map(first_map(time.time()).dump())
+        if embedded is not None and not self._rejoin_grace:
+            await self._coordinator.records.begin_map(initial_map(time.time()).dump())
 
     @property
-    def _returning(self) -> float:
+    def _rejoin_grace(self) -> float:
         """Seconds in which peers may come back from an earlier life of the coordinator here."""
         if not self._hosts_coordinator or not self._candidate or not self.config.cluster.port:
             return 0.0
@@ -259,7 +261,7 @@ class Peer:
         ) * self.config.cluster.session_timeout
         return max(REJOIN_GRACE, slowest)
 
-    def _begin(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
+    def _start_tasks(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
         """Start all tasks of this peer; they belong to ``group``."""
         coordinator = self.coordinator
         stored = StoredMap(coordinator.records, self.view)
@@ -271,11 +273,11 @@ class Peer:
         if self._candidate:
             detector = FailureDetector(
                 coordinator,
-                self._probed,
+                self._probe_links,
                 self.view,
                 self.me,
                 self._timeout,
-                hosts=self._hosts_coordinator,
+                hosts_coordinator=self._hosts_coordinator,
             )
             leader = Leader(
                 coordinator,
@@ -284,29 +286,29 @@ class Peer:
                 stored,
                 detector,
                 replicas=self.config.cluster.replicas,
-                patience=self.config.cluster.recovery_timeout,
-                returning=self._returning,
+                recovery_timeout=self.config.cluster.recovery_timeout,
+                rejoin_grace=self._rejoin_grace,
                 clock=self._clock,
             )
-            coordinator.changes.subscribe(leader.look_again)
+            coordinator.changes.subscribe(leader.wake)
             tasks.append(group.create_task(leader.run()))
             if self._hosts_coordinator:
-                tasks.append(group.create_task(leader.ask_newcomers()))
-            detector.changes.subscribe(leader.look_again)
-            coordinator.changes.subscribe(detector.look_again)
+                tasks.append(group.create_task(leader.recover_map()))
+            detector.changes.subscribe(leader.wake)
+            coordinator.changes.subscribe(detector.wake)
             tasks.append(group.create_task(detector.run()))
-        self.requests.joined(coordinator, leader)
+        self.requests.attach(coordinator, leader)
         if self._applier is not None:
             tasks.append(group.create_task(self._applier.run()))
-        if self._forwarder is not None:
-            tasks.append(group.create_task(self._forwarder.run()))
+        if self._replicator is not None:
+            tasks.append(group.create_task(self._replicator.run()))
         if self._role is not None:
             tasks.append(group.create_task(self._role.run(self)))
         return tasks
 
     async def _join_members(self) -> None:
         members = self.coordinator.members
-        await prove_membership(self.me, members, self.pool, timeout=self._timeout)
+        await verify_membership(self.me, members, self.pool, timeout=self._timeout)
         info = MemberInfo(
             name=self.me.name,
             incarnation=self.me.incarnation,
@@ -321,17 +323,17 @@ class Peer:
     async def _follow_map(self, stored: StoredMap, group: asyncio.TaskGroup) -> None:
         """Give each newer map to the parts of this peer."""
         async for document in self.coordinator.records.follow_map():
-            placed = stored.newer(document)
-            if placed is None:
+            cluster_map = stored.read_if_newer(document)
+            if cluster_map is None:
                 continue
-            if self._shard is not None and self._forwarder is not None:
-                self._shard.adopt(placed)
-                self._forwarder.adopt(placed)
-            for member in departed(self.view.map, placed):
+            if self._shard is not None and self._replicator is not None:
+                self._shard.apply_map(cluster_map)
+                self._replicator.apply_map(cluster_map)
+            for member in removed_members(self.view.map, cluster_map):
                 if member.id != self.me:  # what it does not answer is asked of the next member
                     group.create_task(self.pool.drop(member.address))
-            self.view.offer(placed)
-            self.runs.reconcile(placed, group)
+            self.view.update(cluster_map)
+            self.runs.reconcile(cluster_map, group)
 
     def _leader_address(self) -> str | None:
         leader = self.coordinator.leader()

@@ -21,18 +21,23 @@ from paramserver.transport.requests import (
     handles,
 )
 from paramserver.wire.messages.cluster import (
-    Alive,
     CreateTable,
     DropTable,
     GetMap,
-    MapReply,
+    GetMapReply,
     Probe,
+    ProbeReply,
     TablesChanged,
 )
-from paramserver.wire.messages.replication import Join, Joined, PassedOver, ReportUnreachable
+from paramserver.wire.messages.replication import (
+    ReportCaughtUp,
+    ReportCaughtUpReply,
+    ReportUnreachable,
+    ReportUnreachableReply,
+)
 
 
-class Requests:
+class RequestRouter:
     """Passes each request to the handler of its message.
 
     ``handlers`` is by message. What any peer answers is answered here; the parts of the peer add
@@ -58,17 +63,17 @@ class Requests:
         self.handlers: dict[type, Handler] = collect_handlers(self)
 
     def __repr__(self) -> str:
-        return f"<Requests of {self._me}: {', '.join(one.__name__ for one in self.handlers)}>"
+        return f"<Requests of {self._me}: {', '.join(kind.__name__ for kind in self.handlers)}>"
 
     def add(self, handlers: Mapping[type, Handler]) -> None:
         """Serve the messages of another part of the peer."""
         self.handlers.update(handlers)
 
-    def joined(self, coordinator: Coordinator, leader: Leader | None) -> None:
+    def attach(self, coordinator: Coordinator, leader: Leader | None) -> None:
         """Serve what needs the coordinator; ``leader`` is None if this peer never leads."""
         self._coordinator, self._leader = coordinator, leader
 
-    def answer(self, request: Request[object]) -> HandlerResult:
+    def dispatch(self, request: Request[object]) -> HandlerResult:
         """Answer one request.
 
         Raises:
@@ -84,16 +89,16 @@ class Requests:
 
     @handles(Probe)
     def _probe(self, request: Request[Probe]) -> Response:
-        return Response(Alive(name=self._me.name, incarnation=self._me.incarnation))
+        return Response(ProbeReply(name=self._me.name, incarnation=self._me.incarnation))
 
     @handles(GetMap)
     async def _get_map(self, request: Request[GetMap]) -> Response:
-        ask = request.message
+        message = request.message
         newer = await self._view.changes.until(
-            lambda: self._view.map.serial > ask.after,
-            min(ask.wait, LONG_POLL_FRACTION * self._timeout),
+            lambda: self._view.map.serial > message.after,
+            min(message.wait, LONG_POLL_FRACTION * self._timeout),
         )
-        return Response(MapReply(document=self._view.map.dump() if newer else None))
+        return Response(GetMapReply(document=self._view.map.dump() if newer else None))
 
     @handles(CreateTable)
     async def _create_table(self, request: Request[CreateTable]) -> Response:
@@ -103,26 +108,28 @@ class Requests:
     async def _drop_table(self, request: Request[DropTable]) -> Response:
         return await self._change_tables(request)
 
-    @handles(Join)
-    async def _join(self, request: Request[Join]) -> Response:
-        ask = request.message
+    @handles(ReportCaughtUp)
+    async def _report_caught_up(self, request: Request[ReportCaughtUp]) -> Response:
+        message = request.message
         if self._leader is None:
             raise NotReady(f"peer {self._me.name} does not lead the cluster")
-        last = PeerId(ask.last, ask.last_incarnation)
-        newcomer = PeerId(ask.newcomer, ask.newcomer_incarnation)
-        await self._leader.join(last, newcomer, ask.chain_version, ask.tables)
-        return Response(Joined())
+        tail = PeerId(message.tail, message.tail_incarnation)
+        joining = PeerId(message.joining, message.joining_incarnation)
+        await self._leader.promote_joining(tail, joining, message.chain_version, message.tables)
+        return Response(ReportCaughtUpReply())
 
     @handles(ReportUnreachable)
-    async def _pass_over(self, request: Request[ReportUnreachable]) -> Response:
-        ask = request.message
+    async def _report_unreachable(self, request: Request[ReportUnreachable]) -> Response:
+        message = request.message
         if self._leader is None:
             raise NotReady(f"peer {self._me.name} does not lead the cluster")
-        member = PeerId(ask.member, ask.member_incarnation)
-        following = PeerId(ask.next, ask.next_incarnation)
-        chains = ask.serial, ask.tables
-        await self._leader.pass_over(member, following, *chains, images=ask.images)
-        return Response(PassedOver())
+        sender = PeerId(message.sender, message.sender_incarnation)
+        successor = PeerId(message.successor, message.successor_incarnation)
+        chains = message.serial, message.tables
+        await self._leader.remove_unreachable(
+            sender, successor, *chains, snapshots=message.snapshots
+        )
+        return Response(ReportUnreachableReply())
 
     async def _change_tables(self, request: Request[CreateTable] | Request[DropTable]) -> Response:
         """Create or drop a table if this peer leads the cluster, else ask the leader to.
@@ -130,25 +137,29 @@ class Requests:
         What another peer passed on goes no further: two peers that take each other for the leader would
         send it to and fro.
         """
-        ask = request.message
-        spec = parse_table_spec(ask.name, ask.spec) if isinstance(ask, CreateTable) else None
+        message = request.message
+        spec = (
+            parse_table_spec(message.name, message.spec)
+            if isinstance(message, CreateTable)
+            else None
+        )
         if self._leader is not None and self._leader.leads:
-            if isinstance(ask, DropTable):
-                serial = await self._leader.drop_table(ask.name, ask.attempt)
+            if isinstance(message, DropTable):
+                serial = await self._leader.drop_table(message.name, message.attempt)
             else:
                 assert spec is not None
                 serial = await self._leader.create_table(
-                    ask.name, spec, creation=ask.creation, exist_ok=ask.exist_ok
+                    message.name, spec, creation=message.creation, exist_ok=message.exist_ok
                 )
             return Response(TablesChanged(serial=serial))
         if self._coordinator is None:
             raise NotReady(f"peer {self._me.name} has not joined its coordinator yet")
         leader = self._coordinator.leader()
-        passed_on = request.connection.remote.role == "peer"
-        if leader is None or leader.name == self._me.name or passed_on:
+        forwarded = request.connection.remote.role == "peer"
+        if leader is None or leader.name == self._me.name or forwarded:
             raise NotReady("the cluster has no leader now: ask again in a moment")
         return Response(
             await self._pool.request(
-                leader.address, ask, timeout=LONG_POLL_FRACTION * self._timeout
+                leader.address, message, timeout=LONG_POLL_FRACTION * self._timeout
             )
         )

@@ -125,8 +125,8 @@ class PeerStatus:
                     "held": len(held.slices),
                     "step": held.step,
                     "applied": held.applied,
-                    "repeated": held.repeated,
-                    "refused": held.refused,
+                    "repeated": held.duplicates,
+                    "refused": held.rejected,
                     "staleness": {"mean": held.staleness.mean, "max": held.staleness.max},
                     "stopped": str(held.stopped) if held.stopped is not None else None,
                 }

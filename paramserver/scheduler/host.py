@@ -10,13 +10,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
-from paramserver.cluster.broken_links import BrokenLinks
-from paramserver.cluster.chain import Filling, Position
-from paramserver.cluster.map import ClusterMap, Member, RunEntry
-from paramserver.cluster.map import departed as departed_members
+from paramserver.cluster.chain import CatchUpStatus, Position
+from paramserver.cluster.map import ClusterMap, Member, RunEntry, removed_members
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.positions import position_in
 from paramserver.cluster.run_specs import read_spec
+from paramserver.cluster.sender import LinkMonitor
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ParamserverError, StoreError, UnknownTable
 from paramserver.scheduler.replicated.member import RunReplica
@@ -48,7 +47,7 @@ class SchedulerHost:
         view: MapView,
         handlers: dict[type, Handler],
         config: Config,
-        broken: BrokenLinks,
+        broken: LinkMonitor,
         *,
         timeout: float,
         clock: Clock = time.monotonic,
@@ -75,7 +74,7 @@ class SchedulerHost:
 
     def reconcile(self, placed: ClusterMap, group: asyncio.TaskGroup) -> None:
         """Take part in the run if a map gives it to this peer, else let go of it."""
-        departed = departed_members(self._placed, placed)
+        departed = removed_members(self._placed, placed)
         self._placed = placed
         position = self._position(placed)
         run = placed.run if position is not None else None
@@ -149,14 +148,14 @@ class SchedulerHost:
                 for message in service.handlers:
                     self._handlers.pop(message, None)
 
-    def filling(self) -> Filling | None:
+    def filling(self) -> CatchUpStatus | None:
         """Return the newcomer that this peer fills in the run's chain, None if there is none."""
         position = self._position(self._view.map)
-        if position is None or position.successor is None or not position.fills:
+        if position is None or position.successor is None or not position.successor_joining:
             return None
         replica = self._member.chained.replica if self._member is not None else None
-        whole = replica is not None and replica.position == position and replica.has_filled
-        return Filling(position.successor, position.chain_version, None, whole)
+        whole = replica is not None and replica.position == position and replica.successor_caught_up
+        return CatchUpStatus(position.successor, position.chain_version, None, whole)
 
     def is_primary(self, placed: ClusterMap) -> bool:
         """Return True if a map makes this peer the run's scheduler."""

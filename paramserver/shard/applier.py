@@ -28,18 +28,18 @@ log = logging.getLogger(__name__)
 
 MAX_RUNNERS = 16
 """Optimizers whose kernels and scratch memory are kept."""
-SMALL = 800.0
+MAX_INLINE_COST = 800.0
 """Microseconds at most of a job that is done on the event loop. To wake a thread and to be woken by it
 takes 80 if there is an idle core, and 500 if they share one."""
 
 
 @dataclass(slots=True, eq=False)
-class _Queued:
+class _QueuedWork:
     work: Work
     release: Callable[[], None]
     done: asyncio.Future[None]
     job: Job | None = None
-    waits: bool = False
+    oom_logged: bool = False
 
 
 class Applier:
@@ -54,10 +54,12 @@ class Applier:
         self._device: OptimizerBackend | None = None
         self._numpy = open_optimizer_device("numpy")
         self._optimizers: dict[OptimizerSpec, OptimizerRunner] = {}  # for the thread
-        self._in_numpy: dict[OptimizerSpec, OptimizerRunner] = {}  # those that give the same bits
+        self._inline_runners: dict[
+            OptimizerSpec, OptimizerRunner
+        ] = {}  # those that give the same bits
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="applier")
-        self._queue: list[_Queued] = []
-        self._short: set[ShardTable] = set()  # of memory, until they are tried again
+        self._queue: list[_QueuedWork] = []
+        self._out_of_memory: set[ShardTable] = set()  # of memory, until they are tried again
         self._wake = asyncio.Event()
         self.published = Notifier()
 
@@ -73,10 +75,10 @@ class Applier:
 
         ``release`` is called once the work no longer needs the memory of its request.
         """
-        queued = _Queued(work, release, asyncio.get_running_loop().create_future())
-        is_next = not self._queue or all(one.work.table is not work.table for one in self._queue)
+        queued = _QueuedWork(work, release, asyncio.get_running_loop().create_future())
+        is_next = not self._queue or all(item.work.table is not work.table for item in self._queue)
         self._queue.append(queued)
-        if not (is_next and self._do_small(queued)):
+        if not (is_next and self._run_inline(queued)):
             self._wake.set()
         return queued.done
 
@@ -84,7 +86,7 @@ class Applier:
         """Do the work that is queued until cancelled."""
         try:
             while True:
-                await self._do_next()
+                await self._run_next()
         finally:
             self._thread.shutdown(wait=True)
             for queued in self._queue:
@@ -95,38 +97,38 @@ class Applier:
             if self._device is not None:
                 self._device.close()
 
-    async def _do_next(self) -> None:
+    async def _run_next(self) -> None:
         """Do the next work of a table that does not lack memory, or wait until there may be some."""
-        can_start = (one for one in self._queue if one.work.table not in self._short)
-        queued = next(can_start, None)
+        runnable = (item for item in self._queue if item.work.table not in self._out_of_memory)
+        queued = next(runnable, None)
         if queued is None:
             self._wake.clear()
             await self._wake.wait()
-        elif self._do_small(queued):
+        elif self._run_inline(queued):
             await asyncio.sleep(0)  # others have their turn
         else:
-            await self._do_large(queued)
+            await self._run_in_thread(queued)
 
-    def _do_small(self, queued: _Queued) -> bool:
+    def _run_inline(self, queued: _QueuedWork) -> bool:
         """Do work on the event loop; return False if its job is too large, or needs the device."""
         table = queued.work.table
         try:
             if table.stopped is not None:
                 raise table.stopped.copy()
-            job = queued.job = queued.job or queued.work.begin()
-            if job.cost > SMALL:
+            job = queued.job = queued.job or queued.work.prepare()
+            if job.cost > MAX_INLINE_COST:
                 return False
             for optimizer in table.optimizers:
-                if optimizer not in self._in_numpy:
+                if optimizer not in self._inline_runners:
                     return False
-            job.run(self._in_numpy)
+            job.run(self._inline_runners)
         except Exception as error:
-            self._end(queued, error)
+            self._complete(queued, error)
         else:
-            self._end(queued)
+            self._complete(queued)
         return True
 
-    async def _do_large(self, queued: _Queued) -> None:
+    async def _run_in_thread(self, queued: _QueuedWork) -> None:
         """Do work on the thread."""
         loop, job = asyncio.get_running_loop(), queued.job
         assert job is not None
@@ -136,9 +138,9 @@ class Applier:
         except DeviceError:
             raise
         except Exception as error:
-            self._end(queued, error)
+            self._complete(queued, error)
         else:
-            self._end(queued)
+            self._complete(queued)
 
     async def _prepare(self, table: ShardTable) -> Runners:
         """Return a table's optimizers for the thread, which builds their kernels at the first use."""
@@ -146,41 +148,45 @@ class Applier:
         for optimizer in table.optimizers:
             runner = self._optimizers.pop(optimizer, None)
             if runner is None:
-                runner, in_numpy = await loop.run_in_executor(self._thread, self._build, optimizer)
-                if in_numpy is not None:
-                    self._in_numpy[optimizer] = in_numpy
+                runner, inline = await loop.run_in_executor(self._thread, self._build, optimizer)
+                if inline is not None:
+                    self._inline_runners[optimizer] = inline
             self._optimizers[optimizer] = runner  # the last one used is the last one
             runners[optimizer] = runner
         while len(self._optimizers) > MAX_RUNNERS:
             oldest = next(iter(self._optimizers))
             del self._optimizers[oldest]
-            self._in_numpy.pop(oldest, None)
+            self._inline_runners.pop(oldest, None)
         return runners
 
     def _build(self, optimizer: OptimizerSpec) -> tuple[OptimizerRunner, OptimizerRunner | None]:
         """Return an optimizer for the thread, and one in numpy if that gives the same bits."""
         assert self._device is not None
         try:
-            there = OptimizerRunner(self._device, optimizer)
-            equal = there.reference_matches_kernel
-            return there, OptimizerRunner(self._numpy, optimizer) if equal else None
+            runner = OptimizerRunner(self._device, optimizer)
+            equal = runner.reference_matches_kernel
+            return runner, OptimizerRunner(self._numpy, optimizer) if equal else None
         except MemoryError as error:
             raise HostOutOfMemory(f"no memory to prepare the optimizer {optimizer.name}") from error
 
-    def _end(self, queued: _Queued, error: Exception | None = None) -> None:
+    def _complete(self, queued: _QueuedWork, error: Exception | None = None) -> None:
         """End work, or try it again later if it waits for memory; tell what waits for the result."""
         work, done = queued.work, queued.done
-        if error is not None and work.patient and isinstance(error, OutOfMemory | HostOutOfMemory):
-            if not queued.waits:
+        if (
+            error is not None
+            and work.retry_on_oom
+            and isinstance(error, OutOfMemory | HostOutOfMemory)
+        ):
+            if not queued.oom_logged:
                 log.warning("table %r waits for memory: %s", work.table.name, error)
-            queued.waits = True
-            self._short.add(work.table)
-            asyncio.get_running_loop().call_later(MIN_RETRY_DELAY, self._try_again, work.table)
+            queued.oom_logged = True
+            self._out_of_memory.add(work.table)
+            asyncio.get_running_loop().call_later(MIN_RETRY_DELAY, self._retry, work.table)
             return
         self._queue.remove(queued)
         queued.release()
-        failure = _settle(queued, error)
-        if work.notable or failure is not None:
+        failure = _finish_or_fail(queued, error)
+        if work.wakes_waiters or failure is not None:
             self.published.notify()
         if done.done():
             return
@@ -190,12 +196,12 @@ class Applier:
             done.set_exception(failure)
             done.exception()  # so that asyncio does not complain if its waiter has gone
 
-    def _try_again(self, table: ShardTable) -> None:
-        self._short.discard(table)
+    def _retry(self, table: ShardTable) -> None:
+        self._out_of_memory.discard(table)
         self._wake.set()
 
 
-def _settle(queued: _Queued, error: Exception | None) -> ParamserverError | None:
+def _finish_or_fail(queued: _QueuedWork, error: Exception | None) -> ParamserverError | None:
     """Finish work, or have it fail; return why it failed, if it did.
 
     An error that was not foreseen may have left the table half changed: it takes no more updates.
@@ -207,8 +213,8 @@ def _settle(queued: _Queued, error: Exception | None) -> ParamserverError | None
             return None
         if isinstance(error, Rejected | NotReady | HostOutOfMemory | NotFinite):
             return work.fail(error)
-    except Exception as unforeseen:
-        error = unforeseen
+    except Exception as unexpected:
+        error = unexpected
     name = work.table.name
     log.error("table %r is quarantined: it takes no more updates", name, exc_info=error)
     work.table.stopped = Quarantined(

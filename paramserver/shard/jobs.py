@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from paramserver.base.arrays import Doubles, Floats
-from paramserver.shard.memory import reserve
+from paramserver.shard.memory import allocate
 from paramserver_kernels.engine.magnitude import is_bounded, is_finite
 from paramserver_kernels.errors import NotFinite
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
@@ -16,12 +16,12 @@ from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update
 Runners = Mapping[OptimizerSpec, OptimizerRunner]
 """What applies each optimizer that a job needs."""
 
-CHUNK = 16384
+CHUNK_SIZE = 16384
 """Elements weighted at a time, which bounds the memory beside a weighted sum."""
 
-PASS = (3.0, 0.0004)
+ELEMENTWISE_COST = (3.0, 0.0004)
 """Microseconds that numpy takes to add, copy or divide an array, and for each float32 in it."""
-UPDATE = ((7.0, 0.0009), (9.0, 0.002), (20.0, 0.0045))
+UPDATE_COST = ((7.0, 0.0009), (9.0, 0.002), (20.0, 0.0045))
 """The same for an update, by optimizers with 0, 1 and 2 state arrays."""
 
 
@@ -90,12 +90,12 @@ class Dot:
     It is summed in float64, in an order that depends on the arrays' size alone.
     """
 
-    one: Floats
-    other: Floats
+    left: Floats
+    right: Floats
     results: list[float]
 
 
-Step = Sum | Average | Updates | Copy | Combine | Dot
+Op = Sum | Average | Updates | Copy | Combine | Dot
 
 
 class Job:
@@ -105,13 +105,13 @@ class Job:
     that it has written are known to be bounded (`paramserver_kernels.engine.magnitude`).
     """
 
-    def __init__(self, steps: Sequence[Step]) -> None:
-        self._left = [*reversed(steps)]
-        self.cost = sum([_cost(step) for step in steps])
+    def __init__(self, ops: Sequence[Op]) -> None:
+        self._remaining = [*reversed(ops)]
+        self.cost = sum([_cost(op) for op in ops])
         self.bounded = True
 
     def __repr__(self) -> str:
-        return f"<Job of {self.cost:.0f} us, {len(self._left)} steps left>"
+        return f"<Job of {self.cost:.0f} us, {len(self._remaining)} steps left>"
 
     def run(self, runners: Runners) -> None:
         """Do what is left.
@@ -120,15 +120,15 @@ class Job:
             OutOfMemory, HostOutOfMemory: there is no memory for the next step, which has changed nothing.
             NotFinite: an update would write NaN or infinity.
         """
-        while self._left:
-            match self._left[-1]:
-                case Updates() as step:
-                    self.bounded &= _update(step, runners)
+        while self._remaining:
+            match self._remaining[-1]:
+                case Updates() as op:
+                    self.bounded &= _update(op, runners)
                 case Copy(source, target):
                     np.copyto(target, source)
-                case Sum() as step:
+                case Sum() as op:
                     with np.errstate(all="ignore"):  # the result is checked
-                        _add(step)
+                        _add(op)
                 case Average(total, examples, out):
                     with np.errstate(all="ignore"):
                         np.divide(total, np.float64(examples), out=out, casting="same_kind")
@@ -136,30 +136,30 @@ class Job:
                 case Combine(terms, out):
                     _combine(terms, out)
                     self.bounded = False
-                case Dot(one, other, results):
-                    results.append(_dot(one, other))
-            del self._left[-1]
+                case Dot(left, right, results):
+                    results.append(_dot(left, right))
+            del self._remaining[-1]
 
 
-def _cost(step: Step) -> float:
-    if isinstance(step, Updates):
-        call, each = UPDATE[state_count(step.optimizer.name)]
-        return sum([call + each * one.weights.size for one in step.updates])
-    call, each = PASS
-    if isinstance(step, Sum):
-        return (call + each * step.total.nbytes / 4) * len(step.microbatches)
-    if isinstance(step, Combine):
-        return (call + 2 * each * step.out.nbytes / 4) * (len(step.terms) + 1)
-    if isinstance(step, Dot):
-        return call + 2 * each * step.one.nbytes / 4
-    array = step.total if isinstance(step, Average) else step.source
-    return call + each * array.nbytes / 4
+def _cost(op: Op) -> float:
+    if isinstance(op, Updates):
+        overhead, per_element = UPDATE_COST[state_count(op.optimizer.name)]
+        return sum([overhead + per_element * update.weights.size for update in op.updates])
+    overhead, per_element = ELEMENTWISE_COST
+    if isinstance(op, Sum):
+        return (overhead + per_element * op.total.nbytes / 4) * len(op.microbatches)
+    if isinstance(op, Combine):
+        return (overhead + 2 * per_element * op.out.nbytes / 4) * (len(op.terms) + 1)
+    if isinstance(op, Dot):
+        return overhead + 2 * per_element * op.left.nbytes / 4
+    array = op.total if isinstance(op, Average) else op.source
+    return overhead + per_element * array.nbytes / 4
 
 
-def _add(step: Sum) -> None:
-    total, microbatches = step.total, step.microbatches
+def _add(op: Sum) -> None:
+    total, microbatches = op.total, op.microbatches
     weighted = total.dtype == np.float64
-    if step.first:
+    if op.first:
         (values, examples), *microbatches = microbatches
         if values is not total:
             np.copyto(total, values)
@@ -173,50 +173,50 @@ def _add(step: Sum) -> None:
 
 
 def _add_weighted(total: Floats | Doubles, microbatches: Sequence[tuple[Floats, int]]) -> None:
-    scratch = reserve(2 * min(CHUNK, total.size)).view(np.float64)
-    for start in range(0, total.size, CHUNK):
-        piece = total[start : start + CHUNK]
+    scratch = allocate(2 * min(CHUNK_SIZE, total.size)).view(np.float64)
+    for start in range(0, total.size, CHUNK_SIZE):
+        piece = total[start : start + CHUNK_SIZE]
         weighted = scratch[: piece.size]
         for values, examples in microbatches:
-            here = values[start : start + CHUNK]
-            np.multiply(here, np.float64(examples), out=weighted, dtype=np.float64)
+            chunk = values[start : start + CHUNK_SIZE]
+            np.multiply(chunk, np.float64(examples), out=weighted, dtype=np.float64)
             np.add(piece, weighted, out=piece)
 
 
 def _combine(terms: Sequence[tuple[float, Floats, Floats | None]], out: Floats) -> None:
     """Raise NotFinite if the sum is beyond float32."""
-    size = min(CHUNK, out.size)
-    scratch = reserve(4 * size).view(np.float64).reshape(2, size)
-    for start in range(0, out.size, CHUNK):
-        piece = out[start : start + CHUNK]
+    size = min(CHUNK_SIZE, out.size)
+    scratch = allocate(4 * size).view(np.float64).reshape(2, size)
+    for start in range(0, out.size, CHUNK_SIZE):
+        piece = out[start : start + CHUNK_SIZE]
         total, scaled = scratch[:, : piece.size]
         total.fill(0)
         with np.errstate(over="ignore", invalid="ignore"):
             for coefficient, values, factor in terms:
-                here = slice(start, start + CHUNK)
-                np.multiply(values[here], np.float64(coefficient), out=scaled, dtype=np.float64)
+                chunk = slice(start, start + CHUNK_SIZE)
+                np.multiply(values[chunk], np.float64(coefficient), out=scaled, dtype=np.float64)
                 if factor is not None:
-                    np.multiply(scaled, factor[here], out=scaled)
+                    np.multiply(scaled, factor[chunk], out=scaled)
                 np.add(total, scaled, out=total)
             np.copyto(piece, total, casting="same_kind")
     if not is_finite(out):
         raise NotFinite("the sum of vectors holds NaN or infinity")
 
 
-def _dot(one: Floats, other: Floats) -> float:
+def _dot(left: Floats, right: Floats) -> float:
     """Return a dot product; BLAS would sum in an order that depends on the processor."""
     total = 0.0
-    for start in range(0, one.size, CHUNK):
-        here = slice(start, start + CHUNK)
-        total += float(np.multiply(one[here], other[here], dtype=np.float64).sum())
+    for start in range(0, left.size, CHUNK_SIZE):
+        chunk = slice(start, start + CHUNK_SIZE)
+        total += float(np.multiply(left[chunk], right[chunk], dtype=np.float64).sum())
     return total
 
 
-def _update(step: Updates, runners: Runners) -> bool:
-    for array in step.zeroed:
+def _update(op: Updates, runners: Runners) -> bool:
+    for array in op.zeroed:
         array.fill(0)
-    if not step.measured:
-        for update in step.updates:
+    if not op.measured:
+        for update in op.updates:
             # Without state, it takes as long to measure the result.
             update.bounded = update.bounded and bool(update.state) and is_bounded(update.gradient)
-    return runners[step.optimizer].apply(step.updates)
+    return runners[op.optimizer].apply(op.updates)

@@ -8,7 +8,7 @@ from paramserver.base.arrays import Floats, aligned
 from paramserver.errors import OutOfMemory
 
 
-def reserve(size: int) -> Floats:
+def allocate(size: int) -> Floats:
     """Return a new array of ``size`` elements, uninitialized.
 
     Raises:
@@ -23,22 +23,22 @@ def reserve(size: int) -> Floats:
         ) from error
 
 
-def copied(values: Floats) -> Floats:
+def copy_array(values: Floats) -> Floats:
     """Return a copy of an array, in memory of its own.
 
     Raises:
         OutOfMemory
     """
-    copy = reserve(values.size)
+    copy = allocate(values.size)
     copy[:] = values
     return copy
 
 
 class BufferPool:
-    """Arrays of one table's slices that are not in use: ``most`` of each size."""
+    """Arrays of one table's slices that are not in use: ``capacity`` of each size."""
 
     def __init__(self) -> None:
-        self.most = 0
+        self.capacity = 0
         self._free: dict[int, list[Floats]] = {}
 
     def __repr__(self) -> str:
@@ -47,30 +47,30 @@ class BufferPool:
     def __len__(self) -> int:
         return sum(map(len, self._free.values()))
 
-    def take(self, sizes: Iterable[int]) -> list[Floats]:
+    def acquire(self, sizes: Iterable[int]) -> list[Floats]:
         """Return arrays of so many elements, uninitialized; all or none.
 
         Raises:
             OutOfMemory
         """
-        taken: list[Floats] = []
-        spares: list[Floats] = []
+        arrays: list[Floats] = []
+        reused: list[Floats] = []
         try:
             for size in sizes:
                 free = self._free.get(size)
                 if free:
-                    spares.append(free.pop())
-                    taken.append(spares[-1])
+                    reused.append(free.pop())
+                    arrays.append(reused[-1])
                 else:
-                    taken.append(reserve(size))
+                    arrays.append(allocate(size))
         except OutOfMemory:
-            for array in spares:
-                self.give(array)
+            for array in reused:
+                self.release(array)
             raise
-        return taken
+        return arrays
 
-    def give(self, array: Floats) -> None:
+    def release(self, array: Floats) -> None:
         """Take an array that is not read any more."""
         free = self._free.setdefault(array.size, [])
-        if len(free) < self.most:
+        if len(free) < self.capacity:
             free.append(array)

@@ -12,13 +12,13 @@ from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap
 from paramserver.errors import BadMessage, NonFinite, NotReady, ParamserverError, WrongAttempt
-from paramserver.shard import copies
+from paramserver.shard import snapshots
 from paramserver.shard.applier import Applier
-from paramserver.shard.computing import ComputeWork
 from paramserver.shard.pushes import MicrobatchPush, PushWork, SequencedPush
-from paramserver.shard.slice import Slice, SliceCopy
+from paramserver.shard.slice import Slice, SliceSnapshot
 from paramserver.shard.store import SliceStore
-from paramserver.shard.table import Chains, ShardTable
+from paramserver.shard.table import ShardTable, TableReplication
+from paramserver.shard.vector_ops import ComputeWork
 from paramserver.transport.requests import (
     Handler,
     HandlerResult,
@@ -28,34 +28,34 @@ from paramserver.transport.requests import (
     collect_handlers,
     handles,
 )
-from paramserver.wire.messages.replication import EVICTED, LedgerEntry
+from paramserver.wire.messages.replication import EVICTED, DedupEntry
 from paramserver.wire.messages.shard import (
     Capture,
-    Captured,
     CapturedVersion,
+    CaptureReply,
     Evict,
-    Held,
+    EvictReply,
     Initialize,
-    Initialized,
+    InitializeReply,
+    MicrobatchAccepted,
     Pull,
-    Pulled,
+    PullReply,
     Push,
-    Pushed,
     PushedSlice,
     PushMicrobatch,
+    PushReply,
     Restore,
     SliceRef,
     SliceVersion,
-    WasEvicted,
 )
-from paramserver.wire.messages.vectors import Compute, Computed
+from paramserver.wire.messages.vectors import Compute, ComputeReply
 from paramserver_kernels.engine.magnitude import euclidean_norm
 from paramserver_kernels.optimizer import state_count
 
-INLINE_CHECK = 1 << 20
+MAX_INLINE_NORM_SIZE = 1 << 20
 """Elements at most that are measured on the event loop: some 0.2 ms."""
 
-Answer = Callable[[bool], HandlerResult]
+Responder = Callable[[bool], HandlerResult]
 """Answers a request; it is told whether what the request waited for is there."""
 
 
@@ -76,19 +76,19 @@ class Shard:
         """The handlers of this service, by message."""
         return collect_handlers(self)
 
-    def adopt(self, placed: ClusterMap) -> None:
+    def apply_map(self, cluster_map: ClusterMap) -> None:
         """Hold the slices that a map gives this peer, and no others."""
-        mine = placed.held_by(*self._me)
-        for name, entry in placed.tables.items():
-            indices = mine.get(name, [])
+        assigned = cluster_map.primary_slices(*self._me)
+        for name, entry in cluster_map.tables.items():
+            indices = assigned.get(name, [])
             if indices:
-                self._store.adopt(
+                self._store.assign(
                     name,
                     entry.spec,
                     entry.attempt,
                     [SliceRef(i, entry.chain_versions[i]) for i in indices],
                 )
-        for name in set(self._store.tables) - set(mine):
+        for name in set(self._store.tables) - set(assigned):
             self._store.drop(name)
         self._applier.published.notify()
 
@@ -103,17 +103,19 @@ class Shard:
         return table
 
     def _find(
-        self, request: Request[object], name: str, wanted: Sequence[SliceRef | PushedSlice]
+        self, request: Request[object], name: str, refs: Sequence[SliceRef | PushedSlice]
     ) -> tuple[ShardTable, list[Slice]]:
         table = self._table(request, name)
-        return table, self._store.find(table, wanted)
+        return table, self._store.find(table, refs)
 
-    def _once(self, table: ShardTable, ready: Callable[[], bool], answer: Answer) -> HandlerResult:
+    def _reply_when(
+        self, table: ShardTable, ready: Callable[[], bool], reply: Responder
+    ) -> HandlerResult:
         """Answer once updates have brought what a request waits for: at once if that is there."""
-        return answer(True) if ready() else self._later(table, ready, answer)
+        return reply(True) if ready() else self._wait_and_reply(table, ready, reply)
 
-    async def _later(
-        self, table: ShardTable, ready: Callable[[], bool], answer: Answer
+    async def _wait_and_reply(
+        self, table: ShardTable, ready: Callable[[], bool], reply: Responder
     ) -> Response:
         """Wait as long as a request may, and answer, whether it is there or not.
 
@@ -122,61 +124,65 @@ class Shard:
         """
         published = self._applier.published
         await published.until(lambda: ready() or table.stopped is not None, self._wait)
-        found = ready()
-        if not found:
-            table.refuse_stopped()
-        return await await_response(answer(found))
+        is_ready = ready()
+        if not is_ready:
+            table.raise_if_stopped()
+        return await await_response(reply(is_ready))
 
-    def _settled(
-        self, table: ShardTable, slices: Sequence[Slice], answer: Callable[[], Response]
+    def _reply_when_committed(
+        self, table: ShardTable, slices: Sequence[Slice], reply: Callable[[], Response]
     ) -> HandlerResult:
         """Answer once every copy of some slices holds what they hold now."""
-        if table.chains is None:
-            return answer()
+        if table.replication is None:
+            return reply()
 
-        def told(settled: bool) -> Response:
-            if not settled:
+        def respond(committed: bool) -> Response:
+            if not committed:
                 raise NotReady(f"other copies of table {table.name!r} do not answer: ask again")
-            return answer()
+            return reply()
 
-        return self._once(table, table.chains.settled(slices), told)
+        return self._reply_when(table, table.replication.commit_condition(slices), respond)
 
     # Pulls
 
     @handles(Pull)
     def _pull(self, request: Request[Pull]) -> HandlerResult:
-        ask = request.message
-        table, slices = self._find(request, ask.table, ask.slices)
-        if ask.step is not None:
-            table.refuse_step()
-        step, chains = ask.step or 0, table.chains if ask.step is None else None
+        message = request.message
+        table, slices = self._find(request, message.table, message.slices)
+        if message.step is not None:
+            table.require_steps()
+        step, replication = message.step or 0, table.replication if message.step is None else None
 
-        def answer(ready: bool) -> HandlerResult:
-            if not ready or chains is None or chains.may_show(slices):
-                return _pulled(slices if ready else (), ask.step, ready=ready)
-            return self._pull_confirmed(chains, slices)
+        def reply(ready: bool) -> HandlerResult:
+            if not ready or replication is None or replication.has_read_lease(slices):
+                return _pull_reply(slices if ready else (), message.step, ready=ready)
+            return self._pull_with_lease(replication, slices)
 
-        return self._once(
+        return self._reply_when(
             table,
-            lambda: all(held.shown is not None and held.shown.step >= step for held in slices),
-            answer,
+            lambda: all(
+                slice_.committed is not None and slice_.committed.step >= step for slice_ in slices
+            ),
+            reply,
         )
 
-    async def _pull_confirmed(self, chains: Chains, slices: Sequence[Slice]) -> Response:
+    async def _pull_with_lease(
+        self, replication: TableReplication, slices: Sequence[Slice]
+    ) -> Response:
         """Answer a pull once no other peer can have served the slices for long.
 
         An error that stopped the table does not matter: its weights can still be pulled.
         """
         published = self._applier.published
-        ready = await published.until(lambda: chains.may_show(slices), self._wait)
-        return _pulled(slices if ready else (), None, ready=ready)
+        ready = await published.until(lambda: replication.has_read_lease(slices), self._wait)
+        return _pull_reply(slices if ready else (), None, ready=ready)
 
     # Pushes
 
     def _body(self, request: Request[object], slices: Sequence[Slice]) -> Floats:
-        wanted = sum([held.size for held in slices]) * 4
-        if len(request.body) != wanted:
-            raise BadMessage(f"the body has {len(request.body)} bytes, the slices take {wanted}")
+        expected = sum([slice_.size for slice_ in slices]) * 4
+        if len(request.body) != expected:
+            raise BadMessage(f"the body has {len(request.body)} bytes, the slices take {expected}")
         return np.frombuffer(request.body, dtype=np.float32)
 
     @handles(Push)
@@ -189,12 +195,14 @@ class Shard:
                 return self._applied(push, slices, done)
             return self._applied_later(push, slices, done)
         if not push.joined:
-            return self._settled(table, slices, lambda: _pushed(push, committed=True))
+            return self._reply_when_committed(
+                table, slices, lambda: _push_reply(push, committed=True)
+            )
         # The push is in work: once that has ended, this repeat finds it applied, or is new again.
-        return self._later(
+        return self._wait_and_reply(
             table,
             push.has_ended,
-            lambda ended: self._push(request) if ended else _pushed(push, committed=False),
+            lambda ended: self._push(request) if ended else _push_reply(push, committed=False),
         )
 
     async def _applied_later(
@@ -208,68 +216,73 @@ class Shard:
     ) -> HandlerResult:
         # Raising the future's own error would form a reference cycle through this frame.
         if isinstance(error := done.exception(), ParamserverError):
-            raise self._refusal(str(error)) if isinstance(error, NonFinite) else error.copy()
-        return self._settled(push.table, slices, lambda: _pushed(push, committed=not push.joined))
+            raise self._rejection(str(error)) if isinstance(error, NonFinite) else error.copy()
+        return self._reply_when_committed(
+            push.table, slices, lambda: _push_reply(push, committed=not push.joined)
+        )
 
     @handles(PushMicrobatch)
     def _push_microbatch(self, request: Request[PushMicrobatch]) -> HandlerResult:
         _, slices = self._find(request, request.message.table, request.message.slices)
         microbatch = self._body(request, slices)
-        if microbatch.size > INLINE_CHECK:
+        if microbatch.size > MAX_INLINE_NORM_SIZE:
             return self._push_large_microbatch(request, microbatch)
-        return self._take_microbatch(request, microbatch, euclidean_norm(microbatch))
+        return self._accept_microbatch(request, microbatch, euclidean_norm(microbatch))
 
     async def _push_large_microbatch(
         self, request: Request[PushMicrobatch], microbatch: Floats
     ) -> Response:
         """Measure a microbatch beside the event loop, and take it."""
         norm = await asyncio.get_running_loop().run_in_executor(None, euclidean_norm, microbatch)
-        return await await_response(self._take_microbatch(request, microbatch, norm))
+        return await await_response(self._accept_microbatch(request, microbatch, norm))
 
-    def _take_microbatch(
+    def _accept_microbatch(
         self, request: Request[PushMicrobatch], microbatch: Floats, norm: float
     ) -> HandlerResult:
         """Take a microbatch, say that it is held, and answer once its step has closed."""
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         if math.isnan(norm):
-            table.refused += 1
-            raise self._refusal(
+            table.rejected += 1
+            raise self._rejection(
                 f"microbatch {message.microbatch} of step {message.step} for table {table.name!r}, pushed by "
                 f"{message.worker}, holds NaN or infinity"
             )
         push = MicrobatchPush(table, message, slices, microbatch, norm)
         release = request.keep().release
         try:
-            request.interim(Held(step=message.step, microbatch=message.microbatch))
+            request.interim(MicrobatchAccepted(step=message.step, microbatch=message.microbatch))
         finally:
             if push.due:
                 self._applier.submit(push, release)
             else:
                 release()  # a microbatch that waits holds no memory that an earlier one may need
-        return self._once(
+        return self._reply_when(
             table,
             lambda: all(
-                held.shown is not None and held.shown.step > message.step for held in slices
+                slice_.committed is not None and slice_.committed.step > message.step
+                for slice_ in slices
             ),
-            lambda closed: _pushed(
+            lambda closed: _push_reply(
                 push,
                 committed=closed,
-                wanted=slices if closed and message.wants else (),
+                returned=slices if closed and message.return_weights else (),
                 step=message.step + 1,
             ),
         )
 
-    def _refusal(self, why: str) -> NonFinite:
-        return NonFinite(f"{why}: {self._me.name} applied none of it")
+    def _rejection(self, reason: str) -> NonFinite:
+        return NonFinite(f"{reason}: {self._me.name} applied none of it")
 
     @handles(Initialize)
     def _initialize(self, request: Request[Initialize]) -> HandlerResult:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
-        taken = copies.initialize(table, slices, self._body(request, slices))
+        initialized = snapshots.initialize(table, slices, self._body(request, slices))
         self._applier.published.notify()
-        return self._settled(table, slices, lambda: Response(Initialized(taken=taken)))
+        return self._reply_when_committed(
+            table, slices, lambda: Response(InitializeReply(initialized=initialized))
+        )
 
     # Vectors
 
@@ -277,101 +290,108 @@ class Shard:
     async def _compute(self, request: Request[Compute]) -> Response:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
-        given = self._body(request, slices if message.given is not None else ())
-        work = ComputeWork(table, slices, message, given)
+        body = self._body(request, slices if message.put is not None else ())
+        work = ComputeWork(table, slices, message, body)
         await self._applier.submit(work, request.keep().release)
 
-        def answer() -> Response:
-            return Response(Computed(work.dots), [one.data.cast("B") for one in work.wanted])
+        def reply() -> Response:
+            return Response(ComputeReply(work.dots), [array.data.cast("B") for array in work.get])
 
-        return await await_response(self._settled(table, slices, answer))
+        return await await_response(self._reply_when_committed(table, slices, reply))
 
     # Checkpoints
 
     @handles(Capture)
     async def _capture(self, request: Request[Capture]) -> Response:
-        ask = request.message
-        table, slices = self._find(request, ask.table, ask.slices)
-        work = copies.CopyWork(table, slices, ask.step)
-        made = work.copies
+        message = request.message
+        table, slices = self._find(request, message.table, message.slices)
+        work = snapshots.SnapshotWork(table, slices, message.step)
+        pending = work.snapshots
         try:
             if work.due:
                 self._applier.submit(work)  # it may wait long, behind a step that lacks memory
-            return await self._later(
+            return await self._wait_and_reply(
                 table,
-                lambda: all(copy.done for copy in made),
-                lambda ready: self._settled(
-                    table, slices, lambda: _captured(made if ready else (), ready=ready)
+                lambda: all(snapshot.done for snapshot in pending),
+                lambda ready: self._reply_when_committed(
+                    table, slices, lambda: _capture_reply(pending if ready else (), ready=ready)
                 ),
             )
         finally:
-            work.forget()
+            work.cancel()
 
     @handles(Restore)
     def _restore(self, request: Request[Restore]) -> HandlerResult:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         arrays = 1 + state_count(table.optimizer.name)
-        size = sum(held.size for held in slices)
+        size = sum(slice_.size for slice_ in slices)
         if len(request.body) != size * arrays * 4 or len(message.versions) != len(slices):
             raise BadMessage(
                 f"the body has {len(request.body)} bytes and {len(message.versions)} versions, for "
                 f"{len(slices)} slices of {size} elements with {arrays - 1} states"
             )
         values = np.frombuffer(request.body, dtype=np.float32).reshape(arrays, size)
-        taken = copies.restore(table, slices, values, message.versions)
+        initialized = snapshots.restore(table, slices, values, message.versions)
         self._applier.published.notify()
-        return self._settled(table, slices, lambda: Response(Initialized(taken=taken)))
+        return self._reply_when_committed(
+            table, slices, lambda: Response(InitializeReply(initialized=initialized))
+        )
 
     @handles(Evict)
     def _evict(self, request: Request[Evict]) -> HandlerResult:
         message = request.message
         table = self._table(request, message.table)
         worker, slices = PeerId(message.worker, message.incarnation), [*table.slices.values()]
-        is_news = not table.ledger.is_evicted(worker)
-        highest = table.ledger.evict(worker)
-        if table.chains is not None and is_news:
-            entry = LedgerEntry(message.worker, message.incarnation, EVICTED, 0)
-            table.chains.record(slices, entry)
-        return self._settled(table, slices, lambda: Response(WasEvicted(highest=highest)))
+        is_new = not table.dedup.is_evicted(worker)
+        highest = table.dedup.evict(worker)
+        if table.replication is not None and is_new:
+            entry = DedupEntry(message.worker, message.incarnation, EVICTED, 0)
+            table.replication.record(slices, entry)
+        return self._reply_when_committed(
+            table, slices, lambda: Response(EvictReply(highest=highest))
+        )
 
 
-def _pulled(slices: Sequence[Slice], step: int | None, *, ready: bool) -> Response:
+def _pull_reply(slices: Sequence[Slice], step: int | None, *, ready: bool) -> Response:
     """Answer with the current weights, in bsp those of ``step`` if they are still here."""
     versions, body, unpin = _pin(slices, step)
-    return Response(Pulled(ready=ready, versions=versions), body, on_sent=unpin)
+    return Response(PullReply(ready=ready, versions=versions), body, on_sent=unpin)
 
 
 def _pin(
     slices: Sequence[Slice], step: int | None
 ) -> tuple[list[SliceVersion], list[memoryview], Callable[[], None]]:
     """Return versions and weights of slices, unchanged until the function that comes last is called."""
-    pinned = [(held, held.pin(step)) for held in slices]
+    pinned = [(slice_, slice_.pin(step)) for slice_ in slices]
 
     def unpin() -> None:
-        for held, version in pinned:
-            held.unpin(version)
+        for slice_, version in pinned:
+            slice_.unpin(version)
 
     versions = [
-        SliceVersion(held.chain_version, version.n, version.step) for held, version in pinned
+        SliceVersion(slice_.chain_version, version.n, version.step) for slice_, version in pinned
     ]
     return versions, [version.array.data.cast("B") for _, version in pinned], unpin
 
 
-def _pushed(
-    push: PushWork, *, committed: bool, wanted: Sequence[Slice] = (), step: int | None = None
+def _push_reply(
+    push: PushWork, *, committed: bool, returned: Sequence[Slice] = (), step: int | None = None
 ) -> Response:
-    """Answer a push, with the weights of ``step`` of the slices for which they are ``wanted``.
+    """Answer a push, with the weights of ``step`` of the slices for which they are ``returned``.
 
     Staleness is that of the slices which have applied the push now.
     """
-    versions, body, unpin = _pin(wanted, step)
-    answer = Pushed(committed, push.repeats, sum(push.staleness), len(push.new), versions)
-    return Response(answer, body, on_sent=unpin)
+    versions, body, unpin = _pin(returned, step)
+    reply = PushReply(committed, push.duplicates, sum(push.staleness), len(push.new), versions)
+    return Response(reply, body, on_sent=unpin)
 
 
-def _captured(copies: Sequence[SliceCopy], *, ready: bool) -> Response:
+def _capture_reply(snapshots: Sequence[SliceSnapshot], *, ready: bool) -> Response:
     """Answer with copies: the weights of all slices, then each optimizer state."""
-    arrays = zip(*(copy.arrays for copy in copies), strict=True)
-    body = [array.data.cast("B") for one_of_each in arrays for array in one_of_each]
-    return Response(Captured(ready, [CapturedVersion(copy.n, copy.step) for copy in copies]), body)
+    arrays = zip(*(snapshot.arrays for snapshot in snapshots), strict=True)
+    body = [array.data.cast("B") for group in arrays for array in group]
+    return Response(
+        CaptureReply(ready, [CapturedVersion(snapshot.n, snapshot.step) for snapshot in snapshots]),
+        body,
+    )

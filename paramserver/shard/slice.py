@@ -8,7 +8,7 @@ import numpy as np
 
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.shard.jobs import Copy, Sum
-from paramserver.shard.memory import BufferPool, copied, reserve
+from paramserver.shard.memory import BufferPool, allocate, copy_array
 from paramserver.shard.vectors import Vectors
 
 
@@ -32,7 +32,7 @@ class Weights:
 
 
 @dataclass(slots=True)
-class SliceCopy:
+class SliceSnapshot:
     """A copy of a slice for a checkpoint, complete if ``done``: weights, then each optimizer state.
 
     In bsp it is as of the beginning of ``step``. ``n`` counts the updates that it holds.
@@ -49,26 +49,26 @@ class MicrobatchSum:
 
     ``summed`` counts the microbatches that are in the sum, or in a job that adds them. Others wait for an
     earlier one. So a microbatch is known from one number and the few that wait. ``norm`` is no less than the
-    Euclidean norm of the sum. A sum that is ``kept`` has its memory for itself.
+    Euclidean norm of the sum. A sum that is ``owns_total`` has its memory for itself.
     """
 
-    def __init__(self, size: int, count: int, *, weighted: bool, kept: bool = False) -> None:
+    def __init__(self, size: int, count: int, *, weighted: bool, owns_total: bool = False) -> None:
         self.size = size
         self.count = count
         self.weighted = weighted
-        self.kept = kept
+        self.owns_total = owns_total
         self.total: Floats | Doubles | None = None
         self.summed = 0
         self.examples = 0
         self.norm = 0.0
-        self._waiting: dict[int, tuple[Floats, int]] = {}
+        self._pending: dict[int, tuple[Floats, int]] = {}
 
     def __repr__(self) -> str:
-        return f"<MicrobatchSum: {self.summed} of {self.count}, {len(self._waiting)} wait>"
+        return f"<MicrobatchSum: {self.summed} of {self.count}, {len(self._pending)} wait>"
 
-    def holds(self, microbatch: int) -> bool:
+    def contains(self, microbatch: int) -> bool:
         """Return True if a microbatch is here."""
-        return microbatch < self.summed or microbatch in self._waiting
+        return microbatch < self.summed or microbatch in self._pending
 
     @property
     def is_complete(self) -> bool:
@@ -84,45 +84,45 @@ class MicrobatchSum:
             OutOfMemory
         """
         if microbatch != self.summed:
-            copy = reserve(self.size)
+            copy = allocate(self.size)
             copy[:] = values
             return copy
         microbatches = [(values, examples)]
-        if self._borrows:
+        if self._aliases_request:
             return Sum(values, microbatches, first=True)  # it is its own sum
-        while (waited := self._waiting.get(microbatch + len(microbatches))) is not None:
-            microbatches.append(waited)
+        while (pending := self._pending.get(microbatch + len(microbatches))) is not None:
+            microbatches.append(pending)
         total = self.total
         if total is None and self.weighted:
-            total = reserve(2 * self.size).view(np.float64)
+            total = allocate(2 * self.size).view(np.float64)
         elif total is None:
-            total = reserve(self.size)
+            total = allocate(self.size)
         return Sum(total, microbatches, first=microbatch == 0)
 
     @property
-    def _borrows(self) -> bool:
+    def _aliases_request(self) -> bool:
         """True if the only microbatch is the sum, in the memory of its request."""
-        return self.count == 1 and not self.weighted and not self.kept
+        return self.count == 1 and not self.weighted and not self.owns_total
 
     def completes(self, prepared: Sum | Floats) -> bool:
         """Return True if a microbatch, as it was prepared, is the last one that was missing."""
         return isinstance(prepared, Sum) and self.summed + len(prepared.microbatches) == self.count
 
-    def take(self, microbatch: int, prepared: Sum | Floats, examples: int, norm: float) -> None:
+    def add(self, microbatch: int, prepared: Sum | Floats, examples: int, norm: float) -> None:
         """Take a microbatch as it was prepared."""
         self.examples += examples
         self.norm += norm
         if not isinstance(prepared, Sum):
-            self._waiting[microbatch] = (prepared, examples)
+            self._pending[microbatch] = (prepared, examples)
             return
         self.total = prepared.total
         self.summed += len(prepared.microbatches)
-        for one in range(microbatch + 1, self.summed):
-            del self._waiting[one]
+        for index in range(microbatch + 1, self.summed):
+            del self._pending[index]
 
-    def begin_step(self) -> None:
+    def reset(self) -> None:
         """Begin the next step, with the memory of this one's sum."""
-        if self._borrows or self.kept:
+        if self._aliases_request or self.owns_total:
             self.total = None  # it was the request's, or it is a vector
         self.summed = self.examples = 0
         self.norm = 0.0
@@ -134,11 +134,11 @@ class Slice:
     Weights are never changed in place. An update reads the ``current`` version and writes the next into
     another array; `publish` makes that the current one, with the next number ``n``. Readers keep the
     version that they pinned. The optimizer's ``state`` belongs to the update in work, of which there is
-    one at most; `state_to_change` returns it. ``bounded`` is True if weights and state are known to be
+    one at most; `writable_state` returns it. ``bounded`` is True if weights and state are known to be
     (`paramserver_kernels.engine.magnitude`).
 
-    Readers get the version that is ``shown``: the current one. If the slice is ``chained``, other peers
-    have copies of it, and `show` tells what they hold.
+    Readers get the version that is ``committed``: the current one. If the slice is ``replicated``, other peers
+    have copies of it, and `commit` tells what they hold.
 
     In bsp, an update closes a step. ``microbatches`` are those of the present one.
     """
@@ -149,7 +149,7 @@ class Slice:
         index: int,
         size: int,
         chain_version: int,
-        spares: BufferPool,
+        pool: BufferPool,
         microbatches: MicrobatchSum,
     ) -> None:
         self.name = name
@@ -160,15 +160,15 @@ class Slice:
         self.n = 0
         self.step = 0
         self.current: Weights | None = None
-        self.shown: Weights | None = None
-        self.chained = False
+        self.committed: Weights | None = None
+        self.replicated = False
         self.state: tuple[Floats, ...] = ()
         self.vectors = Vectors()
         self.bounded = False
-        self._lent = 0
+        self._state_pins = 0
         self._previous: Weights | None = None
-        self._requested: SliceCopy | None = None
-        self._spares = spares
+        self._snapshot_request: SliceSnapshot | None = None
+        self._spares = pool
 
     def __repr__(self) -> str:
         return f"<Slice {self.name} of {self.size}, chain_version {self.chain_version}, {self.current}>"
@@ -180,9 +180,9 @@ class Slice:
         return self.current
 
     @property
-    def closed(self) -> int:
+    def closed_steps(self) -> int:
         """The steps of which all microbatches are here, or the gradient that a solver gets of them."""
-        return max(self.step + self.microbatches.is_complete, self.vectors.closed)
+        return max(self.step + self.microbatches.is_complete, self.vectors.closed_steps)
 
     # Versions
 
@@ -207,9 +207,9 @@ class Slice:
             self._previous = Weights(previous, n - 1, step - 1)
         if shared:
             self.pin_newest(with_previous=True)
-            self.lend_state()
-        if not self.chained:
-            self.shown = self.current
+            self.pin_state()
+        if not self.replicated:
+            self.committed = self.current
 
     def publish(self, array: Floats, *, bounded: bool) -> None:
         """Make ``array`` the current version: the next number, and in bsp the next step."""
@@ -219,16 +219,16 @@ class Slice:
         self.current = Weights(array, self.n, self.step)
         self.bounded = bounded
         if self.microbatches.count:
-            self.microbatches.begin_step()
+            self.microbatches.reset()
             self._previous = old
-        elif old is not self.shown:
+        elif old is not self.committed:
             self._retire(old)
-        if not self.chained:
-            self.show(self.current)
+        if not self.replicated:
+            self.commit(self.current)
 
-    def show(self, version: Weights) -> None:
+    def commit(self, version: Weights) -> None:
         """Give readers this version from now on."""
-        old, self.shown = self.shown, version
+        old, self.committed = self.committed, version
         version.retired = False
         if old is not None and old is not version and not self.microbatches.count:
             self._retire(old)
@@ -241,12 +241,12 @@ class Slice:
         The worker that computes the microbatch again needs the same weights.
         """
         old, self._previous = self._previous, None
-        if old is not None and old is not self.shown:  # other members may lack the newer one
+        if old is not None and old is not self.committed:  # other members may lack the newer one
             self._retire(old)
 
     def pin(self, step: int | None = None) -> Weights:
         """Pin the version that is shown, or the previous one if that is as of bsp's ``step``."""
-        version, previous = self.shown, self._previous
+        version, previous = self.committed, self._previous
         assert version is not None
         if previous is not None and previous.step == step:
             version = previous
@@ -270,47 +270,47 @@ class Slice:
 
     # The optimizer's state
 
-    def lend_state(self) -> tuple[Floats, ...]:
-        """Return the state for a reader, unchanged until `return_state` is called with it."""
-        self._lent += 1
+    def pin_state(self) -> tuple[Floats, ...]:
+        """Return the state for a reader, unchanged until `unpin_state` is called with it."""
+        self._state_pins += 1
         return self.state
 
-    def return_state(self, state: tuple[Floats, ...]) -> None:
+    def unpin_state(self, state: tuple[Floats, ...]) -> None:
         """Let a lent state go."""
-        self._lent -= state is self.state
+        self._state_pins -= state is self.state
 
-    def state_to_change(self) -> tuple[Floats, ...]:
+    def writable_state(self) -> tuple[Floats, ...]:
         """Return the state for an update, which changes it in place: a copy, if it is lent.
 
         Raises:
             OutOfMemory
         """
-        if self._lent:
-            self.state, self._lent = tuple(map(copied, self.state)), 0
+        if self._state_pins:
+            self.state, self._state_pins = tuple(map(copy_array, self.state)), 0
         return self.state
 
     def _retire(self, version: Weights) -> None:
         version.retired = True
         if not version.pins:
-            self._spares.give(version.array)
+            self._spares.release(version.array)
 
     # Copies
 
-    def request_copy(self, copy: SliceCopy) -> None:
+    def request_snapshot(self, snapshot: SliceSnapshot) -> None:
         """Have the update that begins the copy's step make it; a later request replaces it."""
-        self._requested = copy
+        self._snapshot_request = snapshot
 
-    def forget_copy(self, copy: SliceCopy) -> None:
+    def cancel_snapshot(self, snapshot: SliceSnapshot) -> None:
         """Do not make a copy that nothing waits for any more."""
-        if self._requested is copy:
-            self._requested = None
+        if self._snapshot_request is snapshot:
+            self._snapshot_request = None
 
-    def requested_copy(self) -> SliceCopy | None:
+    def requested_snapshot(self) -> SliceSnapshot | None:
         """Return the copy to make as of the next step, if one was asked for."""
-        copy = self._requested
-        return copy if copy is not None and copy.step == self.step + 1 else None
+        snapshot = self._snapshot_request
+        return snapshot if snapshot is not None and snapshot.step == self.step + 1 else None
 
-    def copy_to(self, copy: SliceCopy, weights: Floats | None = None) -> list[Copy]:
+    def snapshot_ops(self, snapshot: SliceSnapshot, weights: Floats | None = None) -> list[Copy]:
         """Return the steps that copy ``weights``, by default the current ones, and the state."""
         source = self.weights.array if weights is None else weights
-        return [*map(Copy, (source, *self.state), copy.arrays)]
+        return [*map(Copy, (source, *self.state), snapshot.arrays)]

@@ -20,7 +20,7 @@ class SliceStore:
     def __repr__(self) -> str:
         return f"<SliceStore of {list(self.tables.values())}>"
 
-    def adopt(
+    def assign(
         self, name: str, spec: TableSpec, attempt: int, slices: Sequence[SliceRef]
     ) -> ShardTable:
         """Hold these slices of a table, and let its other slices go."""
@@ -28,12 +28,12 @@ class SliceStore:
         if table is None or table.spec != spec or table.attempt != attempt:
             self.drop(name)
             table = self.tables[name] = ShardTable(name, spec, attempt)
-        wanted = dict(slices)
-        table.spares.most = len(wanted)
-        for index in set(table.slices) - set(wanted):
-            table.let_go(index)
-        for index, chain_version in wanted.items():
-            table.hold(index, chain_version)
+        requested = dict(slices)
+        table.pool.capacity = len(requested)
+        for index in set(table.slices) - set(requested):
+            table.remove_slice(index)
+        for index, chain_version in requested.items():
+            table.add_slice(index, chain_version)
         return table
 
     def drop(self, name: str) -> None:
@@ -53,29 +53,31 @@ class SliceStore:
             raise UnknownTable(f"no slice of table {name!r} is held here")
         return table
 
-    def find(self, table: ShardTable, wanted: Sequence[SliceRef | PushedSlice]) -> list[Slice]:
+    def find(self, table: ShardTable, requested: Sequence[SliceRef | PushedSlice]) -> list[Slice]:
         """Return the slices that a message names, each by its index and the chain version that it knows.
 
         Raises:
             BadMessage: it names no slice, or one twice.
             Moved: a slice is not here, or here under another chain version.
         """
-        found: dict[int, Slice] = {}
-        for entry in wanted:
+        slices: dict[int, Slice] = {}
+        for entry in requested:
             index, chain_version = entry[:2]
-            held = table.slices.get(index)
-            if held is None or held.chain_version != chain_version:
-                here = (
-                    "not here" if held is None else f"here under chain version {held.chain_version}"
+            slice_ = table.slices.get(index)
+            if slice_ is None or slice_.chain_version != chain_version:
+                state = (
+                    "not here"
+                    if slice_ is None
+                    else f"here under chain version {slice_.chain_version}"
                 )
                 raise Moved(
-                    f"slice {table.name}/{index} is {here}, asked for under {chain_version}",
+                    f"slice {table.name}/{index} is {state}, asked for under {chain_version}",
                     table=table.name,
                     index=index,
-                    chain_version=held.chain_version if held is not None else -1,
+                    chain_version=slice_.chain_version if slice_ is not None else -1,
                 )
-            found[index] = held
-        if not found or len(found) < len(wanted):
-            fault = "a slice twice" if found else "no slice"
-            raise BadMessage(f"a message names {fault} of table {table.name!r}")
-        return [*found.values()]
+            slices[index] = slice_
+        if not slices or len(slices) < len(requested):
+            problem = "a slice twice" if slices else "no slice"
+            raise BadMessage(f"a message names {problem} of table {table.name!r}")
+        return [*slices.values()]

@@ -8,32 +8,32 @@ from typing import ClassVar, Protocol
 
 from paramserver.base.histogram import Histogram
 from paramserver.errors import ParamserverError, Rejected
+from paramserver.shard.dedup import DedupLog
 from paramserver.shard.jobs import Job
-from paramserver.shard.ledger import Ledger
 from paramserver.shard.memory import BufferPool
 from paramserver.shard.slice import MicrobatchSum, Slice
 from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import TableSpec, optimizer_spec
-from paramserver.wire.messages.replication import VECTORS, LedgerEntry
+from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry
 from paramserver_kernels.optimizer import OptimizerSpec
 
 SUBTRACT = OptimizerSpec("sgd")
 """What is applied to elements that are no weights, with learning rate 1."""
 
 
-class Chains(Protocol):
+class TableReplication(Protocol):
     """Copies the slices of a table to other peers, and knows what these hold."""
 
-    def record(self, slices: Iterable[Slice], entry: LedgerEntry | None) -> None:
+    def record(self, slices: Iterable[Slice], entry: DedupEntry | None) -> None:
         """Note a change of some slices: the push that made it, or None in bsp."""
 
-    def settled(self, slices: Sequence[Slice]) -> Callable[[], bool]:
+    def commit_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
         """Return what is true once all members hold what these slices hold now.
 
         It raises Moved if another peer serves one of them by then.
         """
 
-    def may_show(self, slices: Sequence[Slice]) -> bool:
+    def has_read_lease(self, slices: Sequence[Slice]) -> bool:
         """Return True if no other peer can have served one of these slices for long."""
 
 
@@ -52,14 +52,14 @@ class ShardTable:
         if spec.combine == "update":
             self.optimizers = (self.optimizer, SUBTRACT) if spec.state else (self.optimizer,)
         self.slices: dict[int, Slice] = {}
-        self.spares = BufferPool()
-        self.ledger = Ledger()
-        self.chains: Chains | None = None
+        self.pool = BufferPool()
+        self.dedup = DedupLog()
+        self.replication: TableReplication | None = None
         """What copies its slices to other peers; None: there is one copy."""
         self.staleness = Histogram()
         self.applied = 0
-        self.repeated = 0
-        self.refused = 0
+        self.duplicates = 0
+        self.rejected = 0
         self.stopped: Rejected | None = None
         """Why the table takes no more updates; its weights can still be pulled."""
 
@@ -69,39 +69,41 @@ class ShardTable:
     @property
     def step(self) -> int:
         """The smallest step of the slices held here."""
-        return min((held.step for held in self.slices.values()), default=0)
+        return min((slice_.step for slice_ in self.slices.values()), default=0)
 
-    def hold(self, index: int, chain_version: int) -> None:
+    def add_slice(self, index: int, chain_version: int) -> None:
         """Hold a slice under a chain version; it has no weights if it is new here."""
-        held = self.slices.get(index)
-        if held is not None:
-            held.chain_version = chain_version
+        slice_ = self.slices.get(index)
+        if slice_ is not None:
+            slice_.chain_version = chain_version
             return
         size = self.bounds[index + 1] - self.bounds[index]
         count = self.spec.microbatches if self.has_steps else 0
         combine = self.spec.combine
         microbatches = MicrobatchSum(
-            size, count, weighted=combine == "mean", kept=combine == "solver"
+            size, count, weighted=combine == "mean", owns_total=combine == "solver"
         )
         self.slices[index] = Slice(
-            f"{self.name}/{index}", index, size, chain_version, self.spares, microbatches
+            f"{self.name}/{index}", index, size, chain_version, self.pool, microbatches
         )
 
-    def let_go(self, index: int) -> None:
+    def remove_slice(self, index: int) -> None:
         """Hold a slice no longer."""
         del self.slices[index]
-        self.ledger.drop(index)
+        self.dedup.drop(index)
 
-    def weights_of(self, held: Slice) -> int:
+    def trainable_size(self, slice_: Slice) -> int:
         """Return how many elements of a slice are weights; they come before the others."""
-        return min(max(self.spec.size - self.spec.state - self.bounds[held.index], 0), held.size)
+        return min(
+            max(self.spec.size - self.spec.state - self.bounds[slice_.index], 0), slice_.size
+        )
 
-    def refuse_stopped(self) -> None:
+    def raise_if_stopped(self) -> None:
         """Raise the error for which the table takes no more updates, if there is one."""
         if self.stopped is not None:
             raise self.stopped.copy()
 
-    def refuse_step(self) -> None:
+    def require_steps(self) -> None:
         """Raise Refused if the table has no steps."""
         if not self.has_steps:
             raise Rejected(
@@ -109,33 +111,35 @@ class ShardTable:
             )
 
 
-def record_vectors(table: ShardTable, held: Slice) -> None:
+def record_vectors(table: ShardTable, slice_: Slice) -> None:
     """Tell other members that the vectors of a slice have changed."""
-    if table.chains is not None:
-        table.chains.record([held], LedgerEntry("", 0, VECTORS, held.vectors.change))
+    if table.replication is not None:
+        table.replication.record(
+            [slice_], DedupEntry("", 0, VECTORS_CHANGED, slice_.vectors.revision)
+        )
 
 
 class Work(ABC):
     """Work on slices of a table, done in the order in which it was accepted.
 
-    The event loop calls `begin`, has the job run on any thread, and calls `finish` or `fail`. Work that
-    is ``patient`` waits if its job lacks memory, and with it the later work of its table. ``notable``
+    The event loop calls `prepare`, has the job run on any thread, and calls `finish` or `fail`. Work that
+    is ``retry_on_oom`` waits if its job lacks memory, and with it the later work of its table. ``wakes_waiters``
     is False if nothing can have waited for the result.
     """
 
-    patient: ClassVar[bool] = False
+    retry_on_oom: ClassVar[bool] = False
 
     def __init__(self, table: ShardTable, slices: Iterable[Slice]) -> None:
         """Raise Refused if the table takes no more work, or a slice has no weights yet."""
-        table.refuse_stopped()
-        for held in slices:
-            if held.current is None:
-                raise Rejected(f"slice {held.name} has no weights yet")
+        table.raise_if_stopped()
+        for slice_ in slices:
+            if slice_.current is None:
+                raise Rejected(f"slice {slice_.name} has no weights yet")
         self.table = table
-        self.notable = True
+        self.wakes_waiters = True
 
     @abstractmethod
-    def begin(self) -> Job:
+    def prepare(self) -> Job:
         """Return what is to be computed from the slices as they are now.
 
         Raises:

@@ -41,7 +41,7 @@ A_co = TypeVar("A_co", covariant=True)
 
 
 class RequestMessage(Generic[A_co]):
-    """The base of a request: ``Pull(RequestMessage[Pulled])`` is answered by `Pulled`, or by an error.
+    """The base of a request: ``Pull(RequestMessage[PullReply])`` is answered by `PullReply`, or by an error.
 
     So a request's answer is named once, where the request is, for the type checker and at run time.
     """

@@ -10,8 +10,8 @@ from paramserver.base.identity import new_identity
 from paramserver.cluster.map import RunEntry
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import TryAgain
-from paramserver.peer.abandonment import until_abandoned
 from paramserver.peer.peer import Peer
+from paramserver.peer.watchdog import watch_coordinator
 from tests.harness.cluster import SECRET, until
 
 CONFIG = PeerConfig(cluster=ClusterConfig(timeout=2.0, recovery_timeout=0.5))
@@ -23,7 +23,7 @@ async def test_without_a_run_it_ends_after_its_patience() -> None:
         spare = Peer(CONFIG, new_identity("spare"), SECRET, join=host.address)
         spare_runs = spare.running()
         await spare_runs.__aenter__()
-        watching = asyncio.ensure_future(until_abandoned(spare))
+        watching = asyncio.ensure_future(watch_coordinator(spare))
         await until(lambda: spare.coordinator.state == "connected")
     try:
         with pytest.raises(
@@ -55,7 +55,7 @@ async def test_a_run_under_way_is_brought_to_its_end(
     spare.view.map = spare.view.map.model_copy(update={"run": under_way})
     try:
         with pytest.raises(TryAgain):
-            await asyncio.wait_for(until_abandoned(spare), 10.0)
+            await asyncio.wait_for(watch_coordinator(spare), 10.0)
         assert phases == [], "the driver had time to fetch the model, and the scheduler to answer"
     finally:
         await spare_runs.__aexit__(None, None, None)

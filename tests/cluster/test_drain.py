@@ -106,7 +106,7 @@ async def test_a_peer_gives_its_slices_away_though_the_coordinator_is_gone_for_a
             property(lambda self: "suspended" if clock() < back else state(self)),
         )
         await leaving.drain()
-        assert not view.map.held_by(*leaving.me)
+        assert not view.map.primary_slices(*leaving.me)
         assert not task.done()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -118,7 +118,7 @@ async def test_a_peer_whose_slices_another_has_too_stops_no_run(
     async def in_vain(self: Drain) -> None:
         """A third peer does not get them in time."""
 
-    monkeypatch.setattr(Drain, "_give_slices_away", in_vain)
+    monkeypatch.setattr(Drain, "_hand_off_slices", in_vain)
     async with training(tmp_path, both=3, replicas=2) as (running, task):
         view = running.host.view
         leaving = next(one for one in running.peers if one.runs.is_primary(view.map))

@@ -17,7 +17,7 @@ from paramserver.cluster.leader import Leader
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import Unsupported
 from paramserver.peer.peer import Peer
-from paramserver.wire.messages.replication import Forward
+from paramserver.wire.messages.replication import ReplicateSlices
 from tests.harness.cluster import until
 from tests.harness.faults.proxy import Proxy
 
@@ -136,7 +136,9 @@ async def test_a_peer_that_a_large_body_is_on_its_way_to_is_in_reach(
         way.rate = 4e6
         body = bytes(int(1.5 * PROBE_INTERVAL * MAX_MISSED_PROBES * way.rate))
         with pytest.raises(Unsupported):
-            await leader.pool.request(spare.address, Forward("t", []), [body], timeout=SESSION)
+            await leader.pool.request(
+                spare.address, ReplicateSlices("t", []), [body], timeout=SESSION
+            )
         assert "out of reach" not in caplog.text
 
 
@@ -207,7 +209,7 @@ async def test_a_leader_looks_again_once_a_peer_that_missed_a_probe_answers(
 ) -> None:
     """A chain keeps a dead member until then, though that one has left the cluster."""
     detectors, looks, answers = set[FailureDetector](), list[str](), True
-    look_again = Leader.look_again
+    look_again = Leader.wake
 
     def look(leader: Leader) -> None:
         looks.append("again")
@@ -217,16 +219,16 @@ async def test_a_leader_looks_again_once_a_peer_that_missed_a_probe_answers(
         detectors.add(detector)
         return answers
 
-    monkeypatch.setattr(Leader, "look_again", look)
-    monkeypatch.setattr(FailureDetector, "_answers", answer)
+    monkeypatch.setattr(Leader, "wake", look)
+    monkeypatch.setattr(FailureDetector, "_send_probe", answer)
     async with watched():
         await until(lambda: len(detectors) == 1)
         (detector,) = detectors
-        await until(lambda: not detector.unheard)
+        await until(lambda: not detector.unconfirmed)
         answers = False
-        await until(lambda: len(detector.unheard) == 1)
-        assert not detector.out
+        await until(lambda: len(detector.unconfirmed) == 1)
+        assert not detector.unreachable
         looks.clear()
         answers = True
-        await until(lambda: not detector.unheard)
+        await until(lambda: not detector.unconfirmed)
         assert looks

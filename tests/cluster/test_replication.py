@@ -16,10 +16,10 @@ from paramserver import Optimizer
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.client.table import TableClient
-from paramserver.cluster.chain import CONFIRMED_FOR
+from paramserver.cluster.chain import READ_LEASE_DURATION
 from paramserver.errors import NonFinite, Quarantined, Unreachable
 from paramserver.peer.peer import Peer
-from paramserver.wire.messages.replication import Forward
+from paramserver.wire.messages.replication import ReplicateSlices
 from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
@@ -109,7 +109,7 @@ async def test_a_table_that_an_error_has_stopped_can_still_be_pulled(
         monkeypatch.setattr(OptimizerRunner, "apply", fail)
         with pytest.raises(Quarantined):
             await table.push(np.ones(SIZE, np.float32))
-        await asyncio.sleep(1.5 * CONFIRMED_FOR)
+        await asyncio.sleep(1.5 * READ_LEASE_DURATION)
         assert (await table.pull() == -1).all()
 
 
@@ -197,7 +197,7 @@ async def test_a_run_goes_on_if_its_scheduler_cannot_reach_a_backup_or_a_newcome
         def belongs(peer: Peer) -> bool:
             return peer.me in [one.id for one in view.map.chains_of_run[0].members]
 
-        cut_link(scheduler, newcomer, Forward)  # it gets the run's commands, and no slices
+        cut_link(scheduler, newcomer, ReplicateSlices)  # it gets the run's commands, and no slices
         cut_link(scheduler, backup)
         await until(lambda: not belongs(backup))
         await goes_on()

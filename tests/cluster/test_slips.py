@@ -28,7 +28,7 @@ from paramserver.errors import (
     WrongAttempt,
 )
 from paramserver.peer.peer import Peer
-from paramserver.shard import ledger, memory
+from paramserver.shard import dedup, memory
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.wire.messages.cluster import CreateTable
 from paramserver.wire.messages.shard import (
@@ -245,7 +245,7 @@ async def test_two_handles_of_one_table_push_on_their_own(bench: Bench) -> None:
 async def test_a_late_retry_of_a_forgotten_client_is_refused_and_a_slow_client_is_not(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ledger, "MAX_WORKERS", 2)
+    monkeypatch.setattr(dedup, "MAX_WORKERS", 2)
     slow, idle = await bench.table(), await bench.client.open_table("t")
     await slow.push(ONE)
     await bench.send(bench.push(), ONE)
@@ -257,14 +257,14 @@ async def test_a_late_retry_of_a_forgotten_client_is_refused_and_a_slow_client_i
     await slow.push(ONE)  # both are forgotten, or were never known
     await idle.push(ONE)
     assert (await slow.pull() == -9).all()
-    assert len(bench.shard.store.table("t").ledger._windows) == 2
+    assert len(bench.shard.store.table("t").dedup._windows) == 2
 
 
 async def test_a_push_that_is_recovery_timeout_its_client_was_forgotten_is_not_repeated(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody can tell then whether it was applied: its caller is told so."""
-    monkeypatch.setattr(ledger, "MAX_WORKERS", 1)
+    monkeypatch.setattr(dedup, "MAX_WORKERS", 1)
     table = await bench.table()
     await table.push(ONE)
     await (await bench.client.open_table("t")).push(ONE)

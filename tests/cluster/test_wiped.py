@@ -100,7 +100,7 @@ async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follow
         )
         # The clock of the coordinator's machine went back with its restart.
         later = host.view.map.serial + 3_600_000
-        member.view.offer(ClusterMap(serial=later))
+        member.view.update(ClusterMap(serial=later))
         async with (
             member.running(),
             open_client(

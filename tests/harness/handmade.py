@@ -12,7 +12,7 @@ from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.server import Server
-from paramserver.wire.messages.cluster import GetMap, MapReply
+from paramserver.wire.messages.cluster import GetMap, GetMapReply
 from tests.harness.wire import SECRET, YOU, serving
 
 
@@ -39,7 +39,7 @@ class HandmadePeer:
         message = request.message
         if isinstance(message, GetMap):
             newer = self.map.serial > message.after
-            return Response(MapReply(self.map.dump() if newer else None))
+            return Response(GetMapReply(self.map.dump() if newer else None))
         self.asked.append(message)
         return Response(self.answer(message))
 

@@ -11,7 +11,7 @@ import numpy as np
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import PeerId
 from paramserver.errors import OutOfMemory, ParamserverError
-from paramserver.shard import copies
+from paramserver.shard import snapshots
 from paramserver.shard.pushes import MicrobatchPush, PushWork, SequencedPush
 from paramserver.shard.slice import Slice
 from paramserver.shard.store import SliceStore
@@ -55,7 +55,7 @@ class Memory:
         return [array for one in self._given if (array := one()) is not None]
 
 
-class Bench:
+class FakeShard:
     """A store with one table of three slices; `finish` does the applier's work at once."""
 
     def __init__(
@@ -75,15 +75,15 @@ class Bench:
             combine=combine,
             state=state,
         )
-        self.hold(spec)
-        assert sum(held.size for held in self.slices) == SIZE
-        assert copies.initialize(self.table, self.slices, np.zeros(SIZE, np.float32)) == 3
+        self.load_table(spec)
+        assert sum(slice_.size for slice_ in self.slices) == SIZE
+        assert snapshots.initialize(self.table, self.slices, np.zeros(SIZE, np.float32)) == 3
         self.runners = {optimizer: runner_of(optimizer) for optimizer in self.table.optimizers}
 
-    def hold(self, spec: TableSpec, attempt: int = 1) -> None:
+    def load_table(self, spec: TableSpec, attempt: int = 1) -> None:
         """Hold an attempt of the table, whose slices are empty if it is a new one."""
         entries = [SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)]
-        self.table: ShardTable = self.store.adopt("t", spec, attempt, entries)
+        self.table: ShardTable = self.store.assign("t", spec, attempt, entries)
         self.slices: list[Slice] = self.store.find(self.table, entries)
 
     def push(
@@ -96,7 +96,7 @@ class Bench:
         slices: list[Slice] | None = None,
     ) -> SequencedPush:
         to = self.slices if slices is None else slices
-        size = sum(held.size for held in to)
+        size = sum(slice_.size for slice_ in to)
         message = Push(
             table="t",
             worker=worker.name,
@@ -104,11 +104,11 @@ class Bench:
             sequence=sequence,
             acknowledged_below=acknowledged_below,
             scale=scale,
-            slices=[PushedSlice(held.index, 7, 0) for held in to],
+            slices=[PushedSlice(slice_.index, 7, 0) for slice_ in to],
         )
         return SequencedPush(self.table, message, to, np.full(size, value, np.float32))
 
-    def stage(
+    def push_microbatch(
         self,
         step: int,
         microbatch: int,
@@ -124,7 +124,7 @@ class Bench:
             step=step,
             microbatch=microbatch,
             examples=examples,
-            slices=[SliceRef(held.index, 7) for held in to],
+            slices=[SliceRef(slice_.index, 7) for slice_ in to],
         )
         return MicrobatchPush(self.table, message, to, gradient, euclidean_norm(gradient))
 
@@ -138,7 +138,7 @@ class Bench:
 
     def _run(self, work: Work) -> ParamserverError | None:
         try:
-            job = work.begin()
+            job = work.prepare()
             job.run(self.runners)
         except (OutOfMemory, HostOutOfMemory, NotFinite) as error:
             return work.fail(error)
@@ -146,4 +146,4 @@ class Bench:
         return None
 
     def weights(self) -> Floats:
-        return np.concatenate([held.current.array for held in self.slices if held.current])
+        return np.concatenate([slice_.current.array for slice_ in self.slices if slice_.current])

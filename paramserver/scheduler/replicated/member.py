@@ -8,9 +8,9 @@ import logging
 from paramserver.base.clock import Clock
 from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY
 from paramserver.base.waiting import Notifier, cancel_and_wait
-from paramserver.cluster.broken_links import BrokenLinks, Feed
 from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
+from paramserver.cluster.sender import LinkMonitor, ReplicationLink
 from paramserver.errors import Moved, NotReady, ParamserverError, UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.history import Command
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
@@ -18,7 +18,7 @@ from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.wire.codec import pack, unpack
-from paramserver.wire.messages.replication import CommandsHeld, ForwardCommands
+from paramserver.wire.messages.replication import ReplicateCommands, ReplicateCommandsReply
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class RunReplica:
         position: Position,
         pool: ConnectionPool,
         view: MapView,
-        broken: BrokenLinks,
+        broken: LinkMonitor,
         *,
         clock: Clock,
     ) -> None:
@@ -55,7 +55,7 @@ class RunReplica:
     @property
     def is_primary(self) -> bool:
         """True if this peer is the run's scheduler."""
-        return self.chained.replica.position.standing is ReplicaRole.PRIMARY
+        return self.chained.replica.position.role is ReplicaRole.PRIMARY
 
     @property
     def handlers(self) -> dict[type, Handler]:
@@ -86,15 +86,15 @@ class RunReplica:
                 if delivery.cancelled():
                     continue  # this peer has another position
                 if delivery.result():
-                    replica.answered(batch)
+                    replica.on_ack(batch)
                     self.changes.notify()
                 else:
-                    replica.failed(batch)
+                    replica.on_failure(batch)
                     await asyncio.sleep(MIN_RETRY_DELAY)
 
     def _body_of(self, batch: Batch[Command]) -> bytes:
         """Return a batch's commands, or the image of the run after the last one."""
-        if batch.after is None:
+        if batch.prev_index is None:
             return pack(self.chained.image())
         return pack([command.encode() for command in batch.changes])
 
@@ -102,24 +102,26 @@ class RunReplica:
         """Send a batch; return True if the successor, and all behind it, have taken it."""
         spec, successor = self.chained.spec, self.chained.replica.position.successor
         assert successor is not None
-        feed = Feed(successor, None, batch.after is None)
+        feed = ReplicationLink(successor, None, batch.prev_index is None)
         try:
             await self._pool.request(
                 self._view.address(successor),
-                ForwardCommands(spec.name, batch.chain_version, batch.after, batch.number),
+                ReplicateCommands(
+                    spec.name, batch.chain_version, batch.prev_index, batch.last_index
+                ),
                 [body],
                 timeout=spec.timeout,
                 attempt=spec.attempt,
             )
         except ParamserverError as error:
             log.debug("%s does not take commands of run %s: %s", successor, spec.name, error)
-            self._broken.failed(feed, error)
+            self._broken.record_failure(feed, error)
             return False
-        self._broken.forget(feed)
+        self._broken.reset(feed)
         return True
 
-    @handles(ForwardCommands)
-    async def _take(self, request: Request[ForwardCommands]) -> Response:
+    @handles(ReplicateCommands)
+    async def _take(self, request: Request[ReplicateCommands]) -> Response:
         ask, spec, replica = request.message, self.chained.spec, self.chained.replica
         if ask.run != spec.name:
             raise UnknownTable(f"run {ask.run!r} has no copy here")
@@ -131,9 +133,11 @@ class RunReplica:
         wait = LONG_POLL_FRACTION * spec.timeout
         await self.changes.until(lambda: replica.position.chain_version >= ask.chain_version, wait)
         brought = unpack(request.body, max_size=len(request.body))
-        image = brought if ask.after is None else None
-        changes = () if ask.after is None else tuple(map(Command.decode, brought))
-        turn = self.chained.take(Batch(ask.chain_version, 0, ask.after, ask.number, changes), image)
+        image = brought if ask.prev_index is None else None
+        changes = () if ask.prev_index is None else tuple(map(Command.decode, brought))
+        turn = self.chained.take(
+            Batch(ask.chain_version, 0, ask.prev_index, ask.last_index, changes), image
+        )
 
         def is_answered() -> bool:
             if replica.position.chain_version != ask.chain_version:
@@ -141,8 +145,8 @@ class RunReplica:
                     f"the chain of run {ask.run} has changed",
                     chain_version=replica.position.chain_version,
                 )
-            return replica.has_answered(turn)
+            return replica.is_acked(turn)
 
         if not await self.changes.until(is_answered, wait):
             raise NotReady(f"members behind this one do not hold the commands of run {ask.run}")
-        return Response(CommandsHeld())
+        return Response(ReplicateCommandsReply())

@@ -52,12 +52,12 @@ class ReplicatedRun:
 
     def move(self, position: Position, now: float) -> None:
         """Take another position, by a newer map."""
-        before = self.replica.position.standing
-        self.replica.move(position)
-        standing = self.replica.position.standing
-        if standing is not ReplicaRole.PRIMARY:
+        before = self.replica.position.role
+        self.replica.reconfigure(position)
+        role = self.replica.position.role
+        if role is not ReplicaRole.PRIMARY:
             self._waiting.clear()
-        elif before is not standing:
+        elif before is not role:
             self._began = now - self._last
         self._pass_on()
 
@@ -73,8 +73,8 @@ class ReplicatedRun:
         Raises:
             Moved: this member is not the primary.
         """
-        command = Command(self.replica.number + 1, self.time(now), event)
-        self.replica.record(command)
+        command = Command(self.replica.last_index + 1, self.time(now), event)
+        self.replica.append(command)
         self._waiting.append(Handled(command.number, self._follow(command)))
         if self.replica.position.successor is not None:
             self._pass_on()
@@ -82,7 +82,7 @@ class ReplicatedRun:
 
     def settled(self) -> Iterator[Handled]:
         """Yield once what is to be done after each command that all members hold by now."""
-        while self._waiting and self._waiting[0].number <= self.replica.settled:
+        while self._waiting and self._waiting[0].number <= self.replica.commit_index:
             yield self._waiting.popleft()
 
     # To the member behind, and from the one before
@@ -94,26 +94,26 @@ class ReplicatedRun:
     def take(self, batch: Batch[Command], brought: list[Any] | None = None) -> int:
         """Take a batch of the member before, with the image that it ``brought``.
 
-        Return the turn after which all members behind hold it: see `Replica.has_answered`. Nothing is
+        Return the turn after which all members behind hold it: see `Replica.is_acked`. Nothing is
         changed if the batch is refused.
 
         Raises:
             BadMessage: the image is missing or damaged, or of another release.
-            ParamserverError: see `paramserver.cluster.chain.Replica.take`.
+            ParamserverError: see `paramserver.cluster.chain.Replica.receive`.
         """
         made = None
-        if batch.after is None:
+        if batch.prev_index is None:
             if not brought or not isinstance(brought[0], float):
                 raise BadMessage(f"a batch for run {self.spec.name} lacks its image")
             made = image.load(self.spec, brought[1:])
-        new = self.replica.take(batch)
+        new = self.replica.receive(batch)
         if new is not None and made is not None and brought is not None:
             self.run, self._last = made, brought[0]
         for command in new or ():
             # The primary's log has an error in the run itself, and the state after it is the same.
             with suppress(Exception):
                 self._follow(command)
-        turn = self.replica.ask()
+        turn = self.replica.request_ack()
         self._pass_on()
         return turn
 

@@ -190,8 +190,8 @@ class SchedulerService:
             NotReady: they do not answer.
         """
         replica = self._chained.replica
-        number = replica.number
-        if not await self._settled.until(lambda: replica.settled >= number, self._wait):
+        number = replica.last_index
+        if not await self._settled.until(lambda: replica.commit_index >= number, self._wait):
             raise self._unsettled()
 
     def _unsettled(self) -> NotReady:
@@ -261,7 +261,7 @@ class SchedulerService:
             begin,
             lambda: self.handle(RequestExpired(*who, pulls=isinstance(ask, RequestPull))),
             self._wait,
-            self._chained.replica.number + 1,
+            self._chained.replica.last_index + 1,
         )
         if answer is None and not known:
             raise self._unsettled()

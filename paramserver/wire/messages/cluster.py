@@ -10,14 +10,14 @@ from paramserver.wire.registry import RequestMessage, message
 
 
 @message(129)
-class MapReply:
+class GetMapReply:
     """Answer to `GetMap`: see `paramserver.cluster.map.ClusterMap`; None if there is no newer map."""
 
     document: dict[str, object] | None
 
 
 @message(128)
-class GetMap(RequestMessage[MapReply]):
+class GetMap(RequestMessage[GetMapReply]):
     """Ask for the map: once its serial is beyond ``after``, but after ``wait`` seconds at most."""
 
     after: int
@@ -46,7 +46,7 @@ class CreateTable(RequestMessage[TablesChanged]):
 
 
 @message(133)
-class Alive:
+class ProbeReply:
     """Answer to `Probe`."""
 
     name: str
@@ -54,7 +54,7 @@ class Alive:
 
 
 @message(132)
-class Probe(RequestMessage[Alive]):
+class Probe(RequestMessage[ProbeReply]):
     """Ask a peer for a sign of life."""
 
 

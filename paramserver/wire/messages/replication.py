@@ -14,13 +14,13 @@ from paramserver.wire.registry import RequestMessage, message
 
 EVICTED = -1
 """The sequence of an entry that says that a worker was evicted."""
-FORGOTTEN, FORGOTTEN_EVICTED = -2, -3
+EXPIRED_WATERMARK, EVICTED_WATERMARK = -2, -3
 """Those of entries that have the highest incarnation which was forgotten, or evicted and forgotten."""
-VECTORS = -4
+VECTORS_CHANGED = -4
 """That of an entry for a change of vectors, whose number stands in the last field."""
 
 
-class LedgerEntry(NamedTuple):
+class DedupEntry(NamedTuple):
     """A push that a slice has applied, by its name, and the number below which all are acknowledged.
 
     A negative ``sequence`` says something else of the worker.
@@ -28,58 +28,58 @@ class LedgerEntry(NamedTuple):
 
     worker: Name
     incarnation: int
-    sequence: Annotated[int, Field(ge=VECTORS, le=1 << 53)]
+    sequence: Annotated[int, Field(ge=VECTORS_CHANGED, le=1 << 53)]
     acknowledged_below: Count
 
 
-class VectorCopy(NamedTuple):
+class VectorInfo(NamedTuple):
     """A vector that a slice has, the change that made it, and whether the body has its range."""
 
     vector: Count
-    change: Count
-    here: bool
+    revision: Count
+    included: bool
 
 
-class VectorsCopy(NamedTuple):
+class VectorsState(NamedTuple):
     """All vectors of a slice, and whose they are: see `paramserver.shard.vectors.Vectors`."""
 
     owner: int
-    done: Count
-    closed: Count
-    change: Count
-    vectors: list[VectorCopy]
+    last_request: Count
+    closed_steps: Count
+    revision: Count
+    vectors: list[VectorInfo]
 
 
 class SliceBatch(NamedTuple):
     """A batch of changes to one slice: see `paramserver.cluster.chain.Batch`.
 
     A change of asp or ssp is a push, and has its entry in the ledger. An image brings all of the ledger
-    in ``ledger``. The body has ``arrays`` arrays of the slice: the weights after ``n`` updates, at the
+    in ``dedup``. The body has ``arrays`` arrays of the slice: the weights after ``n`` updates, at the
     beginning of ``step``; each optimizer state; and in bsp perhaps the weights of the step before.
     Then follow vectors; if ``vectors`` is None they are as before.
     """
 
     slice: int
     chain_version: int
-    after: Count | None
-    number: Count
-    changes: list[LedgerEntry | None]
-    ledger: list[LedgerEntry]
+    prev_index: Count | None
+    last_index: Count
+    changes: list[DedupEntry | None]
+    dedup: list[DedupEntry]
     arrays: Annotated[int, Field(ge=0, le=8)]
     n: Count
     step: Count
-    vectors: VectorsCopy | None
+    vectors: VectorsState | None
 
 
 @message(193)
-class Forwarded:
-    """Answer to `Forward`: the slices whose batches every member behind holds; others were refused."""
+class ReplicateSlicesReply:
+    """Answer to `ReplicateSlices`: the slices whose batches every member behind holds; others were refused."""
 
     slices: list[int]
 
 
 @message(192)
-class Forward(RequestMessage[Forwarded]):
+class ReplicateSlices(RequestMessage[ReplicateSlicesReply]):
     """Pass changes on to the next member of a chain. Body: the arrays of each batch."""
 
     table: str
@@ -87,60 +87,60 @@ class Forward(RequestMessage[Forwarded]):
 
 
 @message(197)
-class CommandsHeld:
-    """Answer to `ForwardCommands`: every member behind holds them."""
+class ReplicateCommandsReply:
+    """Answer to `ReplicateCommands`: every member behind holds them."""
 
 
 @message(196)
-class ForwardCommands(RequestMessage[CommandsHeld]):
+class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
     """Pass commands of a run on to the next member of its chain.
 
-    See `paramserver.cluster.chain.Batch`. Body: the commands, or an image if ``after`` is None.
+    See `paramserver.cluster.chain.Batch`. Body: the commands, or an image if ``prev_index`` is None.
     """
 
     run: str
     chain_version: int
-    after: Count | None
-    number: Count
+    prev_index: Count | None
+    last_index: Count
 
 
 @message(199)
-class PassedOver:
+class ReportUnreachableReply:
     """Answer to `ReportUnreachable`: the chains have lost the member, or they have changed since."""
 
 
 @message(198)
-class ReportUnreachable(RequestMessage[PassedOver]):
-    """Tell the leader that the ``next`` member of some chains takes nothing, though it may live.
+class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
+    """Tell the leader that the ``successor`` member of some chains takes nothing, though it may live.
 
     These are the chains of ``tables``, or that of the run for None, in the map of ``serial``. If it
-    takes no ``images`` alone, they are those in which it is a newcomer.
+    takes no ``snapshots`` alone, they are those in which it is a newcomer.
     """
 
-    member: Name
-    member_incarnation: int
-    next: Name
-    next_incarnation: int
+    sender: Name
+    sender_incarnation: int
+    successor: Name
+    successor_incarnation: int
     serial: int
     tables: list[str | None]
-    images: bool
+    snapshots: bool
 
 
 @message(195)
-class Joined:
-    """Answer to `Join`: the newcomer is in the chains, or they have changed since."""
+class ReportCaughtUpReply:
+    """Answer to `ReportCaughtUp`: the newcomer is in the chains, or they have changed since."""
 
 
 @message(194)
-class Join(RequestMessage[Joined]):
+class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
     """Tell the leader that a newcomer was filled in all chains of ``chain_version`` whose last member asks.
 
     They are those of ``tables``, and that of the run for None.
     """
 
-    last: Name
-    last_incarnation: int
-    newcomer: Name
-    newcomer_incarnation: int
+    tail: Name
+    tail_incarnation: int
+    joining: Name
+    joining_incarnation: int
     chain_version: int
     tables: list[str | None]

@@ -15,12 +15,12 @@ from pydantic import Field
 from paramserver.wire.handshake import MAX_NAME
 from paramserver.wire.registry import RequestMessage, message
 
-LARGEST_FLOAT32 = 3.4028234663852886e38
+FLOAT32_MAX = 3.4028234663852886e38
 
 Count = Annotated[int, Field(ge=0, le=1 << 53)]
 """A number of updates, steps or examples: float64 counts no further exactly."""
 Name = Annotated[str, Field(max_length=MAX_NAME)]
-Scale = Annotated[float, Field(allow_inf_nan=False, ge=-LARGEST_FLOAT32, le=LARGEST_FLOAT32)]
+Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 
 
 class SliceRef(NamedTuple):
@@ -54,14 +54,14 @@ class CapturedVersion(NamedTuple):
 
 
 @message(65)
-class Initialized:
+class InitializeReply:
     """Answer to `Initialize`: how many slices took the weights (others had some)."""
 
-    taken: int
+    initialized: int
 
 
 @message(64)
-class Initialize(RequestMessage[Initialized]):
+class Initialize(RequestMessage[InitializeReply]):
     """Set the first weights of slices. Body: weights."""
 
     table: str
@@ -69,7 +69,7 @@ class Initialize(RequestMessage[Initialized]):
 
 
 @message(67)
-class Pulled:
+class PullReply:
     """Answer to `Pull`: the version of each slice. Body: weights; empty if not ready.
 
     ``ready`` is False if the weights did not exist within the time that a request may wait: ask again.
@@ -80,7 +80,7 @@ class Pulled:
 
 
 @message(66)
-class Pull(RequestMessage[Pulled]):
+class Pull(RequestMessage[PullReply]):
     """Ask for the weights of slices; in bsp as at the beginning of ``step``."""
 
     table: str
@@ -89,11 +89,11 @@ class Pull(RequestMessage[Pulled]):
 
 
 @message(71)
-class Pushed:
+class PushReply:
     """Answer to a push: it was applied, in bsp with its whole step.
 
     ``committed`` is False if that had not happened within the time that a request may wait.
-    ``repeats`` counts slices that had it already; ``staleness`` is the sum over slices of the
+    ``duplicates`` counts slices that had it already; ``staleness`` is the sum over slices of the
     updates applied since the version pulled, ``slices`` their count.
 
     A microbatch that asked for weights gets those of the next step. ``versions`` are theirs then, and the
@@ -101,14 +101,14 @@ class Pushed:
     """
 
     committed: bool
-    repeats: int
+    duplicates: int
     staleness: int
     slices: int
     versions: list[SliceVersion] = field(default_factory=list)
 
 
 @message(68)
-class Push(RequestMessage[Pushed]):
+class Push(RequestMessage[PushReply]):
     """Push an update of ssp or asp: the id is (worker, incarnation, sequence). Body: gradient.
 
     Pushes of this worker are answered below ``acknowledged_below``. The shard multiplies the gradient
@@ -129,18 +129,18 @@ class Push(RequestMessage[Pushed]):
 
 
 @message(70)
-class Held:
+class MicrobatchAccepted:
     """Interim answer to `PushMicrobatch`: this primary holds the microbatch, and its step will close."""
 
     step: int
     microbatch: int
 
 
-@message(69, interim=(Held,))
-class PushMicrobatch(RequestMessage[Pushed]):
+@message(69, interim=(MicrobatchAccepted,))
+class PushMicrobatch(RequestMessage[PushReply]):
     """Push a microbatch of a bsp step: the id is (step, microbatch). Body: the sum over its examples.
 
-    ``wants`` asks for the next step's weights: a pull with the push.
+    ``return_weights`` asks for the next step's weights: a pull with the push.
     """
 
     table: str
@@ -150,18 +150,18 @@ class PushMicrobatch(RequestMessage[Pushed]):
     microbatch: Count
     examples: Count
     slices: list[SliceRef]
-    wants: bool = False
+    return_weights: bool = False
 
 
 @message(73)
-class WasEvicted:
+class EvictReply:
     """Answer to `Evict`: the highest push sequence taken from it, -1 if none."""
 
     highest: int
 
 
 @message(72)
-class Evict(RequestMessage[WasEvicted]):
+class Evict(RequestMessage[EvictReply]):
     """Refuse a worker's incarnation for good, on one table. Sent by the scheduler."""
 
     table: str
@@ -170,7 +170,7 @@ class Evict(RequestMessage[WasEvicted]):
 
 
 @message(75)
-class Captured:
+class CaptureReply:
     """Answer to `Capture`: each slice's version. Body: the weights of all slices, then each state.
 
     ``ready`` is False if the step had not begun within the time that a request may wait: ask again.
@@ -181,7 +181,7 @@ class Captured:
 
 
 @message(74)
-class Capture(RequestMessage[Captured]):
+class Capture(RequestMessage[CaptureReply]):
     """Ask for weights and optimizer state of slices, as of one moment.
 
     In bsp that is the beginning of ``step``, which must not have passed; else it is now.
@@ -193,8 +193,8 @@ class Capture(RequestMessage[Captured]):
 
 
 @message(76)
-class Restore(RequestMessage[Initialized]):
-    """Set slices that have no weights yet to those of an earlier `Captured`. Body as there."""
+class Restore(RequestMessage[InitializeReply]):
+    """Set slices that have no weights yet to those of an earlier `CaptureReply`. Body as there."""
 
     table: str
     slices: list[SliceRef]

@@ -17,7 +17,7 @@ MAX_TERMS = 1024
 """Terms of all vectors that one request makes."""
 MAX_DOTS = 4096
 
-Number = Annotated[int, Field(ge=0, le=1 << 53)]
+VectorId = Annotated[int, Field(ge=0, le=1 << 53)]
 Coefficient = Annotated[float, Field(allow_inf_nan=False)]
 
 
@@ -25,46 +25,46 @@ class Term(NamedTuple):
     """A vector times a number, and times another vector element by element if there is one."""
 
     coefficient: Coefficient
-    vector: Number
-    factor: Number | None
+    vector: VectorId
+    factor: VectorId | None
 
 
-class Made(NamedTuple):
+class LinearCombination(NamedTuple):
     """A vector to make: the sum of its terms, zero without any."""
 
-    vector: Number
+    vector: VectorId
     terms: Annotated[list[Term], Field(max_length=MAX_TERMS)]
 
 
-class Pair(NamedTuple):
+class DotPair(NamedTuple):
     """Two vectors whose dot product is asked for."""
 
-    one: Number
-    other: Number
+    left: VectorId
+    right: VectorId
 
 
 @message(81)
-class Computed:
-    """Answer to `Compute`: of each slice, its part of each dot product. Body: the vector ``wanted``."""
+class ComputeReply:
+    """Answer to `Compute`: of each slice, its part of each dot product. Body: the vector ``get``."""
 
     dots: list[list[float]]
 
 
 @message(80)
-class Compute(RequestMessage[Computed]):
+class Compute(RequestMessage[ComputeReply]):
     """Drop vectors, take the one in the body, make others in their order, and return dot products.
 
     The id is (owner, request): the incarnation of a program, and the number of its request from 1 on.
-    Each request goes to all slices, and the next one after all have answered. ``given`` is the number
-    of the vector in the body, ``wanted`` that of the vector to return.
+    Each request goes to all slices, and the next one after all have answered. ``put`` is the number
+    of the vector in the body, ``get`` that of the vector to return.
     """
 
     table: str
     owner: int
     request: Count
     slices: list[SliceRef]
-    dropped: Annotated[list[Number], Field(max_length=MAX_TERMS)]
-    given: Number | None
-    made: Annotated[list[Made], Field(max_length=MAX_TERMS)]
-    dots: Annotated[list[Pair], Field(max_length=MAX_DOTS)]
-    wanted: Number | None
+    drop: Annotated[list[VectorId], Field(max_length=MAX_TERMS)]
+    put: VectorId | None
+    combinations: Annotated[list[LinearCombination], Field(max_length=MAX_TERMS)]
+    dots: Annotated[list[DotPair], Field(max_length=MAX_DOTS)]
+    get: VectorId | None

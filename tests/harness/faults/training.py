@@ -273,5 +273,5 @@ class Killer:
         """Return the peers that hold slices; none while a copy is missing."""
         chains = (await client.cluster_map()).chains_of_run
         members = {one.id for chain in chains for one in chain.members}
-        whole = all(one.filling is None and len(one.members) == COPIES for one in chains)
+        whole = all(one.joining is None and len(one.members) == COPIES for one in chains)
         return sorted(members) if whole and not members & self._dead else []

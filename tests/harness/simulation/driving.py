@@ -120,7 +120,7 @@ class RunDriver:
                         found = None
                 except SCHEDULER_UNAVAILABLE:
                     await self._look_for_outcome()
-                    await peer.maps.newer(peer.view.map.serial, PAUSE)
+                    await peer.maps.wait_for_newer(peer.view.map.serial, PAUSE)
                     continue
                 self.state, serial = answer.state, answer.serial
                 if self.state["phase"] == "finished":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from paramserver.coordination.store.messages import Transact, Transacted
 from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.scheduler import PullPermit, RequestPull
-from paramserver.wire.messages.shard import Pull, Pulled
+from paramserver.wire.messages.shard import Pull, PullReply
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.driving import Ending
@@ -26,7 +26,7 @@ class Watch:
 
     def look(self, asker: Process, process: Process, asked: object, answer: object) -> None:
         """Look at an answer of ``process`` to ``asker``."""
-        if isinstance(answer, Pulled) and isinstance(asked, Pull) and answer.ready:
+        if isinstance(answer, PullReply) and isinstance(asked, Pull) and answer.ready:
             self._look_at_versions(process, asked, answer)
         elif isinstance(answer, PullPermit) and isinstance(asked, RequestPull) and answer.ready:
             if answer.min_step < asked.step - self._spec.staleness:
@@ -36,7 +36,7 @@ class Watch:
         elif isinstance(answer, Transacted) and isinstance(asked, Transact):
             self._look_at_fence(asker, asked)
 
-    def _look_at_versions(self, process: Process, asked: Pull, answer: Pulled) -> None:
+    def _look_at_versions(self, process: Process, asked: Pull, answer: PullReply) -> None:
         """In bsp a slice has an update a step, and is not before the step asked for.
 
         Else it never goes back, whichever peer serves it. Only a deposed one may show an old state.

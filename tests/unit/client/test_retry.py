@@ -23,7 +23,7 @@ from paramserver.errors import (
 )
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.shard import Push, Pushed
+from paramserver.wire.messages.shard import Push, PushReply
 from tests.harness.handmade import HandmadePeer, asking, handmade
 from tests.harness.wire import both_loops
 
@@ -41,8 +41,8 @@ def placed(serial: int, *peers: HandmadePeer, attempt: int = 1) -> ClusterMap:
     return ClusterMap(serial=serial, members=members, tables={"t": entry})
 
 
-def taken(message: Push) -> Pushed:
-    return Pushed(committed=True, repeats=0, staleness=0, slices=len(message.slices))
+def taken(message: Push) -> PushReply:
+    return PushReply(committed=True, duplicates=0, staleness=0, slices=len(message.slices))
 
 
 def table(pool: ConnectionPool, maps: RemoteMap, timeout: float) -> TableClient:
@@ -76,12 +76,12 @@ async def test_a_push_that_a_moved_slice_may_have_is_not_called_its_first() -> N
         old.map = placed(1, old)
         await maps.refresh(2.0)
 
-        def work(message: Push) -> Pushed:
+        def work(message: Push) -> PushReply:
             old.map = new.map = placed(2, new, old)
             old.answer = forget
             return replace(taken(message), committed=False)
 
-        def forget(message: Push) -> Pushed:
+        def forget(message: Push) -> PushReply:
             raise StaleSequence("this worker was forgotten", forgotten=True)
 
         old.answer, new.answer = work, taken

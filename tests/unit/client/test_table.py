@@ -15,7 +15,7 @@ from paramserver.cluster.map import Block, ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.errors import DeadlineExceeded, UserError
 from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.shard import Pull, Pulled, Pushed, SliceVersion
+from paramserver.wire.messages.shard import Pull, PullReply, PushReply, SliceVersion
 from tests.harness.virtual_time import VirtualLoop, elapse
 
 SIZE = 2048
@@ -30,7 +30,7 @@ class Shard:
         self, address: str, message: Any, *_: object, timeout: float, **options: Any
     ) -> Any:
         if isinstance(message, Pull):
-            return Pulled(
+            return PullReply(
                 True,
                 [SliceVersion(chain_version, 3, 3 + at) for at, chain_version in message.slices],
             )
@@ -38,7 +38,7 @@ class Shard:
         await elapse(min(timeout, HOLD))
         if timeout < HOLD:
             raise DeadlineExceeded("no answer")
-        return Pushed(committed=False, repeats=0, staleness=0, slices=1)
+        return PushReply(committed=False, duplicates=0, staleness=0, slices=1)
 
 
 def table(shard: Any) -> TableClient:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import CONFIRMED_FOR, Batch, Position, Replica, ReplicaRole
+from paramserver.cluster.chain import READ_LEASE_DURATION, Batch, Position, Replica, ReplicaRole
 from paramserver.errors import Moved, NotReady
 
 PICK, ODD = st.integers(0, 999), st.booleans()
@@ -24,21 +24,21 @@ class Map:
 
     chain_version: int
     chain: tuple[PeerId, ...]
-    filling: PeerId | None = None
+    joining: PeerId | None = None
 
     @property
     def members(self) -> tuple[PeerId, ...]:
-        return self.chain + ((self.filling,) if self.filling is not None else ())
+        return self.chain + ((self.joining,) if self.joining is not None else ())
 
     def position(self, who: PeerId) -> Position:
         members = self.members
         at = members.index(who)
         following = members[at + 1] if at + 1 < len(members) else None
-        if who == self.filling:
-            return Position(self.chain_version, ReplicaRole.FILLING)
-        standing = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
-        fills = following is not None and following == self.filling
-        return Position(self.chain_version, standing, following, fills)
+        if who == self.joining:
+            return Position(self.chain_version, ReplicaRole.JOINING)
+        role = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
+        successor_joining = following is not None and following == self.joining
+        return Position(self.chain_version, role, following, successor_joining)
 
 
 @dataclass(eq=False)
@@ -84,7 +84,7 @@ class Chains(RuleBasedStateMachine):
         """Push to whoever takes it: a deposed primary, too."""
         member = self.some(pick)
         try:
-            number = member.replica.record(self.changes)
+            number = member.replica.append(self.changes)
         except Moved:
             return
         member.log.append(self.changes)
@@ -93,18 +93,20 @@ class Chains(RuleBasedStateMachine):
 
     @rule(pick=PICK, odd=ODD)
     def read(self, pick: int, odd: bool) -> None:
-        self.some(pick).replica.ask()
+        self.some(pick).replica.request_ack()
 
     @invariant()
     def answer_clients(self) -> None:
         """Tell clients and readers all that a primary may tell them."""
         for member in self.members.values():
             replica = member.replica
-            if replica.position.standing is not ReplicaRole.PRIMARY:
+            if replica.position.role is not ReplicaRole.PRIMARY:
                 continue
-            settled = member.log[: replica.settled]
-            if replica.may_show(self.now):
-                old = {one for one, at in self.promised.items() if at < self.now - CONFIRMED_FOR}
+            settled = member.log[: replica.commit_index]
+            if replica.has_read_lease(self.now):
+                old = {
+                    one for one, at in self.promised.items() if at < self.now - READ_LEASE_DURATION
+                }
                 assert old <= {*settled}, "a reader misses what was settled long ago"
             for change in settled:
                 self.promised.setdefault(change, self.now)
@@ -130,47 +132,47 @@ class Chains(RuleBasedStateMachine):
         member = self.members.get(to)
         if member is None:
             return
-        before = member.replica.number
+        before = member.replica.last_index
         try:
-            new = member.replica.take(batch)
+            new = member.replica.receive(batch)
         except (Moved, NotReady):
-            sender.replica.failed(batch)
+            sender.replica.on_failure(batch)
             return
-        if new is not None and batch.after is None:
+        if new is not None and batch.prev_index is None:
             member.log = log
         elif new is not None:
             member.log += new
-        assert len(member.log) == member.replica.number >= before
-        member.owed.append((sender, batch, member.replica.ask()))
+        assert len(member.log) == member.replica.last_index >= before
+        member.owed.append((sender, batch, member.replica.request_ack()))
 
     @rule(pick=PICK, odd=ODD)
     def answer(self, pick: int, odd: bool) -> None:
         """Have a member answer what it can; odd answers are lost."""
         member = self.some(pick)
         for one in member.owed[:]:
-            sender, batch, turn = one
+            sender, batch, batch_seq = one
             if batch.chain_version != member.replica.position.chain_version:
                 member.owed.remove(one)
-                sender.replica.failed(batch)
-            elif member.replica.has_answered(turn):
+                sender.replica.on_failure(batch)
+            elif member.replica.is_acked(batch_seq):
                 member.owed.remove(one)
-                (sender.replica.failed if odd else sender.replica.answered)(batch)
+                (sender.replica.on_failure if odd else sender.replica.on_ack)(batch)
 
     @rule(pick=PICK, odd=ODD)
     def give_up(self, pick: int, odd: bool) -> None:
         """End a link: the sender does not know whether its batch arrived."""
         if self.wire:
             sender, _, batch, _ = self.wire[pick % len(self.wire)]
-            sender.replica.failed(batch)
+            sender.replica.on_failure(batch)
 
     @rule(pick=PICK, odd=ODD)
     def wait(self, pick: int, odd: bool) -> None:
-        self.now += pick / 1000 * CONFIRMED_FOR
+        self.now += pick / 1000 * READ_LEASE_DURATION
 
     # The leader
 
-    def write(self, chain: tuple[PeerId, ...], filling: PeerId | None) -> None:
-        self.maps.append(Map(self.map.chain_version + 1, chain, filling))
+    def write(self, chain: tuple[PeerId, ...], joining: PeerId | None) -> None:
+        self.maps.append(Map(self.map.chain_version + 1, chain, joining))
 
     @rule(pick=PICK, odd=ODD)
     def remove(self, pick: int, odd: bool) -> None:
@@ -179,30 +181,30 @@ class Chains(RuleBasedStateMachine):
         if self.map.chain == (who,):
             return
         chain = tuple(one for one in self.map.chain if one != who)
-        self.write(chain, self.map.filling if who != self.map.filling else None)
+        self.write(chain, self.map.joining if who != self.map.joining else None)
         if odd:
             self.members.pop(who, None)
 
     @rule(pick=PICK, odd=ODD)
     def fill(self, pick: int, odd: bool) -> None:
         """Have a newcomer filled, or an odd member that was taken out and lives."""
-        if self.map.filling is not None or len(self.map.chain) > 2:
+        if self.map.joining is not None or len(self.map.chain) > 2:
             return
         outside = [who for who in self.members if who not in self.map.members]
         if odd and outside:
-            newcomer = outside[pick % len(outside)]
+            joining = outside[pick % len(outside)]
         else:
-            newcomer = PeerId(f"peer-{self.peers}", 1)
+            joining = PeerId(f"peer-{self.peers}", 1)
             self.peers += 1
-        self.write(self.map.chain, newcomer)
+        self.write(self.map.chain, joining)
 
     @rule(pick=PICK, odd=ODD)
     def join(self, pick: int, odd: bool) -> None:
         """Take a report that a newcomer is filled."""
-        replica, filling = self.some(pick).replica, self.map.filling
-        if replica.has_filled and replica.position.chain_version == self.map.chain_version:
-            assert filling == replica.position.successor is not None
-            self.write((*self.map.chain, filling), None)
+        replica, joining = self.some(pick).replica, self.map.joining
+        if replica.successor_caught_up and replica.position.chain_version == self.map.chain_version:
+            assert joining == replica.position.successor is not None
+            self.write((*self.map.chain, joining), None)
 
     @rule(pick=PICK, odd=ODD)
     def learn(self, pick: int, odd: bool) -> None:
@@ -210,21 +212,24 @@ class Chains(RuleBasedStateMachine):
         peers = [*dict.fromkeys((*self.members, *self.map.members))]
         self.tell(peers[pick % len(peers)], self.maps[-2:][0] if odd else self.map)
 
-    def tell(self, who: PeerId, placed: Map) -> None:
+    def tell(self, who: PeerId, cluster_map: Map) -> None:
         member = self.members.get(who)
-        if who not in placed.members:
-            if member is not None and placed.chain_version > member.replica.position.chain_version:
+        if who not in cluster_map.members:
+            if (
+                member is not None
+                and cluster_map.chain_version > member.replica.position.chain_version
+            ):
                 member.log, member.owed = [], []
                 del self.members[who]  # what it held is gone, as is the member
             return
-        position = placed.position(who)
+        position = cluster_map.position(who)
         if member is None:
-            if position.standing is ReplicaRole.FILLING:
+            if position.role is ReplicaRole.JOINING:
                 self.members[who] = Member(Replica(position))
             return
         if position.chain_version > member.replica.position.chain_version:
-            member.replica.move(position)
-            if position.standing is ReplicaRole.FILLING:
+            member.replica.reconfigure(position)
+            if position.role is ReplicaRole.JOINING:
                 member.log = []
 
     # What must hold
@@ -252,16 +257,16 @@ class Chains(RuleBasedStateMachine):
         if all(who not in self.members for who in self.map.chain):
             return
         alive = tuple(who for who in self.map.chain if who in self.members)
-        self.write(alive, self.map.filling)
+        self.write(alive, self.map.joining)
         for _ in range(2):
             pushed = self.changes
             for _ in range(12):
                 self.exchange()
             for pick in range(len(self.members)):
                 self.join(pick, odd=False)
-        assert self.map.filling is None, "a newcomer joins"
+        assert self.map.joining is None, "a newcomer joins"
         first = self.members[self.map.chain[0]]
-        assert first.log[first.replica.settled - 1] >= pushed, "the chain settles what comes"
+        assert first.log[first.replica.commit_index - 1] >= pushed, "the chain settles what comes"
 
     def exchange(self) -> None:
         """Have every peer learn the map, push, and send and answer a batch."""
@@ -276,9 +281,9 @@ class Chains(RuleBasedStateMachine):
             self.answer(pick, odd=False)
         owed = [batch for member in self.members.values() for _, batch, _ in member.owed]
         for member in self.members.values():
-            sent = member.replica._under_way
+            sent = member.replica._in_flight
             if sent is not None and sent[0] not in owed:
-                member.replica.failed(sent[0])
+                member.replica.on_failure(sent[0])
 
 
 EVENTS: list[Callable[[Chains, int, bool], None]] = [

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.cluster.leader import ROOM_FOR_TABLES
-from paramserver.cluster.map import Chain, ClusterMap, Member, departed, parse_map, read_map
+from paramserver.cluster.leader import MAX_TABLES_BYTES
+from paramserver.cluster.map import Chain, ClusterMap, Member, parse_map, read_map, removed_members
 from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import slice_bounds
@@ -22,30 +22,30 @@ PEERS = tuple(Member(name=f"peer-{i}", incarnation=i, address=f"h:{i}") for i in
 
 def test_the_map_survives_json_and_names_primaries() -> None:
     spec = RunSpec(name="r", table=TableSpec(size=100_000), examples=10)
-    placed = ClusterMap().with_run(spec, PEERS)
-    again = parse_map(placed.dump())
-    assert again == placed
+    cluster_map = ClusterMap().with_run(spec, PEERS)
+    again = parse_map(cluster_map.dump())
+    assert again == cluster_map
     assert again.scheduler() == PEERS[0]
-    held = [again.held_by(peer.name, peer.incarnation)["r/model"] for peer in PEERS]
+    held = [again.primary_slices(peer.name, peer.incarnation)["r/model"] for peer in PEERS]
     assert sorted(index for one in held for index in one) == list(
         range(len(slice_bounds(100_000)) - 1)
     )
-    assert again.held_by("peer-0", 99) == {}
+    assert again.primary_slices("peer-0", 99) == {}
     assert again.without_run("r/model").tables == {}
     assert again.without_run("r/model").serial > again.serial
 
 
 def test_a_member_has_departed_if_tables_go_on_without_it() -> None:
-    placed = ClusterMap().with_table("t", TableSpec(size=100_000), PEERS, replicas=2)
+    cluster_map = ClusterMap().with_table("t", TableSpec(size=100_000), PEERS, replicas=2)
     gone, *others = PEERS
 
     def without(chain: Chain) -> Chain:
         return chain._replace(members=tuple(one for one in chain.members if one != gone))
 
-    assert departed(placed, placed.with_chains(without)) == {gone}
-    assert departed(placed, placed.without_table("t")) == set()
-    anew = placed.without_table("t").with_table("t", TableSpec(size=100_000), others)
-    assert departed(placed, anew) == set()
+    assert removed_members(cluster_map, cluster_map.with_chains(without)) == {gone}
+    assert removed_members(cluster_map, cluster_map.without_table("t")) == set()
+    anew = cluster_map.without_table("t").with_table("t", TableSpec(size=100_000), others)
+    assert removed_members(cluster_map, anew) == set()
 
 
 RUN = RunSpec(name="r", table=TableSpec(size=100_000), examples=10)
@@ -131,15 +131,15 @@ def spoilt(document: dict[str, Any]) -> st.SearchStrategy[object]:
 @given(spoilt(WHOLE))
 def test_whatever_stands_in_a_map_it_is_read_or_unreadable(document: object) -> None:
     try:
-        placed, _ = read_map(document)
+        cluster_map, _ = read_map(document)
     except InvalidDocument:
         return
     # What was read can be used without a check.
-    placed.scheduler()
+    cluster_map.scheduler()
     for peer in PEERS:
-        placed.held_by(peer.name, peer.incarnation)
-    assert parse_map(placed.with_table("t", TableSpec(size=5000), PEERS).dump())
-    assert parse_map(placed.without_run(TABLE).dump())
+        cluster_map.primary_slices(peer.name, peer.incarnation)
+    assert parse_map(cluster_map.with_table("t", TableSpec(size=5000), PEERS).dump())
+    assert parse_map(cluster_map.without_run(TABLE).dump())
 
 
 def test_a_map_has_room_for_a_thousand_large_tables() -> None:
@@ -149,23 +149,26 @@ def test_a_map_has_room_for_a_thousand_large_tables() -> None:
     spec = TableSpec(size=1 << 34, optimizer=Optimizer(name="adam", learning_rate=0.001))
     one = ClusterMap(serial=1 << 41).with_table("0", spec, shards)
     assert one.tables["0"].slices == len(one.tables["0"].chains) == 4096
-    placed = one.model_copy(
+    cluster_map = one.model_copy(
         update={"tables": {f"encoder/weights-{i}": one.tables["0"] for i in range(1000)}}
     )
-    document = placed.dump()
-    assert len(json.dumps(document)) < ROOM_FOR_TABLES
-    assert parse_map(json.loads(json.dumps(document))) == placed
+    document = cluster_map.dump()
+    assert len(json.dumps(document)) < MAX_TABLES_BYTES
+    assert parse_map(json.loads(json.dumps(document))) == cluster_map
 
 
 def test_a_table_made_anew_is_another_and_members_that_are_gone_make_room() -> None:
-    spec, placed = TableSpec(size=3), ClusterMap().with_table("stays", TableSpec(size=3), PEERS[:1])
+    spec, cluster_map = (
+        TableSpec(size=3),
+        ClusterMap().with_table("stays", TableSpec(size=3), PEERS[:1]),
+    )
     attempts = set()
     for incarnation in range(1, 50):
         shard = Member(name="shard", incarnation=incarnation, address="h:1")
-        placed = placed.with_table("t", spec, [shard])
-        attempts.add(placed.tables["t"].attempt)
-        assert placed.held_by("shard", incarnation) == {"t": [0]}
-        assert placed.held_by("peer-0", 0) == {"stays": [0]}
-        placed = placed.without_table("t")
+        cluster_map = cluster_map.with_table("t", spec, [shard])
+        attempts.add(cluster_map.tables["t"].attempt)
+        assert cluster_map.primary_slices("shard", incarnation) == {"t": [0]}
+        assert cluster_map.primary_slices("peer-0", 0) == {"stays": [0]}
+        cluster_map = cluster_map.without_table("t")
     assert len(attempts) == 49
-    assert len(placed.members) == 2
+    assert len(cluster_map.members) == 2

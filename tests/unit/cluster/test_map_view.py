@@ -43,9 +43,9 @@ async def test_a_peer_whose_map_is_behind_is_passed_over_for_a_newer_one() -> No
         behind.map = ClusterMap(serial=3)
         await maps.refresh(2.0)
         behind.map = ClusterMap(serial=2)
-        assert not await maps.newer(3, 0.1)
+        assert not await maps.wait_for_newer(3, 0.1)
         ahead.map = ClusterMap(serial=4)
-        assert await maps.newer(3, 2.0)
+        assert await maps.wait_for_newer(3, 2.0)
         await maps.refresh(2.0)
         assert maps.view.map.serial == 4
 
@@ -53,12 +53,12 @@ async def test_a_peer_whose_map_is_behind_is_passed_over_for_a_newer_one() -> No
 @both_loops
 async def test_waits_end_in_time_and_name_who_was_asked() -> None:
     async with raw_server(say_nothing) as silent, asking(silent) as (_, maps):
-        began = time.monotonic()
-        assert not await maps.newer(0, 0.2)
+        started = time.monotonic()
+        assert not await maps.wait_for_newer(0, 0.2)
         with pytest.raises(DeadlineExceeded, match=silent):
             await maps.refresh(0.2)
-        assert time.monotonic() - began < 0.9
+        assert time.monotonic() - started < 0.9
     async with asking("127.0.0.1:1", "127.0.0.1:2") as (_, maps):
         with pytest.raises(Unreachable, match="127.0.0.1:1"):
             await maps.refresh(0.2)
-        assert not await maps.newer(0, 0.1)
+        assert not await maps.wait_for_newer(0, 0.1)

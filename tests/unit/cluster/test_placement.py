@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.cluster.placement import SPREAD, assign, place
+from paramserver.cluster.placement import BACKUP_FANOUT, assign, place
 
 
 @given(st.integers(1, 500), st.integers(1, 40))
@@ -41,4 +41,4 @@ def test_several_shards_take_over_the_slices_of_a_primary() -> None:
     for count, (primary, backup) in place(1200, ["x"] * 10, 2):
         shares[backup] += count if primary == 0 else 0
     assert sorted(+shares) == [1, 2, 3]
-    assert {*(+shares).values()} == {120 // SPREAD}
+    assert {*(+shares).values()} == {120 // BACKUP_FANOUT}

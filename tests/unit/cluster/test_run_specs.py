@@ -79,9 +79,9 @@ def test_a_configuration_that_cannot_be_used_is_refused_with_a_reason(parsed: li
     for _ in range(3):
         assert list(specs.parse(asked)) == ["b"]
     assert parsed == ["a", "b", "c", "b", "f", "g"], "each was parsed once"
-    refused = specs.refused
-    assert refused.pop("c").startswith("colour: unknown key")
-    assert refused == {
+    invalid_runs = specs.invalid_runs
+    assert invalid_runs.pop("c").startswith("colour: unknown key")
+    assert invalid_runs == {
         "a": "examples: must be positive, not -1",
         "d": "name: must be that of its node, not b",
         "e": "it is no JSON",

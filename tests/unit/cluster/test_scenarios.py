@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from paramserver.cluster.decisions import decide
-from paramserver.cluster.failover import join, pass_over
+from paramserver.cluster.failover import promote_joining, remove_unreachable
 from paramserver.cluster.map import Chain, ClusterMap, Member
-from paramserver.cluster.view import Present, View
+from paramserver.cluster.view import LeaderView, Registration
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import TableSpec
 
@@ -30,14 +30,14 @@ def member(name: str, host: str, incarnation: int = 1) -> Member:
     return Member(name=name, incarnation=incarnation, address=f"{host}:7000")
 
 
-def registered(*members: Member) -> dict[str, Present]:
-    return {one.name: Present(one, ("shard", "worker")) for one in members}
+def registered(*members: Member) -> dict[str, Registration]:
+    return {one.name: Registration(one, ("shard", "worker")) for one in members}
 
 
 def play(text: str) -> str:
     """Return a scenario with the maps that its events lead to."""
     lines: list[str] = []
-    view = View({}, ClusterMap(), {})
+    view = LeaderView({}, ClusterMap(), {})
     for line in text.splitlines():
         if line.startswith(" "):
             continue
@@ -54,7 +54,7 @@ def play(text: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def after(view: View, words: list[str]) -> View:
+def after(view: LeaderView, words: list[str]) -> LeaderView:
     """Return what the leader sees after an event."""
     here = dict(view.present)
     match words:
@@ -62,7 +62,7 @@ def after(view: View, words: list[str]) -> View:
             members = [member(*one.split("@")) for one in shards]
             spec = RunSpec(name="r", table=TableSpec(size=SLICE * int(slices)), examples=10)
             runs = {"r": spec.model_copy(update={"min_shards": len(shards)})}
-            return View(registered(*members), ClusterMap(), runs, replicas=int(copies))
+            return LeaderView(registered(*members), ClusterMap(), runs, replicas=int(copies))
         case [shard, "joins"]:
             here |= registered(member(*shard.split("@")))
         case [name, "starts", "again"]:
@@ -73,47 +73,53 @@ def after(view: View, words: list[str]) -> View:
             return replace(view, present=here, removed=view.removed | {dead})
         case [name, "is", "silent"]:
             silent = here.pop(name).member.id
-            return replace(view, present=here, away=view.away | {silent})
+            return replace(view, present=here, awaited=view.awaited | {silent})
         case [name, "is", "back"]:
             (back,) = {one for one in view.map.members if one.name == name}
-            return replace(view, present=here | registered(back), away=view.away - {back.id})
+            return replace(view, present=here | registered(back), awaited=view.awaited - {back.id})
         case [name, "is", "leaving"]:
             here[name] = replace(here[name], leaving=True)
         case [name, "does", "not", "answer"]:
             silent = here[name].member.id
-            return replace(view, out=view.out | {silent}, away=view.away | {silent})
+            return replace(
+                view, unreachable=view.unreachable | {silent}, awaited=view.awaited | {silent}
+            )
         case [name, "answers", "again"]:
             back = here[name].member
-            return replace(view, out=view.out - {back.id}, away=view.away - {back.id})
+            return replace(
+                view, unreachable=view.unreachable - {back.id}, awaited=view.awaited - {back.id}
+            )
         case [name, "is", "given", "up"]:
-            return replace(view, away=view.away - {here[name].member.id})
+            return replace(view, awaited=view.awaited - {here[name].member.id})
         case ["the", "coordinator", "forgets", "all", "members"]:
             return replace(view, present={}, quiesced=False)
         case ["the", "members", "are", "settled"]:
             return replace(view, quiesced=True)
         case [name, "cannot", "reach", other]:
-            one, following = here[name].member.id, here[other].member.id
+            one, successor = here[name].member.id, here[other].member.id
             tables = {chain.table for chain in view.map.chains}
-            placed = pass_over(view, one, following, view.map.serial, tables)
-            return replace(view, map=placed)
-        case [last, "has", "filled", newcomer]:
-            placed = view.map
+            cluster_map = remove_unreachable(view, one, successor, view.map.serial, tables)
+            return replace(view, map=cluster_map)
+        case [last, "has", "filled", joining]:
+            cluster_map = view.map
             for chain in view.map.chains:
-                if chain.filling is not None and chain.filling.name == newcomer:
-                    who = here[last].member.id, chain.filling.id
-                    placed = join(placed, *who, chain.chain_version, {chain.table})
-            return replace(view, map=placed)
+                if chain.joining is not None and chain.joining.name == joining:
+                    who = here[last].member.id, chain.joining.id
+                    cluster_map = promote_joining(
+                        cluster_map, *who, chain.chain_version, {chain.table}
+                    )
+            return replace(view, map=cluster_map)
         case _:
             raise ValueError(f"no event: {' '.join(words)}")
     return replace(view, present=here)
 
 
-def describe(placed: ClusterMap) -> Iterator[str]:
+def describe(cluster_map: ClusterMap) -> Iterator[str]:
     """Yield the members of each chain: primary, backups, and the newcomer that is filled."""
-    if placed.run is None:
+    if cluster_map.run is None:
         yield "no run"
         return
-    scheduler, *chains = placed.chains_of_run
+    scheduler, *chains = cluster_map.chains_of_run
     yield f"scheduler: {_members(scheduler)}"
     first = 0
     for chain in chains:
@@ -125,7 +131,7 @@ def describe(placed: ClusterMap) -> Iterator[str]:
 
 def _members(chain: Chain) -> str:
     names = " ".join(one.name for one in chain.members)
-    return f"{names}, filling {chain.filling.name}" if chain.filling is not None else names
+    return f"{names}, filling {chain.joining.name}" if chain.joining is not None else names
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
@@ -135,25 +141,27 @@ def test_events_lead_to_the_chains_that_a_scenario_says(path: Path) -> None:
 
 
 def test_a_newcomer_without_memory_stays_if_there_is_no_other_and_a_backup_does_anyway() -> None:
-    view = after(View({}, ClusterMap(), {}), ["shards", "a@x", "b@x", "copies", "2", "slices", "1"])
-    while (placed := decide(view).map) is not None:
-        view = replace(view, map=placed)
+    view = after(
+        LeaderView({}, ClusterMap(), {}), ["shards", "a@x", "b@x", "copies", "2", "slices", "1"]
+    )
+    while (cluster_map := decide(view).map) is not None:
+        view = replace(view, map=cluster_map)
     a, b = (one.id for one in view.map.chains[0].members)
-    placed = pass_over(view, a, b, view.map.serial, {None})
-    filling = decide(replace(view, map=placed)).map
-    assert filling is not None
-    run, table = filling.chains
-    assert run.filling is not None
-    assert run.filling.id == b
+    cluster_map = remove_unreachable(view, a, b, view.map.serial, {None})
+    joining = decide(replace(view, map=cluster_map)).map
+    assert joining is not None
+    run, table = joining.chains
+    assert run.joining is not None
+    assert run.joining.id == b
     assert len(table.members) == 2, "what the member lacks memory for is another matter"
-    view = replace(view, map=filling)
-    tables = {chain.table for chain in filling.chains}
-    refused = {(b, table) for table in tables}
-    assert pass_over(view, a, b, filling.serial, tables, refused=refused) is filling
-    placed = pass_over(view, a, b, filling.serial, tables)
-    assert {one.filling for one in placed.chains} == {None}, "it is filled anew"
+    view = replace(view, map=joining)
+    tables = {chain.table for chain in joining.chains}
+    rejected = {(b, table) for table in tables}
+    assert remove_unreachable(view, a, b, joining.serial, tables, rejected=rejected) is joining
+    cluster_map = remove_unreachable(view, a, b, joining.serial, tables)
+    assert {one.joining for one in cluster_map.chains} == {None}, "it is filled anew"
     view = after(view, ["c@x", "joins"])
-    run, table = pass_over(view, a, b, filling.serial, tables, refused=refused).chains
-    assert run.filling is not None
-    assert run.filling.name == "c"
+    run, table = remove_unreachable(view, a, b, joining.serial, tables, rejected=rejected).chains
+    assert run.joining is not None
+    assert run.joining.name == "c"
     assert len(table.members) == 2

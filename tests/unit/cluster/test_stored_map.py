@@ -27,12 +27,12 @@ def test_the_last_good_map_stays_in_force_and_its_faults_are_reported() -> None:
         async def after(value: Any) -> str:
             """Write a value, take the map if it is newer, and return the fault."""
             await peer.coordinator.documents.put("/test/1/map", value)
-            placed = stored.newer(await records.map_document())
-            if placed is not None:
-                view.offer(placed)
+            cluster_map = stored.read_if_newer(await records.map_document())
+            if cluster_map is not None:
+                view.update(cluster_map)
             return peer.coordinator.faults.get("/test/1/map", "")
 
-        assert stored.newer(None) is None
+        assert stored.read_if_newer(None) is None
         assert peer.coordinator.faults == {}
         fault = await after({"serial": 9})
         assert "members: missing. No run begins." in fault
@@ -46,7 +46,7 @@ def test_the_last_good_map_stays_in_force_and_its_faults_are_reported() -> None:
         second = FIRST.without_run("r/model")
         assert await after(second.dump()) == ""
         assert "went back to map 1: map 2 stays in force" in await after(FIRST.dump())
-        assert stored.newer(None) is None
+        assert stored.read_if_newer(None) is None
         assert "was it wiped?" in peer.coordinator.faults["/test/1/map"]
         assert view.map == second
 
@@ -64,13 +64,13 @@ def test_an_older_release_keeps_what_a_newer_one_wrote() -> None:
         newer["tables"]["r/model"]["spec"]["optimizer"]["learning_rate"]["floor"] = 0.01
         newer["members"][0]["zone"] = "north"
         await peer.coordinator.documents.put("/test/1/map", newer)
-        placed = stored.read(await records.map_document())
-        assert placed == FIRST
-        written = stored.dump(placed.with_table("t", TableSpec(size=10), SHARDS))
+        cluster_map = stored.read(await records.map_document())
+        assert cluster_map == FIRST
+        written = stored.dump(cluster_map.with_table("t", TableSpec(size=10), SHARDS))
         assert written["zones"] == ["north"]
         assert written["members"] == newer["members"]
         assert written["tables"]["r/model"] == newer["tables"]["r/model"]
-        written = stored.dump(placed.without_run("r/model"))
+        written = stored.dump(cluster_map.without_run("r/model"))
         assert (written["zones"], written["tables"], written["run"]) == (["north"], {}, None)
 
     play_embedded(scenario)

@@ -16,17 +16,17 @@ ME, OTHER = (Member(name=name, incarnation=1, address=f"{name}:1") for name in (
 
 @pytest.mark.parametrize(("copies", "gives"), [([1], False), ([2], True), ([1, 2], True)])
 def test_slices_that_may_have_a_second_copy_are_given_away(copies: list[int], gives: bool) -> None:
-    placed, view, no = ClusterMap(), MapView(), None
+    cluster_map, view, no = ClusterMap(), MapView(), None
     for replicas in copies:
-        placed = placed.with_table(
+        cluster_map = cluster_map.with_table(
             f"t{replicas}", TableSpec(size=9), [ME, OTHER], replicas=replicas
         )
-    view.offer(placed)
+    view.update(cluster_map)
     infos = [
         MemberInfo(name=one.name, incarnation=1, address=one.address, roles=["shard"])
         for one in (ME, OTHER)
     ]
     members = SimpleNamespace(current={info.name: info for info in infos})
     coordinator: Any = SimpleNamespace(state="connected", members=members)
-    drain = Drain(ME.id, None, view, no, no, coordinator, patience=1.0)  # type: ignore[arg-type]
-    assert drain._can_give() is gives
+    drain = Drain(ME.id, None, view, no, no, coordinator, recovery_timeout=1.0)  # type: ignore[arg-type]
+    assert drain._can_hand_off() is gives

@@ -11,10 +11,10 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.base.waiting import cancel_and_wait
-from paramserver.cluster.broken_links import BrokenLinks
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
+from paramserver.cluster.sender import LinkMonitor
 from paramserver.errors import UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.events import EvalStatsReceived, Tick
 from paramserver.scheduler.replicated.member import RunReplica
@@ -22,7 +22,7 @@ from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.wire.codec import MAX_MESSAGE_SIZE
 from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.replication import ForwardCommands
+from paramserver.wire.messages.replication import ReplicateCommands
 from paramserver.wire.messages.scheduler import RequestCheckpoint
 from tests.harness.runs import spec
 
@@ -36,7 +36,7 @@ class Links:
 
     def __init__(self) -> None:
         self.members: dict[str, RunReplica] = {}
-        self.broken = BrokenLinks(asyncio.get_running_loop().time)
+        self.broken = LinkMonitor(asyncio.get_running_loop().time)
         self.cut = asyncio.Event()
         self.cut.set()
 
@@ -54,10 +54,10 @@ class Links:
 def position(chain_version: int, *chain: str, me: str, fills: bool = False) -> Position:
     at = chain.index(me)
     successor = PeerId(chain[at + 1], 1) if at + 1 < len(chain) else None
-    standing = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
+    role = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
     if fills and successor is None:
-        standing = ReplicaRole.FILLING
-    return Position(chain_version, standing, successor, fills and at == len(chain) - 2, at)
+        role = ReplicaRole.JOINING
+    return Position(chain_version, role, successor, fills and at == len(chain) - 2, at)
 
 
 @asynccontextmanager
@@ -65,7 +65,7 @@ async def chain(*names: str, fills: bool = False) -> AsyncIterator[Links]:
     """Have these members pass on what the first one is told; perhaps the last is being filled."""
     links, view = Links(), MapView()
     members = tuple(Member(name=name, incarnation=1, address=f"{name}:1") for name in NAMES)
-    view.offer(ClusterMap(serial=1, members=members))
+    view.update(ClusterMap(serial=1, members=members))
     loop = asyncio.get_running_loop()
     for name in names:
         links.members[name] = RunReplica(
@@ -86,7 +86,7 @@ async def chain(*names: str, fills: bool = False) -> AsyncIterator[Links]:
 
 async def until_settled(member: RunReplica) -> None:
     replica = member.chained.replica
-    assert await member.changes.until(lambda: replica.settled == replica.number, 5.0)
+    assert await member.changes.until(lambda: replica.commit_index == replica.last_index, 5.0)
 
 
 async def test_commands_go_down_the_chain_however_large_they_are() -> None:
@@ -108,7 +108,9 @@ async def test_a_newcomer_handles_each_command_once() -> None:
         # One more, just after the first member has begun to send its image.
         asyncio.get_running_loop().call_soon(first.chained.handle, RequestCheckpoint("run"), 0.0)
         replica = first.chained.replica
-        assert await first.changes.until(lambda: replica.has_filled and replica.number == 2, 5.0)
+        assert await first.changes.until(
+            lambda: replica.successor_caught_up and replica.last_index == 2, 5.0
+        )
         assert second.chained.image() == first.chained.image()
 
 
@@ -128,7 +130,7 @@ async def test_commands_of_another_run_or_attempt_are_refused() -> None:
     async with chain("first", "second") as links:
         how = {"timeout": 1.0, "attempt": SPEC.attempt}
         with pytest.raises(UnknownTable):
-            await links.request("second:1", ForwardCommands("other", 1, 0, 0), **how)
-        ask = ForwardCommands("run", 1, 0, 0)
+            await links.request("second:1", ReplicateCommands("other", 1, 0, 0), **how)
+        ask = ReplicateCommands("run", 1, 0, 0)
         with pytest.raises(WrongAttempt):
             await links.request("second:1", ask, **how | {"attempt": 7})

@@ -25,8 +25,8 @@ def primary(successor: PeerId | None = SECOND, *, fills: bool = False) -> Replic
     return ReplicatedRun(SPEC, Position(1, ReplicaRole.PRIMARY, successor, fills), 1000.0, ignore)
 
 
-def backup(standing: ReplicaRole = ReplicaRole.BACKUP) -> ReplicatedRun:
-    return ReplicatedRun(SPEC, Position(1, standing), 7.0, ignore)
+def backup(role: ReplicaRole = ReplicaRole.BACKUP) -> ReplicatedRun:
+    return ReplicatedRun(SPEC, Position(1, role), 7.0, ignore)
 
 
 def said(member: ReplicatedRun) -> list[Instruction]:
@@ -36,8 +36,8 @@ def said(member: ReplicatedRun) -> list[Instruction]:
 def pass_on(sender: ReplicatedRun, receiver: ReplicatedRun) -> None:
     batch = sender.replica.next_batch(0.0)
     assert batch is not None
-    receiver.take(batch, sender.image() if batch.after is None else None)
-    sender.replica.answered(batch)
+    receiver.take(batch, sender.image() if batch.prev_index is None else None)
+    sender.replica.on_ack(batch)
 
 
 def work_of(who: PeerId, instructions: list[Instruction]) -> Work | None:
@@ -102,7 +102,7 @@ def test_a_failover_counts_as_silence_of_no_worker() -> None:
 
 
 def test_a_newcomer_goes_on_from_an_image() -> None:
-    first, newcomer = primary(fills=True), backup(ReplicaRole.FILLING)
+    first, newcomer = primary(fills=True), backup(ReplicaRole.JOINING)
     begin(first, 1001.0)
     assert said(first), "the run does not wait for a newcomer that has no image yet"
     batch = first.replica.next_batch(0.0)
@@ -110,16 +110,16 @@ def test_a_newcomer_goes_on_from_an_image() -> None:
     for brought in (None, [0.0, 99], [0.0, 1, {}]):
         with pytest.raises(BadMessage):
             newcomer.take(batch, brought)
-    first.replica.failed(batch)
+    first.replica.on_failure(batch)
     pass_on(first, newcomer)
     first.handle(Tick(), 1002.0)
     pass_on(first, newcomer)
-    assert newcomer.replica.number == newcomer.run.commands == 4
+    assert newcomer.replica.last_index == newcomer.run.commands == 4
     assert newcomer.image() == first.image()
 
 
 def test_a_deposed_scheduler_says_nothing_more() -> None:
     first = primary()
     begin(first, 1001.0)
-    first.move(Position(2, ReplicaRole.FILLING), 1002.0)
+    first.move(Position(2, ReplicaRole.JOINING), 1002.0)
     assert not said(first)

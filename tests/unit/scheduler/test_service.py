@@ -38,7 +38,7 @@ def scheduler(
 ) -> SchedulerService:
     pool, view = ConnectionPool(TcpNetwork(ME, b"secret")), MapView()
     if placed is not None:
-        view.offer(placed)
+        view.update(placed)
     clock = virtual_loop().time
     chained = ReplicatedRun(run, Position(1, ReplicaRole.PRIMARY, successor), clock(), lambda: None)
     return SchedulerService(chained, pool, view, clock=clock)

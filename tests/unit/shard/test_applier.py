@@ -20,16 +20,16 @@ from paramserver.errors import (
 from paramserver.shard import applier as appliers
 from paramserver.shard import jobs
 from paramserver.shard.applier import Applier
-from paramserver.shard.copies import CopyWork
-from paramserver.shard.memory import reserve
+from paramserver.shard.memory import allocate
 from paramserver.shard.service import Shard
+from paramserver.shard.snapshots import SnapshotWork
 from paramserver.spec.table import Optimizer
 from paramserver.wire.messages.shard import Capture, SliceRef
 from paramserver_kernels import optimizer
 from paramserver_kernels.errors import DeviceError, HostOutOfMemory
 from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update
-from tests.harness.shard import SIZE, A, Bench
+from tests.harness.shard import SIZE, A, FakeShard
 
 
 @contextlib.asynccontextmanager
@@ -60,7 +60,7 @@ async def test_an_unforeseen_exception_quarantines_its_table_alone(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     failing(monkeypatch, ZeroDivisionError("float division by zero"))
-    bad, good = Bench(optimizer=Optimizer(learning_rate=7)), Bench()
+    bad, good = FakeShard(optimizer=Optimizer(learning_rate=7)), FakeShard()
     released: list[str] = []
     async with working() as applier:
         pushes = [bad.push(A, 0, 1.0), good.push(A, 0, 1.0), bad.push(A, 1, 1.0)]
@@ -77,7 +77,7 @@ async def test_an_unforeseen_exception_quarantines_its_table_alone(
         with pytest.raises(Quarantined, match="can still be pulled"):
             bad.push(A, 2, 1.0)
         with pytest.raises(Quarantined):
-            CopyWork(bad.table, bad.slices, None)
+            SnapshotWork(bad.table, bad.slices, None)
         await applier.submit(good.push(A, 1, 1.0))
     assert released == ["a", "b", "c"]
     assert (good.weights() == -2).all()
@@ -90,7 +90,7 @@ async def test_an_error_of_the_device_ends_the_applier_and_who_waits_for_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     failing(monkeypatch, DeviceError("device 0 failed"))
-    bench = Bench(optimizer=Optimizer(learning_rate=7))
+    bench = FakeShard(optimizer=Optimizer(learning_rate=7))
     applier = Applier(lambda: open_optimizer_device("numpy"))
     await applier.prepare()
     released: list[bool] = []
@@ -116,7 +116,7 @@ def with_shortages(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
     copies_of_state = instead(optimizer._copy_state, HostOutOfMemory("no memory"))
     monkeypatch.setattr(optimizer, "_copy_state", copies_of_state)
-    monkeypatch.setattr(jobs, "reserve", instead(reserve, OutOfMemory("no memory")))
+    monkeypatch.setattr(jobs, "allocate", instead(allocate, OutOfMemory("no memory")))
     return short
 
 
@@ -126,25 +126,25 @@ async def test_a_step_waits_for_memory_and_other_tables_do_not(
 ) -> None:
     short = with_shortages(monkeypatch)
     kind = Optimizer(name="adam" if combine == "update" else "sgd")
-    starved, fed = (Bench(steps=2, optimizer=kind, combine=combine) for _ in range(2))
-    other = Bench()
+    starved, fed = (FakeShard(steps=2, optimizer=kind, combine=combine) for _ in range(2))
+    other = FakeShard()
     async with working() as applier:
         for number in range(4):
             step, microbatch = divmod(number, 2)
             value = np.full(SIZE, 1e12 * (number + 1), np.float32)  # so large that state is copied
-            fed.finish(fed.stage(step, microbatch, value))
-            push = starved.stage(step, microbatch, value)
+            fed.finish(fed.push_microbatch(step, microbatch, value))
+            push = starved.push_microbatch(step, microbatch, value)
             short[0] = microbatch == 1
             closing = applier.submit(push)
             if short[0]:
-                copying = CopyWork(starved.table, starved.slices, None)
-                copied = applier.submit(copying)
+                copying = SnapshotWork(starved.table, starved.slices, None)
+                copy_array = applier.submit(copying)
                 await applier.submit(other.push(A, step, 1.0))
                 assert not closing.done()
-                assert not copied.done()
+                assert not copy_array.done()
                 short[0] = False
-                await copied
-                copy = copying.copies[0]
+                await copy_array
+                copy = copying.snapshots[0]
                 assert (copy.arrays[0] == starved.weights()[: copy.arrays[0].size]).all()
             await closing
     assert starved.table.stopped is None
@@ -160,15 +160,15 @@ async def test_a_table_that_is_dropped_waits_for_memory_no_more(
     with_shortages(monkeypatch)[0] = True
     for drop in (
         lambda bench: bench.store.drop("t"),
-        lambda bench: bench.hold(bench.table.spec, attempt=2),
+        lambda bench: bench.load_table(bench.table.spec, attempt=2),
     ):
-        bench = Bench(steps=1, optimizer=Optimizer(name="adam"))
+        bench = FakeShard(steps=1, optimizer=Optimizer(name="adam"))
         released = asyncio.Event()
         async with working() as applier:
-            push = bench.stage(0, 0, np.full(SIZE, 1e12, np.float32))
+            push = bench.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32))
             closing = applier.submit(push, released.set)
             async with asyncio.timeout(10.0):
-                while bench.table not in applier._short:
+                while bench.table not in applier._out_of_memory:
                     await asyncio.sleep(0)
             assert not closing.done()
             drop(bench)
@@ -182,9 +182,9 @@ async def test_a_capture_behind_a_step_that_lacks_memory_ends_in_time(
 ) -> None:
     short = with_shortages(monkeypatch)
     short[0] = True
-    bench = Bench(steps=1, optimizer=Optimizer(name="adam"))
+    bench = FakeShard(steps=1, optimizer=Optimizer(name="adam"))
     async with working() as applier:
-        closing = applier.submit(bench.stage(0, 0, np.full(SIZE, 1e12, np.float32)))
+        closing = applier.submit(bench.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32)))
         shard = Shard(A, applier, bench.store, wait=0.05)
         message = Capture(
             table="t", slices=[SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)], step=None
@@ -193,8 +193,8 @@ async def test_a_capture_behind_a_step_that_lacks_memory_ends_in_time(
         async with asyncio.timeout(10.0):
             answer = await shard._capture(request)
         assert not answer.message.ready
-        waiting = [one.work for one in applier._queue if isinstance(one.work, CopyWork)]
-        assert [work.copies for work in waiting] == [[]], "repeats would pile up copies"
+        waiting = [one.work for one in applier._queue if isinstance(one.work, SnapshotWork)]
+        assert [work.snapshots for work in waiting] == [[]], "repeats would pile up copies"
         short[0] = False
         await closing
         answer = await shard._capture(request)
@@ -202,7 +202,7 @@ async def test_a_capture_behind_a_step_that_lacks_memory_ends_in_time(
 
 
 async def test_small_work_is_done_at_once_unless_other_work_of_its_table_is_under_way() -> None:
-    first, second = Bench(), Bench(optimizer=Optimizer(name="adam"))
+    first, second = FakeShard(), FakeShard(optimizer=Optimizer(name="adam"))
     async with working() as applier:
         for sequence, at_once in (
             (0, False),
@@ -222,10 +222,10 @@ async def test_small_work_is_done_at_once_unless_other_work_of_its_table_is_unde
 
 
 async def test_large_work_is_done_on_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench()
+    bench = FakeShard()
     async with working() as applier:
         await applier.submit(bench.push(A, 0, 1.0))
-        monkeypatch.setattr(appliers, "SMALL", 0.0)
+        monkeypatch.setattr(appliers, "MAX_INLINE_COST", 0.0)
         done = applier.submit(bench.push(A, 1, 1.0))
         assert not done.done()
         await done
@@ -233,13 +233,13 @@ async def test_large_work_is_done_on_the_thread(monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_memory_is_released_though_nothing_waits_for_the_work() -> None:
-    bench = Bench()
+    bench = FakeShard()
     released = asyncio.Event()
     async with working() as applier:
         applier.submit(bench.push(A, 0, np.inf), released.set).cancel()
         await released.wait()
         await applier.submit(bench.push(A, 1, 1.0))
-    assert bench.table.refused == 1
+    assert bench.table.rejected == 1
     assert (bench.weights() == -1).all()
 
 
@@ -247,6 +247,6 @@ async def test_optimizers_of_the_past_are_not_kept(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(appliers, "MAX_RUNNERS", 3)
     async with working() as applier:
         for number in range(10):
-            bench = Bench(optimizer=Optimizer(name="momentum", momentum=number / 10))
+            bench = FakeShard(optimizer=Optimizer(name="momentum", momentum=number / 10))
             await applier.submit(bench.push(A, 0, 1.0))
         assert len(applier._optimizers) == 3

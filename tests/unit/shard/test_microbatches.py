@@ -10,23 +10,23 @@ import pytest
 
 from paramserver.errors import BadMessage, Evicted, NonFinite, Rejected
 from paramserver.spec.table import Optimizer
-from tests.harness.shard import ADD, SIZE, A, Bench
+from tests.harness.shard import ADD, SIZE, A, FakeShard
 
 ONE = np.ones(SIZE, np.float32)
 
 
 def test_microbatches_are_summed_in_microbatch_order_and_weighted_by_examples() -> None:
-    bench = Bench(steps=3)
+    bench = FakeShard(steps=3)
     pieces = [np.full(SIZE, value, np.float32) for value in (1e8, -1e8, 1.0)]
     counts = (2, 1, 1)
     for microbatch in (2, 0):
-        bench.finish(bench.stage(0, microbatch, pieces[microbatch], counts[microbatch]))
+        bench.finish(bench.push_microbatch(0, microbatch, pieces[microbatch], counts[microbatch]))
         assert bench.slices[0].step == 0
         assert (bench.weights() == 0).all()
-    bench.finish(bench.stage(0, 1, pieces[1], counts[1]))
+    bench.finish(bench.push_microbatch(0, 1, pieces[1], counts[1]))
     # (1e8 − 1e8) + 1 is 1; in another order float32 loses the 1.
     assert (bench.weights() == -0.25).all()
-    assert [held.step for held in bench.slices] == [1, 1, 1]
+    assert [slice_.step for slice_ in bench.slices] == [1, 1, 1]
 
 
 def nearest(exact: Fraction) -> np.float32:
@@ -46,11 +46,13 @@ def test_the_mean_of_weights_is_exact_to_float32_s_last_bit(
     counts: list[int], rng: np.random.Generator
 ) -> None:
     # As iterative reduce does it: 100 examples dealt to 10 workers, and their weights averaged.
-    bench = Bench(steps=len(counts), combine="mean")
+    bench = FakeShard(steps=len(counts), combine="mean")
     spread = 10.0 ** rng.integers(-3, 3, (len(counts), SIZE))
     pushed = (rng.standard_normal((len(counts), SIZE)) * spread).astype(np.float32)
     for microbatch in rng.permutation(len(counts)):
-        bench.finish(bench.stage(0, int(microbatch), pushed[microbatch], counts[microbatch]))
+        bench.finish(
+            bench.push_microbatch(0, int(microbatch), pushed[microbatch], counts[microbatch])
+        )
     exact = [
         sum(
             (Fraction(n) * Fraction(float(w)) for n, w in zip(counts, column, strict=True)),
@@ -60,76 +62,78 @@ def test_the_mean_of_weights_is_exact_to_float32_s_last_bit(
         for column in pushed.T
     ]
     np.testing.assert_array_equal(bench.weights(), [nearest(one) for one in exact])
-    assert [(held.step, held.weights.n) for held in bench.slices] == [(1, 1)] * 3
+    assert [(slice_.step, slice_.weights.n) for slice_ in bench.slices] == [(1, 1)] * 3
     for microbatch in range(len(counts)):  # a second step begins its sum anew
-        bench.finish(bench.stage(1, microbatch, np.full(SIZE, 3, np.float32), counts[microbatch]))
+        bench.finish(
+            bench.push_microbatch(1, microbatch, np.full(SIZE, 3, np.float32), counts[microbatch])
+        )
     assert (bench.weights() == 3).all()
 
 
 def test_a_mean_of_large_weights_does_not_overflow() -> None:
-    bench = Bench(steps=2, combine="mean")
+    bench = FakeShard(steps=2, combine="mean")
     largest = np.full(SIZE, np.finfo(np.float32).max, np.float32)
     for microbatch in (0, 1):
-        bench.finish(bench.stage(0, microbatch, largest, 50))
+        bench.finish(bench.push_microbatch(0, microbatch, largest, 50))
     np.testing.assert_array_equal(bench.weights(), largest)
 
 
 def test_the_first_copy_of_a_microbatch_counts_and_one_of_a_closed_step_does_nothing() -> None:
-    bench = Bench(steps=2)
-    bench.finish(bench.stage(0, 0, ONE))
-    again = bench.stage(0, 0, 9 * ONE)
-    assert (again.repeats, again.due) == (3, False)
-    bench.finish(bench.stage(0, 1, ONE))
-    late = bench.stage(0, 1, 9 * ONE)
-    assert (late.repeats, late.due) == (3, False)
+    bench = FakeShard(steps=2)
+    bench.finish(bench.push_microbatch(0, 0, ONE))
+    again = bench.push_microbatch(0, 0, 9 * ONE)
+    assert (again.duplicates, again.due) == (3, False)
+    bench.finish(bench.push_microbatch(0, 1, ONE))
+    late = bench.push_microbatch(0, 1, 9 * ONE)
+    assert (late.duplicates, late.due) == (3, False)
     assert (bench.weights() == -1).all()
     with pytest.raises(Rejected, match="step 3"):
-        bench.stage(3, 0, ONE)
+        bench.push_microbatch(3, 0, ONE)
     with pytest.raises(BadMessage, match="microbatch 2 of a step that has 2"):
-        bench.stage(1, 2, ONE)
+        bench.push_microbatch(1, 2, ONE)
 
 
 def test_a_dropped_worker_s_microbatch_is_refused() -> None:
-    bench = Bench(steps=2)
-    bench.table.ledger.evict(A)
+    bench = FakeShard(steps=2)
+    bench.table.dedup.evict(A)
     with pytest.raises(Evicted):
-        bench.stage(0, 0, ONE)
+        bench.push_microbatch(0, 0, ONE)
 
 
 def test_microbatches_that_wait_are_copied() -> None:
-    bench = Bench(steps=3)
+    bench = FakeShard(steps=3)
     for microbatch in (2, 1):
         mine = ONE.copy()
-        assert not bench.stage(0, microbatch, mine).due
+        assert not bench.push_microbatch(0, microbatch, mine).due
         mine[:] = 9
-    bench.finish(bench.stage(0, 0, ONE))
+    bench.finish(bench.push_microbatch(0, 0, ONE))
     assert (bench.weights() == -1).all()
 
 
 @pytest.mark.parametrize("optimizer", [ADD, Optimizer(name="adam")])
 def test_a_step_that_overflows_ends_in_an_answer(optimizer: Optimizer) -> None:
     """Each microbatch is finite, and their sum is not: nothing is published, and nobody waits for more."""
-    bench = Bench(steps=2, optimizer=optimizer)
-    bench.finish(bench.stage(0, 0, ONE), bench.stage(0, 1, ONE))
+    bench = FakeShard(steps=2, optimizer=optimizer)
+    bench.finish(bench.push_microbatch(0, 0, ONE), bench.push_microbatch(0, 1, ONE))
     before = bench.weights()
     huge = np.full(SIZE, 3e38, np.float32)
-    bench.finish(bench.stage(1, 0, huge))
-    assert isinstance(bench.run(bench.stage(1, 1, huge))[0], NonFinite)
+    bench.finish(bench.push_microbatch(1, 0, huge))
+    assert isinstance(bench.run(bench.push_microbatch(1, 1, huge))[0], NonFinite)
     np.testing.assert_array_equal(bench.weights(), before)
     for microbatch in (0, 1):  # who pushes again, or waits, is told the same
         with pytest.raises(NonFinite, match="step 1 of table 't' has overflowed"):
-            bench.stage(1, microbatch, ONE)
+            bench.push_microbatch(1, microbatch, ONE)
 
 
 @pytest.mark.parametrize("combine", ["update", "mean"])
 def test_a_mean_without_examples_is_refused(combine: Any) -> None:
-    bench = Bench(steps=2, combine=combine)
-    bench.finish(bench.stage(0, 0, ONE, 0))
+    bench = FakeShard(steps=2, combine=combine)
+    bench.finish(bench.push_microbatch(0, 0, ONE, 0))
     if combine == "update":
-        bench.finish(bench.stage(0, 1, ONE, 0))
+        bench.finish(bench.push_microbatch(0, 1, ONE, 0))
         assert (bench.weights() == -2).all()
         return
     with pytest.raises(BadMessage, match="no example"):
-        bench.stage(0, 1, ONE, 0)
-    bench.finish(bench.stage(0, 1, ONE, 3))
+        bench.push_microbatch(0, 1, ONE, 0)
+    bench.finish(bench.push_microbatch(0, 1, ONE, 3))
     assert (bench.weights() == 1).all()

@@ -14,13 +14,13 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted, OutOfMemory, StaleSequence
-from paramserver.shard import copies, memory
-from paramserver.shard.copies import CopyWork
+from paramserver.shard import memory, snapshots
 from paramserver.shard.pushes import PushWork
 from paramserver.shard.slice import Slice, Weights
+from paramserver.shard.snapshots import SnapshotWork
 from paramserver.shard.table import Work
 from paramserver.spec.table import Optimizer
-from tests.harness.shard import Bench, Memory
+from tests.harness.shard import FakeShard, Memory
 
 PLAIN = Optimizer(name="momentum", momentum=0.0, learning_rate=1.0)
 """It takes each gradient from the weights, and has state."""
@@ -42,7 +42,7 @@ class Slices(RuleBasedStateMachine):
         self.memory = Memory()
         self.real = memory.aligned
         memory.aligned = self.memory
-        self.bench = Bench(self.microbatches, PLAIN)
+        self.bench = FakeShard(self.microbatches, PLAIN)
         self.queue: list[Work] = []
         self.sums, self.updates = [0.0] * 3, [0] * 3
         self.pins: list[tuple[Slice, Weights, bytes]] = []
@@ -64,31 +64,31 @@ class Slices(RuleBasedStateMachine):
         self.memory.left = None
         if isinstance(work, PushWork):
             self.applied(work, error)
-        elif isinstance(work, CopyWork):
+        elif isinstance(work, SnapshotWork):
             assert error is None
 
     @rule(indices=SOME)
     def pull(self, indices: list[int]) -> None:
-        for held in self.some(indices):
-            version = held.pin()
-            self.pins.append((held, version, version.array.tobytes()))
+        for slice_ in self.some(indices):
+            version = slice_.pin()
+            self.pins.append((slice_, version, version.array.tobytes()))
 
     @precondition(lambda self: self.pins)
     @rule(pick=st.integers(0, 99))
     def sent(self, pick: int) -> None:
-        held, version, _ = self.pins.pop(pick % len(self.pins))
-        held.unpin(version)
+        slice_, version, _ = self.pins.pop(pick % len(self.pins))
+        slice_.unpin(version)
 
     @rule()
     def copy(self) -> None:
         """Copy the slices as the work accepted until now leaves them."""
-        work = CopyWork(self.bench.table, self.bench.slices, None)
+        work = SnapshotWork(self.bench.table, self.bench.slices, None)
         self.queue.append(work)
         while self.queue:
             self.work(starved=False)
-        values = [np.concatenate([one.arrays[i] for one in work.copies]) for i in (0, 1)]
-        self.saved = (np.stack(values), [(one.n, one.step) for one in work.copies], self.sums[:])
-        assert [one.n for one in work.copies] == self.updates
+        values = [np.concatenate([one.arrays[i] for one in work.snapshots]) for i in (0, 1)]
+        self.saved = (np.stack(values), [(one.n, one.step) for one in work.snapshots], self.sums[:])
+        assert [one.n for one in work.snapshots] == self.updates
 
     @precondition(lambda self: self.saved is not None and not self.queue)
     @rule()
@@ -99,8 +99,8 @@ class Slices(RuleBasedStateMachine):
         if len({step for _, step in versions}) > 1:
             return
         attempt = self.bench.table.attempt + 1
-        self.bench.hold(self.bench.table.spec, attempt)
-        assert copies.restore(self.bench.table, self.bench.slices, values, versions) == 3
+        self.bench.load_table(self.bench.table.spec, attempt)
+        assert snapshots.restore(self.bench.table, self.bench.slices, values, versions) == 3
         self.sums, self.updates = sums[:], [n for n, _ in versions]
         self.forget()
 
@@ -109,9 +109,9 @@ class Slices(RuleBasedStateMachine):
 
     @invariant()
     def every_push_counts_once_and_versions_have_no_gaps(self) -> None:
-        for held, total, n in zip(self.bench.slices, self.sums, self.updates, strict=True):
-            assert (held.weights.array == -total).all()
-            assert held.weights.n == held.n == n
+        for slice_, total, n in zip(self.bench.slices, self.sums, self.updates, strict=True):
+            assert (slice_.weights.array == -total).all()
+            assert slice_.weights.n == slice_.n == n
 
     @invariant()
     def pinned_versions_never_change(self) -> None:
@@ -132,17 +132,17 @@ class Slices(RuleBasedStateMachine):
             self.sent(0)
         self.saved = None
         table, known = self.bench.table, set[int]()
-        for held in self.bench.slices:
-            kept = (held.current, held._previous)
+        for slice_ in self.bench.slices:
+            kept = (slice_.current, slice_._previous)
             assert not any(version.pins for version in kept if version is not None)
             arrays = [version.array for version in kept if version is not None]
-            known |= {*map(id, (*arrays, *held.state, held.microbatches.total))}
-            known |= {id(array) for array, _ in held.microbatches._waiting.values()}
-        known |= {id(array) for free in table.spares._free.values() for array in free}
+            known |= {*map(id, (*arrays, *slice_.state, slice_.microbatches.total))}
+            known |= {id(array) for array, _ in slice_.microbatches._pending.values()}
+        known |= {id(array) for free in table.pool._free.values() for array in free}
         if not {*map(id, self.memory.in_use())} <= known:
             gc.collect()  # an error that was raised may hold some
         assert {*map(id, self.memory.in_use())} <= known, "an array is left"
-        assert len(table.spares) <= 2 * len(self.bench.slices)
+        assert len(table.pool) <= 2 * len(self.bench.slices)
 
 
 class Sequenced(Slices):
@@ -189,8 +189,8 @@ class Sequenced(Slices):
             return
         assert worker not in self.evicted
         applied = {index for index in indices if (worker, sequence, index) in self.done}
-        assert push.repeats == len(applied), "what is answered as a repeat was applied"
-        assert applied.isdisjoint(held.index for held, _ in push.new)
+        assert push.duplicates == len(applied), "what is answered as a repeat was applied"
+        assert applied.isdisjoint(slice_.index for slice_, _ in push.new)
         if push.due:
             self.under_way[id(push)] = (worker, sequence, value)
             self.queue.append(push)
@@ -200,23 +200,23 @@ class Sequenced(Slices):
         if error is not None:
             assert isinstance(error, OutOfMemory) or math.isinf(value)
             return
-        for held, _ in push.new:
-            assert (worker, sequence, held.index) not in self.done
-            self.done.add((worker, sequence, held.index))
-            self.sums[held.index] += value
-            self.updates[held.index] += 1
+        for slice_, _ in push.new:
+            assert (worker, sequence, slice_.index) not in self.done
+            self.done.add((worker, sequence, slice_.index))
+            self.sums[slice_.index] += value
+            self.updates[slice_.index] += 1
 
     @rule(pick=st.integers(0, 1))
     def acknowledge(self, pick: int) -> None:
         """Have the answers to a worker's pushes arrive, or have it give them up."""
         worker = self.workers[pick]
-        in_work = {sequence for one, sequence, _ in self.under_way.values() if one == worker}
-        self.open[worker] = self.open.get(worker, set()) & in_work
+        in_flight = {sequence for one, sequence, _ in self.under_way.values() if one == worker}
+        self.open[worker] = self.open.get(worker, set()) & in_flight
 
     @rule(pick=st.integers(0, 1))
     def evict(self, pick: int) -> None:
         worker = self.workers[pick]
-        self.bench.table.ledger.evict(worker)
+        self.bench.table.dedup.evict(worker)
         self.evicted.add(worker)
         self.workers[pick] = PeerId(worker.name, worker.incarnation + 1)
 
@@ -227,9 +227,9 @@ class Sequenced(Slices):
             self.acknowledge(pick)
             self.push(pick, 1, bad=False, indices=[0])
             self.work(starved=False)
-            kept = self.bench.table.ledger._windows[worker].seen
+            kept = self.bench.table.dedup._windows[worker].seen
             assert len(kept) == 1, "only the last push can be repeated"
-        assert not any(window.in_work for window in self.bench.table.ledger._windows.values())
+        assert not any(window.in_flight for window in self.bench.table.dedup._windows.values())
         super().end()
 
 
@@ -258,17 +258,17 @@ class Microbatches(Slices):
         step = max(self.bench.table.step - max(ago - 1, 0), 0)
         some = self.some(indices)
         value = float(MICROBATCHES * (step + microbatch))
-        gradient = np.full(sum(held.size for held in some), value, np.float32)
+        gradient = np.full(sum(slice_.size for slice_ in some), value, np.float32)
         self.memory.left = 0 if starved else None
         try:
-            push = self.bench.stage(step, microbatch, gradient, slices=some)
+            push = self.bench.push_microbatch(step, microbatch, gradient, slices=some)
         except OutOfMemory:
             return
         finally:
             self.memory.left = None
         known = {index for index in indices if (step, microbatch, index) in self.seen}
-        assert push.repeats == len(known)
-        assert {held.index for held, _ in push.new} == {*indices} - known
+        assert push.duplicates == len(known)
+        assert {slice_.index for slice_, _ in push.new} == {*indices} - known
         self.seen |= {(step, microbatch, index) for index in indices}
         if push.due:
             self.bodies[id(push)] = gradient
@@ -279,25 +279,25 @@ class Microbatches(Slices):
     def applied(self, push: Any, error: Exception | None) -> None:
         assert error is None, "the worker was told that the shard holds the microbatch"
         self.bodies.pop(id(push)).fill(np.nan)
-        for held, _ in push.new:
-            if held.step > self.updates[held.index]:
-                step = self.updates[held.index]
+        for slice_, _ in push.new:
+            if slice_.step > self.updates[slice_.index]:
+                step = self.updates[slice_.index]
                 assert all(
-                    (step, microbatch, held.index) in self.seen
+                    (step, microbatch, slice_.index) in self.seen
                     for microbatch in range(MICROBATCHES)
                 )
-                self.sums[held.index] += sum(
+                self.sums[slice_.index] += sum(
                     step + microbatch for microbatch in range(MICROBATCHES)
                 )
-                self.updates[held.index] += 1
+                self.updates[slice_.index] += 1
 
     @invariant()
     def a_step_closes_with_its_last_microbatch(self) -> None:
         if self.queue:
             return
-        for held in self.bench.slices:
+        for slice_ in self.bench.slices:
             here = sum(
-                (held.step, microbatch, held.index) in self.seen
+                (slice_.step, microbatch, slice_.index) in self.seen
                 for microbatch in range(MICROBATCHES)
             )
             assert here < MICROBATCHES

@@ -15,7 +15,7 @@ from paramserver.transport.tcp.connection import TRANSPORT_KINDS
 from paramserver.wire import registry
 from paramserver.wire.codec import pack
 from paramserver.wire.messages.handshake import Failure, Hello, Welcome
-from paramserver.wire.messages.shard import Pull, Pulled
+from paramserver.wire.messages.shard import Pull, PullReply
 from paramserver.wire.registry import FAILURE, decode, encode, message
 
 for module in pkgutil.iter_modules(paramserver.wire.messages.__path__):
@@ -41,7 +41,7 @@ class Sample:
         Welcome(5.0),
         Failure("Moved", "elsewhere", {"chain_version": 3}),
         Pull("model", [(1, 2), (3, 4)], None),
-        Pulled(True, [(1, 2, 3)]),
+        PullReply(True, [(1, 2, 3)]),
     ],
     ids=lambda sent: type(sent).__name__,
 )

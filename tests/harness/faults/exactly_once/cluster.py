@@ -124,7 +124,7 @@ class ShardCluster:
     def _is_whole(self) -> bool:
         shards = self.shards
         return len(shards) == SHARDS and all(
-            chain.filling is None
+            chain.joining is None
             and len(chain.members) == REPLICAS
             and shards.issuperset(one.id for one in chain.members)
             for chain in self.map.chains

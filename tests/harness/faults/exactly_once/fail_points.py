@@ -14,8 +14,8 @@ from inspect import iscoroutinefunction
 from typing import Any, NamedTuple
 
 from paramserver.__main__ import main
-from paramserver.replication.copies import TableCopies
-from paramserver.replication.forwarding import Forwarder
+from paramserver.replication.replicated_table import ReplicatedTable
+from paramserver.replication.replicator import Replicator
 
 
 class FailPoint(NamedTuple):
@@ -27,12 +27,12 @@ class FailPoint(NamedTuple):
 
 
 POINTS = {
-    "applied": FailPoint(TableCopies, "record", after=False),
-    "numbered": FailPoint(TableCopies, "record", after=True),
-    "due": FailPoint(Forwarder, "_deliver", after=False),
-    "forwarded": FailPoint(Forwarder, "_deliver", after=True),
-    "received": FailPoint(TableCopies, "take", after=False),
-    "taken": FailPoint(TableCopies, "take", after=True),
+    "applied": FailPoint(ReplicatedTable, "record", after=False),
+    "numbered": FailPoint(ReplicatedTable, "record", after=True),
+    "due": FailPoint(Replicator, "_deliver", after=False),
+    "forwarded": FailPoint(Replicator, "_deliver", after=True),
+    "received": FailPoint(ReplicatedTable, "receive", after=False),
+    "taken": FailPoint(ReplicatedTable, "receive", after=True),
 }
 """A push is applied and numbered by the primary, forwarded, received and taken by the backup."""
 

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.client.table import TableClient
-from paramserver.cluster.chain import CONFIRMED_FOR
+from paramserver.cluster.chain import READ_LEASE_DURATION
 from paramserver.errors import NotReady, RequestFailed
 from tests.harness.faults.exactly_once.marks import PARTS, Marks
 
@@ -51,7 +51,7 @@ class Reader:
         Raises:
             RequestFailed, NotReady: there was no answer within the timeout.
         """
-        due = self._acknowledged_at < time.monotonic() - CONFIRMED_FOR
+        due = self._acknowledged_at < time.monotonic() - READ_LEASE_DURATION
         self.compare(self._marks.counts(await self._table.pull()), due)
         self.pulls += 1
 

@@ -253,7 +253,9 @@ class Trial:
         victim = self._chance.choice(sorted({one.id for one in victims}))
         placed = self._cluster.map
         chain_versions = placed.tables[TABLE].chain_versions
-        self._orphans = {at: chain_versions[at] for at in placed.held_by(*victim).get(TABLE, ())}
+        self._orphans = {
+            at: chain_versions[at] for at in placed.primary_slices(*victim).get(TABLE, ())
+        }
         self._struck = time.monotonic()
         return victim
 

@@ -9,80 +9,82 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted, StaleSequence
-from paramserver.shard import ledger as ledgers
-from paramserver.shard.ledger import WINDOW, Ledger, Seen
+from paramserver.shard import dedup as ledgers
+from paramserver.shard.dedup import MAX_UNACKED, DedupLog, PushState
 
 WORKER = PeerId("worker-0", 7)
 BOTH = 0b11
 
 
-def apply(ledger: Ledger, worker: PeerId, sequence: int, acknowledged_below: int = 0) -> None:
-    ledger.begin(worker, sequence, acknowledged_below, BOTH)
-    ledger.end(worker, sequence, BOTH, BOTH)
+def apply(dedup: DedupLog, worker: PeerId, sequence: int, acknowledged_below: int = 0) -> None:
+    dedup.begin(worker, sequence, acknowledged_below, BOTH)
+    dedup.end(worker, sequence, BOTH, BOTH)
 
 
 def test_a_retry_joins_the_push_in_work_and_is_answered_once_it_is_applied() -> None:
-    ledger = Ledger()
-    assert ledger.judge(WORKER, 0, 0) == Seen()
-    assert ledger.judge(WORKER, 0, 0) == Seen(), "judging changes nothing"
-    ledger.begin(WORKER, 0, 0, 0b11)
-    assert ledger.judge(WORKER, 0, 0) == Seen(in_work=0b11)
-    ledger.end(WORKER, 0, 0b11, 0b01)
-    assert ledger.judge(WORKER, 0, 0) == Seen(applied=0b01), "each slice knows what it has applied"
-    assert ledger.in_work(WORKER, 0) == 0
+    dedup = DedupLog()
+    assert dedup.check(WORKER, 0, 0) == PushState()
+    assert dedup.check(WORKER, 0, 0) == PushState(), "judging changes nothing"
+    dedup.begin(WORKER, 0, 0, 0b11)
+    assert dedup.check(WORKER, 0, 0) == PushState(in_flight=0b11)
+    dedup.end(WORKER, 0, 0b11, 0b01)
+    assert dedup.check(WORKER, 0, 0) == PushState(applied=0b01), (
+        "each slice knows what it has applied"
+    )
+    assert dedup.in_flight(WORKER, 0) == 0
 
 
 def test_a_push_of_which_nothing_came_leaves_nothing() -> None:
-    ledger = Ledger()
-    before = repr(ledger)
-    ledger.begin(WORKER, 3, 2, BOTH)
-    ledger.end(WORKER, 3, BOTH, 0)
-    assert repr(ledger) == before
-    assert ledger.judge(WORKER, 3, 2) == Seen()
+    dedup = DedupLog()
+    before = repr(dedup)
+    dedup.begin(WORKER, 3, 2, BOTH)
+    dedup.end(WORKER, 3, BOTH, 0)
+    assert repr(dedup) == before
+    assert dedup.check(WORKER, 3, 2) == PushState()
 
 
 def test_an_acknowledged_push_is_forgotten_and_refused() -> None:
-    ledger = Ledger()
+    dedup = DedupLog()
     for sequence in range(3):
-        apply(ledger, WORKER, sequence)
-    assert ledger.judge(WORKER, 3, 2) == Seen()
-    ledger.begin(WORKER, 3, 2, BOTH)
+        apply(dedup, WORKER, sequence)
+    assert dedup.check(WORKER, 3, 2) == PushState()
+    dedup.begin(WORKER, 3, 2, BOTH)
     with pytest.raises(StaleSequence, match="below 2"):
-        ledger.judge(WORKER, 1, 0)
+        dedup.check(WORKER, 1, 0)
     with pytest.raises(StaleSequence, match="below 9"):
-        ledger.judge(WORKER, 4, 9)
-    assert ledger.judge(WORKER, 2, 2) == Seen(applied=BOTH)
+        dedup.check(WORKER, 4, 9)
+    assert dedup.check(WORKER, 2, 2) == PushState(applied=BOTH)
 
 
 def test_the_window_is_bounded() -> None:
     with pytest.raises(StaleSequence, match="at most"):
-        Ledger().judge(WORKER, WINDOW, 0)
+        DedupLog().check(WORKER, MAX_UNACKED, 0)
 
 
 def test_an_evicted_incarnation_is_refused_for_good_and_a_later_one_is_not() -> None:
-    ledger = Ledger()
-    apply(ledger, WORKER, 0)
-    ledger.begin(WORKER, 1, 1, BOTH)
-    assert ledger.evict(WORKER) == 1, "the push in work counts"
+    dedup = DedupLog()
+    apply(dedup, WORKER, 0)
+    dedup.begin(WORKER, 1, 1, BOTH)
+    assert dedup.evict(WORKER) == 1, "the push in work counts"
     with pytest.raises(Evicted, match="worker-0"):
-        ledger.judge(WORKER, 2, 1)
+        dedup.check(WORKER, 2, 1)
     later = PeerId("worker-0", 8)
-    assert ledger.judge(later, 0, 0) == Seen()
-    assert ledger.evict(PeerId("other", 1)) == -1
+    assert dedup.check(later, 0, 0) == PushState()
+    assert dedup.evict(PeerId("other", 1)) == -1
 
 
 def test_workers_that_come_and_go_take_no_memory_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledgers, "MAX_WORKERS", 10)
-    ledger = Ledger()
+    dedup = DedupLog()
     for incarnation in range(1000):
-        apply(ledger, PeerId("w", incarnation), 0)
-    assert repr(ledger) == "<Ledger of 10 workers, 0 evicted>"
+        apply(dedup, PeerId("w", incarnation), 0)
+    assert repr(dedup) == "<DedupLog of 10 workers, 0 evicted>"
     for forgotten in (0, 989):
         with pytest.raises(StaleSequence, match="forgotten") as caught:
-            ledger.judge(PeerId("w", forgotten), 0, 0)
+            dedup.check(PeerId("w", forgotten), 0, 0)
         assert caught.value.detail == {"forgotten": True}
-        assert ledger.judge(PeerId("w", forgotten), 1, 1, first=True) == Seen()
-    assert ledger.judge(PeerId("w", 990), 0, 0) == Seen(applied=BOTH), (
+        assert dedup.check(PeerId("w", forgotten), 1, 1, first=True) == PushState()
+    assert dedup.check(PeerId("w", 990), 0, 0) == PushState(applied=BOTH), (
         "the last ones are remembered"
     )
 
@@ -91,27 +93,29 @@ def test_evicted_workers_stay_out_though_their_names_are_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ledgers, "MAX_EVICTED", 5)
-    ledger = Ledger()
-    apply(ledger, PeerId("old", 3), 0)
+    dedup = DedupLog()
+    apply(dedup, PeerId("old", 3), 0)
     for incarnation in range(1000):
-        ledger.evict(PeerId("w", incarnation))
-    assert repr(ledger) == "<Ledger of 1 workers, 5 evicted>"
+        dedup.evict(PeerId("w", incarnation))
+    assert repr(dedup) == "<DedupLog of 1 workers, 5 evicted>"
     for evicted in (0, 994, 995, 999):
         with pytest.raises(Evicted):
-            ledger.judge(PeerId("w", evicted), 0, 0, first=True)
-    assert ledger.judge(PeerId("old", 3), 1, 1) == Seen(), "who is at work is not taken for them"
-    assert ledger.judge(PeerId("new", 1000), 0, 0) == Seen()
+            dedup.check(PeerId("w", evicted), 0, 0, first=True)
+    assert dedup.check(PeerId("old", 3), 1, 1) == PushState(), (
+        "who is at work is not taken for them"
+    )
+    assert dedup.check(PeerId("new", 1000), 0, 0) == PushState()
 
 
 def test_a_worker_that_pushes_is_not_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledgers, "MAX_WORKERS", 3)
-    ledger = Ledger()
-    ledger.begin(PeerId("slow", 1), 0, 0, BOTH)
+    dedup = DedupLog()
+    dedup.begin(PeerId("slow", 1), 0, 0, BOTH)
     for sequence in range(20):
-        apply(ledger, WORKER, sequence, sequence)
-        apply(ledger, PeerId("guest", 100 + sequence), 0)
-    assert ledger.judge(WORKER, 20, 20) == Seen()
-    assert ledger.judge(PeerId("slow", 1), 0, 0) == Seen(in_work=BOTH)
+        apply(dedup, WORKER, sequence, sequence)
+        apply(dedup, PeerId("guest", 100 + sequence), 0)
+    assert dedup.check(WORKER, 20, 20) == PushState()
+    assert dedup.check(PeerId("slow", 1), 0, 0) == PushState(in_flight=BOTH)
 
 
 class Pushes(RuleBasedStateMachine):
@@ -124,25 +128,25 @@ class Pushes(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.most = ledgers.MAX_WORKERS
+        self.capacity = ledgers.MAX_WORKERS
         ledgers.MAX_WORKERS = 2
-        self.ledger = Ledger()
+        self.dedup = DedupLog()
         self.workers: dict[PeerId, int] = {}
         self.late: list[tuple[PeerId, int]] = []
         self.late_first: list[tuple[PeerId, int]] = []
         self.applied: dict[tuple[PeerId, int], int] = {}
 
     def teardown(self) -> None:
-        ledgers.MAX_WORKERS = self.most
+        ledgers.MAX_WORKERS = self.capacity
 
     def arrive(self, worker: PeerId, sequence: int, *, first: bool = False) -> bool:
         """Take a frame; return True if it was refused because its worker may be a forgotten one."""
         try:
-            seen = self.ledger.judge(worker, sequence, sequence, first=first)
+            seen = self.dedup.check(worker, sequence, sequence, first=first)
         except StaleSequence as error:
             return bool(error.detail.get("forgotten"))
         if not seen.applied:
-            apply(self.ledger, worker, sequence, sequence)
+            apply(self.dedup, worker, sequence, sequence)
             self.applied[worker, sequence] = self.applied.get((worker, sequence), 0) + 1
         return False
 

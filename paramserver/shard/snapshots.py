@@ -9,14 +9,14 @@ import numpy as np
 from paramserver.base.arrays import Floats
 from paramserver.errors import BadMessage, NonFinite, Rejected
 from paramserver.shard.jobs import Job
-from paramserver.shard.memory import reserve
-from paramserver.shard.slice import Slice, SliceCopy
+from paramserver.shard.memory import allocate
+from paramserver.shard.slice import Slice, SliceSnapshot
 from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.engine.magnitude import is_finite
 from paramserver_kernels.optimizer import state_count
 
 
-class CopyWork(Work):
+class SnapshotWork(Work):
     """Copies slices with their optimizer state: as of the beginning of ``step`` in bsp, else now.
 
     Slices that have yet to reach the step make their copies then. The others are ``due`` at once.
@@ -31,44 +31,48 @@ class CopyWork(Work):
         """
         super().__init__(table, slices)
         if step is not None:
-            table.refuse_step()
-        for held in slices:
-            if step is not None and held.closed > step:
-                raise Rejected(f"slice {held.name} is at step {held.closed}, beyond {step}")
-        self.copies = [
-            SliceCopy(
-                held.closed if step is None else step,
-                tuple(reserve(held.size) for _ in range(1 + len(held.state))),
+            table.require_steps()
+        for slice_ in slices:
+            if step is not None and slice_.closed_steps > step:
+                raise Rejected(
+                    f"slice {slice_.name} is at step {slice_.closed_steps}, beyond {step}"
+                )
+        self.snapshots = [
+            SliceSnapshot(
+                slice_.closed_steps if step is None else step,
+                tuple(allocate(slice_.size) for _ in range(1 + len(slice_.state))),
             )
-            for held in slices
+            for slice_ in slices
         ]
         self._slices = slices
-        self._now = []
-        for held, copy in zip(slices, self.copies, strict=True):
-            if copy.step == held.closed:
-                self._now.append((held, copy))
+        self._immediate = []
+        for slice_, snapshot in zip(slices, self.snapshots, strict=True):
+            if snapshot.step == slice_.closed_steps:
+                self._immediate.append((slice_, snapshot))
             else:
-                held.request_copy(copy)
+                slice_.request_snapshot(snapshot)
 
     @property
     def due(self) -> bool:
         """True if there is something to copy before the step begins."""
-        return bool(self._now)
+        return bool(self._immediate)
 
-    def forget(self) -> None:
+    def cancel(self) -> None:
         """Make no more copies, and free their memory: nothing waits for them any more."""
-        for held, copy in zip(self._slices, self.copies, strict=True):
-            held.forget_copy(copy)
-        self.copies, self._now = [], []
+        for slice_, snapshot in zip(self._slices, self.snapshots, strict=True):
+            slice_.cancel_snapshot(snapshot)
+        self.snapshots, self._immediate = [], []
 
-    def begin(self) -> Job:
+    def prepare(self) -> Job:
         """Return the job that copies the slices which are at the step."""
-        return Job([step for held, copy in self._now for step in held.copy_to(copy)])
+        return Job(
+            [op for slice_, snapshot in self._immediate for op in slice_.snapshot_ops(snapshot)]
+        )
 
     def finish(self, job: Job) -> None:
         """Note that these copies are complete."""
-        for held, copy in self._now:
-            copy.n, copy.done = held.n, True
+        for slice_, snapshot in self._immediate:
+            snapshot.n, snapshot.done = slice_.n, True
 
 
 def restore(
@@ -85,7 +89,7 @@ def restore(
         OutOfMemory: none was taken.
         Refused: the table takes no updates.
     """
-    table.refuse_stopped()
+    table.raise_if_stopped()
     if len({step for _, step in versions}) > 1:
         raise BadMessage(f"slices of table {table.name!r} to restore are of several steps")
     if not all(map(is_finite, values)):
@@ -93,20 +97,20 @@ def restore(
             f"the weights or optimizer state for table {table.name!r} hold NaN or infinity: none was "
             "taken"
         )
-    taken: list[tuple[Slice, list[Floats], int, int]] = []
+    restored: list[tuple[Slice, list[Floats], int, int]] = []
     start = 0
-    for held, (n, step) in zip(slices, versions, strict=True):
-        if held.current is None:
-            arrays = [reserve(held.size) for _ in range(1 + state_count(table.optimizer.name))]
-            for which, array in enumerate(arrays):
-                array[:] = values[which, start : start + held.size] if which < len(values) else 0
-            taken.append((held, arrays, n, step))
-        start += held.size
-    for held, (weights, *state), n, step in taken:
-        held.restore(weights, tuple(state), n, step)
-    if table.chains is not None:
-        table.chains.record([held for held, *_ in taken], None)
-    return len(taken)
+    for slice_, (n, step) in zip(slices, versions, strict=True):
+        if slice_.current is None:
+            arrays = [allocate(slice_.size) for _ in range(1 + state_count(table.optimizer.name))]
+            for i, array in enumerate(arrays):
+                array[:] = values[i, start : start + slice_.size] if i < len(values) else 0
+            restored.append((slice_, arrays, n, step))
+        start += slice_.size
+    for slice_, (weights, *state), n, step in restored:
+        slice_.restore(weights, tuple(state), n, step)
+    if table.replication is not None:
+        table.replication.record([slice_ for slice_, *_ in restored], None)
+    return len(restored)
 
 
 def initialize(table: ShardTable, slices: Sequence[Slice], weights: Floats) -> int:

@@ -10,18 +10,18 @@ from paramserver.base.timing import REPORT_UNREACHABLE_AFTER
 from paramserver.errors import OutOfMemory, ParamserverError, RequestFailed
 
 
-class Feed(NamedTuple):
+class ReplicationLink(NamedTuple):
     """What this member passes on: the changes of a table, or the commands of the run if it is None.
 
-    The ``images`` of slices, which a newcomer gets first, are another matter than what follows them.
+    The ``snapshots`` of slices, which a newcomer gets first, are another matter than what follows them.
     """
 
-    member: PeerId
+    successor: PeerId
     table: str | None
-    images: bool = False
+    snapshots: bool = False
 
 
-class BrokenLinks:
+class LinkMonitor:
     """Remembers since when this member fails to pass something on to the next one of its chains.
 
     A member without memory for one table may well take another.
@@ -29,33 +29,33 @@ class BrokenLinks:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._failing: dict[Feed, float] = {}
-        self._cut_off: dict[Feed, None] = {}
+        self._failing_since: dict[ReplicationLink, float] = {}
+        self._unreachable: dict[ReplicationLink, None] = {}
 
     def __repr__(self) -> str:
-        return f"<BrokenLinks: {', '.join(map(str, self._cut_off)) or 'none'}>"
+        return f"<LinkMonitor: {', '.join(map(str, self._unreachable)) or 'none'}>"
 
-    def failed(self, feed: Feed, error: ParamserverError) -> None:
+    def record_failure(self, link: ReplicationLink, error: ParamserverError) -> None:
         """Note a request that failed, or for which the member has no memory; others prove it well."""
         if not isinstance(error, RequestFailed | OutOfMemory):
-            self.forget(feed)
+            self.reset(link)
         elif (
-            self._clock() - self._failing.setdefault(feed, self._clock())
+            self._clock() - self._failing_since.setdefault(link, self._clock())
             >= REPORT_UNREACHABLE_AFTER
         ):
-            self._cut_off[feed] = None
+            self._unreachable[link] = None
 
-    def forget(self, feed: Feed) -> None:
+    def reset(self, link: ReplicationLink) -> None:
         """Forget the failures: the member has answered, or the leader knows of them."""
-        self._failing.pop(feed, None)
-        self._cut_off.pop(feed, None)
+        self._failing_since.pop(link, None)
+        self._unreachable.pop(link, None)
 
-    def forget_table(self, table: str) -> None:
+    def remove_table(self, table: str) -> None:
         """Forget the failures of a table that is gone."""
-        for feed in [feed for feed in self._failing if feed.table == table]:
-            self.forget(feed)
+        for link in [link for link in self._failing_since if link.table == table]:
+            self.reset(link)
 
     @property
-    def cut_off(self) -> tuple[Feed, ...]:
+    def unreachable(self) -> tuple[ReplicationLink, ...]:
         """The members that the leader has to know of."""
-        return tuple(self._cut_off)
+        return tuple(self._unreachable)

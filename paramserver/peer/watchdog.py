@@ -14,26 +14,26 @@ from paramserver.errors import TryAgain
 from paramserver.peer.peer import Peer
 
 
-async def until_abandoned(peer: Peer) -> None:
+async def watch_coordinator(peer: Peer) -> None:
     """Watch the coordinator of a peer that joined another, until cancelled.
 
     Raises:
         TryAgain: it was gone for ``cluster.recovery_timeout``, and no run was under way meanwhile.
     """
-    loop, patience = asyncio.get_running_loop(), peer.config.cluster.recovery_timeout
+    loop, timeout = asyncio.get_running_loop(), peer.config.cluster.recovery_timeout
     awake = PauseAwareClock(loop.time(), PROBE_TIMEOUT + 2 * POLL_INTERVAL)
-    since, over = awake.read(loop.time()), False
+    since, finished = awake.read(loop.time()), False
     while True:
-        await asyncio.sleep(min(POLL_INTERVAL, patience))
+        await asyncio.sleep(min(POLL_INTERVAL, timeout))
         now = awake.read(loop.time())
         if peer.coordinator.state == "connected":
-            since, over = now, False
-        elif now - since > patience:
-            state, before = await peer.runs.fetch_summary(), over
-            over = state is None or state["phase"] == "finished"
-            if over and (before or (state is None and peer.view.map.run is None)):
+            since, finished = now, False
+        elif now - since > timeout:
+            state, was_finished = await peer.runs.fetch_summary(), finished
+            finished = state is None or state["phase"] == "finished"
+            if finished and (was_finished or (state is None and peer.view.map.run is None)):
                 raise TryAgain(
-                    f"the coordinator at {peer.join} was gone for {patience:g} s, and no run is under "
+                    f"the coordinator at {peer.join} was gone for {timeout:g} s, and no run is under "
                     "way: start its peer again, and then this one"
                 )
             # Once more if the run has finished: its driver may still fetch the model. So too if the

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from paramserver.base.arrays import Doubles, Floats
-from paramserver.shard.jobs import Average, Copy, Step, Updates
+from paramserver.shard.jobs import Average, Copy, Op, Updates
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
 from paramserver_kernels.engine.magnitude import BOUND
@@ -27,28 +27,31 @@ class Change:
     out: Floats
 
 
-def steps_of(table: ShardTable, changes: Iterable[Change]) -> list[Step]:
+def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     """Return the steps that compute the next weights of slices, all or none.
 
     Where the schedule begins anew, the optimizer's state is set to zero first.
     """
     if table.spec.combine == "mean":
-        return [Average(one.gradient, one.slice.microbatches.examples, one.out) for one in changes]
+        return [
+            Average(change.gradient, change.slice.microbatches.examples, change.out)
+            for change in changes
+        ]
     optimizer = table.spec.optimizer
     has_state = table.spec.state != 0
-    steps: list[Step] = []
+    ops: list[Op] = []
     subtracted: list[Update] = []
     updated: list[Update] = []
     zeroed: list[Floats] = []
     measured = False
-    before, rate, momentum, step = -1, 0.0, 0.0, 0
+    last_n, rate, momentum, step = -1, 0.0, 0.0, 0
     for change in changes:
-        held, norm, current = change.slice, change.norm, change.slice.current
+        slice_, norm, current = change.slice, change.norm, change.slice.current
         assert current is not None
-        if held.n != before:
-            before = held.n
-            rate, momentum, step = optimizer.hyperparameters_at(before)
-        state = held.state_to_change()
+        if slice_.n != last_n:
+            last_n = slice_.n
+            rate, momentum, step = optimizer.hyperparameters_at(last_n)
+        state = slice_.writable_state()
         if step == 1:
             zeroed += state
         measured = norm is not None
@@ -60,33 +63,33 @@ def steps_of(table: ShardTable, changes: Iterable[Change]) -> list[Step]:
             scale=change.scale,
             rate=rate,
             step=step,
-            bounded=held.bounded and (norm is None or norm < BOUND),
+            bounded=slice_.bounded and (norm is None or norm < BOUND),
             momentum=momentum,
         )
-        weights = table.weights_of(held) if has_state else held.size
-        if weights < held.size:
-            rest = _range(update, weights, held.size)
+        weights = table.trainable_size(slice_) if has_state else slice_.size
+        if weights < slice_.size:
+            rest = _subrange(update, weights, slice_.size)
             subtracted.append(replace(rest, state=(), rate=1.0, step=1))
-            update = _range(update, 0, weights)
-        phase = optimizer.phase_at(before) if optimizer.phases else None
+            update = _subrange(update, 0, weights)
+        phase = optimizer.phase_at(last_n) if optimizer.phases else None
         if weights and phase is not None and phase.trainable is not None:
-            steps.append(Copy(update.weights, update.out))
-            start = table.bounds[held.index]
+            ops.append(Copy(update.weights, update.out))
+            start = table.bounds[slice_.index]
             for first, last in phase.trainable:
                 first, last = max(first - start, 0), min(last - start, weights)
                 if first < last:
-                    updated.append(_range(update, first, last))
+                    updated.append(_subrange(update, first, last))
         elif weights:
             updated.append(update)
     # What changes no state comes first: nothing has to be taken back if it fails.
     if subtracted:
-        steps.append(Updates(SUBTRACT, measured, subtracted))
+        ops.append(Updates(SUBTRACT, measured, subtracted))
     if updated:
-        steps.append(Updates(table.optimizer, measured, updated, zeroed))
-    return steps
+        ops.append(Updates(table.optimizer, measured, updated, zeroed))
+    return ops
 
 
-def _range(update: Update, start: int, stop: int) -> Update:
+def _subrange(update: Update, start: int, stop: int) -> Update:
     """Return the update of some of its elements alone."""
     return replace(
         update,

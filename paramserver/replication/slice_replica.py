@@ -7,16 +7,16 @@ from collections.abc import Iterable, Sequence
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Position, Replica
-from paramserver.shard.ledger import Ledger
+from paramserver.shard.dedup import DedupLog
 from paramserver.shard.slice import Slice
 from paramserver.shard.vectors import Vectors
-from paramserver.wire.messages.replication import VECTORS, LedgerEntry, SliceBatch
+from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry, SliceBatch
 
-Change = LedgerEntry | None
+Change = DedupEntry | None
 """A change of a slice: a push, or an eviction; None stands for first weights and for a step of bsp."""
 
 
-class Backup:
+class BackupState:
     """What a peer holds of a slice that another one serves.
 
     ``arrays`` has the weights after ``n`` updates and each optimizer state; there are none before the
@@ -29,23 +29,23 @@ class Backup:
         self.previous: Floats | None = None
         self.n = self.step = 0
         self.shared = False
-        self.ledger = Ledger()
+        self.dedup = DedupLog()
         self.vectors = Vectors()
 
     def __repr__(self) -> str:
         return f"<Backup n={self.n} step={self.step} of {len(self.arrays)} arrays>"
 
-    def take(
+    def apply(
         self,
         batch: SliceBatch,
-        new: Iterable[Change],
-        given: Sequence[Floats],
+        new_changes: Iterable[Change],
+        body: Sequence[Floats],
         states: int,
         *,
         shared: bool,
     ) -> None:
-        """Take a batch, its ``new`` changes, and the arrays that are ``given``, of so many states."""
-        arrays, vectors = [*given[: batch.arrays]], given[batch.arrays :]
+        """Take a batch, its ``new_changes`` changes, and the arrays that are ``body``, of so many states."""
+        arrays, vectors = [*body[: batch.arrays]], body[batch.arrays :]
         if arrays:
             if len(arrays) > 1 + states:
                 self.previous = arrays.pop()
@@ -54,39 +54,39 @@ class Backup:
                 shared = shared or self.shared
             self.shared = shared
             self.arrays, self.n, self.step = tuple(arrays), batch.n, batch.step
-        if batch.after is None:
-            self.ledger = Ledger()
-        for entry in (*batch.ledger, *new):
-            if entry is not None and entry.sequence != VECTORS:
-                self.ledger.note(entry, 0)
+        if batch.prev_index is None:
+            self.dedup = DedupLog()
+        for entry in (*batch.dedup, *new_changes):
+            if entry is not None and entry.sequence != VECTORS_CHANGED:
+                self.dedup.apply_entry(entry, 0)
         if batch.vectors is not None:
-            self.vectors.follow(batch.vectors, vectors)
+            self.vectors.load(batch.vectors, vectors)
 
 
-class ChainedSlice:
-    """One slice in its chain: ``served`` if this peer is the primary, else a ``backup``."""
+class SliceReplica:
+    """One slice in its chain: ``primary`` if this peer is the primary, else a ``backup``."""
 
     def __init__(self, index: int, position: Position) -> None:
         self.index = index
         self.replica = Replica[Change](position)
-        self.served: Slice | None = None
-        self.backup = Backup()
+        self.primary: Slice | None = None
+        self.backup = BackupState()
 
     def __repr__(self) -> str:
-        return f"<ChainedSlice {self.index}: {self.replica!r}>"
+        return f"<SliceReplica {self.index}: {self.replica!r}>"
 
-    def goes(self, successor: PeerId, depth: int) -> bool:
+    def sends_to(self, successor: PeerId, depth: int) -> bool:
         """Return True if its changes go from a member of this depth to this successor."""
         position = self.replica.position
         return position.successor == successor and position.depth == depth
 
-    def serve(self, held: Slice, ledger: Ledger) -> None:
+    def promote(self, slice_: Slice, dedup: DedupLog) -> None:
         """Serve the slice from now on, with what the backup has."""
-        backup, self.backup, self.served = self.backup, Backup(), held
-        held.chained, held.vectors = True, backup.vectors
+        backup, self.backup, self.primary = self.backup, BackupState(), slice_
+        slice_.replicated, slice_.vectors = True, backup.vectors
         if backup.arrays:
             weights, *state = backup.arrays
-            held.restore(
+            slice_.restore(
                 weights,
                 tuple(state),
                 backup.n,
@@ -94,15 +94,19 @@ class ChainedSlice:
                 previous=backup.previous,
                 shared=backup.shared,
             )
-        for entry in backup.ledger.entries(0):
-            ledger.note(entry, self.index)
+        for entry in backup.dedup.entries(0):
+            dedup.apply_entry(entry, self.index)
 
-    def let_go(self) -> None:
+    def reset(self) -> None:
         """Serve the slice no longer, and forget it: this peer is to be filled anew."""
-        self.served, self.backup = None, Backup()
+        self.primary, self.backup = None, BackupState()
 
-    def show(self) -> None:
+    def commit(self) -> None:
         """Show the newest version if all members hold it."""
-        held, replica = self.served, self.replica
-        if held is not None and held.current is not None and replica.settled == replica.number:
-            held.show(held.current)
+        slice_, replica = self.primary, self.replica
+        if (
+            slice_ is not None
+            and slice_.current is not None
+            and replica.commit_index == replica.last_index
+        ):
+            slice_.commit(slice_.current)

@@ -1,0 +1,340 @@
+"""Forwarding: sends changes to the next member of each chain, and takes those of the member before."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+
+from paramserver.base.clock import Clock
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL
+from paramserver.cluster.chain import CatchUpStatus, Position, Replica
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_view import MapView
+from paramserver.cluster.positions import positions_of
+from paramserver.cluster.sender import LinkMonitor, ReplicationLink
+from paramserver.errors import (
+    NotReady,
+    OutOfMemory,
+    ParamserverError,
+    Rejected,
+    UnknownTable,
+    WrongAttempt,
+)
+from paramserver.replication.batching import (
+    BuildBatchesWork,
+    OutgoingBatch,
+    build_backup_batches,
+    build_heartbeats,
+)
+from paramserver.replication.replicated_table import ReplicatedTable
+from paramserver.replication.slice_replica import Change
+from paramserver.shard.applier import Applier
+from paramserver.shard.store import SliceStore
+from paramserver.transport.pool import ConnectionPool
+from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.wire.messages.replication import (
+    ReplicateSlices,
+    ReplicateSlicesReply,
+    ReportCaughtUp,
+    ReportUnreachable,
+)
+
+log = logging.getLogger(__name__)
+
+MIN_SNAPSHOT_BANDWIDTH = 100_000
+"""Bytes a second with which a newcomer can still be filled."""
+
+
+class ReplicationStream(NamedTuple):
+    """The way that a table's changes take to one successor; one message at a time is on it.
+
+    Slices of another ``depth`` have a way of their own. So an answer waits for members further behind
+    alone, and no two wait for each other. The ``snapshots`` for a newcomer have one too, and take half of
+    its time: updates overtake them.
+    """
+
+    table: str
+    successor: PeerId
+    depth: int
+    snapshots: bool
+
+
+class Replicator:
+    """Keeps the chains of which this peer is a member. `run` must run meanwhile.
+
+    ``leader`` returns the address of the cluster's leader, None if none is known. ``run`` returns the
+    newcomer that this peer fills in the chain of a run, if there is one. The leader is told of the
+    ``monitor`` links. ``clock`` returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        me: PeerId,
+        store: SliceStore,
+        applier: Applier,
+        pool: ConnectionPool,
+        view: MapView,
+        leader: Callable[[], str | None],
+        *,
+        timeout: float,
+        run_catch_up: Callable[[], CatchUpStatus | None],
+        monitor: LinkMonitor,
+        clock: Clock = time.monotonic,
+    ) -> None:
+        self._me = me
+        self._store = store
+        self._applier = applier
+        self._pool = pool
+        self._view = view
+        self._leader = leader
+        self._timeout = timeout
+        self._run_catch_up = run_catch_up
+        self._monitor = monitor
+        self._clock = clock
+        self._tables: dict[str, ReplicatedTable] = {}
+        self._due: dict[ReplicationStream, None] = {}
+        self._busy: set[ReplicationStream] = set()
+        self._wake = asyncio.Event()
+
+    def __repr__(self) -> str:
+        return f"<Replicator of {self._me}: {list(self._tables.values())}>"
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """The handlers of this service, by message."""
+        return collect_handlers(self)
+
+    def apply_map(self, cluster_map: ClusterMap) -> None:
+        """Take the positions that a map gives this peer; its shard has adopted the map before."""
+        for name, entry in cluster_map.tables.items():
+            if entry.replicas == 1:
+                continue
+            replicated = self._tables.get(name)
+            if replicated is None or replicated.attempt != entry.attempt:
+                replicated = self._tables[name] = ReplicatedTable(
+                    name, entry, self._on_change, self._clock
+                )
+            table = self._store.tables.get(name)
+            if table is not None:
+                table.replication = replicated
+            replicated.reconfigure(positions_of(cluster_map, name, self._me), table)
+        for name in set(self._tables) - set(cluster_map.tables):
+            del self._tables[name]
+            self._monitor.remove_table(name)
+        self._applier.published.notify()
+
+    # To the member behind
+
+    def _on_change(self, table: str, position: Position) -> None:
+        if position.successor is not None:
+            for snapshots in (False, True) if position.successor_joining else (False,):
+                self._due[
+                    ReplicationStream(table, position.successor, position.depth, snapshots)
+                ] = None
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Send what is due, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._report())
+            while True:
+                await self._wake.wait()
+                self._wake.clear()
+                for stream in [stream for stream in self._due if stream not in self._busy]:
+                    del self._due[stream]
+                    self._busy.add(stream)
+                    group.create_task(self._send(stream))
+
+    async def _send(self, stream: ReplicationStream) -> None:
+        """Send what a successor lacks of a table, until it lacks nothing or does not answer."""
+        loop = asyncio.get_running_loop()
+        try:
+            while (replicated := self._tables.get(stream.table)) is not None:
+                started = loop.time()
+                batches = await self._build_batches(replicated, stream)
+                if not batches:
+                    return
+                if not await self._deliver(replicated, stream, batches):
+                    raise NotReady(f"{stream.successor} does not take all of them now")
+                if stream.snapshots:
+                    self._due[stream._replace(snapshots=False)] = None  # for what came meanwhile
+                    self._wake.set()
+                    await asyncio.sleep(loop.time() - started)
+        except ParamserverError as error:
+            log.debug("changes of table %r wait: %s", stream.table, error)
+            self._due[stream] = None
+            await asyncio.sleep(MIN_RETRY_DELAY)
+        finally:
+            self._busy.discard(stream)
+            self._wake.set()
+
+    async def _build_batches(
+        self, replicated: ReplicatedTable, stream: ReplicationStream
+    ) -> list[OutgoingBatch]:
+        """Return what is to be sent now.
+
+        Raises:
+            ParamserverError: there is no memory for it.
+        """
+        due = [
+            chained
+            for chained in replicated.slices.values()
+            if chained.sends_to(stream.successor, stream.depth)
+            and chained.replica.needs_snapshot == stream.snapshots
+        ]
+        batches = build_backup_batches(
+            [chained for chained in due if chained.primary is None], self._clock()
+        )
+        primaries = [chained for chained in due if chained.primary is not None]
+        table = self._store.tables.get(replicated.name)
+        if table is not None and table.stopped is not None:
+            return batches + build_heartbeats(primaries, self._clock())
+        if primaries and table is not None:
+            work = BuildBatchesWork(table, primaries, self._clock)
+            await self._applier.submit(work)
+            batches += work.batches
+        return batches
+
+    async def _deliver(
+        self, replicated: ReplicatedTable, stream: ReplicationStream, batches: list[OutgoingBatch]
+    ) -> bool:
+        """Send parcels; return True if the successor, and all behind it, have taken them."""
+        successor, acked = stream.successor, set[int]()
+        link = ReplicationLink(successor, stream.table, stream.snapshots)
+        body = [array.data.cast("B") for outgoing in batches for array in outgoing.body]
+        # Nothing waits for images: over a slow link they may take as long as they need.
+        extra = sum(map(len, body)) / MIN_SNAPSHOT_BANDWIDTH if stream.snapshots else 0.0
+        try:
+            reply = await self._pool.request(
+                self._view.address(successor),
+                ReplicateSlices(replicated.name, [outgoing.message for outgoing in batches]),
+                body,
+                timeout=self._timeout + extra,
+                attempt=replicated.attempt,
+            )
+            acked = set(reply.slices)
+            self._monitor.reset(link)
+        except ParamserverError as error:
+            log.debug("%s does not take changes of table %r: %s", successor, replicated.name, error)
+            self._monitor.record_failure(link, error)
+        finally:
+            for outgoing in batches:
+                outgoing.complete(acked=outgoing.message.slice in acked)
+            self._applier.published.notify()
+        return len(acked) == len(batches)
+
+    async def _report(self) -> None:
+        """Tell the leader of newcomers that have all that they were to get, until cancelled.
+
+        Tell it of members that are cut off from this one, too: a chain would wait for them for ever.
+        """
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            groups: dict[tuple[PeerId, int], list[str | None]] = {}
+            for status in self._catch_up_statuses():
+                if status.caught_up:
+                    groups.setdefault((status.joining, status.chain_version), []).append(
+                        status.table
+                    )
+            for (joining, chain_version), tables in groups.items():
+                await self._notify_leader(
+                    ReportCaughtUp(*self._me, *joining, chain_version, tables)
+                )
+            await self._report_unreachable()
+
+    async def _report_unreachable(self) -> None:
+        groups: dict[tuple[PeerId, bool], list[ReplicationLink]] = {}
+        for link in self._monitor.unreachable:
+            groups.setdefault((link.successor, link.snapshots), []).append(link)
+        for (successor, snapshots), links in groups.items():
+            tables = [link.table for link in links]
+            log.debug("%s takes nothing of tables %s from here", successor, tables)
+            serial = self._view.map.serial
+            if await self._notify_leader(
+                ReportUnreachable(*self._me, *successor, serial, tables, snapshots)
+            ):
+                for link in links:
+                    self._monitor.reset(link)
+
+    async def _notify_leader(self, message: ReportCaughtUp | ReportUnreachable) -> bool:
+        """Tell the leader something; return False if it has to be told again."""
+        leader = self._leader()
+        if leader is None:
+            return False
+        try:
+            await self._pool.request(leader, message, timeout=self._timeout)
+        except ParamserverError as error:
+            log.debug("the leader has yet to hear this: %s: %s", message, error)
+            return False
+        return True
+
+    def _catch_up_statuses(self) -> list[CatchUpStatus]:
+        """Return the newcomers that this member fills, for each table as all its slices see them."""
+        run = self._run_catch_up()
+        statuses = [run] if run is not None else []
+        for name, replicated in self._tables.items():
+            groups: dict[tuple[PeerId, int], list[Replica[Change]]] = {}
+            for replica in (chained.replica for chained in replicated.slices.values()):
+                chain_version, _, successor, successor_joining, _ = replica.position
+                if successor is not None and successor_joining:
+                    groups.setdefault((successor, chain_version), []).append(replica)
+            statuses += [
+                CatchUpStatus(
+                    joining,
+                    chain_version,
+                    name,
+                    all(chained.successor_caught_up for chained in replicas),
+                )
+                for (joining, chain_version), replicas in groups.items()
+            ]
+        return statuses
+
+    # From the member before
+
+    @handles(ReplicateSlices)
+    async def _receive(self, request: Request[ReplicateSlices]) -> Response:
+        message, wait = request.message, LONG_POLL_FRACTION * self._timeout
+        newest = max((batch.chain_version for batch in message.batches), default=0)
+        await self._view.changes.until(lambda: self._view.map.serial >= newest, wait)
+        replicated = self._tables.get(message.table)
+        if replicated is None:
+            raise UnknownTable(f"no slice of table {message.table!r} is copied here")
+        if replicated.attempt != request.attempt:
+            raise WrongAttempt(
+                f"table {message.table!r} is at attempt {replicated.attempt}, not {request.attempt}",
+                attempt=replicated.attempt,
+            )
+        body = request.retain_floats()
+        shared = body is not None
+        if body is None:
+            body = np.frombuffer(request.body, dtype=np.float32)
+        arrays = replicated.split_body(message.batches, body)
+        waiting: dict[int, Callable[[], bool]] = {}
+        for batch, slice_arrays in zip(message.batches, arrays, strict=True):
+            try:
+                waiting[batch.slice] = replicated.receive(batch, slice_arrays, shared=shared)
+            except OutOfMemory:
+                raise  # the chain goes on without this member, if that lasts
+            except (Rejected, NotReady) as error:
+                log.debug("a batch is refused: %s", error)
+        acked: list[int] = []
+
+        def collect_acks() -> bool:
+            for index, is_acked in [*waiting.items()]:
+                try:
+                    if not is_acked():
+                        continue
+                    acked.append(index)
+                except Rejected as error:
+                    log.debug("a batch is not answered: %s", error)
+                del waiting[index]
+            return not waiting
+
+        await self._applier.published.until(collect_acks, wait)
+        return Response(ReplicateSlicesReply(acked))

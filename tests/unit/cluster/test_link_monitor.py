@@ -1,0 +1,46 @@
+"""Which members are cut off from this one."""
+
+import pytest
+
+from paramserver.base.identity import PeerId
+from paramserver.base.timing import REPORT_UNREACHABLE_AFTER
+from paramserver.cluster.sender import LinkMonitor, ReplicationLink
+from paramserver.errors import NotReady, OutOfMemory, Unreachable
+
+COMMANDS, CHANGES = (ReplicationLink(PeerId("a", 1), table) for table in (None, "t"))
+SNAPSHOTS = CHANGES._replace(snapshots=True)
+
+
+def test_a_member_is_cut_off_if_it_is_never_reached_for_a_while() -> None:
+    now = [0.0]
+    monitor = LinkMonitor(lambda: now[0])
+    for at in (0.0, REPORT_UNREACHABLE_AFTER - 0.1):
+        now[0] = at
+        monitor.record_failure(COMMANDS, Unreachable("refused"))
+    assert not monitor.unreachable
+    monitor.record_failure(COMMANDS, NotReady("its map is older"))
+    for at in (REPORT_UNREACHABLE_AFTER, 2 * REPORT_UNREACHABLE_AFTER - 0.1):
+        now[0] = at
+        monitor.record_failure(COMMANDS, Unreachable("refused"))
+    assert not monitor.unreachable, "it has answered meanwhile"
+    now[0] = 2 * REPORT_UNREACHABLE_AFTER
+    monitor.record_failure(COMMANDS, Unreachable("refused"))
+    assert monitor.unreachable == (COMMANDS,)
+    monitor.reset(COMMANDS)
+    assert not monitor.unreachable
+
+
+@pytest.mark.parametrize("link", [CHANGES, SNAPSHOTS])
+def test_a_member_that_lacks_memory_is_cut_off_though_it_takes_something_else(
+    link: ReplicationLink,
+) -> None:
+    now = [0.0]
+    monitor = LinkMonitor(lambda: now[0])
+    for at in (0.0, REPORT_UNREACHABLE_AFTER):
+        now[0] = at
+        monitor.record_failure(link, OutOfMemory("no memory for 4096 more bytes"))
+        for other in {COMMANDS, CHANGES, SNAPSHOTS} - {link}:
+            monitor.reset(other)
+    assert monitor.unreachable == (link,)
+    monitor.remove_table("t")
+    assert not monitor.unreachable
