@@ -9,7 +9,7 @@ import typer
 
 from nodes.cli.model import ModelArgument, load_run
 from nodes.inference.generation import generate as write
-from nodes.reports.evaluation import opened
+from nodes.reports.evaluation import open_forward
 from paramserver.base.wording import escape_controls
 
 
@@ -27,7 +27,7 @@ def generate(
 ) -> None:
     """Write text with a model that was trained on text."""
     trained = load_run(model)
-    with opened(device, trained) as (forward, _):
+    with open_forward(device, trained) as (forward, _):
         text = write(trained, prompt, length, temperature=temperature, seed=seed, forward=forward)
         print(prompt, end="")
         at_terminal = sys.stdout is not None and sys.stdout.isatty()

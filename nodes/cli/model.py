@@ -20,8 +20,8 @@ from nodes.data.readers.rows import read_features
 from nodes.inference.trained import TrainedModel, load
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import SUFFIXES, bundled_recipes, recipe_name
-from nodes.reports.evaluation import layout_of, measure_model, opened
-from nodes.reports.metrics_text import as_text
+from nodes.reports.evaluation import data_layout, evaluate_model, open_forward
+from nodes.reports.metrics_text import format_report
 from paramserver.base.arrays import Floats
 from paramserver.base.files import write_atomic
 from paramserver.base.wording import echo, escape_controls, pluralize
@@ -67,7 +67,7 @@ def evaluate(
     ] = None,
 ) -> None:
     """Measure a trained model on labelled data."""
-    found = measure_model(
+    found = evaluate_model(
         _load("evaluate", model, data),
         data,
         label=label,
@@ -78,7 +78,7 @@ def evaluate(
     if json_:
         print(json.dumps(found, allow_nan=False), flush=True)
     else:
-        print(as_text(found), flush=True)
+        print(format_report(found), flush=True)
 
 
 def predict(
@@ -103,8 +103,8 @@ def predict(
     if output is not None and not output.absolute().parent.is_dir():
         raise UserError(f"--output {output}: there is no folder {output.parent}")
     trained = _load("predict", model, data)
-    x = read_features(data, *layout_of(trained, label, header))
-    with opened(device, trained) as (forward, _):
+    x = read_features(data, *data_layout(trained, label, header))
+    with open_forward(device, trained) as (forward, _):
         echo(f"predicting {pluralize(len(x), 'row')} of {data} with {trained!r}")
         found = trained.finish(trained.outputs(x, forward))
     files = list_images(data)

@@ -36,7 +36,7 @@ def status(
 ) -> None:
     """Show the peers of a cluster and its run: the run on this machine, unless an option names one."""
     from paramserver.client.operator import list_members
-    from paramserver.status.document import encode
+    from paramserver.status.document import encode_json
 
     place = place_of(local, join, zookeeper, secret_file, config, set_)
 
@@ -53,7 +53,7 @@ def status(
         }
 
     found = run_loop(look())
-    print(encode(found).decode() if json_ else "\n".join(_lines(found)))
+    print(encode_json(found).decode() if json_ else "\n".join(_lines(found)))
 
 
 def _peer(member: MemberInfo, tables: dict[str, TableDocument], join: str | None) -> dict[str, Any]:

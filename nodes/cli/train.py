@@ -19,7 +19,7 @@ from paramserver.cli.signals import Signals, interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
 from paramserver.training.events.progress import Progress, in_terminal
-from paramserver.training.events.progress_lines import Show, open_progress
+from paramserver.training.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.result import Result
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
@@ -88,8 +88,8 @@ def train(
         typer.Option(help="The column to predict, by name or index; the last by default."),
     ] = None,
     progress: Annotated[
-        Show, typer.Option(help="auto draws in a terminal, and prints lines elsewhere.")
-    ] = Show.AUTO,
+        ProgressMode, typer.Option(help="auto draws in a terminal, and prints lines elsewhere.")
+    ] = ProgressMode.AUTO,
     set_: Sets = None,
 ) -> None:
     """Train a recipe, on peers that it starts on this machine or on a running cluster."""
@@ -100,7 +100,7 @@ def train(
     result = Result(run=fresh_run(name), recipe=name)
     signals: list[Signals] = []
     try:
-        with recording(result), suppress_echo(progress is Show.NONE):
+        with recording(result), suppress_echo(progress is ProgressMode.NONE):
             flags = {
                 "seed": seed,
                 "consistency": consistency,
@@ -131,7 +131,7 @@ def train(
                 config = load_recipe(str(recipe), sets=set_ or (), flags=flags).config
             check_join(join)
             session = TrainingSession(result, output=output, join=join, checkpoint=checkpoint)
-            watched = not json_ and progress is not Show.NONE and in_terminal()
+            watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
             if config.status.linger and watched:
                 at_end(lambda: session.linger(config.status.linger))
             with session:
@@ -141,7 +141,7 @@ def train(
     finally:
         try:
             if json_:
-                print(result.line(), flush=True)
+                print(result.to_json(), flush=True)
             elif result.steps or any(one.got for one in signals):
                 _tell(result)
                 if result.status == "failed" and any(one.got for one in signals):

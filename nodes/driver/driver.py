@@ -12,7 +12,7 @@ from pathlib import Path
 from nodes.driver.plan import Plan, Resume
 from nodes.driver.saver import RunSaver
 from nodes.driver.solving.run import Solving
-from nodes.reports.run_metrics import add_metrics
+from nodes.reports.run_metrics import add_test_metrics
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import PROBE_TIMEOUT
 from paramserver.base.waiting import root_cause
@@ -151,13 +151,13 @@ class Driver:
                 state = await self._follow(result, saver, group)
                 if self._solver is not None:
                     await self._end_solver(self._solver, state)
-            result.take(state)
+            result.update(state)
             if self._solving is not None:
                 result.objective, result.loss, why = self._solving.found
                 result.stopped_because = result.stopped_because or why
             if result.steps and result.status != "failed":
                 schema = self.plan.dataset.schema
-                await add_metrics(result, schema, self._spec, self._peer)
+                await add_test_metrics(result, schema, self._spec, self._peer)
                 await self._unless_lost(lambda: saver.keep_last(result, self._patience))
             elif result.exit_code == ParamserverError.exit_code:  # it has diverged
                 kept = saver.keep_earlier(result)
@@ -293,7 +293,7 @@ class Driver:
             if self._solving is not None and self._solver is None:
                 self._solver = group.create_task(self._unless_lost(self._solving.run))
             serial = directive.serial
-            result.take(directive.state)
+            result.update(directive.state)
             self._listener(directive.state)
             self._compare_kinds(directive.state)
             self._count_idle(directive.state)

@@ -18,13 +18,13 @@ from nodes.inference.trained import TrainedModel, load
 from nodes.models.config import ModelConfig
 from nodes.recipe.config import Recipe, TrainConfig
 from nodes.recipe.loading import load_recipe, parse_path, recipe_name
-from nodes.reports.evaluation import Labelled, measure_model
-from nodes.reports.notebook import as_html, said_as_in_notebooks
+from nodes.reports.evaluation import LabeledData, evaluate_model
+from nodes.reports.notebook import echo_for_notebooks, result_as_html
 from paramserver.base.wording import did_you_mean, pluralize, suppress_echo
 from paramserver.config.fields import list_keys, section_at
 from paramserver.config.layers import COMMAND_LINE
 from paramserver.errors import ConfigurationError, NotReady, UserError
-from paramserver.training.events.progress_lines import Show, open_progress
+from paramserver.training.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.result import Result
 from paramserver_kernels.errors import KernelError
 
@@ -51,7 +51,7 @@ class Trained(Result):
         return f"<Trained {self.run}: {self.status} after {epochs}{accuracy}, {self.output}>"
 
     def _repr_html_(self) -> str:
-        return as_html(self)
+        return result_as_html(self)
 
     @cached_property
     def model(self) -> TrainedModel:
@@ -111,11 +111,11 @@ def train(
     result = Trained(run=fresh_run(name), recipe=name)
     session = TrainingSession(result, output=parse_path(output) if output is not None else None)
     flags = {_key(given): value for given, value in overrides.items()}
-    with said_as_in_notebooks() if progress else suppress_echo():
+    with echo_for_notebooks() if progress else suppress_echo():
         try:
             with recording(result), session:
                 _prepare(session, recipe, data, model, flags)
-                shown = open_progress(Show.AUTO if progress else Show.NONE)
+                shown = open_progress(ProgressMode.AUTO if progress else ProgressMode.NONE)
                 got = run_in_thread(session, shown)
         except KernelError as error:
             raise NotReady(str(error)) from error
@@ -127,7 +127,7 @@ def train(
 
 def evaluate(
     model: str | Path | TrainedModel,
-    data: Labelled | None = None,
+    data: LabeledData | None = None,
     *,
     label: str | None = None,
     header: bool | None = None,
@@ -152,7 +152,7 @@ def evaluate(
     trained = model if isinstance(model, TrainedModel) else load(model)
     try:
         with suppress_echo():
-            return measure_model(trained, data, label=label, header=header, device=device)
+            return evaluate_model(trained, data, label=label, header=header, device=device)
     except KernelError as error:
         raise NotReady(str(error)) from error
 

@@ -31,18 +31,18 @@ from paramserver.base.files import open_file
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.documents import MAX_DOCUMENT_BYTES
 from paramserver.config.error_messages import format_first_error
-from paramserver.training.events.progress_lines import RowsDone
+from paramserver.training.events.progress_lines import RowProgress
 from paramserver.training.result import RESULT_FILE
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.factory import open_engine
 
-Labelled = str | Path | Sequence[Any]
+LabeledData = str | Path | Sequence[Any]
 """The file of labelled rows, or arrays (x, y)."""
 
 
-def measure_model(
+def evaluate_model(
     trained: TrainedModel,
-    data: Labelled | None,
+    data: LabeledData | None,
     *,
     label: str | None = None,
     header: bool | None = None,
@@ -62,12 +62,12 @@ def measure_model(
     rows = own = None
     answers: Labels | Doubles
     if data is not None:
-        rows = _rows(data, *layout_of(trained, label, header))
+        rows = _rows(data, *data_layout(trained, label, header))
         answers, what = rows.y, str(data) if isinstance(data, str | Path) else "arrays"
     else:
         own = _own_data(trained, data_root)
         answers, what = own.test_answers, f"the test rows of {own.name}"
-    with opened(device, trained) as (forward, name):
+    with open_forward(device, trained) as (forward, name):
         echo(f"evaluating {trained!r} on {pluralize(len(answers), 'row')}: {what}")
         if rows is not None:
             parts = trained.parts(rows.x, forward)
@@ -75,7 +75,7 @@ def measure_model(
             assert own is not None
             parts = _outputs(trained, own, forward)
         tallies: list[Tally] = []
-        rows_done = RowsDone(len(answers), time.monotonic())
+        rows_done = RowProgress(len(answers), time.monotonic())
         for outputs in parts:
             start = sum(one.rows for one in tallies) // schema.positions
             some = answers[start : start + len(outputs)]
@@ -102,7 +102,7 @@ def _outputs(trained: TrainedModel, data: Dataset, forward: Forward | None) -> I
         yield trained.run(x, forward, start)
 
 
-def _rows(data: Labelled, schema: Schema, config: DataConfig) -> Rows:
+def _rows(data: LabeledData, schema: Schema, config: DataConfig) -> Rows:
     """Read labelled rows; arrays as the same arrays in a file."""
     if isinstance(data, str | Path):
         return read_labelled(parse_path(data), schema, config)
@@ -118,7 +118,7 @@ def _rows(data: Labelled, schema: Schema, config: DataConfig) -> Rows:
 
 
 @contextlib.contextmanager
-def opened(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
+def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
     """Yield the forward pass on a device (None for the host's numpy) and the device's name."""
     info = select_device(select)
     echo(f"device: {info}")
@@ -132,7 +132,7 @@ def opened(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None,
         engine.close()
 
 
-def layout_of(
+def data_layout(
     trained: TrainedModel, label: str | None, header: bool | None
 ) -> tuple[Schema, DataConfig]:
     """Return what a file of rows should hold, and how it is written: as in training, or as given."""

@@ -25,8 +25,8 @@ def summary(metrics: Mapping[str, Any]) -> dict[str, float]:
     return {name: value for name, value in found.items() if value is not None}
 
 
-def as_text(metrics: Mapping[str, Any]) -> str:
-    """Return the metrics of `nodes.reports.evaluation.measure_model` as lines of text."""
+def format_report(metrics: Mapping[str, Any]) -> str:
+    """Return the metrics of `nodes.reports.evaluation.evaluate_model` as lines of text."""
     return "\n".join(_regression(metrics) if "mse" in metrics else _classification(metrics))
 
 

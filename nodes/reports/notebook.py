@@ -18,7 +18,7 @@ CURVES = {"loss": "#1f77b4", "val_loss": "#e6770b"}
 MAX_POINTS = 500
 
 
-def said_as_in_notebooks() -> contextlib.AbstractContextManager[None]:
+def echo_for_notebooks() -> contextlib.AbstractContextManager[None]:
     """Return a context in which the lines of `say` go to stdout if this process is a notebook's.
 
     A notebook shows stderr in red, as if each line were an error.
@@ -26,7 +26,7 @@ def said_as_in_notebooks() -> contextlib.AbstractContextManager[None]:
     return redirect_echo(print) if "ipykernel" in sys.modules else contextlib.nullcontext()
 
 
-def as_html(result: Result) -> str:
+def result_as_html(result: Result) -> str:
     """Return a result as HTML; every text of the run is escaped."""
     rows = "".join(
         f'<tr><th style="text-align:left">{escape(name)}</th>'

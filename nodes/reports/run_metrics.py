@@ -28,7 +28,7 @@ def without_long_tables(metrics: dict[str, Any]) -> dict[str, Any]:
     return metrics | {key: None for key in TABLES if len(metrics.get(key) or ()) > MAX_TABLE_ROWS}
 
 
-async def add_metrics(result: Result, schema: Schema, spec: RunSpec, peer: Peer) -> None:
+async def add_test_metrics(result: Result, schema: Schema, spec: RunSpec, peer: Peer) -> None:
     """Add the metrics of the test data to a run's result; ``peer`` asks the scheduler for them.
 
     There are none if a worker or the scheduler is of a release that does not count.

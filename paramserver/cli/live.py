@@ -18,7 +18,7 @@ from paramserver.launch.lifeline import read_handover, watch_lifeline
 from paramserver.peer.peer import Peer
 from paramserver.peer.role import Role
 from paramserver.peer.watchdog import watch_coordinator
-from paramserver.training.events.peer_log import keep_logbook
+from paramserver.training.events.peer_log import log_cluster_events
 from paramserver.transport.tcp.sockets import is_local
 from paramserver_kernels.factory import open_optimizer_device
 
@@ -114,7 +114,7 @@ async def live(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
             try:
                 async with peer.running():
                     ready()
-                    tending = [group.create_task(keep_logbook(peer))]
+                    tending = [group.create_task(log_cluster_events(peer))]
                     if peer.join is not None and lifeline is None:
                         tending.append(group.create_task(watch_coordinator(peer)))
                     try:

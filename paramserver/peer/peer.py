@@ -41,7 +41,7 @@ from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.applier import Applier
 from paramserver.shard.service import Shard
 from paramserver.shard.store import SliceStore
-from paramserver.status.server import OpenPage, StatusServer
+from paramserver.status.server import StatusServer, StatusServerFactory
 from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.network import Listener, Network
 from paramserver.transport.pool import ConnectionPool
@@ -78,7 +78,7 @@ class Peer:
         open_optimizer_device: Callable[[], OptimizerBackend] | None = None,
         network: Network | None = None,
         clock: Clock = time.monotonic,
-        open_page: OpenPage = StatusServer,
+        open_page: StatusServerFactory = StatusServer,
     ) -> None:
         self.config = config
         self.me = me
@@ -184,7 +184,7 @@ class Peer:
 
     def show_run(self, document: Callable[[], dict[str, object]]) -> None:
         """Show in the status document the run that this process drives, as ``document`` returns it."""
-        self._status.driven_run = document
+        self._status.driver_document = document
 
     async def drain(self) -> None:
         """Make ready to leave in good order."""

@@ -22,7 +22,7 @@ class PeerStatus:
 
     ``cluster`` is the cluster's name. ``coordinator_kind`` is "embedded" or "zookeeper". The peer
     sets ``address`` and ``coordinator`` once it has them. A process that drives a run sets
-    ``driven_run``, which returns the run's status as the driver knows it.
+    ``driver_document``, which returns the run's status as the driver knows it.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class PeerStatus:
         self._began = time.monotonic()
         self.address = ""
         self.coordinator: Coordinator | None = None
-        self.driven_run: Callable[[], dict[str, object]] | None = None
+        self.driver_document: Callable[[], dict[str, object]] | None = None
 
     def __repr__(self) -> str:
         return f"<PeerStatus of {self._me}: {': '.join(self.ready())}>"
@@ -88,8 +88,10 @@ class PeerStatus:
             "coordinator": self._coordinator_document(),
             "members": self.coordinator.members_document() if self.coordinator is not None else {},
             "map": {"serial": placed.serial, "tables": self._tables(placed)},
-            "run": self.driven_run() if self.driven_run is not None else self._runs.document(),
-            "last_run": self._runs.last_document() if self.driven_run is None else None,
+            "run": self.driver_document()
+            if self.driver_document is not None
+            else self._runs.document(),
+            "last_run": self._runs.last_document() if self.driver_document is None else None,
         }
 
     def _coordinator_document(self) -> dict[str, object] | None:
@@ -117,7 +119,7 @@ class PeerStatus:
                 "size": entry.spec.size,
                 "slices": entry.slices,
                 "copies": min(len(chain.members) for chain in placed.chains_of(name)),
-                "copies_wanted": entry.replicas,
+                "target_replicas": entry.replicas,
                 "held": 0,
             }
             if held is not None:

@@ -30,7 +30,7 @@ class RunSummary(BaseModel):
     error: str | None
     stopped_because: str | None
     epochs: int
-    epochs_wanted: int
+    total_epochs: int
     loss: float | None
     epoch_ends: list[EpochDocument]
     validations: list[Validation]
@@ -77,13 +77,13 @@ def describe(run: Run, now: float) -> RunDocument:
         "exit_code": run.exit_code,
         "consistency": run.spec.table.consistency,
         "epochs": statistics.epochs_done,
-        "epochs_wanted": run.spec.epochs,
+        "total_epochs": run.spec.epochs,
         "pretraining": layer.name if layer is not None else None,
         "step": run.step.number,
         "final_step": run.final_step,
         "steps": statistics.steps,
         "examples": statistics.examples,
-        "examples_wanted": run.spec.examples * run.spec.epochs,
+        "total_examples": run.spec.examples * run.spec.epochs,
         "repeated_examples": statistics.repeated_examples,
         "learning_rate": statistics.learning_rate,
         "epoch_ends": list(statistics.epoch_ends),
@@ -124,7 +124,7 @@ def describe(run: Run, now: float) -> RunDocument:
                 "step": worker.step,
                 "examples": worker.examples,
                 "samples_per_second": _rate(worker.examples, spent - worker.trained),
-                "heard_ago": now - worker.heard,
+                "seconds_since_contact": now - worker.heard,
             }
             for who, worker in run.workers.active.items()
         },

@@ -347,7 +347,7 @@ class Run:
             "epoch_sums": self.step.epoch_sums.save(),
             "leases": self.leases.snapshot(),
             "early_stopping": stopping.snapshot() if kept else stopping.snapshot_before_last(),
-            "epochs_wanted": self.spec.epochs,
+            "total_epochs": self.spec.epochs,
             "solver_ended": self.solver_ended,
             "seconds": self.seconds(now),
             "longest_pause": statistics.longest_pause,

@@ -95,7 +95,7 @@ class RunState(FrozenModel):
     epoch_sums: SavedSums
     leases: _Leases
     early_stopping: _EarlyStopping
-    epochs_wanted: Count
+    total_epochs: Count
     solver_ended: bool = False
     seconds: Annotated[Number, Field(ge=0)]
     longest_pause: Annotated[Number, Field(ge=0)]
@@ -164,7 +164,7 @@ def restore(run: Run, state: Mapping[str, object], updates: int, now: float) -> 
     statistics.longest_pause = found.longest_pause
     run.leases.restore(found.leases.model_dump())
     stopping.restore(found.early_stopping.model_dump())
-    if run.spec.epochs <= found.epochs_wanted:  # a run with more epochs goes on
+    if run.spec.epochs <= found.total_epochs:  # a run with more epochs goes on
         stopping.reason = stopping.verdict()
         run.solver_ended = found.solver_ended
     run.kinds |= set(found.kinds)

@@ -24,7 +24,7 @@ that any other key is missing or null.
                  wrong with the cluster's documents there, by path
 ``members``      by name: ``incarnation roles address device driver``, and ``status``, host:port of this
 ``map``          ``serial``, and ``tables`` by name: ``size`` in float32 values, ``slices``, the
-                 ``copies`` of each slice at least and ``copies_wanted``, how many slices are
+                 ``copies`` of each slice at least and ``target_replicas``, how many slices are
                  ``held`` here as the primary, and with held ones ``step applied repeated refused
                  staleness``, and ``stopped``, why it takes no more updates, else null
 ``run``          null without a run; on the peer with the run's scheduler, and on its driver, the

@@ -6,7 +6,7 @@ import json
 import math
 
 
-def encode(document: dict[str, object]) -> bytes:
+def encode_json(document: dict[str, object]) -> bytes:
     """Return a document as one line of ASCII JSON; NaN and infinity become null."""
     return json.dumps(_finite(document), allow_nan=False, separators=(",", ":")).encode("ascii")
 

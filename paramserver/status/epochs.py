@@ -74,7 +74,7 @@ class EpochLines:
     def news(self, state: RunDocument, now: float) -> list[str]:
         """Return the lines that are due now, a time in seconds."""
         self._untold += self._watch.news(state)
-        self._wanted = state["epochs_wanted"]
+        self._wanted = state["total_epochs"]
         room = 1 if self._told_at is None else int((now - self._told_at) / self._pause)
         if state["phase"] not in ("train", "validate"):
             room = max(room, 1)

@@ -24,7 +24,7 @@ STALENESS_BOUNDS = (0, 1, 2, 4, 8, 16, 32, 63, 127)
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class MetricSpec:
     """One metric, and the path of its number in a part of the document. Counters get ``_total``."""
 
     name: str
@@ -34,88 +34,90 @@ class Reading:
 
 
 PEER = (
-    Reading("paramserver_uptime_seconds", "peer.uptime", "Seconds since this peer started."),
-    Reading("paramserver_is_leader", "coordinator.is_leader", "1 if this peer leads the cluster."),
-    Reading("paramserver_map_serial", "map.serial", "Version of the map that this peer knows."),
+    MetricSpec("paramserver_uptime_seconds", "peer.uptime", "Seconds since this peer started."),
+    MetricSpec(
+        "paramserver_is_leader", "coordinator.is_leader", "1 if this peer leads the cluster."
+    ),
+    MetricSpec("paramserver_map_serial", "map.serial", "Version of the map that this peer knows."),
 )
 TABLES = (
-    Reading("paramserver_table_values", "size", "Float32 values in the whole table."),
-    Reading("paramserver_table_slices", "slices", "Slices of the whole table."),
-    Reading("paramserver_table_copies", "copies", "Copies that each slice has at least."),
-    Reading(
-        "paramserver_table_copies_wanted", "copies_wanted", "Copies that each slice should have."
+    MetricSpec("paramserver_table_values", "size", "Float32 values in the whole table."),
+    MetricSpec("paramserver_table_slices", "slices", "Slices of the whole table."),
+    MetricSpec("paramserver_table_copies", "copies", "Copies that each slice has at least."),
+    MetricSpec(
+        "paramserver_table_copies_wanted", "target_replicas", "Copies that each slice should have."
     ),
-    Reading("paramserver_table_slices_held", "held", "Slices that this peer holds."),
-    Reading("paramserver_table_step", "step", "Step that this peer's slices have reached."),
-    Reading(
+    MetricSpec("paramserver_table_slices_held", "held", "Slices that this peer holds."),
+    MetricSpec("paramserver_table_step", "step", "Step that this peer's slices have reached."),
+    MetricSpec(
         "paramserver_table_updates_applied", "applied", "Updates applied to slices here.", True
     ),
-    Reading(
+    MetricSpec(
         "paramserver_table_updates_repeated",
         "repeated",
         "Updates that arrived again: answered, not applied.",
         True,
     ),
-    Reading("paramserver_table_updates_refused", "refused", "Updates refused here.", True),
-    Reading(
+    MetricSpec("paramserver_table_updates_refused", "refused", "Updates refused here.", True),
+    MetricSpec(
         "paramserver_table_staleness_mean_updates",
         "staleness.mean",
         "Mean count of updates between a pull and the push that followed it.",
     ),
-    Reading(
+    MetricSpec(
         "paramserver_table_staleness_max_updates",
         "staleness.max",
         "Largest count of updates between a pull and the push that followed it.",
     ),
 )
 RUN = (
-    Reading(
+    MetricSpec(
         "paramserver_run_attempt",
         "attempt",
         "Number of the run's attempt; each restart from a checkpoint raises it.",
     ),
-    Reading("paramserver_run_epochs_wanted", "epochs_wanted", "Epochs that the run will do."),
-    Reading("paramserver_run_step", "step", "The run's step (bsp)."),
-    Reading(
-        "paramserver_run_examples_wanted", "examples_wanted", "Examples that the run will train."
+    MetricSpec("paramserver_run_epochs_wanted", "total_epochs", "Epochs that the run will do."),
+    MetricSpec("paramserver_run_step", "step", "The run's step (bsp)."),
+    MetricSpec(
+        "paramserver_run_examples_wanted", "total_examples", "Examples that the run will train."
     ),
-    Reading(
+    MetricSpec(
         "paramserver_run_examples_per_second",
         "samples_per_second",
         "Examples per second of training, since its start.",
     ),
-    Reading(
+    MetricSpec(
         "paramserver_run_loss",
         "loss",
         "Training loss of the last complete epoch, or of the examples so far.",
     ),
-    Reading(
+    MetricSpec(
         "paramserver_run_staleness_mean_versions",
         "staleness.versions_mean",
         "Mean count of updates applied to a slice since the version that was pulled.",
     ),
 )
 RUN_COUNTERS = (
-    Reading("paramserver_run_epochs", "epochs", "Epochs done.", True),
-    Reading("paramserver_run_steps", "steps", "Server updates done.", True),
-    Reading("paramserver_run_examples", "examples", "Examples trained.", True),
-    Reading(
+    MetricSpec("paramserver_run_epochs", "epochs", "Epochs done.", True),
+    MetricSpec("paramserver_run_steps", "steps", "Server updates done.", True),
+    MetricSpec("paramserver_run_examples", "examples", "Examples trained.", True),
+    MetricSpec(
         "paramserver_run_repeated_examples",
         "repeated_examples",
         "Examples trained again after a worker was lost.",
         True,
     ),
-    Reading("paramserver_run_training_seconds", "seconds", "Time spent in training.", True),
+    MetricSpec("paramserver_run_training_seconds", "seconds", "Time spent in training.", True),
 )
 """Counts of an attempt. The next one goes on from a checkpoint, so it may begin with lower ones."""
 WORKERS = (
-    Reading("paramserver_run_worker_step", "step", "Iterations that the worker has finished."),
-    Reading(
+    MetricSpec("paramserver_run_worker_step", "step", "Iterations that the worker has finished."),
+    MetricSpec(
         "paramserver_run_worker_examples", "examples", "Examples that the worker trained.", True
     ),
-    Reading(
+    MetricSpec(
         "paramserver_run_worker_heard_seconds",
-        "heard_ago",
+        "seconds_since_contact",
         "Seconds since the worker's last report.",
     ),
 )
@@ -267,7 +269,7 @@ def _staleness(attempt: Sequence[str], staleness: dict[str, object]) -> Iterator
 
 
 def _families(
-    readings: Iterable[Reading],
+    readings: Iterable[MetricSpec],
     labels: Sequence[str],
     rows: Sequence[tuple[Sequence[str], object]],
 ) -> Iterator[Metric]:

@@ -1,6 +1,6 @@
 """The HTTP server of a peer's status: its socket, its start, its end.
 
-`paramserver.status.visits`, which serves, is imported for the first visitor: it takes longer to import
+`paramserver.status.connections`, which serves, is imported for the first visitor: it takes longer to import
 than any other part of a peer, and most peers never have a visitor.
 """
 
@@ -20,23 +20,23 @@ from paramserver.config.address import join_address
 from paramserver.errors import AddressInUse, NotReady
 
 if TYPE_CHECKING:
-    from paramserver.status.visits import Visits
+    from paramserver.status.connections import HttpConnections
 
 log = logging.getLogger(__name__)
 
-MAX_VISITS = 128
+MAX_CONNECTIONS = 128
 """The most connections at once; half of them may listen to events."""
-FILES_SHARE = 1 / 8
+MAX_FD_FRACTION = 1 / 8
 """The most connections as a share of the files that this process may open: the others are for peers."""
 SEND_BUFFER = 32 * 1024
 """Bytes of the system's buffer for one visitor, so that it soon shows who does not read."""
-RETRY = 1.0
+ACCEPT_RETRY_INTERVAL = 1.0
 """Seconds until the next attempt to admit visitors, after one that failed."""
-ADMITS_WITHIN = 0.3
+ACCEPT_GRACE = 0.3
 """Seconds that `StatusServer.close` waits for a visitor that is being admitted."""
 
 
-class Page(Protocol):
+class StatusEndpoint(Protocol):
     """What shows people a peer's status."""
 
     async def start(self, host: str, port: int, advertise: str | None = None) -> str:
@@ -46,7 +46,9 @@ class Page(Protocol):
         """End it."""
 
 
-OpenPage = Callable[[Callable[[], dict[str, object]], Callable[[], tuple[str, str]]], Page]
+StatusServerFactory = Callable[
+    [Callable[[], dict[str, object]], Callable[[], tuple[str, str]]], StatusEndpoint
+]
 """Makes a page from the functions that return the status document, and whether the peer is ready."""
 
 
@@ -70,10 +72,10 @@ class StatusServer:
         self._status = status
         self._ready = ready
         self._names: tuple[str, ...] = ()
-        self._most = MAX_VISITS
+        self._most = MAX_CONNECTIONS
         self._listening: socket.socket | None = None
         self._admitting: asyncio.Task[None] | None = None
-        self._visits: Visits | None = None
+        self._visits: HttpConnections | None = None
         self.address: str | None = None
 
     def __repr__(self) -> str:
@@ -99,7 +101,7 @@ class StatusServer:
         self._names = (host, name)
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if files != resource.RLIM_INFINITY:
-            self._most = min(MAX_VISITS, max(int(files * FILES_SHARE), 1))
+            self._most = min(MAX_CONNECTIONS, max(int(files * MAX_FD_FRACTION), 1))
         bound, number = self._listening.getsockname()[:2]
         everywhere = ipaddress.ip_address(bound).is_unspecified
         self.address = join_address(name if everywhere else bound, number)
@@ -129,8 +131,12 @@ class StatusServer:
         except (BlockingIOError, ConnectionError):
             pass  # no other waits, or it has gone already
         except (OSError, ImportError) as error:  # too many open files, a broken installation
-            log.error("cannot serve the status page, trying again in %g s: %s", RETRY, error)
-            await asyncio.sleep(RETRY)
+            log.error(
+                "cannot serve the status page, trying again in %g s: %s",
+                ACCEPT_RETRY_INTERVAL,
+                error,
+            )
+            await asyncio.sleep(ACCEPT_RETRY_INTERVAL)
         self._await_visitor(listening)
 
     async def close(self) -> None:
@@ -140,7 +146,7 @@ class StatusServer:
             return
         try:
             if self._admitting is not None:
-                await asyncio.wait({self._admitting}, timeout=ADMITS_WITHIN)
+                await asyncio.wait({self._admitting}, timeout=ACCEPT_GRACE)
             if self._admitting is not None:
                 await cancel_and_wait(self._admitting)
             asyncio.get_running_loop().remove_reader(listening)
@@ -150,10 +156,10 @@ class StatusServer:
             listening.close()
 
 
-def _imported() -> type[Visits]:
-    from paramserver.status.visits import Visits
+def _imported() -> type[HttpConnections]:
+    from paramserver.status.connections import HttpConnections
 
-    return Visits
+    return HttpConnections
 
 
 async def _bind(host: str, port: int) -> socket.socket:

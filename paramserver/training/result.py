@@ -8,7 +8,7 @@ from typing import Any
 
 from paramserver.base.files import write_atomic
 from paramserver.errors import TryAgain
-from paramserver.status.document import encode
+from paramserver.status.document import encode_json
 from paramserver.wire.messages.run_document import RunDocument, Validations
 
 RESULT_FILE = "result.json"
@@ -69,7 +69,7 @@ class Result:
     settings: dict[str, object] | None = None
     exit_code: int = 1
 
-    def take(self, state: RunDocument) -> None:
+    def update(self, state: RunDocument) -> None:
         """Take over a run's state; see `paramserver.scheduler.report.describe`."""
         for key in (
             "status",
@@ -113,9 +113,9 @@ class Result:
         del values["exit_code"]
         return values
 
-    def line(self) -> str:
+    def to_json(self) -> str:
         """Return the result as one line of JSON; numbers that are not finite are null."""
-        return encode(self.dump()).decode()
+        return encode_json(self.dump()).decode()
 
     def write(self) -> None:
         """Write ``result.json`` into the run's folder, if it has one.
@@ -123,4 +123,4 @@ class Result:
         If there is one, it is an earlier attempt's, and this one never began: it stays.
         """
         if self.output is not None and not (Path(self.output) / RESULT_FILE).exists():
-            write_atomic(Path(self.output) / RESULT_FILE, self.line().encode() + b"\n")
+            write_atomic(Path(self.output) / RESULT_FILE, self.to_json().encode() + b"\n")

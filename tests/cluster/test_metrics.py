@@ -9,7 +9,7 @@ import pytest
 
 from nodes.data import load_dataset
 from nodes.inference.trained import load
-from nodes.reports.evaluation import measure_model
+from nodes.reports.evaluation import evaluate_model
 from nodes.worker.compute import ModelCompute
 from paramserver.training.task import StepResult
 from tests.harness.cluster import recipe_of, train
@@ -27,7 +27,7 @@ async def test_metrics_are_the_same_bits_on_any_workers(tmp_path: Path) -> None:
     assert found[0]["accuracy"] == result.accuracy
     assert found[0]["loss"] == pytest.approx(result.test_loss)
     data = load_dataset(recipe.data)
-    model = measure_model(load(folder), (data.test_x, data.test_y), device="numpy")
+    model = evaluate_model(load(folder), (data.test_x, data.test_y), device="numpy")
     assert found[0] == {name: _near(model[name]) for name in found[0]}
 
 

@@ -155,7 +155,7 @@ def test_a_checkpoint_can_be_asked_for_and_the_minibatch_changed(tmp_path: Path)
         assert roles == {"launcher": 0, "peer-0": 2}
         (table,) = seen["tables"].values()
         assert sum(peer["slices"] for peer in seen["peers"]) == table["slices"] > 0
-        assert (seen["run"]["phase"], seen["run"]["epochs_wanted"]) == ("train", 100_000)
+        assert (seen["run"]["phase"], seen["run"]["total_epochs"]) == ("train", 100_000)
         configured = run("paramserver", "config", "get", seen["run"]["run"], cwd=tmp_path, **env)
         assert json.loads(configured.stdout)["recipe"]["train"]["epochs"] == 100_000
         asked = run("paramserver", "checkpoint", cwd=tmp_path, **env)

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Locator, Page, expect
 
-from paramserver.status.server import MAX_VISITS, StatusServer
+from paramserver.status.server import MAX_CONNECTIONS, StatusServer
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -359,7 +359,7 @@ async def test_a_page_whose_events_are_cut_asks_for_them_again(visit: Visit) -> 
     async with aiohttp.ClientSession(
         f"http://{visit.address}", connector=aiohttp.TCPConnector(limit=0)
     ) as client:
-        others = [await client.get("/events") for _ in range(MAX_VISITS)]
+        others = [await client.get("/events") for _ in range(MAX_CONNECTIONS)]
         visit.document["cluster"] = "changed"
         await visit.shows("#place", CHANGED)
         await visit.shows("#link", "live")

@@ -40,7 +40,7 @@ function renderTables(status) {
     [
       ["Table", ([name]) => name],
       ["Size", ([, one]) => bytes(one.size), true],
-      ["Copies", ([, one]) => `${count(one.copies)} of ${count(one.copies_wanted)}`, true],
+      ["Copies", ([, one]) => `${count(one.copies)} of ${count(one.target_replicas)}`, true],
       ["Slices here", ([, one]) => `${count(one.held)} of ${count(one.slices)}`, true],
       ["Step", ([, one]) => count(one.step), true],
       ["Applied", ([, one]) => count(one.applied), true],

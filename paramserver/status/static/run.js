@@ -61,7 +61,7 @@ export function renderRun(status) {
 }
 
 export function shareOf(run) {
-  return isNumber(run.examples) && run.examples_wanted > 0 ? Math.min(run.examples / run.examples_wanted, 1) : 0;
+  return isNumber(run.examples) && run.total_examples > 0 ? Math.min(run.examples / run.total_examples, 1) : 0;
 }
 
 // The sentence beside the phase: what the run waits for, how it ended, or where it is.
@@ -75,8 +75,8 @@ function renderNote(status, run, here, known) {
     words = here ? `Its scheduler is on ${text(run.at)}. ` : `It has ended. Its scheduler was on ${text(run.at)}. `;
   } else if (!known) words = "No run is under way.";
   else if (run.phase === "finished") words = outcome(run);
-  else if (isNumber(run.epochs_wanted)) {
-    const where = `${count(Math.min(run.epochs + 1, run.epochs_wanted))} of ${count(run.epochs_wanted)}`;
+  else if (isNumber(run.total_epochs)) {
+    const where = `${count(Math.min(run.epochs + 1, run.total_epochs))} of ${count(run.total_epochs)}`;
     const layer = run.pretraining ? `: pretraining ${text(run.pretraining)}` : "";
     words = here ? `Epoch ${where}${layer}` : `Its driver left it in epoch ${where}.`;
   }
@@ -107,7 +107,7 @@ function timeLeft(seconds) {
 function renderNumbers(run) {
   const rate = run.samples_per_second;
   const ends = run.phase === "finished" || !(rate > 0);
-  const left = ends ? null : Math.max((run.examples_wanted - run.examples) / rate, 0);
+  const left = ends ? null : Math.max((run.total_examples - run.examples) / rate, 0);
   const validated = map(map(run.validation).best);
   const workers = Object.keys(map(run.workers)).length;
   const entries = [
@@ -123,7 +123,7 @@ function renderNumbers(run) {
   } else if (isNumber(map(validated.metrics).loss)) {
     entries.unshift(["Best validation", loss(validated.metrics.loss), `loss after epoch ${count(validated.epoch)}`]);
   } else {
-    entries.unshift(["Epochs", count(run.epochs), `of ${count(run.epochs_wanted)} done`]);
+    entries.unshift(["Epochs", count(run.epochs), `of ${count(run.total_epochs)} done`]);
   }
   facts("run-numbers", entries);
 }
@@ -138,7 +138,7 @@ function styleOf(name) {
 
 // Draws one chart per metric that the run reports, then the learning rate.
 function renderCurves(run) {
-  const epoch = run.examples_wanted / run.epochs_wanted;
+  const epoch = run.total_examples / run.total_epochs;
   const [training, validation] = [map(map(run.curves).training), map(map(run.curves).validation)];
   const points = (curve, values) => list(curve.examples).map((examples, index) => ({ x: examples / epoch, y: list(values)[index] }));
   const validated = map(map(map(run.validation).last).metrics);
@@ -166,7 +166,7 @@ function renderWorkers(run, status) {
   const here = entries(run.workers).map(([name, worker]) => {
     let state = run.phase !== "finished" ? "working" : run.status === "done" ? "done" : "ended";
     if (Object.hasOwn(late, name)) state = `late: ${text(late[name])}`;
-    else if (run.phase !== "finished" && worker.heard_ago > SILENT) state = `silent for ${duration(worker.heard_ago)}`;
+    else if (run.phase !== "finished" && worker.seconds_since_contact > SILENT) state = `silent for ${duration(worker.seconds_since_contact)}`;
     return { name, worker, state };
   });
   const gone = Object.entries(map(run.dropped)).map(([name, why]) => ({
@@ -206,7 +206,7 @@ function renderFacts(run) {
   const repeated = run.repeated_examples > 0 ? `, ${count(run.repeated_examples)} repeated` : "";
   facts("run-facts", [
     ["Steps", count(run.steps)],
-    ["Examples", `${count(run.examples)} of ${count(run.examples_wanted)}${repeated}`],
+    ["Examples", `${count(run.examples)} of ${count(run.total_examples)}${repeated}`],
     ["Minibatch", `${count(run.batch_size)} examples`],
     ["Consistency", text(run.consistency)],
     ["Staleness", isNumber(staleness.mean) ? `${mean(staleness.mean)} steps in the mean, ${count(staleness.max)} at most` : DASH],

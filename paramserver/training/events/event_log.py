@@ -31,7 +31,7 @@ from pathlib import Path
 
 from paramserver.base.clock import Clock
 from paramserver.base.wording import echo
-from paramserver.status.document import encode
+from paramserver.status.document import encode_json
 from paramserver.training.events.progress import State, WorkerWatch
 from paramserver.training.result import Result
 from paramserver.wire.messages.run_document import EpochDocument, JudgedValidation
@@ -156,7 +156,7 @@ class EventLog:
         self._latest = now
         event = {"time": round(now, 3), "kind": kind, "attempt": self._attempt}
         try:
-            self._append(encode({**event, **self._standing, **more}) + b"\n")
+            self._append(encode_json({**event, **self._standing, **more}) + b"\n")
         except OSError as error:
             if not self._warned:
                 self._warned = True

@@ -46,7 +46,7 @@ class ObservedState:
     run: Mapping[str, object] | None
 
 
-async def keep_logbook(peer: Peer) -> None:
+async def log_cluster_events(peer: Peer) -> None:
     """Log what the operator of a peer should read, until cancelled."""
     coordinator, runs, view = peer.coordinator, peer.runs, peer.view
     timeout = peer.config.cluster.session_timeout

@@ -117,7 +117,7 @@ def workers(state: State) -> str:
 
 def epoch(state: State) -> str:
     """Return the epoch under way of all epochs, and which layer is pretrained in it, as text."""
-    wanted, layer = state["epochs_wanted"], state.get("pretraining")
+    wanted, layer = state["total_epochs"], state.get("pretraining")
     found = f"epoch {min(state['epochs'] + 1, wanted)}/{wanted}"
     return found if layer is None else f"{found}, pretraining {layer}"
 

@@ -177,7 +177,7 @@ class _Content:
         """Return the first line: the activity, how much of it is done, how long it takes."""
         done = self.state["examples"] if self.state is not None else 0
         bar = ProgressBar(
-            total=max(self.state["examples_wanted"] if self.state is not None else 0, 1),
+            total=max(self.state["total_examples"] if self.state is not None else 0, 1),
             completed=done,
             pulse=self.result is None and not done,
             complete_style="cyan",
@@ -211,7 +211,7 @@ class _Content:
     def _measures(self) -> dict[str, str]:
         """Return how far a training run is, in the order of the line."""
         assert self.state is not None
-        state, all_ = self.state, self.state["examples_wanted"]
+        state, all_ = self.state, self.state["total_examples"]
         found = {
             "share": f"{min(100 * state['examples'] // max(all_, 1), 100):3d}%",
             "step": f"step {state['steps']:,}",

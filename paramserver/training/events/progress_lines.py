@@ -27,7 +27,7 @@ PERIOD = 5.0
 """Seconds without a line after which an epoch under way gets one."""
 
 
-class Show(StrEnum):
+class ProgressMode(StrEnum):
     """How a run's progress is shown: auto is drawn in a terminal, lines elsewhere."""
 
     AUTO = "auto"
@@ -35,11 +35,16 @@ class Show(StrEnum):
     NONE = "none"
 
 
-def open_progress(show: Show) -> Progress:
+def open_progress(show: ProgressMode) -> Progress:
     """Return the progress that shows a run on this process's stderr."""
-    if show is Show.NONE:
+    if show is ProgressMode.NONE:
         return Progress()
-    if show is Show.AUTO and sys.stderr is not None and sys.stderr.isatty() and in_foreground():
+    if (
+        show is ProgressMode.AUTO
+        and sys.stderr is not None
+        and sys.stderr.isatty()
+        and in_foreground()
+    ):
         from paramserver.training.events.progress_bar import (  # rich takes a while
             TerminalProgress,
             drawable,
@@ -88,7 +93,7 @@ class ProgressLines(Progress):
             self._say(line)
 
 
-class RowsDone:
+class RowProgress:
     """Says every `PERIOD` seconds how many of ``rows`` are done, from the time ``begun`` on."""
 
     def __init__(self, rows: int, begun: float) -> None:

@@ -86,7 +86,7 @@ class WorkerDocument(TypedDict):
     step: int
     examples: int
     samples_per_second: float
-    heard_ago: float
+    seconds_since_contact: float
 
 
 class RunDocument(TypedDict):
@@ -100,13 +100,13 @@ class RunDocument(TypedDict):
     exit_code: int
     consistency: str
     epochs: int
-    epochs_wanted: int
+    total_epochs: int
     pretraining: str | None
     step: int
     final_step: int | None
     steps: int
     examples: int
-    examples_wanted: int
+    total_examples: int
     repeated_examples: int
     learning_rate: float
     epoch_ends: list[EpochDocument]

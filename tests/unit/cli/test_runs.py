@@ -36,8 +36,8 @@ def test_runs_are_listed_by_time_with_their_end(
     done = Result("a", "digits", "done", epochs=30, accuracy=0.97214, test_loss=0.1, loss=0.2)
     failed = Result("b", "my prices", "failed", epochs=1, test_loss=None, loss=0.25)
     event = json.dumps({"kind": "progress", "epoch": 4, "metrics": {"loss": 0.5, "accuracy": 0.9}})
-    write(tmp_path / "it's done", 300, done.line())
-    write(tmp_path / "failed run", 200, failed.line())
+    write(tmp_path / "it's done", 300, done.to_json())
+    write(tmp_path / "failed run", 200, failed.to_json())
     write(tmp_path / "my flowers", 100, events=f'{event}\n{{"kind": "pro')
     write(tmp_path / "damaged", 50, result='{"status": 3')
     write(tmp_path / "garbled", 10, events='{"epoch": "x"}\n')
@@ -74,7 +74,7 @@ def test_a_run_under_way_is_no_run_to_go_on_with(
     write(
         tmp_path / "one",
         0,
-        Result("one", "iris", "stopped").line(),
+        Result("one", "iris", "stopped").to_json(),
         '{"epoch": 7, "metrics": {}}\n',
     )
     with RunFolder(tmp_path / "one", again=True):
@@ -98,7 +98,7 @@ def test_runs_beside_the_folder_of_runs_are_listed_too(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    write(tmp_path / "runs" / "one", 100, Result("a", "digits", "done").line(), events="{}")
-    write(tmp_path / "mine", 200, Result("b", "iris", "done").line(), events="{}")
+    write(tmp_path / "runs" / "one", 100, Result("a", "digits", "done").to_json(), events="{}")
+    write(tmp_path / "mine", 200, Result("b", "iris", "done").to_json(), events="{}")
     write(tmp_path / "no run of ours", 300)
     assert [row[-1] for row in listed(capsys, RUNS)] == ["runs/one", "mine"]

@@ -22,7 +22,7 @@ def test_peers_and_progress_are_plain_words() -> None:
         peer("spare", "shard", copies=2),
         peer("third", "shard", slices=1, copies=2),
     ]
-    run = state(run="digits-1", epochs_wanted=3, late={"w": "its device hangs"}, consistency="bsp")
+    run = state(run="digits-1", total_epochs=3, late={"w": "its device hangs"}, consistency="bsp")
     assert _lines({"cluster": "lab", "peers": peers, "run": run}) == [
         "cluster lab: 6 peers",
         "  both      a:1       holds weights (3 slices), computes on its device  http://a:2/",

@@ -15,7 +15,7 @@ from nodes.errors import DataError
 from nodes.inference.trained import TrainedModel
 from nodes.models import Model, ModelConfig
 from nodes.models.file import write_model
-from nodes.reports.evaluation import layout_of
+from nodes.reports.evaluation import data_layout
 from tests.unit.inference.test_trained import changed
 
 ROWS = 120
@@ -55,7 +55,7 @@ def model(tmp_path: Path) -> TrainedModel:
 
 def predict(model: TrainedModel, folder: Path, content: str) -> np.ndarray:
     (folder / "new.csv").write_text(content)
-    return model.predict(read_features(folder / "new.csv", *layout_of(model, None, None)))
+    return model.predict(read_features(folder / "new.csv", *data_layout(model, None, None)))
 
 
 def test_columns_are_found_by_name_in_any_order(
@@ -142,21 +142,21 @@ def test_an_unknown_category_is_told_and_counts_as_none(
 
 def read_features_of(model: TrainedModel, folder: Path, content: str) -> np.ndarray:
     (folder / "new.csv").write_text(content)
-    return np.asarray(read_features(folder / "new.csv", *layout_of(model, None, None)))
+    return np.asarray(read_features(folder / "new.csv", *data_layout(model, None, None)))
 
 
 def test_labels_are_found_by_name_too(tmp_path: Path, model: TrainedModel) -> None:
     path = tmp_path / "new.csv"
     path.write_text(text({name: TABLE[name] for name in reversed(TABLE)}))
-    rows = read_labelled(path, *layout_of(model, None, None))
+    rows = read_labelled(path, *data_layout(model, None, None))
     assert [model.class_names[code] for code in rows.y] == TABLE["colour"]
     for name in ("truth", "2024"):  # a name that is a number comes before an index
         path.write_text(text({**TABLE, "colour": TABLE["size"], name: TABLE["colour"]}))
-        rows = read_labelled(path, *layout_of(model, name, True))
+        rows = read_labelled(path, *data_layout(model, name, True))
         assert [model.class_names[code] for code in rows.y] == TABLE["colour"]
     path.write_text(text({name: TABLE[name] for name in ("a", "b", "size", "new")}))
     with pytest.raises(DataError, match="no label column 'colour'"):
-        read_labelled(path, *layout_of(model, None, None))
+        read_labelled(path, *data_layout(model, None, None))
 
 
 def test_empty_cells_take_the_mean_of_training(tmp_path: Path) -> None:

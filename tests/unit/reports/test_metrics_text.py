@@ -8,8 +8,8 @@ import numpy as np
 
 from nodes.data import Schema
 from nodes.inference.metrics import measure
-from nodes.reports.metrics_text import as_text
-from nodes.reports.notebook import as_html
+from nodes.reports.metrics_text import format_report
+from nodes.reports.notebook import result_as_html
 from nodes.reports.run_metrics import without_long_tables
 from paramserver.training.result import Result
 
@@ -22,7 +22,7 @@ def classified(names: str, **keys: Any) -> dict[str, Any]:
 
 
 def test_the_first_lines_are_what_one_wants_to_see() -> None:
-    assert as_text(classified("ab\n")).splitlines() == [
+    assert format_report(classified("ab\n")).splitlines() == [
         "rows 12  accuracy 0.6667  loss 0.8848",
         "macro F1 0.5556  ROC AUC 0.7500  Matthews 0.6124",
         "always answering a: accuracy 0.3333",
@@ -39,7 +39,7 @@ def test_the_first_lines_are_what_one_wants_to_see() -> None:
 
 
 def test_many_classes_are_as_short() -> None:
-    lines = as_text(classified("".join(map(chr, range(200, 700))))).splitlines()
+    lines = format_report(classified("".join(map(chr, range(200, 700))))).splitlines()
     assert lines[3] == "the 20 classes of 500 with the lowest F1:"
     assert len(lines) == 25
     assert lines[5].startswith("É ")
@@ -48,7 +48,7 @@ def test_many_classes_are_as_short() -> None:
 def test_each_target_has_its_line() -> None:
     targets = np.array([[1.0, 5.0], [2.0, 5.0], [3.0, 5.0]])
     found = measure(Schema("regression", (1,), 2), targets + np.array([0.5, 1.0]), targets)
-    assert as_text({"rows": 3, **found}).splitlines() == [
+    assert format_report({"rows": 3, **found}).splitlines() == [
         "rows 3  R2 none  mean absolute error 0.75  mean squared error 0.625",
         "target      R2  mean absolute error  mean squared error",
         "     0  0.6250                  0.5                0.25",
@@ -59,8 +59,8 @@ def test_each_target_has_its_line() -> None:
 
 def test_a_notebook_shows_them() -> None:
     result = Result("x", "x", accuracy=0.6667, metrics=classified("abc"))
-    assert ">macro F1</th>" in as_html(result)
-    assert ">0.5556</td>" in as_html(result)
+    assert ">macro F1</th>" in result_as_html(result)
+    assert ">0.5556</td>" in result_as_html(result)
 
 
 def test_a_result_has_no_table_that_would_make_it_large() -> None:

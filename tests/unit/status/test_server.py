@@ -24,7 +24,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.status import server as server_module
-from paramserver.status.server import MAX_VISITS, StatusServer
+from paramserver.status.server import MAX_CONNECTIONS, StatusServer
 from tests.harness.visitors import asked, connect, connected, said
 
 PATHS = ("/", "/status", "/metrics", "/livez", "/readyz", "/events")
@@ -293,10 +293,10 @@ async def test_a_failure_is_not_told_to_visitors(
 async def test_a_new_visitor_finds_a_place_and_listeners_keep_theirs(server: StatusServer) -> None:
     listener = await connected(server)
     assert b"200 OK" in await asked(listener, "/events")
-    visitors = [await connected(server) for _ in range(3 * MAX_VISITS)]
+    visitors = [await connected(server) for _ in range(3 * MAX_CONNECTIONS)]
     assert b"200 OK" in await asked(visitors[-1], "/livez")
     assert await asked(visitors[0], "/livez") == b"", "the oldest that asked nothing was cut"
-    assert int(repr(server).split()[3]) <= MAX_VISITS
+    assert int(repr(server).split()[3]) <= MAX_CONNECTIONS
     async with asyncio.timeout(10):
         assert b"data: " in await asyncio.get_running_loop().sock_recv(listener, 4096)
     for visitor in (listener, *visitors):
@@ -374,7 +374,7 @@ async def test_close_frees_the_port_and_may_come_early_or_twice() -> None:
 async def test_without_a_free_descriptor_it_tries_again(
     server: StatusServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(server_module, "RETRY", 0.01)
+    monkeypatch.setattr(server_module, "ACCEPT_RETRY_INTERVAL", 0.01)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with socket.socket() as visitor:
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.training.events.peer_log import keep_logbook
+from paramserver.training.events.peer_log import log_cluster_events
 from tests.harness.cluster import cluster, plan_of, recipe_of, until
 
 
@@ -20,7 +20,7 @@ async def test_each_peer_tells_of_a_run(tmp_path: Path, caplog: pytest.LogCaptur
         return sum(text in record.getMessage() for record in caplog.records)
 
     async with cluster(shards=1, workers=1) as running:
-        books = [asyncio.create_task(keep_logbook(peer)) for peer in running.peers]
+        books = [asyncio.create_task(log_cluster_events(peer)) for peer in running.peers]
         await until(lambda: told("(2 peers)") == 2)
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         await running.train(plan, spec, tmp_path, lambda _: None)

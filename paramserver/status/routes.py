@@ -8,10 +8,10 @@ from importlib import resources
 
 from aiohttp import web
 
-from paramserver.status.document import encode
-from paramserver.status.events import Events
-from paramserver.status.guard import allowed
+from paramserver.status.document import encode_json
+from paramserver.status.host_check import is_allowed_host
 from paramserver.status.metrics import scrape
+from paramserver.status.sse import StatusBroadcaster
 
 METHODS = ("GET", "HEAD")
 TEXT = "text/plain; charset=utf-8"
@@ -39,7 +39,7 @@ FILES = {
 }
 
 
-class Site:
+class StatusRoutes:
     """Answers requests for a peer's status; `StatusServer` has the same functions.
 
     ``names`` are the host names by which it may be asked; by address it always may.
@@ -54,23 +54,23 @@ class Site:
         self._status = status
         self._ready = ready
         self._names = names
-        self.events = Events(self._document)
+        self.events = StatusBroadcaster(self._document)
 
     def __repr__(self) -> str:
-        return f"<Site of {', '.join(self._names)}>"
+        return f"<StatusRoutes of {', '.join(self._names)}>"
 
     def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Return the answer to a request; one that is no `web.Response` goes on with events."""
         hosts = request.headers.getall("Host", [])
-        if len(hosts) != 1 or not allowed(hosts[0], self._names):
-            return refusal(
+        if len(hosts) != 1 or not is_allowed_host(hosts[0], self._names):
+            return error_response(
                 403,
                 "this name is not served here: ask by address, or by the name in cluster.advertise",
             )
         methods = METHODS if request.path != "/events" else ("GET",)
         if request.method not in methods:
             text = f"only {' and '.join(methods)} are served here"
-            return refusal(405, text, Allow=",".join(methods))
+            return error_response(405, text, Allow=",".join(methods))
         match request.path:
             case "/status":
                 return _answer(self._document(), "application/json")
@@ -87,11 +87,11 @@ class Site:
             case path if path in FILES:
                 name, content_type = FILES[path]
                 return _answer(_file(name), content_type)
-        return refusal(404, "no such page: / has all that this peer tells")
+        return error_response(404, "no such page: / has all that this peer tells")
 
     def _document(self) -> bytes:
         """Return the status document as it is now."""
-        return encode(self._status())
+        return encode_json(self._status())
 
     def _readiness(self) -> web.Response:
         state, why = self._ready()
@@ -99,7 +99,7 @@ class Site:
         return _answer(f"{text}\n".encode(), status=503 if state == "not ready" else 200)
 
 
-def refusal(status: int, text: str, **fields: str) -> web.Response:
+def error_response(status: int, text: str, **fields: str) -> web.Response:
     """Return an answer of one line that says why there is no other."""
     return _answer(f"{text}\n".encode(), status=status, **fields)
 

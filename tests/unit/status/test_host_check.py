@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from paramserver.status.guard import allowed, host_of
+from paramserver.status.host_check import is_allowed_host, parse_host
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ from paramserver.status.guard import allowed, host_of
     ],
 )
 def test_the_host_of_a_header(header: str, host: str | None) -> None:
-    assert host_of(header) == host
+    assert parse_host(header) == host
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_the_host_of_a_header(header: str, host: str | None) -> None:
     ],
 )
 def test_names_that_no_foreign_site_can_own_are_answered(header: str) -> None:
-    assert allowed(header, ["Status.LAN", "b"])
+    assert is_allowed_host(header, ["Status.LAN", "b"])
 
 
 @pytest.mark.parametrize(
@@ -61,4 +61,4 @@ def test_names_that_no_foreign_site_can_own_are_answered(header: str) -> None:
     ],
 )
 def test_others_are_not(header: str) -> None:
-    assert not allowed(header, ["status.lan", "0.0.0.0"])
+    assert not is_allowed_host(header, ["status.lan", "0.0.0.0"])

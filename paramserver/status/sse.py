@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable, Callable
 
 
-class Events:
+class StatusBroadcaster:
     """The events of one peer. Without a listener no document is made.
 
     All listeners wake at the same whole seconds of the loop's clock and share one encoded document.

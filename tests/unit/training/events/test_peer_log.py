@@ -99,7 +99,7 @@ def test_the_coordinator_is_told_once_as_gone_and_once_as_back() -> None:
 def run(**changes: Any) -> dict[str, Any]:
     """Return the state of a run as the peer with its scheduler has it."""
     return state(
-        **{"run": "digits-1", "epochs": 0, "epochs_wanted": 6, "steps": 0, "loss": 0.5, **changes}
+        **{"run": "digits-1", "epochs": 0, "total_epochs": 6, "steps": 0, "loss": 0.5, **changes}
     )
 
 

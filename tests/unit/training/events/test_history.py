@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from nodes.reports.notebook import as_html, said_as_in_notebooks
+from nodes.reports.notebook import echo_for_notebooks, result_as_html
 from paramserver.base.wording import echo
 from paramserver.status.epochs import EpochLines, EpochResult
 from paramserver.training.events.event_log import EVENTS_FILE, EventLog
@@ -43,7 +43,7 @@ def validation(epoch: int) -> dict[str, Any]:
 
 def test_an_epoch_is_one_line_once_it_is_validated() -> None:
     lines, now = EpochLines(), 100.0
-    first = {"epochs": 1, "epochs_wanted": 2, "epoch_ends": [end(1, 1.25)]}
+    first = {"epochs": 1, "total_epochs": 2, "epoch_ends": [end(1, 1.25)]}
     assert lines.news(state(phase="validate", **first), now) == []
     assert lines.news(state(phase="validate", **first, validations=[validation(1)]), now + 1) == [
         "epoch 1/2  loss 1.0000  accuracy 0.9000  val_loss 0.5000  val_accuracy 0.8000  1.2 s"
@@ -53,7 +53,7 @@ def test_an_epoch_is_one_line_once_it_is_validated() -> None:
 
 def test_a_regression_has_no_accuracy_in_its_lines() -> None:
     ends = [end(1, 1.25, accuracy=None)]
-    assert EpochLines().news(state(epochs_wanted=2, epoch_ends=ends), 0.0) == [
+    assert EpochLines().news(state(total_epochs=2, epoch_ends=ends), 0.0) == [
         "epoch 1/2  step 45  loss 1.0000  1.2 s"
     ]
 
@@ -66,12 +66,12 @@ def test_hundreds_of_short_epochs_are_a_few_lines_with_the_last(how: str) -> Non
     for look in range(1, 31):  # ten looks a second, ten epochs each
         clock[0] = look / 10
         ends = [end(epoch, epoch / 100) for epoch in range(max(10 * look - 63, 1), 10 * look + 1)]
-        progress(state(epochs=10 * look, epochs_wanted=302, epoch_ends=ends))
+        progress(state(epochs=10 * look, total_epochs=302, epoch_ends=ends))
     ends = [*ends[2:], end(301, 3.01), end(302, 3.02)]
     if how == "it goes on to evaluate":
-        progress(state(epochs=302, epochs_wanted=302, epoch_ends=ends, phase="evaluate"))
+        progress(state(epochs=302, total_epochs=302, epoch_ends=ends, phase="evaluate"))
     else:
-        progress(state(epochs=302, epochs_wanted=302, epoch_ends=ends))
+        progress(state(epochs=302, total_epochs=302, epoch_ends=ends))
         progress.end(Result("x", "x"))
     epochs = [line.split()[1] for line in lines if line.startswith("epoch")]
     assert epochs == ["10/302", "60/302", "110/302", "160/302", "210/302", "260/302", "302/302"]
@@ -162,12 +162,12 @@ def test_a_notebook_shows_figures_and_curves_and_no_code_of_others() -> None:
     history(state(epoch_ends=[end(1, 1.0), end(2, 2.0)], validations=[validation(1)]))
     result = Result(evil, evil, status="failed", error=evil, device=evil, output=evil,
                     stopped_because=evil, metrics={"r2": 0.97}, history=history.columns())  # fmt: skip
-    shown = as_html(result)
+    shown = result_as_html(result)
     assert "<script" not in shown
     assert "&lt;script&gt;" in shown
     assert "0.9700" in shown
     assert shown.count("<polyline") == 2
-    assert "nan" not in as_html(
+    assert "nan" not in result_as_html(
         Result("x", "x", history={"epoch": [1, 2], "loss": [float("nan")] * 2, "seconds": [0, 0]})
     )
 
@@ -175,9 +175,9 @@ def test_a_notebook_shows_figures_and_curves_and_no_code_of_others() -> None:
 def test_a_notebook_shows_no_line_as_an_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with said_as_in_notebooks():
+    with echo_for_notebooks():
         echo("in a terminal")
     monkeypatch.setitem(sys.modules, "ipykernel", sys)
-    with said_as_in_notebooks():
+    with echo_for_notebooks():
         echo("in a notebook")
     assert capsys.readouterr() == ("in a notebook\n", "in a terminal\n")

@@ -11,7 +11,7 @@ import ipaddress
 from collections.abc import Iterable
 
 
-def host_of(header: str) -> str | None:
+def parse_host(header: str) -> str | None:
     """Return the host of a Host header in lower case, without port and brackets; None if malformed."""
     header = header.strip().lower()
     if header.startswith("["):
@@ -27,12 +27,12 @@ def host_of(header: str) -> str | None:
     return host
 
 
-def allowed(header: str, names: Iterable[str]) -> bool:
+def is_allowed_host(header: str, names: Iterable[str]) -> bool:
     """Return True if a request with this Host header may be answered.
 
     ``names`` are the host names of this peer. Every port is allowed, because a tunnel may change it.
     """
-    host = host_of(header)
+    host = parse_host(header)
     if host is None:
         return False
     return _is_address(host) or host in ("localhost", *(name.lower() for name in names))

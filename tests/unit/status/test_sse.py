@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 from aiohttp import ClientResponse, ClientSession
 
-from paramserver.status.server import MAX_VISITS, StatusServer
+from paramserver.status.server import MAX_CONNECTIONS, StatusServer
 from tests.harness.visitors import asked, connected
 
 
@@ -110,14 +110,14 @@ async def test_listeners_that_never_read_do_not_keep_others_out(
     client: ClientSession, server: StatusServer
 ) -> None:
     silent = []
-    for _ in range(MAX_VISITS):
+    for _ in range(MAX_CONNECTIONS):
         silent.append(await connected(server))
         assert b"200 OK" in await asked(silent[-1], "/events")
     async with client.get("/events") as first, client.get("/events") as second:
         assert (first.status, second.status) == (200, 200)
         for answer in (first, second, first, second):
             await event(answer)
-    assert f", {MAX_VISITS} of " not in repr(server)
+    assert f", {MAX_CONNECTIONS} of " not in repr(server)
     for visitor in silent:
         visitor.close()
 

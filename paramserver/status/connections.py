@@ -11,21 +11,21 @@ from typing import Any, cast
 
 from aiohttp import HttpVersion11, web
 
-from paramserver.status.site import Site, refusal
+from paramserver.status.routes import StatusRoutes, error_response
 
 log = logging.getLogger(__name__)
 
-ASKS_WITHIN = 15.0
+REQUEST_TIMEOUT = 15.0
 """Seconds in which a request must be there: since the connection, or since the answer before it."""
-TAKES_WITHIN = 3.0
-"""Seconds in which a visitor must take a `PIECE` of an answer."""
-PIECE = 32 * 1024
-CLOSES_WITHIN = 0.3
+SEND_TIMEOUT = 3.0
+"""Seconds in which a visitor must take a `MIN_SEND_BYTES` of an answer."""
+MIN_SEND_BYTES = 32 * 1024
+SHUTDOWN_GRACE = 0.3
 """Seconds that answers under way have to end by themselves, and again to end once cancelled."""
 OPTIONS: dict[str, Any] = {
     "access_log": None,
     "auto_decompress": False,
-    "keepalive_timeout": ASKS_WITHIN,
+    "keepalive_timeout": REQUEST_TIMEOUT,
     "lingering_time": 1.0,
     "logger": log,
     "max_field_size": 8 * 1024,
@@ -34,10 +34,10 @@ OPTIONS: dict[str, Any] = {
 }
 
 
-class Visits:
-    """Serves connections, ``most`` at once; a new one always finds a place: see `make_room`.
+class HttpConnections:
+    """Serves connections, ``most`` at once; a new one always finds a place: see `evict_oldest`.
 
-    The other arguments are those of `Site`.
+    The other arguments are those of `StatusRoutes`.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class Visits:
         names: Collection[str],
         most: int,
     ) -> None:
-        self._site = Site(status, ready, names)
+        self._site = StatusRoutes(status, ready, names)
         self._most = most
         # An answer ends with its connection, so nothing is made for listeners that have gone.
         self._server = web.Server(self._answer, request_factory=_request, handler_cancellation=True)
@@ -65,30 +65,30 @@ class Visits:
 
     async def admit(self, connection: socket.socket) -> None:
         """Serve a connection from now on."""
-        make_room(self._here(), self._most)
+        evict_oldest(self._here(), self._most)
         loop = asyncio.get_running_loop()
-        await loop.connect_accepted_socket(lambda: Visit(self._server, loop), connection)
+        await loop.connect_accepted_socket(lambda: HttpConnection(self._server, loop), connection)
 
     async def close(self) -> None:
         """End every answer under way, within 1 s."""
         here = self._here()
         self._site.events.close()
         self._server.pre_shutdown()
-        await self._server.shutdown(CLOSES_WITHIN)
+        await self._server.shutdown(SHUTDOWN_GRACE)
         for visit in here:
             visit.cut()
 
-    def _here(self) -> list[Visit]:
-        visits = cast("list[Visit]", self._server.connections)
+    def _here(self) -> list[HttpConnection]:
+        visits = cast("list[HttpConnection]", self._server.connections)
         return [visit for visit in visits if not visit.ended]
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        visit = cast(Visit, request.protocol)
+        visit = cast(HttpConnection, request.protocol)
         visit.idle = False
         answer = self._site.answer(request)
         if not isinstance(answer, web.Response):  # it goes on with events
             listeners = [other for other in self._here() if other.listens]
-            make_room(listeners, max(self._most // 2, 1))
+            evict_oldest(listeners, max(self._most // 2, 1))
             visit.listens = True
         await answer.prepare(request)
         if visit.listens:
@@ -98,7 +98,7 @@ class Visits:
         return answer
 
 
-class Visit(web.RequestHandler):
+class HttpConnection(web.RequestHandler):
     """One connection. It is cut if the visitor does not take what is sent.
 
     ``since`` is the loop's time of the connection or of its last answer.
@@ -157,7 +157,7 @@ class Visit(web.RequestHandler):
             self.cut()
         else:
             loop = asyncio.get_running_loop()
-            self._check = loop.call_later(TAKES_WITHIN, self._check_progress, left - PIECE)
+            self._check = loop.call_later(SEND_TIMEOUT, self._check_progress, left - MIN_SEND_BYTES)
 
     def _stop_checks(self) -> None:
         if self._check is not None:
@@ -172,7 +172,7 @@ class Visit(web.RequestHandler):
     ) -> web.StreamResponse:
         """Answer a malformed request. A failure is logged, and the visitor is not told its cause."""
         if status < 500:
-            answer = refusal(status, "this is no HTTP request that is understood here")
+            answer = error_response(status, "this is no HTTP request that is understood here")
             answer.force_close()
             return answer
         if not isinstance(exc, ConnectionError):
@@ -191,7 +191,7 @@ def _request(message: Any, payload: Any, protocol: Any, writer: Any, task: Any) 
     return web.BaseRequest(message, payload, protocol, writer, task, asyncio.get_running_loop())
 
 
-def make_room(visits: Iterable[Visit], most: int) -> None:
+def evict_oldest(visits: Iterable[HttpConnection], most: int) -> None:
     """Cut visits until there is room for one more among ``most``.
 
     Those that wait for no answer go first, and among equals the oldest.

@@ -13,7 +13,12 @@ from rich.console import Console
 
 from paramserver.base.wording import echo, redirect_echo, suppress_echo
 from paramserver.training.events.progress_bar import TerminalProgress, _Content
-from paramserver.training.events.progress_lines import ProgressLines, RowsDone, Show, open_progress
+from paramserver.training.events.progress_lines import (
+    ProgressLines,
+    ProgressMode,
+    RowProgress,
+    open_progress,
+)
 from paramserver.training.result import Result
 from tests.harness.run_states import state
 
@@ -37,7 +42,7 @@ def test_a_long_epoch_gets_lines_too() -> None:
 
 
 def test_a_long_evaluation_says_how_far_it_is() -> None:
-    progress = RowsDone(40_000, 100.0)
+    progress = RowProgress(40_000, 100.0)
     found = [progress.news(10_000 * quarter, 100.0 + 4.0 * quarter) for quarter in range(1, 5)]
     assert found == [None, "20,000 of 40,000 rows done, about 8 s left", None, None]
 
@@ -74,7 +79,7 @@ def test_a_line_leaves_out_what_does_not_fit(steps: int) -> None:
     clock = iter([0.0, 0.0, 10.0])
     progress = ProgressLines(lines.append, lambda: next(clock))
     for _ in range(2):
-        progress(state(steps=steps, samples_per_second=1e7, epochs=10**6 - 1, epochs_wanted=10**6))
+        progress(state(steps=steps, samples_per_second=1e7, epochs=10**6 - 1, total_epochs=10**6))
     assert len(lines[1]) <= 80
     assert lines[1].startswith("epoch 1000000/1000000  ")
     assert "loss 0.1234" in lines[1]
@@ -152,23 +157,23 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def test_progress_is_drawn_in_terminals_that_can(monkeypatch: pytest.MonkeyPatch) -> None:
     with terminal(monkeypatch):
-        assert type(open_progress(Show.AUTO)) is TerminalProgress
-        assert type(open_progress(Show.LINES)) is ProgressLines
+        assert type(open_progress(ProgressMode.AUTO)) is TerminalProgress
+        assert type(open_progress(ProgressMode.LINES)) is ProgressLines
         monkeypatch.setenv("TERM", "dumb")
-        assert type(open_progress(Show.AUTO)) is ProgressLines
+        assert type(open_progress(ProgressMode.AUTO)) is ProgressLines
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr(sys, "stderr", io.StringIO())
-    assert type(open_progress(Show.AUTO)) is ProgressLines
+    assert type(open_progress(ProgressMode.AUTO)) is ProgressLines
     monkeypatch.setattr(sys, "stderr", None)
-    assert type(open_progress(Show.AUTO)) is ProgressLines
+    assert type(open_progress(ProgressMode.AUTO)) is ProgressLines
 
 
 def test_one_display_at_a_time_draws(monkeypatch: pytest.MonkeyPatch) -> None:
     with terminal(monkeypatch):
-        with open_progress(Show.AUTO) as first:
+        with open_progress(ProgressMode.AUTO) as first:
             assert type(first) is TerminalProgress
-            assert type(open_progress(Show.AUTO)) is ProgressLines
-        assert type(open_progress(Show.AUTO)) is TerminalProgress
+            assert type(open_progress(ProgressMode.AUTO)) is ProgressLines
+        assert type(open_progress(ProgressMode.AUTO)) is TerminalProgress
 
 
 def test_what_is_said_can_be_led_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:
