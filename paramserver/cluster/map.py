@@ -302,7 +302,7 @@ class ClusterMap(FrozenModel):
         if run is not None:
             _, chain, chain_version, joining = next(blocks)
             run = run.model_copy(
-                update={"chain": chain, "chain_version": chain_version, "filling": joining}
+                update={"chain": chain, "chain_version": chain_version, "joining": joining}
             )
         tables = {
             name: TableEntry(
