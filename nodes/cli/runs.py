@@ -14,7 +14,6 @@ from typing import Annotated, NamedTuple
 import typer
 from pydantic import BaseModel, ConfigDict
 
-from nodes.driver.folder import LOCK_FILE, RUNS, is_at_work
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import AUTH_FILE, RECIPE_FILE
 from paramserver.base.files import open_file
@@ -22,6 +21,7 @@ from paramserver.base.wording import echo, format_columns, pluralize
 from paramserver.checkpoint.files import CHECKPOINTS_DIR
 from paramserver.config.documents import MAX_DOCUMENT_BYTES, Key, leaves, read_document
 from paramserver.errors import ConfigurationError, UserError
+from paramserver.training.driver.directory import LOCK_FILE, RUNS, is_locked
 from paramserver.training.events.event_log import EVENTS_FILE
 from paramserver.training.result import RESULT_FILE
 
@@ -104,7 +104,7 @@ def latest_run(recipe: str) -> Path | None:
 
 
 def _row(place: Path) -> Row:
-    at_work = is_at_work(place)
+    at_work = is_locked(place)
     outcome = _outcome(place, at_work)
     recipe = _recipe(place)
     when = max(_changed(place / name) for name in TRACES)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from nodes.data.config import column_of
-from nodes.models.file import BEST_FILE, MODEL_FILE, read_validation
+from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import load_recipe, recipe_name
 from nodes.reports.metrics_text import headline
 from paramserver.base.loop import run_loop
@@ -18,6 +18,7 @@ from paramserver.cli.options import Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.config.address import check_join
 from paramserver.errors import UserError
+from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.events.progress import Progress, in_terminal
 from paramserver.training.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.result import Result
@@ -94,10 +95,11 @@ def train(
 ) -> None:
     """Train a recipe, on peers that it starts on this machine or on a running cluster."""
     from nodes.driver.resume import latest, recipe_of
-    from nodes.driver.session import TrainingSession, fresh_run, recording
+    from nodes.driver.session import TrainingSession, recording
+    from paramserver.training.driver.plan import new_run_name
 
     name = recipe_name(recipe) if recipe else "resumed"
-    result = Result(run=fresh_run(name), recipe=name)
+    result = Result(run=new_run_name(name), recipe=name)
     signals: list[Signals] = []
     try:
         with recording(result), suppress_echo(progress is ProgressMode.NONE):

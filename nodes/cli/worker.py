@@ -86,22 +86,16 @@ def worker(
     if device_config.cores is not None:
         # PoCL reads this once, at the first search for devices.
         os.environ["POCL_MAX_PTHREAD_COUNT"] = str(device_config.cores)
-    from nodes.worker.role import WorkerRole
+    from nodes.worker.backend import RecipeBackend
     from paramserver.cli.live import run_peer
+    from paramserver.training.worker.role import WorkerRole
 
     run_peer(
         loaded.config,
         secret,
         me=new_identity(name, "peer" if "shard" in wanted else "worker"),
         shard="shard" in wanted,
-        role=WorkerRole(
-            device_config.select,
-            data_root,
-            memory=device_config.memory,
-            target=device_config.target_cpu,
-            tune=device_config.tune,
-            tell=tell_launcher,
-        ),
+        role=WorkerRole(RecipeBackend(device_config, data_root, tell_launcher)),
         join=join,
         listen=listen,
         lifeline=lifeline,

@@ -8,17 +8,18 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from nodes.driver.attempts import drive
-from nodes.driver.driver import Driver, StateListener
-from nodes.driver.folder import folder_of
 from nodes.driver.local_peers import peer_config
-from nodes.driver.plan import Plan
+from nodes.driver.task import RecipeTask
 from paramserver.base.identity import new_identity
 from paramserver.base.wording import echo, pluralize
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
+from paramserver.training.driver.directory import run_directory
+from paramserver.training.driver.driver import Driver, StateListener
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.restarts import drive
 from paramserver.training.events.run_page import RunPage, missing_peers
 from paramserver.training.result import Result
 
@@ -28,12 +29,13 @@ SAID_EVERY = 10.0
 
 
 async def train_joined(
-    plan: Plan,
+    plan: Plan[RecipeTask],
     result: Result,
     output: Path,
     listener: StateListener,
     on_driver: Callable[[Driver], None],
     page: RunPage,
+    join: str | None,
 ) -> Result:
     """Publish ``plan`` to the cluster whose coordinator is at its ``join`` or its recipe's ZooKeeper.
 
@@ -42,10 +44,10 @@ async def train_joined(
     Raises:
         NotReady: they were not there within ``recovery_timeout`` seconds.
     """
-    cluster = plan.recipe.cluster
-    config = peer_config(plan.recipe)
+    cluster = plan.task.recipe.cluster
+    config = peer_config(plan.task.recipe)
     peer = Peer(
-        config, new_identity(None, "driver"), read_secret(config), join=plan.join, candidate=False
+        config, new_identity(None, "driver"), read_secret(config), join=join, candidate=False
     )
     async with peer.running(), page.on(peer):
         members = peer.coordinator.members
@@ -56,14 +58,16 @@ async def train_joined(
         spec = plan.spec(workers=workers, min_workers=cluster.min_workers, min_shards=1)
         result.peers = sum(bool(member.roles) for member in present)
         driver = Driver(plan, spec, peer, output, listener)
-        return await drive(driver, result, on_driver, restarts=plan.recipe.train.max_restarts or 0)
+        return await drive(
+            driver, result, on_driver, restarts=plan.task.recipe.train.max_restarts or 0
+        )
 
 
-def missing(plan: Plan, workers: int, shards: int) -> tuple[str, str]:
+def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int) -> tuple[str, str]:
     """Return what a cluster with so many peers lacks for a run, and the commands that help."""
-    cluster = plan.recipe.cluster
-    place = plan.join or cluster.zookeeper.address or ""
-    options = ["--join" if plan.join else "--zookeeper", place]
+    cluster = plan.task.recipe.cluster
+    place = join or cluster.zookeeper.address or ""
+    options = ["--join" if join else "--zookeeper", place]
     if cluster.name != ClusterConfig().name:
         options += ["--set", f"cluster.name={cluster.name}"]
     if cluster.secret_file is not None:
@@ -82,23 +86,23 @@ def missing(plan: Plan, workers: int, shards: int) -> tuple[str, str]:
     )
 
 
-def _without_cluster(plan: Plan) -> str:
+def _without_cluster(plan: Plan[RecipeTask]) -> str:
     """Return how the run trains on this machine alone."""
     if plan.resume is None:
         return "train on this machine without --join and --zookeeper"
-    peers = ("--peers", "2") if plan.recipe.cluster.zookeeper.address is not None else ()
-    own = folder_of("", plan.resume.checkpoint)
-    command = replace(plan, join=None).command_to_go_on(own, *peers)
+    peers = ("--peers", "2") if plan.task.recipe.cluster.zookeeper.address is not None else ()
+    own = run_directory("", plan.resume.checkpoint)
+    command = replace(plan, cluster_options=()).resume_command(own, *peers)
     return f"go on on this machine with `{command}`"
 
 
-async def _gather(peer: Peer, plan: Plan) -> None:
+async def _gather(peer: Peer, plan: Plan[RecipeTask]) -> None:
     """Wait until the cluster of a peer has the workers and the shard that a run needs.
 
     Raises:
         NotReady: they were not there within ``cluster.recovery_timeout`` seconds.
     """
-    members, cluster = peer.coordinator.members, plan.recipe.cluster
+    members, cluster = peer.coordinator.members, plan.task.recipe.cluster
 
     def there(role: str) -> int:
         return sum(role in member.roles for member in members.current.values())
@@ -110,7 +114,7 @@ async def _gather(peer: Peer, plan: Plan) -> None:
     patience = FIRST_LOOK
     while not await peer.coordinator.changes.until(enough, patience):
         left = until - asyncio.get_running_loop().time()
-        lacks, remedy = missing(plan, there("worker"), there("shard"))
+        lacks, remedy = missing(plan, peer.join, there("worker"), there("shard"))
         if left <= 0:
             raise NotReady(
                 f"{lacks} after {cluster.recovery_timeout:g} s (cluster.recovery_timeout): {remedy}"

@@ -11,7 +11,7 @@ from nodes.data.dataset import Dataset
 from nodes.data.readers.arrays import ARRAYS_FILE, InMemory, write_arrays
 from nodes.data.schema import Schema
 from nodes.driver.resume import TOPOLOGY
-from nodes.driver.session import TrainingSession, fresh_run, recording
+from nodes.driver.session import TrainingSession, recording
 from nodes.driver.session_thread import run_in_thread, take_course
 from nodes.errors import DataError
 from nodes.inference.trained import TrainedModel, load
@@ -24,6 +24,7 @@ from paramserver.base.wording import did_you_mean, pluralize, suppress_echo
 from paramserver.config.fields import list_keys, section_at
 from paramserver.config.layers import COMMAND_LINE
 from paramserver.errors import ConfigurationError, NotReady, UserError
+from paramserver.training.driver.plan import new_run_name
 from paramserver.training.events.progress_lines import ProgressMode, open_progress
 from paramserver.training.result import Result
 from paramserver_kernels.errors import KernelError
@@ -108,7 +109,7 @@ def train(
             f"not {type(recipe).__name__}"
         )
     name = _name(recipe)
-    result = Trained(run=fresh_run(name), recipe=name)
+    result = Trained(run=new_run_name(name), recipe=name)
     session = TrainingSession(result, output=parse_path(output) if output is not None else None)
     flags = {_key(given): value for given, value in overrides.items()}
     with echo_for_notebooks() if progress else suppress_echo():

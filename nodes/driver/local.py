@@ -6,10 +6,8 @@ import secrets
 from collections.abc import Callable
 from pathlib import Path
 
-from nodes.driver.attempts import RESTARTS, drive
-from nodes.driver.driver import Driver, StateListener
 from nodes.driver.local_peers import LocalPeers, loopback_of
-from nodes.driver.plan import Plan
+from nodes.driver.task import RecipeTask
 from paramserver.base.identity import new_identity
 from paramserver.base.wording import echo
 from paramserver.config.sections import ClusterConfig, PeerConfig, StatusConfig
@@ -19,9 +17,15 @@ from paramserver.launch.lifeline import BootstrapInfo
 from paramserver.launch.presence import announced
 from paramserver.launch.replacement import Replacer
 from paramserver.peer.peer import Peer
+from paramserver.training.driver.driver import Driver, StateListener
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.restarts import drive
 from paramserver.training.events.progress import State
 from paramserver.training.events.run_page import RunPage
 from paramserver.training.result import Result
+
+DEFAULT_MAX_RESTARTS = 3
+"""Restarts of a local run after lost slices, unless ``train.max_restarts`` is set."""
 
 
 class ChildMonitor:
@@ -32,7 +36,7 @@ class ChildMonitor:
         self._workers = peers.workers
         self._replacer = replacer
 
-    def __call__(self) -> None:
+    def __call__(self) -> bool:
         """Raise if the run cannot begin, or has no worker left, because children ended.
 
         A shard that is gone for good is left to the leader, whose error names the lost slices.
@@ -40,12 +44,15 @@ class ChildMonitor:
         if self._replacer.begun:
             if self._workers <= self._replacer.gone.keys():
                 raise failure_of([*self._replacer.gone.values()][-1])
-            return
+            return False
+        progressed = False
         for child in self._children.all:
             for text in child.told():
                 echo(f"{child.name}: {text}")
+                progressed = True
             if child.ended:
                 raise failure_of(child)
+        return progressed
 
 
 def failure_of(child: Child) -> ParamserverError:
@@ -60,7 +67,7 @@ def failure_of(child: Child) -> ParamserverError:
 
 
 async def train_locally(
-    plan: Plan,
+    plan: Plan[RecipeTask],
     result: Result,
     output: Path,
     listener: StateListener,
@@ -72,7 +79,7 @@ async def train_locally(
 
     Peers that die after the run has begun are replaced.
     """
-    recipe = plan.recipe
+    recipe = plan.task.recipe
     cluster = recipe.cluster
     secret = secrets.token_bytes(32)
     own = PeerConfig(
@@ -102,7 +109,7 @@ async def train_locally(
         def begin(driver: Driver) -> None:
             """Let an attempt begin without the peers that are gone for good."""
             gone = replacer.gone.keys()
-            driver.need(
+            driver.require_peers(
                 workers=max(len(peers.workers - gone), 1), shards=max(len(peers.shards - gone), 1)
             )
             on_driver(driver)
@@ -112,7 +119,11 @@ async def train_locally(
             listener(state)
 
         driver = Driver(plan, spec, peer, output, note, ChildMonitor(peers, replacer))
-        restarts = recipe.train.max_restarts if recipe.train.max_restarts is not None else RESTARTS
+        restarts = (
+            recipe.train.max_restarts
+            if recipe.train.max_restarts is not None
+            else DEFAULT_MAX_RESTARTS
+        )
         try:
             with announced(plan.run, cluster.name, peer.address, secret):
                 return await drive(driver, result, begin, restarts=restarts)

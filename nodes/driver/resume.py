@@ -13,11 +13,8 @@ from typing import Any
 from pydantic import ValidationError
 
 from nodes.data.config import PLACES
-from nodes.driver.folder import is_at_work
-from nodes.driver.plan import Plan, Resume
-from nodes.errors import ModelError
-from nodes.models import Model
-from nodes.models.file import SavedModel, read_model
+from nodes.driver.task import RecipeTask
+from nodes.models.file import read_model
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import (
     ENV_ALIASES,
@@ -25,23 +22,21 @@ from nodes.recipe.loading import (
     check_momentum_is_used,
     with_absolute_paths,
 )
-from paramserver.base.arrays import aligned
 from paramserver.base.wording import echo
 from paramserver.checkpoint.files import (
-    CHECKPOINTS_DIR,
     MANIFEST,
     MODEL_FILE,
     Checkpoint,
     load_latest,
-    next_attempt,
 )
-from paramserver.client.capture import TableState
 from paramserver.config.loading import load
 from paramserver.config.sections import ClusterConfig
 from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
+from paramserver.training.driver.directory import is_locked
+from paramserver.training.driver.plan import Plan, Resume
 
 TOPOLOGY = ("peers", "shards", "workers")
-DECIDED = (
+DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
     *("examples", "test_examples", "validation_examples"),
 )
@@ -66,7 +61,7 @@ def latest(folder: Path) -> Checkpoint:
     try:
         return load_latest(folder, echo)
     except BadCheckpoint:
-        if is_at_work(folder):
+        if is_locked(folder):
             raise UserError(
                 f"{folder}: the run is still under way, and has no checkpoint yet: let it end, or stop "
                 "it first"
@@ -74,50 +69,47 @@ def latest(folder: Path) -> Checkpoint:
         raise
 
 
-def read(checkpoint: Checkpoint, plan: Plan, output: Path) -> Resume:
-    """Read a checkpoint's weights and optimizer state for the model and the data of ``plan``.
+def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) -> Plan[RecipeTask]:
+    """Return a plan that resumes from a checkpoint, after checking that it matches the recipe.
 
-    The run goes on in the folder ``output``, as an attempt above all whose checkpoints lie there.
+    Args:
+        checkpoint: The checkpoint to resume from.
+        plan: The plan for the recipe that `recipe_of` returned.
+        output: The directory in which the run continues.
 
     Raises:
-        BadCheckpoint: it is of another model or other data.
+        BadCheckpoint: The checkpoint is corrupt, or belongs to a different model or dataset.
     """
-    spec = checkpoint.spec
-    if spec.table.size != plan.model.size:
+    spec, task, where = checkpoint.spec, plan.task, f"checkpoint {checkpoint.directory}"
+    if spec.table.size != task.model.size:
         raise BadCheckpoint(
-            f"checkpoint {checkpoint.directory}: it has {spec.table.size:,} parameters, the recipe's "
-            f"model {plan.model.size:,}"
+            f"{where}: it has {spec.table.size:,} parameters, the recipe's model {task.model.size:,}"
         )
-    before = Recipe.model_validate(_recipe(checkpoint))
-    stored = replace(plan, recipe=before)
-    fresh = stored.spec(
-        workers=1, microbatches=spec.table.microbatches, min_workers=1, min_shards=1
-    )
-    if spec.data_fingerprint != fresh.data_fingerprint:
+    saved = Recipe.model_validate(_recipe(checkpoint))
+    expected = RecipeTask(saved, task.dataset).spec(spec.name, 1, spec.table.microbatches)
+    if spec.data_fingerprint != expected.data_fingerprint:
         raise BadCheckpoint(
-            f"checkpoint {checkpoint.directory}: the run trained on other data (fingerprint "
-            f"{spec.data_fingerprint}, here {fresh.data_fingerprint}): give it the same data"
+            f"{where}: the run was trained on different data (fingerprint {spec.data_fingerprint}, "
+            f"here {expected.data_fingerprint}): resume it with the same data"
         )
-    for key in DECIDED:
-        if getattr(fresh, key) != getattr(spec, key):
+    for key in DERIVED_FIELDS:
+        if getattr(expected, key) != getattr(spec, key):
             raise BadCheckpoint(
-                f"checkpoint {checkpoint.directory}: {MANIFEST} is damaged: its {key} is not that of its "
-                "recipe and data"
+                f"{where}: {MANIFEST} is corrupt: its {key} does not match its recipe and data"
             )
-    saved = _saved(checkpoint.directory / MODEL_FILE, plan.model)
-    weights = aligned(plan.model.size)
-    weights[:] = saved.weights
-    state = TableState(weights, checkpoint.states(), checkpoint.versions)
-    batch = plan.recipe.train.batch_size
-    if batch == before.train.batch_size:
-        batch = int(checkpoint.run["batch_size"])  # it may have been changed while the run trained
-    attempt = next_attempt(output / CHECKPOINTS_DIR, checkpoint)
-    changed = tuple(
-        f"{key}={now if isinstance(now, str) else json.dumps(now)}"
-        for key, _, now in _changes(before.dump(), plan.recipe)
-        if now is not None
+    resume = Resume.load(checkpoint, task, output)
+    overrides = tuple(
+        f"{key}={new if isinstance(new, str) else json.dumps(new)}"
+        for key, _, new in _changes(saved.dump(), task.recipe)
+        if new is not None
     )
-    return Resume(checkpoint, state, saved.schema, attempt, batch, changed)
+    # Otherwise keep the checkpoint's, which `paramserver config set` may have changed.
+    if task.recipe.train.batch_size != saved.train.batch_size:
+        resume = replace(resume, batch_size=task.recipe.train.batch_size)
+    # Data passed as arrays lacks the column and class names that the saved model has.
+    dataset = replace(task.dataset, schema=read_model(checkpoint.directory / MODEL_FILE).schema)
+    task = RecipeTask(task.recipe, dataset)
+    return replace(plan, task=task, resume=replace(resume, overrides=overrides))
 
 
 def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, object]) -> Recipe:
@@ -215,18 +207,3 @@ def flat(values: Mapping[str, object], prefix: str = "") -> dict[str, object]:
         else:
             found[prefix + key] = value
     return found
-
-
-def _saved(path: Path, model: Model) -> SavedModel:
-    """Read the model's file of a checkpoint.
-
-    Raises:
-        BadCheckpoint: it does not hold the recipe's model.
-    """
-    try:
-        saved = read_model(path)
-    except ModelError as error:
-        raise BadCheckpoint(str(error)) from error
-    if saved.model.layout != model.layout:
-        raise BadCheckpoint(f"{path}: its layers are not those of the recipe's model")
-    return saved

@@ -20,7 +20,7 @@ from paramserver.wire.messages.run_document import RunDocument
 
 ROWS = 64
 """The training rows that weights are tried on."""
-LARGEST = 1 << 22
+MAX_PROBED_PARAMETERS = 1 << 22
 """The most parameters that are tried: more take seconds."""
 MAX_NAMED = 5
 
@@ -41,13 +41,13 @@ def untrained_loss(model: Model, dataset: Dataset, seed: int) -> float | None:
         constant = float(-(shares * np.log(shares)).sum())
     else:
         constant = float(dataset.train_y.var(axis=0, dtype=np.float64).mean())
-    if model.size > LARGEST:
+    if model.size > MAX_PROBED_PARAMETERS:
         return constant
-    found = max(constant, try_weights(model, dataset, model.initial_weights(seed)))
+    found = max(constant, sample_loss(model, dataset, model.initial_weights(seed)))
     return found if math.isfinite(found) else None
 
 
-def try_weights(model: Model, dataset: Dataset, weights: Floats) -> float:
+def sample_loss(model: Model, dataset: Dataset, weights: Floats) -> float:
     """Return the loss of weights on some training rows, which lie all over the data."""
     rows = np.linspace(0, len(dataset.train_x) - 1, min(ROWS, len(dataset.train_x)))
     x, y = dataset.buffers(len(rows))

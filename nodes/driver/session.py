@@ -12,14 +12,12 @@ from typing import TYPE_CHECKING
 
 from nodes.data import load_dataset
 from nodes.data.schema import Schema
-from nodes.driver.folder import RunFolder, folder_of, home_of
 from nodes.driver.local_peers import LocalPeers, peer_config, start_peers
-from nodes.driver.plan import Plan, name_run
-from nodes.driver.resume import changes, read
-from nodes.driver.sanity_checks import check_data, remedy_after_divergence, untrained_loss
+from nodes.driver.resume import changes, resume_plan
+from nodes.driver.sanity_checks import check_data, remedy_after_divergence
 from nodes.driver.solving.checks import check_solver
+from nodes.driver.task import RecipeTask
 from nodes.models.warm_start import warm_start
-from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import RECIPE_FILE
 from paramserver.base.files import write_atomic
@@ -31,6 +29,8 @@ from paramserver.config.documents import to_toml
 from paramserver.config.secrets import read_secret
 from paramserver.errors import ConfigurationError, NotReady, ParamserverError, error_class
 from paramserver.launch.children import Children
+from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
+from paramserver.training.driver.plan import Plan
 from paramserver.training.events.history import History, earlier_epochs
 from paramserver.training.events.progress import Progress, State
 from paramserver.training.result import RESULT_FILE, Result
@@ -38,18 +38,12 @@ from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.errors import KernelError
 
 if TYPE_CHECKING:
-    from nodes.driver.driver import Driver
+    from paramserver.training.driver.driver import Driver
     from paramserver.training.events.run_page import RunPage
 
 
 RECIPE_HEAD = "# The recipe of run "
 """How the file begins; one that begins otherwise is a person's own."""
-
-
-def fresh_run(recipe: str) -> str:
-    """Return the name of a new run of the recipe that goes by this name."""
-    safe = "".join(one if one.isalnum() or one in "._-" else "-" for one in recipe)[:64]
-    return name_run(safe.lstrip(".") or "run")
 
 
 @contextlib.contextmanager
@@ -91,14 +85,14 @@ class TrainingSession:
         checkpoint: Checkpoint | None = None,
     ) -> None:
         self.result = result
-        self.folder = output if output is not None else folder_of(result.run, checkpoint)
+        self.folder = output if output is not None else run_directory(result.run, checkpoint)
         self._join = join
         self._checkpoint = checkpoint
-        home = home_of(checkpoint) if checkpoint is not None else None
+        home = owning_directory(checkpoint) if checkpoint is not None else None
         self._again = home is not None and home.resolve() == self.folder.resolve()
-        self._place = RunFolder(self.folder, again=self._again)
+        self._place = RunDirectory(self.folder, resuming=self._again)
         self._open = contextlib.ExitStack()
-        self._plan: Plan | None = None
+        self._plan: Plan[RecipeTask] | None = None
         self._peers: LocalPeers | None = None
         self._driver: Driver | None = None
         self._page: RunPage | None = None
@@ -141,7 +135,7 @@ class TrainingSession:
 
     def brought(self, path: Path) -> None:
         """Count a file in the folder as part of the run: it is removed if the run cannot begin."""
-        self._place.brought(path)
+        self._place.track(path)
 
     def _write_recipe(self, recipe: Recipe) -> None:
         """Write the recipe as a person would: with the keys that were given or chosen.
@@ -162,9 +156,9 @@ class TrainingSession:
 
     def _end(self, children: Children) -> None:
         children.kill()
-        self._place.brought(*children.began)
+        self._place.track(*children.began)
 
-    def _look(self, recipe: Recipe, schema: Schema | None) -> Plan:
+    def _look(self, recipe: Recipe, schema: Schema | None) -> Plan[RecipeTask]:
         """Open device, data and checkpoint, and report what they are."""
         result, checkpoint = self.result, self._checkpoint
         info = (
@@ -175,8 +169,8 @@ class TrainingSession:
         dataset = load_dataset(recipe.data)
         if schema is not None:
             dataset = replace(dataset, schema=schema)
-        pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
-        model = pretraining.model
+        task = RecipeTask(recipe, dataset)
+        pretraining, model = task.pretraining, task.model
         if recipe.early_stopping.patience is not None and not len(dataset.validation_x):
             raise ConfigurationError(
                 "early_stopping.patience: needs validation data: set data.validation, such as 0.1"
@@ -185,30 +179,20 @@ class TrainingSession:
         notes = check_data(dataset, recipe.train.batch_size if not solves else dataset.examples)
         told = check_solver(recipe, model, dataset) if solves else []
         notes += told if checkpoint is None else []  # the stored recipe has every key
-        untrained = untrained_loss(model, dataset, recipe.seed)
-        plan = Plan(
-            recipe,
-            dataset,
-            model,
-            result.run,
-            pretraining=pretraining,
-            untrained_loss=untrained,
-            join=self._join,
-        )
+        plan = task.plan(result.run, self._join)
         if recipe.model.weights is not None and checkpoint is None:
             weights = pretraining.initial_weights(recipe.seed)
             notes.append(warm_start(model, recipe.model.weights, weights, dataset.transform))
             plan = replace(plan, weights=weights)
         if checkpoint is not None:
-            resume = read(checkpoint, plan, self.folder)
-            plan = replace(plan, dataset=replace(dataset, schema=resume.schema), resume=resume)
+            plan = resume_plan(checkpoint, plan, self.folder)
             changed = changes(checkpoint, recipe)
             notes += [f"changed in this attempt: {changed}"] if changed else []
         if info is not None:
             result.device = info.label
             echo(f"device: {info}")
-        echo(repr(plan.dataset))
-        if plan.dataset.schema.target is not None:
+        echo(repr(plan.task.dataset))
+        if plan.task.dataset.schema.target is not None:
             notes.append("losses are of the standardized target: always answering its mean gives 1")
         for note in notes:
             echo(note)
@@ -265,18 +249,20 @@ class TrainingSession:
                         plan, result, self.folder, note, self._begin, page, self._peers
                     )
                 else:
-                    await train_joined(plan, result, self.folder, note, self._begin, page)
+                    await train_joined(
+                        plan, result, self.folder, note, self._begin, page, self._join
+                    )
                 if result.status == "failed":
                     if last is not None and result.exit_code == ParamserverError.exit_code:
                         # It has diverged.
-                        settings = plan.recipe.pretrain
-                        found = remedy_after_divergence(last, plan.untrained_loss, settings)
+                        settings = plan.task.recipe.pretrain
+                        found = remedy_after_divergence(last, plan.task.untrained_loss, settings)
                         remedy = ("--set", found)
                     raise _failure(result)
             except asyncio.CancelledError:
                 if not self._asked:
                     raise
-                begun = self._driver is not None and (self._driver.begun or result.restarts > 0)
+                begun = self._driver is not None and (self._driver.started or result.restarts > 0)
                 how = "at once, so the last steps are lost" if begun else "before the run had begun"
                 result.status, result.error = "stopped", f"stopped {how}"
             except (ParamserverError, KernelError) as error:
@@ -284,7 +270,7 @@ class TrainingSession:
                 raise
             finally:
                 if result.status != "done":
-                    result.resume = plan.command_to_go_on(self.folder, *remedy)
+                    result.resume = plan.resume_command(self.folder, *remedy)
                 result.history = history.columns()
                 events.end(result)
                 progress.end(result)
@@ -294,13 +280,13 @@ class TrainingSession:
         if self._checkpoint is None:
             return History()
         done = self._checkpoint.run["epochs_done"]
-        return History(earlier_epochs(folder_of("", self._checkpoint), done))
+        return History(earlier_epochs(run_directory("", self._checkpoint), done))
 
     def stop(self, reason: str) -> None:
         """End the run in good order: the step under way is finished, and the model kept."""
         echo("stopping in good order; once more to stop at once")
         self._asked = True
-        if self._driver is not None and self._driver.begun:
+        if self._driver is not None and self._driver.started:
             self._driver.stop(reason)
         elif self._task is not None:
             self._task.cancel()

@@ -77,7 +77,6 @@ FORMAT = "paramserver-model/7"
 MEAN, FACTOR, FILL = "input.mean", "input.factor", "input.fill"
 
 MODEL_FILE = "model.safetensors"
-BEST_FILE = "best.safetensors"
 
 
 @dataclass(frozen=True, eq=False)
@@ -167,7 +166,7 @@ def pack(
     model: Model,
     schema: Schema,
     recipe: str,
-    validation: Mapping[str, object] | None = None,
+    extra_metadata: Mapping[str, str] | None = None,
 ) -> bytes:
     """Return a model's file; ``weights`` is flat float32 and ``recipe`` JSON."""
     tensors: dict[str, npt.NDArray[Any]] = {
@@ -201,9 +200,7 @@ def pack(
         "recipe": recipe,
         "checksum": _checksum(tensors, info, recipe),
     }
-    if validation is not None:
-        metadata["validation"] = json.dumps(validation)
-    return _with_metadata(save(tensors), metadata)
+    return _with_metadata(save(tensors), {**metadata, **(extra_metadata or {})})
 
 
 def _with_metadata(file: bytes, metadata: Mapping[str, str]) -> bytes:
@@ -230,17 +227,6 @@ def read_model(path: Path) -> SavedModel:
         raise ModelError(f"{path}: cannot be read: {error.strerror or error}") from None
     except SafetensorError as error:
         raise ModelError(f"{path}: damaged, or not a safetensors file: {error}") from None
-
-
-def read_validation(path: Path) -> dict[str, object] | None:
-    """Return what validation found of a model; None if its file does not say, or does not exist."""
-    try:
-        regular_file_size(path)
-        with safe_open(path, "numpy") as file:
-            found = json.loads((file.metadata() or {}).get("validation", "null"))
-    except (OSError, SafetensorError, ValueError, RecursionError):
-        return None
-    return found if isinstance(found, dict) and isinstance(found.get("epoch"), int) else None
 
 
 def _unpack(path: Path, file: Any) -> SavedModel:
@@ -323,11 +309,11 @@ def write_model(
     model: Model,
     schema: Schema,
     recipe: str,
-    validation: Mapping[str, object] | None = None,
+    extra_metadata: Mapping[str, str] | None = None,
 ) -> None:
     """Write a model's file, from flat ``weights`` and its recipe as JSON; see `nodes.models.file`.
 
     Raises:
         NotReady: as `write_atomic`.
     """
-    write_atomic(path, pack(weights, model, schema, recipe, validation))
+    write_atomic(path, pack(weights, model, schema, recipe, extra_metadata))

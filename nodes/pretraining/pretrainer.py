@@ -12,7 +12,7 @@ from nodes.pretraining.autoencoder import Autoencoder
 from nodes.pretraining.plan import Pretraining
 from nodes.pretraining.rbm import Rbm
 from nodes.pretraining.step import StepContext, Stepper, chain_rows
-from paramserver.training.task import Share
+from paramserver.training.task import MicrobatchInfo
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops.random import rng_state
 from paramserver_kernels.ops.vectors import fill
@@ -39,14 +39,14 @@ class Pretrainer:
     def __repr__(self) -> str:
         return f"<Pretrainer: {len(self._stages)} on {self._engine.info.name}>"
 
-    def replay_key(self, number: int | None, share: Share) -> Hashable:
+    def replay_key(self, number: int | None, share: MicrobatchInfo) -> Hashable:
         """Return what a recorded step depends on, besides its rows."""
         if number is None or self._stages[number].chains is None:
             return number
         return number, share.microbatch, share.microbatches, share.examples
 
     def set_rng_streams(
-        self, number: int, of_rows: npt.NDArray[np.int32], seed: int, share: Share
+        self, number: int, of_rows: npt.NDArray[np.int32], seed: int, share: MicrobatchInfo
     ) -> None:
         """Choose the random numbers of a machine's next step.
 
@@ -67,7 +67,7 @@ class Pretrainer:
         weights: Parameters,
         gradient: Parameters,
         stats: Array,
-        share: Share,
+        share: MicrobatchInfo,
     ) -> None:
         """Enqueue the gradient of a minibatch x by a machine; the rest of the gradient is 0.
 

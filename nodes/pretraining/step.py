@@ -8,7 +8,7 @@ from typing import Protocol
 from nodes.pretraining.plan import Stage
 from nodes.pretraining.units import mean
 from paramserver.base.spans import Span
-from paramserver.training.task import Share
+from paramserver.training.task import MicrobatchInfo
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops import losses
 from paramserver_kernels.ops.merge import transpose
@@ -17,7 +17,7 @@ PURPOSE = 1 << 20
 """The first purpose of the random numbers: layers of models have those below."""
 
 
-def chain_rows(stage: Stage, share: Share) -> Span:
+def chain_rows(stage: Stage, share: MicrobatchInfo) -> Span:
     """Return which persistent chains of a machine a microbatch of a step goes on with."""
     count = stage.chains.shape[0] if stage.chains is not None else 0
     return Span(0, count).split(share.microbatches)[share.microbatch]
@@ -39,7 +39,7 @@ class StepContext:
     stats: Array
     stream: Array
     chain_stream: Array
-    share: Share
+    share: MicrobatchInfo
 
 
 class Stepper(Protocol):

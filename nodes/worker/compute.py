@@ -19,7 +19,7 @@ from nodes.worker.step import Clip, Local, Place
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
-from paramserver.training.task import WHOLE, Share, StepResult
+from paramserver.training.task import FULL_BATCH, MicrobatchInfo, StepResult
 from paramserver_kernels.factory import Engine
 
 ORDERS_KEPT = 3
@@ -66,7 +66,7 @@ class ModelCompute:
     def __repr__(self) -> str:
         return f"<ModelCompute of {self._model!r} on {self._dataset!r}>"
 
-    def forget(self) -> None:
+    def release_buffers(self) -> None:
         """Let go of the arrays that calls have brought."""
         self._learner.forget()
 
@@ -81,7 +81,7 @@ class ModelCompute:
         start: int,
         stop: int,
         out: Floats,
-        share: Share = WHOLE,
+        info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
         """Compute the gradient summed over positions ``[start, stop)`` of the epoch's order.
 
@@ -90,18 +90,18 @@ class ModelCompute:
         if stop <= start:
             return self._nothing(weights, out)
         rows = -(-(stop - start) // self._pieces)
-        result = self._gradient(weights, epoch, Span(start, min(start + rows, stop)), out, share)
-        share = share._replace(examples=0)  # persistent chains go on once
+        result = self._gradient(weights, epoch, Span(start, min(start + rows, stop)), out, info)
+        info = info._replace(examples=0)  # persistent chains go on once
         for first in range(start + rows, stop, rows):
             if self._piece is None:
                 self._piece = np.empty_like(out)
             span = Span(first, min(first + rows, stop))
-            result += self._gradient(None, epoch, span, self._piece, share)
+            result += self._gradient(None, epoch, span, self._piece, info)
             np.add(out, self._piece, out=out)
         return result
 
     def _gradient(
-        self, weights: Floats | None, epoch: int, span: Span, out: Floats, share: Share
+        self, weights: Floats | None, epoch: int, span: Span, out: Floats, info: MicrobatchInfo
     ) -> StepResult:
         """Compute the gradient summed over some positions at once."""
         rows = len(span)
@@ -109,10 +109,10 @@ class ModelCompute:
             self._x, self._y = self._dataset.buffers(rows)
         order = self._order(epoch)[span.start : span.stop]
         self._dataset.batch(order, self._x[:rows], self._y[:rows])
-        place = Place(self._seed, epoch, span.start, share)
+        place = Place(self._seed, epoch, span.start, info)
         return self._learner.gradient(weights, self._x[:rows], self._y[:rows], out, place)
 
-    def local(
+    def train_locally(
         self,
         weights: Floats | None,
         epoch: int,
@@ -131,7 +131,7 @@ class ModelCompute:
         minibatches = self._minibatches(epoch, pieces)
         return self._learner.local_steps(weights, minibatches, rate, out, momentum)
 
-    def accrue(
+    def accumulate(
         self,
         weights: Floats | None,
         epoch: int,

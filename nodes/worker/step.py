@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paramserver.training.task import WHOLE, Share
+from paramserver.training.task import FULL_BATCH, MicrobatchInfo
 from paramserver_kernels.optimizer import OptimizerSpec
 
 
@@ -18,7 +18,7 @@ class Place(NamedTuple):
     seed: int
     epoch: int
     position: int
-    share: Share = WHOLE
+    share: MicrobatchInfo = FULL_BATCH
 
 
 NOWHERE = Place(0, 0, 0)

@@ -82,6 +82,8 @@ def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested |
             return _report(run, event, now)
         case RequestPull():
             _admit(run, PeerId(event.worker, event.incarnation), event.step, now)
+        case Heartbeat(preparing=str(activity)):
+            run.workers.record_preparing(PeerId(event.worker, event.incarnation), activity, now)
         case Heartbeat():
             run.workers.hear(PeerId(event.worker, event.incarnation), now)
         case Tick():

@@ -74,6 +74,10 @@ class Workers:
         if who in self.active:
             self.active[who].hear(now)
 
+    def record_preparing(self, who: PeerId, activity: str, now: float) -> None:
+        """Record a heartbeat of a worker that has yet to join; the run keeps waiting for it."""
+        self._alone_since = now
+
     def earlier(self, who: PeerId) -> PeerId | None:
         """Return the active incarnation that a worker replaces by joining, None if there is none.
 

@@ -1,20 +1,44 @@
-"""The interface between the training loop and a model."""
+"""The interface between distributed training and a model with its data.
+
+The driver and the worker loop see a model as one flat float32 vector, and a dataset as a number of
+examples. A kind of model plugs in by implementing three protocols:
+
+- `Task`, on the driver: describes the run, and saves and loads model files.
+- `Backend`, on each worker: owns the device, and builds a `Compute` for each run.
+- `Compute`, on each worker: computes gradients and evaluates.
+
+The built-in OpenCL models are `nodes.driver.task.RecipeTask`, `nodes.worker.backend.RecipeBackend`
+and `nodes.worker.compute.ModelCompute`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
+from paramserver.spec.run import RunSpec
+
+if TYPE_CHECKING:  # slow to import, and models import this module
+    from paramserver.checkpoint.files import Checkpoint
+    from paramserver.peer.peer import Peer
+
+ReportActivity = Callable[[str], None]
+"""Callback that takes what a preparing worker is doing, such as "loading data"."""
 
 
-class Share(NamedTuple):
-    """The share of a step that a worker computes: a ``microbatch`` of so many ``microbatches``, counted from 0.
+class MicrobatchInfo(NamedTuple):
+    """The position of a microbatch within its BSP step.
 
-    ``examples`` are those of the whole step.
+    Attributes:
+        step: Index of the step.
+        microbatch: Index of the microbatch within the step, from 0.
+        microbatches: Number of microbatches in the step.
+        examples: Number of examples in the whole step.
     """
 
     step: int = 0
@@ -23,8 +47,8 @@ class Share(NamedTuple):
     examples: int = 0
 
 
-WHOLE = Share()
-"""The share of a minibatch that is no microbatch of a step."""
+FULL_BATCH = MicrobatchInfo()
+"""The `MicrobatchInfo` of a minibatch that is not split, as in SSP and ASP."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,13 +78,19 @@ class StepResult:
 
 
 class Compute(Protocol):
-    """The numerical side of a worker. Every call blocks; all come from one thread."""
+    """The numerical work of one worker in one run.
 
-    def forget(self) -> None:
-        """Let go of the arrays that calls have brought: another worker brings its own."""
+    Every method blocks, and all are called from one thread. Examples are addressed by their position
+    in the epoch's shuffled order, which must depend only on the run's seed and the epoch. ``weights``
+    and ``out`` are float32 arrays of shape [table size]; ``weights=None`` means "unchanged since the
+    previous call", which saves an upload to the device.
+    """
+
+    def release_buffers(self) -> None:
+        """Drop all references to the ``weights`` and ``out`` arrays of earlier calls."""
 
     def initial_weights(self, seed: int) -> Floats:
-        """Make the model's first weights."""
+        """Return the model's initial weights, shape [table size], as a function of ``seed``."""
 
     def gradient(
         self,
@@ -69,45 +99,177 @@ class Compute(Protocol):
         start: int,
         stop: int,
         out: Floats,
-        share: Share = WHOLE,
+        info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
-        """Compute the gradient summed over positions ``[start, stop)`` of the epoch's order.
+        """Compute the gradient summed over the examples at positions ``[start, stop)``.
 
-        ``weights`` None means the previous call's. The gradient is written to ``out``. ``share`` says
-        which microbatch of a step it is.
+        Args:
+            weights: The weights at which to evaluate the gradient.
+            epoch: Index of the epoch, from 0.
+            start: First position in the epoch's order.
+            stop: End position, exclusive. An empty range must give a zero gradient.
+            out: Receives the gradient.
+            info: The microbatch's position within its BSP step.
+
+        Returns:
+            The metrics summed over the examples.
         """
 
-    def local(
+    def train_locally(
         self,
         weights: Floats | None,
         epoch: int,
-        pieces: Sequence[Span],
+        batches: Sequence[Span],
         rate: float,
         out: Floats,
         momentum: float | None = None,
     ) -> StepResult:
-        """Train from ``weights`` by one local step on each piece of the epoch's order.
+        """Take one local optimizer step per minibatch (modes ``delta`` and ``average``).
 
-        ``weights`` None means the previous call's, before its local steps. What the run's mode pushes
-        is written to ``out``; the result sums over the steps.
+        Args:
+            weights: The weights to start from; None means those that the previous call started from.
+            epoch: Index of the epoch, from 0.
+            batches: Positions of each minibatch in the epoch's order.
+            rate: Learning rate.
+            out: Receives the weight delta or the new weights, depending on the run's mode.
+            momentum: Scheduled momentum, or None for the optimizer's default.
+
+        Returns:
+            The metrics summed over all minibatches.
         """
 
-    def accrue(
+    def accumulate(
         self,
         weights: Floats | None,
         epoch: int,
-        pieces: Sequence[Span],
+        batches: Sequence[Span],
         rate: float,
         out: Floats,
-        more: bool = False,
+        add: bool = False,
     ) -> StepResult:
-        """Take one step of plain SGD on each piece, and add up their mean gradients.
+        """Take one local SGD step per minibatch and sum the mean gradients (mode ``downpour``).
 
-        ``weights`` None means those that the previous call's steps have made. The sum is written to
-        ``out``, or with ``more`` added to it.
+        Args:
+            weights: The weights to start from; None continues from the previous call's last step.
+            epoch: Index of the epoch, from 0.
+            batches: Positions of each minibatch in the epoch's order; none is empty.
+            rate: Learning rate of the local steps.
+            out: Receives the sum of the mean gradients.
+            add: Add to ``out`` instead of overwriting it.
+
+        Returns:
+            The metrics summed over all minibatches.
         """
 
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
-        """Compute the metrics over examples ``[start, stop)`` of a split."""
+        """Return the metrics summed over examples ``[start, stop)`` of the validation or test split."""
+
+
+class Backend(Protocol):
+    """A worker's device, and the factory of its `Compute` objects.
+
+    `open` and `build` block, may take minutes, and are called from the thread that later computes.
+    """
+
+    @property
+    def device(self) -> str:
+        """The device's display name."""
+
+    @property
+    def kind(self) -> str:
+        """An identifier shared by all devices that compute bit-identical results; empty if unknown."""
+
+    def open(self) -> None:
+        """Initialize the device. Called once; an exception terminates the peer."""
+
+    def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
+        """Load the data and build the model of a run.
+
+        An exception excludes this worker from the run; the driver shows its message.
+
+        Args:
+            spec: The run; ``spec.recipe`` is the payload that `Task.spec` put there.
+            report: Called at the start of each slow stage.
+
+        Returns:
+            The compute object and the fingerprint of this worker's data.
+        """
+
+
+class SolverOutcome(NamedTuple):
+    """The lowest objective a solver has reached, the mean loss there, and why it stopped."""
+
+    objective: float | None = None
+    loss: float | None = None
+    stopped_because: str | None = None
+
+
+class RunSolver(Protocol):
+    """A batch optimizer, such as L-BFGS, that runs on the driver instead of on the shards.
+
+    Attributes:
+        outcome: The result so far.
+        weights: The best weights, shape [table size], if the run ended during a line search and the
+            table therefore holds a trial point; otherwise None.
+    """
+
+    outcome: SolverOutcome
+    weights: Floats | None
+
+    async def run(self) -> None:
+        """Optimize until the run ends, and leave the best weights in the table."""
+
+    def checkpoint_next(self, save: Callable[[], Awaitable[None]]) -> None:
+        """Await ``save`` after the next iteration, while the solver's state is consistent."""
+
+    def write_state(self, directory: Path) -> None:
+        """Write the solver's own state into a checkpoint directory."""
+
+
+class Task(Protocol):
+    """What a run trains, as its driver sees it. Methods other than `spec` and `solver` may block."""
+
+    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+        """Describe the run: its table, optimizer, dataset sizes and data fingerprint.
+
+        Args:
+            name: The run's name.
+            workers: Number of workers that the run starts with.
+            microbatches: Microbatches per step in an earlier attempt, which must be kept; None
+                for a new run.
+
+        Raises:
+            ConfigurationError: The task cannot be trained with these settings.
+        """
+
+    def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
+        """Atomically write a model as a safetensors file whose header includes ``metadata``.
+
+        Raises:
+            NotReady: The file cannot be written, for example because the disk is full.
+        """
+
+    def load(self, path: Path) -> Floats:
+        """Return the weights, shape [table size], of a file written by `save`.
+
+        Raises:
+            BadCheckpoint: The file is corrupt or holds a different model.
+        """
+
+    def has_diverged(self, weights: Floats) -> bool:
+        """Return True if ``weights`` have diverged and must not replace a good checkpoint."""
+
+    def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
+        """Merge the workers' test statistics into a JSON-serializable report.
+
+        Args:
+            payloads: The payload of each `StepResult` of the test pass, in the order of the examples.
+
+        Raises:
+            ParamserverError: The payloads are malformed or incomplete.
+        """
+
+    def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> RunSolver | None:
+        """Return the run's batch optimizer, restored from ``checkpoint``; None if it has none."""

@@ -109,9 +109,9 @@ async def test_local_training_is_the_same_bits_on_any_workers(tmp_path: Path, mo
 def whole_batch_steps(seed: int, batch: int, epochs: int, rate: float, mu: float) -> Doubles:
     """Train 64-16-10 on digits by whole minibatches in float64, written out on its own."""
     plan = plan_of(recipe_of(seed=seed))
-    data = plan.dataset
+    data = plan.task.dataset
     x = data.train_x.astype(np.float64) * data.scale
-    w = plan.model.initial_weights(seed).astype(np.float64)
+    w = plan.task.model.initial_weights(seed).astype(np.float64)
     velocity = np.zeros_like(w)
     cuts = np.cumsum([64 * 16, 16, 16 * 10])
     for epoch in range(epochs):

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from nodes.driver.saver import RunSaver
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.config.sections import ClusterConfig, PeerConfig
@@ -18,6 +17,7 @@ from paramserver.coordination.coordinator import Coordinator
 from paramserver.peer import drain
 from paramserver.peer.drain import Drain
 from paramserver.peer.peer import Peer
+from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
 from paramserver.wire.messages.scheduler import Heartbeat, Report, WatchRun
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
@@ -61,14 +61,14 @@ async def test_the_only_shard_waits_for_the_driver_to_save_though_the_coordinato
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saving, may_save, steps = asyncio.Event(), asyncio.Event(), asyncio.Event()
-    keep_last = RunSaver.keep_last
+    save_final = RunSaver.save_final
 
     async def keep_late(self: RunSaver, *how: Any) -> None:
         saving.set()
         await may_save.wait()
-        await keep_last(self, *how)
+        await save_final(self, *how)
 
-    monkeypatch.setattr(RunSaver, "keep_last", keep_late)
+    monkeypatch.setattr(RunSaver, "save_final", keep_late)
     monkeypatch.setattr(drain, "LEAVE_TIMEOUT", 0.9)
     plan = plan_of(recipe_of(train__epochs=100_000, cluster__timeout=1.0))
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)

@@ -36,13 +36,15 @@ async def test_one_worker_adds_what_it_learns_in_each_local_steps(
     optimizer = recipe.train.build_optimizer()
     engine = open_engine("auto")
     local = Local(optimizer_spec(optimizer), 4)
-    compute = ModelCompute(engine, plan.model, plan.dataset, seed=1, largest=16, local=local)
-    alone, out = compute.initial_weights(1), np.empty(plan.model.size, np.float32)
+    compute = ModelCompute(
+        engine, plan.task.model, plan.task.dataset, seed=1, largest=16, local=local
+    )
+    alone, out = compute.initial_weights(1), np.empty(plan.task.model.size, np.float32)
     for update in range(46):
         epoch, step = divmod(update, 23)
         stops = range(step * 64, min(step * 64 + 64, 1438), 16)
         pieces = [Span(at, min(at + 16, 1438)) for at in stops]
-        compute.local(alone, epoch, pieces, optimizer.rate_at(update), out)
+        compute.train_locally(alone, epoch, pieces, optimizer.rate_at(update), out)
         alone = alone - out
     engine.close()
     np.testing.assert_array_equal(weights, alone)

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from nodes.driver.driver import Driver
-from nodes.worker.role import WorkerRole
 from paramserver.base.identity import new_identity
 from paramserver.errors import TryAgain
 from paramserver.peer.peer import Peer
+from paramserver.training.driver.driver import Driver
 from paramserver.training.events.run_page import RunPage
 from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
+from tests.harness.computes import worker_role
 
 
 async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:
@@ -41,7 +41,7 @@ async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:
                 host.config,
                 new_identity("second"),
                 SECRET,
-                role=WorkerRole("numpy"),
+                role=worker_role("numpy"),
                 join=host.address,
             )
             async with second.running():

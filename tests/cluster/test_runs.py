@@ -14,7 +14,6 @@ import pytest
 
 from nodes.errors import DataError
 from nodes.worker.compute import Floats
-from nodes.worker.role import WorkerRole
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.config.sections import ClusterConfig, PeerConfig
@@ -22,7 +21,7 @@ from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.training.task import Compute, StepResult
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
-from tests.harness.computes import Poisoned
+from tests.harness.computes import Poisoned, worker_role
 from tests.harness.faults.proxy import Proxy
 
 
@@ -33,7 +32,7 @@ async def test_a_cluster_works_on_one_run_after_the_other(tmp_path: Path) -> Non
             spec = plan.spec(workers=2, min_workers=2, min_shards=2)
             result, weights = await running.train(plan, spec, tmp_path, lambda _: None)
             assert (result.status, result.examples) == ("done", 1438)
-            assert len(weights) == plan.model.size
+            assert len(weights) == plan.task.model.size
         for peer in running.peers:
             await peer.view.changes.until(lambda peer=peer: not peer.view.map.tables, 5.0)
             assert not peer.store.tables, "slices of runs that are over are let go"
@@ -168,7 +167,7 @@ async def test_a_worker_that_learns_late_of_another_attempt_lives_and_works_on_i
             host.config,
             new_identity("late"),
             SECRET,
-            role=WorkerRole("numpy"),
+            role=worker_role("numpy"),
             join=await way.start(),
         )
         async with late.running():

@@ -13,15 +13,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.driver.driver import Driver
 from nodes.driver.solving.checks import check_solver
 from nodes.driver.solving.state import SolverState
-from nodes.models.file import BEST_FILE
 from nodes.recipe.config import Recipe
 from nodes.worker.compute import ModelCompute
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import load
 from paramserver.errors import ConfigurationError
+from paramserver.training.driver.best_model import BEST_FILE
+from paramserver.training.driver.driver import Driver
 from paramserver.training.task import Compute, StepResult
 from paramserver_kernels.factory import open_engine
 from tests.cluster.test_resume import go_on
@@ -208,7 +208,9 @@ async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
     assert state is not None
     assert state.values is not None
     assert state.values["point"]["objective"] == result.objective
-    compute = ModelCompute(open_engine("numpy"), plan.model, plan.dataset, seed=1, largest=1438)
+    compute = ModelCompute(
+        open_engine("numpy"), plan.task.model, plan.task.dataset, seed=1, largest=1438
+    )
     found = compute.gradient(weights, 0, 0, 1438, np.empty_like(weights)).sums["loss"]
     penalized = weights[: 64 * 10].astype(float)
     assert result.objective == pytest.approx(found + 0.05 * penalized @ penalized, rel=1e-5)
@@ -285,12 +287,12 @@ async def test_a_solver_over_all_data_is_validated_at_its_end(tmp_path: Path) ->
 def test_what_a_solver_cannot_do_is_refused(changed: dict[str, Any], says: str) -> None:
     plan = plan_of(recipe_of(train=SOLVER, **changed))
     with pytest.raises(ConfigurationError, match=says):
-        check_solver(plan.recipe, plan.model, plan.dataset)
+        check_solver(plan.task.recipe, plan.task.model, plan.task.dataset)
 
 
 def test_what_a_recipe_for_an_optimizer_says_in_vain_is_told() -> None:
     plan = plan_of(recipe_of(train={**SOLVER, "batch_size": 32, "learning_rate": 0.1}))
-    few, ignored = check_solver(plan.recipe, plan.model, plan.dataset)
+    few, ignored = check_solver(plan.task.recipe, plan.task.model, plan.task.dataset)
     assert few.startswith("train.batch_size = 32 is an optimizer's")
     assert ignored == "a solver takes the place of the optimizer, and ignores train.learning_rate"
 

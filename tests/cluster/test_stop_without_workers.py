@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from nodes.driver.driver import Driver
 from paramserver.checkpoint.files import load_latest
 from paramserver.errors import TryAgain
+from paramserver.training.driver.driver import Driver
 from paramserver.wire.messages.scheduler import Heartbeat, Report, StopRun, WatchRun
 from tests.harness.cluster import cluster, plan_of, recipe_of, train_alone
 

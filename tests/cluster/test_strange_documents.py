@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from nodes.driver.driver import Driver
 from paramserver.coordination.connecting import open_store
 from paramserver.coordination.store.interface import ANY, LARGEST_VALUE, CoordinationStore
 from paramserver.errors import NodeExists, NoNode
 from paramserver.peer.peer import Peer
+from paramserver.training.driver.driver import Driver
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from nodes.models.file import BEST_FILE, read_validation
+from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from tests.harness.cluster import recipe_of, train
 
 

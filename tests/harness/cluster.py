@@ -13,14 +13,10 @@ from typing import Any
 import numpy as np
 
 from nodes.data import Dataset, load_dataset
-from nodes.driver.driver import Driver
-from nodes.driver.plan import Plan, name_run
-from nodes.driver.sanity_checks import untrained_loss
+from nodes.driver.task import RecipeTask
 from nodes.models.file import MODEL_FILE, read_model
-from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
 from nodes.worker.compute import ModelCompute
-from nodes.worker.role import WorkerRole
 from nodes.worker.step import Clip, Local
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import new_identity
@@ -29,10 +25,14 @@ from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConf
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import optimizer_spec
+from paramserver.training.driver.driver import Driver
+from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result
-from paramserver.training.task import Compute, Share
+from paramserver.training.task import Compute, MicrobatchInfo
+from paramserver.training.worker.role import WorkerRole
 from paramserver_kernels.factory import open_engine, open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
+from tests.harness.computes import worker_role
 
 SECRET = b"a secret for tests"
 
@@ -56,13 +56,9 @@ def recipe_of(**changes: Any) -> Recipe:
     return Recipe.model_validate(values)
 
 
-def plan_of(recipe: Recipe) -> Plan:
-    """Load a recipe's data and make its model."""
-    dataset = load_dataset(recipe.data)
-    pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
-    model = pretraining.model
-    untrained = untrained_loss(model, dataset, recipe.seed)
-    return Plan(recipe, dataset, model, name_run("test"), pretraining, untrained_loss=untrained)
+def plan_of(recipe: Recipe) -> Plan[RecipeTask]:
+    """Load a recipe's data and build its model."""
+    return RecipeTask(recipe, load_dataset(recipe.data)).plan(new_run_name("test"))
 
 
 def make_folder(output: Path) -> None:
@@ -125,7 +121,7 @@ class Cluster:
             await view.changes.until(lambda: view.map.run is not None, 10.0)
             assert view.map.run is not None
             assert view.map.run.name == after_start_of
-            role = WorkerRole("numpy")
+            role = worker_role()
             peer = Peer(
                 self.host.config, new_identity(name), SECRET, role=role, join=self.host.address
             )
@@ -175,7 +171,7 @@ async def cluster(
         kinds += [("shard", True, False)] * shards + [("worker", False, True)] * workers
         for index, (prefix, shard, worker) in enumerate(kinds):
             name = f"{prefix}-{index}"
-            role = WorkerRole(device, wrap=(wrap or {}).get(name)) if worker else None
+            role = worker_role(device, wrap=(wrap or {}).get(name)) if worker else None
             if role is not None:
                 running.roles[name] = role
             peer = Peer(
@@ -226,7 +222,7 @@ def train_alone(
     Returns the weights after so many ``steps``, or at the end.
     """
     plan = plan_of(recipe)
-    dataset: Dataset = plan.dataset
+    dataset: Dataset = plan.task.dataset
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
     engine = open_engine(device)
     train, mode = recipe.train, recipe.mode
@@ -239,22 +235,22 @@ def train_alone(
     clip = Clip(train.clip_value, train.clip_norm)
     compute = ModelCompute(
         engine,
-        plan.model,
+        plan.task.model,
         dataset,
         seed=recipe.seed,
         largest=train.batch_size,
         clip=clip,
         local=local,
-        pretraining=plan.pretraining,
+        pretraining=plan.task.pretraining,
     )
     optimizer = spec.table.optimizer
     runner = OptimizerRunner(engine, optimizer_spec(optimizer))
-    weights = aligned(plan.model.size)
+    weights = aligned(plan.task.model.size)
     weights[:] = compute.initial_weights(recipe.seed)
-    learnt = plan.model.size - plan.model.state
+    learnt = plan.task.model.size - plan.task.model.state
     subtract = OptimizerRunner(engine, OptimizerSpec("sgd"))
     state = tuple(aligned(learnt) for _ in range(state_count(optimizer.name)))
-    pushed, summed = aligned(plan.model.size), aligned(plan.model.size)
+    pushed, summed = aligned(plan.task.model.size), aligned(plan.task.model.size)
     examples, stride = len(dataset.train_x), train.batch_size * train.local_steps
     schedule = [
         (epoch, Span(start, min(start + stride, examples)))
@@ -265,12 +261,12 @@ def train_alone(
         total: Any = 0
         for microbatch, piece in enumerate(span.split(microbatches)):
             if spec.local_optimizer is None:
-                share = Share(step, microbatch, microbatches, len(span))
+                share = MicrobatchInfo(step, microbatch, microbatches, len(span))
                 compute.gradient(weights, epoch, piece.start, piece.stop, pushed, share)
             else:
                 pieces = piece.split(train.local_steps)
                 rate, momentum, _ = spec.local_optimizer.hyperparameters_at(step)
-                compute.local(weights, epoch, pieces, rate, pushed, momentum)
+                compute.train_locally(weights, epoch, pieces, rate, pushed, momentum)
             total = total + (pushed * np.float64(len(piece)) if mode == "average" else pushed)
         if mode == "average":
             weights[:] = total / len(span)

@@ -7,9 +7,26 @@ from typing import Any
 
 import numpy as np
 
-from nodes.worker.compute import Floats
+from nodes.worker.backend import RecipeBackend
+from paramserver.base.arrays import Floats
+from paramserver.config.sections import DeviceConfig
 from paramserver.scheduler.evaluation import Split
-from paramserver.training.task import Compute, StepResult
+from paramserver.spec.run import RunSpec
+from paramserver.training.task import Compute, ReportActivity, StepResult
+from paramserver.training.worker.role import WorkerRole
+
+
+def worker_role(
+    device: str = "numpy", wrap: Callable[[Compute], Compute] | None = None
+) -> WorkerRole:
+    """Return a worker for the built-in models; ``wrap`` replaces the `Compute` of each run."""
+
+    class Backend(RecipeBackend):
+        def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
+            compute, fingerprint = super().build(spec, report)
+            return (wrap(compute) if wrap else compute), fingerprint
+
+    return WorkerRole(Backend(DeviceConfig(select=device, tune=False)))
 
 
 class Wrapped:
@@ -20,8 +37,8 @@ class Wrapped:
         self._before = before
         self._after = after
 
-    def forget(self) -> None:
-        self._inner.forget()
+    def release_buffers(self) -> None:
+        self._inner.release_buffers()
 
     def initial_weights(self, seed: int) -> Floats:
         return self._inner.initial_weights(seed)
@@ -37,15 +54,15 @@ class Wrapped:
         self._after()
         return result
 
-    def local(self, weights: Floats | None, *how: Any) -> StepResult:
+    def train_locally(self, weights: Floats | None, *how: Any) -> StepResult:
         self._before()
-        result = self._inner.local(weights, *how)
+        result = self._inner.train_locally(weights, *how)
         self._after()
         return result
 
-    def accrue(self, weights: Floats | None, *how: Any) -> StepResult:
+    def accumulate(self, weights: Floats | None, *how: Any) -> StepResult:
         self._before()
-        result = self._inner.accrue(weights, *how)
+        result = self._inner.accumulate(weights, *how)
         self._after()
         return result
 
@@ -60,11 +77,11 @@ class Poisoned(Wrapped):
     def gradient(self, weights: Floats | None, *where: Any) -> StepResult:
         return self._poison(super().gradient(weights, *where), where[3])
 
-    def local(self, weights: Floats | None, *how: Any) -> StepResult:
-        return self._poison(super().local(weights, *how), how[3])
+    def train_locally(self, weights: Floats | None, *how: Any) -> StepResult:
+        return self._poison(super().train_locally(weights, *how), how[3])
 
-    def accrue(self, weights: Floats | None, *how: Any) -> StepResult:
-        return self._poison(super().accrue(weights, *how), how[3])
+    def accumulate(self, weights: Floats | None, *how: Any) -> StepResult:
+        return self._poison(super().accumulate(weights, *how), how[3])
 
     def _poison(self, result: StepResult, out: Floats) -> StepResult:
         out[3] = np.nan

@@ -17,7 +17,7 @@ from paramserver.errors import Unavailable
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import TableSpec
 from tests.harness.simulation.cluster import Cluster
-from tests.harness.simulation.driving import RunDriver
+from tests.harness.simulation.driving import SimulatedRun
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.trace import Trace
@@ -75,7 +75,7 @@ def play(
 
     async def run() -> Outcome:
         cluster.host.start()
-        driver = RunDriver(await cluster.host.running(), spec, folder, 1000.0)
+        driver = SimulatedRun(await cluster.host.running(), spec, folder, 1000.0)
         for member in cluster.members:  # the first one leads
             member.start()
             await member.running()

@@ -14,7 +14,7 @@ import pytest
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
 from tests.harness.simulation.cluster import Cluster
-from tests.harness.simulation.driving import Ending, RunDriver
+from tests.harness.simulation.driving import RunOutcome, SimulatedRun
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.trace import Trace
@@ -35,7 +35,7 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 
 def play(
     folder: Path,
-    watch: Callable[[Cluster, RunDriver, asyncio.Task[Ending]], Awaitable[T]],
+    watch: Callable[[Cluster, SimulatedRun, asyncio.Task[RunOutcome]], Awaitable[T]],
     table: TableSpec,
     *,
     work: float = 1.0,
@@ -75,7 +75,7 @@ def play(
 
     async def run() -> T:
         cluster.host.start()
-        driver = RunDriver(await cluster.host.running(), spec, folder, EVERY)
+        driver = SimulatedRun(await cluster.host.running(), spec, folder, EVERY)
         for member in cluster.members:
             member.start()
             await member.running()
@@ -90,20 +90,20 @@ def play(
 
 
 def test_a_run_has_checkpoints_however_long_its_steps_take(tmp_path: Path) -> None:
-    async def eight_steps(_: Cluster, driver: RunDriver, __: object) -> None:
+    async def eight_steps(_: Cluster, driver: SimulatedRun, __: object) -> None:
         while driver.state is None or driver.state["steps"] < 8:
             await asyncio.sleep(1)
 
     optimizer = Optimizer(learning_rate=1.0)
     table = TableSpec(size=SIZE, consistency="bsp", microbatches=1, optimizer=optimizer)
     play(tmp_path, eight_steps, table, work=RECOVERY_TIMEOUT)
-    assert [*tmp_path.iterdir()]
+    assert [*tmp_path.glob("checkpoints/*")]
 
 
 def test_weights_that_take_longer_than_a_request_are_kept_and_resumed(tmp_path: Path) -> None:
     """With Adam's state a checkpoint has three times the bytes of a pull."""
 
-    async def end(_: Cluster, __: RunDriver, driving: asyncio.Task[Ending]) -> Ending:
+    async def end(_: Cluster, __: SimulatedRun, driving: asyncio.Task[RunOutcome]) -> RunOutcome:
         async with asyncio.timeout(20 * RECOVERY_TIMEOUT):
             return await driving
 
@@ -111,13 +111,13 @@ def test_weights_that_take_longer_than_a_request_are_kept_and_resumed(tmp_path: 
     bandwidth = SIZE * 4 / (0.5 * TIMEOUT)
     first = play(tmp_path, end, table, epochs=10, bandwidth=bandwidth)
     assert first.state["epochs"] == 10
-    assert [*tmp_path.iterdir()]
+    assert [*tmp_path.glob("checkpoints/*")]
     again = play(tmp_path, end, table, epochs=12, bandwidth=bandwidth)
     assert (again.spec.resumed, again.state["epochs"]) == (True, 12)
 
 
 def test_a_push_counts_though_its_copies_take_longer_than_a_request(tmp_path: Path) -> None:
-    async def train(_: Cluster, driver: RunDriver, __: object) -> tuple[int, int]:
+    async def train(_: Cluster, driver: SimulatedRun, __: object) -> tuple[int, int]:
         await asyncio.sleep(5 * RECOVERY_TIMEOUT)
         assert driver.state is not None
         return driver.state["examples"], driver.state["repeated_examples"]
@@ -130,7 +130,7 @@ def test_a_push_counts_though_its_copies_take_longer_than_a_request(tmp_path: Pa
 
 
 def test_a_worker_leaves_within_a_timeout_though_a_shard_is_out_of_reach(tmp_path: Path) -> None:
-    async def leave(cluster: Cluster, driver: RunDriver, _: object) -> float:
+    async def leave(cluster: Cluster, driver: SimulatedRun, _: object) -> float:
         while driver.state is None or not driver.state["steps"]:
             await asyncio.sleep(0.1)
         _, shard, worker = cluster.members
@@ -144,3 +144,19 @@ def test_a_worker_leaves_within_a_timeout_though_a_shard_is_out_of_reach(tmp_pat
 
     machines = [(True, False), (True, False), (False, True)]
     assert play(tmp_path, leave, TableSpec(size=SIZE), machines=machines) < 1.5 * TIMEOUT
+
+
+def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_path: Path) -> None:
+    async def first_worker(
+        _: Cluster, run: SimulatedRun, driving: asyncio.Task[RunOutcome]
+    ) -> float:
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+        while run.state is None or not run.state["workers"]:
+            assert not driving.done(), driving.exception()
+            await asyncio.sleep(1)
+        return loop.time() - started
+
+    # Opening the device and building the model each take up to `work` seconds.
+    waited = play(tmp_path, first_worker, TableSpec(size=SIZE), work=5 * RECOVERY_TIMEOUT)
+    assert waited > 2 * RECOVERY_TIMEOUT

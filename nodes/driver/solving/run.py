@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from nodes.driver.plan import Plan
 from nodes.driver.solving.objective import PATIENCE, PENALISED, RunObjective, Stopped
-from nodes.driver.solving.state import Found, SolverState
+from nodes.driver.solving.state import SolverState
+from nodes.models import Model
+from nodes.recipe.config import TrainConfig
 from nodes.solvers.conjugate_gradient import ConjugateGradient
 from nodes.solvers.lbfgs import Lbfgs
 from nodes.solvers.line_gradient_descent import LineGradientDescent
@@ -18,10 +20,12 @@ from nodes.solvers.method import Method
 from nodes.solvers.solver import Solver
 from nodes.solvers.stopping import StoppingCriteria, StopReason
 from paramserver.base.arrays import Floats
+from paramserver.checkpoint.files import Checkpoint
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS, TableVectors
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
+from paramserver.training.task import SolverOutcome
 
 FREE = "bias"
 """What the parameters are called for which the penalty does not count."""
@@ -32,7 +36,7 @@ def passes_of(spec: RunSpec) -> int:
     return spec.epochs * -(-spec.examples // spec.batch_size)
 
 
-class Solving:
+class RecipeSolver:
     """Minimizes the objective of a run; ``found`` says how low it is so far.
 
     Checkpoints are taken between two of its steps, when nothing else changes. They have ``state``, from
@@ -40,24 +44,36 @@ class Solving:
     of the table are a trial's, and ``weights`` has the best.
     """
 
-    def __init__(self, plan: Plan, spec: RunSpec, peer: Peer) -> None:
-        self._plan = plan
+    def __init__(
+        self,
+        train: TrainConfig,
+        model: Model,
+        spec: RunSpec,
+        peer: Peer,
+        checkpoint: Checkpoint | None,
+    ) -> None:
+        self._train, self._model, self._checkpoint = train, model, checkpoint
         self._spec = spec
         self._peer = peer
         self._save: Callable[[], Awaitable[None]] | None = None
         self._lowest = "first"
         self._last: tuple[dict[str, Any] | None, Collection[str]] = None, ()
         self._passes = 0
-        self.state: SolverState | None = None
-        self.found = Found()
+        self._state: SolverState | None = None
+        self.outcome = SolverOutcome()
         self.weights: Floats | None = None
 
     def __repr__(self) -> str:
-        return f"<Solving of {self._spec.name} at {self.found.objective}>"
+        return f"<RecipeSolver of {self._spec.name} at {self.outcome.objective}>"
 
-    def save_next(self, save: Callable[[], Awaitable[None]]) -> None:
+    def checkpoint_next(self, save: Callable[[], Awaitable[None]]) -> None:
         """Call ``save`` after the solver's next step."""
         self._save = save
+
+    def write_state(self, directory: Path) -> None:
+        """Write the state as of the last completed iteration into a checkpoint directory."""
+        if self._state is not None:
+            self._state.write(directory)
 
     async def run(self) -> None:
         """Solve, and end the run with the best weights.
@@ -65,7 +81,7 @@ class Solving:
         Raises:
             ParamserverError: the scheduler or a shard did not answer for too long, or refused.
         """
-        spec, resume = self._spec, self._plan.resume
+        spec, checkpoint = self._spec, self._checkpoint
         table = TableClient(
             self._peer.pool,
             self._peer.maps,
@@ -74,10 +90,10 @@ class Solving:
             self._peer.me,
             timeout=PATIENCE * spec.recovery_timeout,
         )
-        state = SolverState.read(resume.checkpoint.directory) if resume is not None else None
-        step = int(resume.checkpoint.run["step"]) if resume is not None else 0
+        state = SolverState.read(checkpoint.directory) if checkpoint is not None else None
+        step = int(checkpoint.run["step"]) if checkpoint is not None else 0
         async with table.vectors() as vectors:
-            l2 = self._plan.recipe.train.l2
+            l2 = self._train.l2
             objective, over = RunObjective(spec, self._peer, vectors, l2, step), False
             try:
                 await objective.begin(used=state is None or state.values is None)
@@ -87,7 +103,7 @@ class Solving:
                     return  # there may be no weights yet
             await vectors.put(PENALISED, self._penalized())
             if state is not None:
-                self.found = state.found
+                self.outcome = state.found
                 for name, values in state.vectors.items():
                     await vectors.put(name, values)
             if self._lowest not in vectors.names:
@@ -98,10 +114,10 @@ class Solving:
                 over = stopped.over
             if over:
                 self.weights = await vectors.get(self._lowest)
-            if self.found.objective is not None and objective.examples:
-                loss = await objective.mean_loss(self._lowest, self.found.objective)
-                self.found = self.found._replace(loss=loss)
-            self.state = await self._keep(vectors)
+            if self.outcome.objective is not None and objective.examples:
+                loss = await objective.mean_loss(self._lowest, self.outcome.objective)
+                self.outcome = self.outcome._replace(loss=loss)
+            self._state = await self._keep(vectors)
             if not over:
                 await objective.begin_step(self._lowest, over=True)
 
@@ -120,7 +136,7 @@ class Solving:
                 solver = Solver.load(state.values, vectors, objective, self._method())
         whole = spec.batch_size >= spec.examples
         passes = passes_of(spec)
-        local_steps = passes if whole else self._plan.recipe.train.local_steps
+        local_steps = passes if whole else self._train.local_steps
         while True:
             if solver is None:
                 prefix = f"{self._passes} "
@@ -131,7 +147,7 @@ class Solving:
             await self._minimize(solver, limits, vectors)
             over = whole or self._passes + solver.passes >= passes
             if over:
-                self.found = self.found._replace(stopped_because=solver.stopped)
+                self.outcome = self.outcome._replace(stopped_because=solver.stopped)
             if whole or (
                 over and solver.passes < local_steps and solver.stopped is StopReason.MAX_PASSES
             ):
@@ -154,23 +170,23 @@ class Solving:
             self._note(solver)
             if self._save is not None:
                 save, self._save = self._save, None
-                self.state = await self._keep(vectors)
+                self._state = await self._keep(vectors)
                 await save()
 
     def _note(self, solver: Solver) -> None:
         self._lowest = solver.point.position
-        if solver.point.objective != self.found.objective:
-            self.found = Found(solver.point.objective)
+        if solver.point.objective != self.outcome.objective:
+            self.outcome = SolverOutcome(solver.point.objective)
         self._last = solver.save(), solver.live_vectors
 
     async def _keep(self, vectors: TableVectors) -> SolverState:
         """Return the solver's state after its last step."""
         values, kept = self._last
         arrays = {name: await vectors.get(name) for name in kept}
-        return SolverState(values, arrays, self._passes, self.found)
+        return SolverState(values, arrays, self._passes, self.outcome)
 
     def _method(self) -> Method:
-        match self._plan.recipe.train.solver:
+        match self._train.solver:
             case "lbfgs":
                 return Lbfgs()
             case "cg":
@@ -186,7 +202,7 @@ class Solving:
         return found
 
     def _spans(self) -> Iterator[tuple[int, int]]:
-        model = self._plan.model
+        model = self._model
         for tensor in model.layout:
             if tensor.offset < model.size - model.state and not tensor.name.endswith(FREE):
                 yield tensor.offset, tensor.offset + math.prod(tensor.shape)

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
@@ -14,16 +14,9 @@ from safetensors.numpy import save_file
 
 from paramserver.base.arrays import Floats
 from paramserver.errors import BadCheckpoint
+from paramserver.training.task import SolverOutcome
 
 FILE = "solver.safetensors"
-
-
-class Found(NamedTuple):
-    """The lowest objective, the mean loss of an example there, and why the solver stopped."""
-
-    objective: float | None = None
-    loss: float | None = None
-    stopped_because: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +30,7 @@ class SolverState:
     values: Mapping[str, Any] | None
     vectors: Mapping[str, Floats]
     passes: int
-    found: Found
+    found: SolverOutcome
 
     def write(self, folder: Path) -> None:
         """Write the state into a checkpoint's folder."""
@@ -63,7 +56,7 @@ class SolverState:
             with safe_open(path, "numpy") as file:
                 arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
                 known = file.metadata()
-                found = Found(*json.loads(known["found"]))
+                found = SolverOutcome(*json.loads(known["found"]))
                 return cls(json.loads(known["solver"]), arrays, int(known["passes"]), found)
         except (SafetensorError, OSError, KeyError, TypeError, ValueError) as error:
             raise BadCheckpoint(f"{path} is damaged: {error}") from error

@@ -10,7 +10,6 @@ from functools import partial
 from typing import TypeVar
 
 from paramserver.base.arrays import Floats, aligned
-from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.base.waiting import root_cause
@@ -18,11 +17,10 @@ from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
 from paramserver.errors import DeadlineExceeded, Evicted, NonFinite, ParamserverError, TryAgain
 from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
-from paramserver.training.task import WHOLE, Compute, Share, StepResult
+from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, StepResult
 from paramserver.training.worker.downpour import Downpour
 from paramserver.training.worker.prefetch import WeightPrefetcher
-from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
-from paramserver.transport.pool import ConnectionPool
+from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.wire.messages.scheduler import (
     Ack,
     Evaluate,
@@ -37,7 +35,6 @@ from paramserver.wire.messages.scheduler import (
 
 log = logging.getLogger(__name__)
 
-MAX_TROUBLE = 1000
 
 T = TypeVar("T")
 
@@ -51,27 +48,21 @@ class RunWorker:
     def __init__(
         self,
         spec: RunSpec,
-        me: PeerId,
-        device: str,
-        kind: str,
-        pool: ConnectionPool,
+        reporter: Reporter,
         table: TableClient,
-        run_address: Callable[[], str],
         compute: Compute,
         executor: Executor,
-        fingerprint: str,
     ) -> None:
         self._spec = spec
-        self._device = device
         self._table = table
         self._compute = compute
         self._executor = executor
-        self._reporter = Reporter(spec, me, device, kind, fingerprint, pool, run_address)
+        self._reporter = reporter
         admission = self._admission if spec.table.consistency == "ssp" else None
         self._pulling = WeightPrefetcher(table, spec.table.size, spec.timeout, admission)
         self._downpour: Downpour | None = None
         if spec.pull_every is not None:
-            accrue = partial(self._off_loop, compute.accrue)
+            accrue = partial(self._off_loop, compute.accumulate)
             self._downpour = Downpour(
                 self._pulling, spec.local_steps, spec.pull_every, spec.table.optimizer, accrue
             )
@@ -87,12 +78,7 @@ class RunWorker:
         return f"<RunWorker on {self._spec.name}: {self._reporter!r}, {self._pulling!r}>"
 
     @property
-    def useful(self) -> bool:
-        """True once the scheduler has taken work from this worker."""
-        return self._reporter.useful
-
-    @property
-    def unheard(self) -> bool:
+    def scheduler_unreachable(self) -> bool:
         """True if the scheduler has not answered for a while, not even to heartbeats."""
         return self._reporter.silence > max(LEAVE_TIMEOUT, 2 * self._spec.heartbeat_interval)
 
@@ -126,7 +112,7 @@ class RunWorker:
                 if str(error) != said:
                     said = str(error)
                     log.debug("asking for work again: %s", said)
-                self._reporter.pending.transient_error = said[:MAX_TROUBLE]
+                self._reporter.pending.transient_error = said[:MAX_ERROR_CHARS]
                 if self._reporter.silence > self._spec.recovery_timeout:
                     raise TryAgain(
                         f"run {self._spec.name} was out of reach for "
@@ -140,7 +126,7 @@ class RunWorker:
                 # It may have been a shard that said so: the scheduler knows why it dropped this worker.
                 raise await self._last_report() or error from None
             except ParamserverError as error:
-                self._reporter.pending.fatal_error = str(error)[:MAX_TROUBLE]
+                self._reporter.pending.fatal_error = str(error)[:MAX_ERROR_CHARS]
                 await self._last_report()
                 raise
 
@@ -158,7 +144,7 @@ class RunWorker:
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
-                beats = group.create_task(self._reporter.beat())
+                beats = group.create_task(self._reporter.send_heartbeats())
                 try:
                     return await self._loop()
                 finally:
@@ -199,7 +185,7 @@ class RunWorker:
         pieces: Sequence[Span],
         update: int,
         out: Floats,
-        share: Share = WHOLE,
+        share: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
         """Compute what a span pushes: its gradient, or the result of local steps on it.
 
@@ -213,7 +199,7 @@ class RunWorker:
             return await self._off_loop(gradient, weights, *where)
         rate, momentum, _ = optimizer.hyperparameters_at(update)
         return await self._off_loop(
-            self._compute.local, weights, epoch, pieces, rate, out, momentum
+            self._compute.train_locally, weights, epoch, pieces, rate, out, momentum
         )
 
     # Training in bsp
@@ -240,7 +226,9 @@ class RunWorker:
             await self._give_up([microbatch])
             span = Span(start, stop)
             pieces = span.split(work.local_steps)
-            share = Share(work.step, microbatch, self._spec.table.microbatches, work.examples)
+            share = MicrobatchInfo(
+                work.step, microbatch, self._spec.table.microbatches, work.examples
+            )
             result = await self._train(work.epoch, span, pieces, work.step, gradient, share)
             if self._spec.uses_solver and not result.finite:
                 gradient[:] = 0  # a trial that went too far is no fault: its solver goes back
@@ -304,7 +292,9 @@ class RunWorker:
 
     async def _admission(self, iteration: int) -> None:
         """Wait until this worker may pull for an iteration of ssp, from the right primaries."""
-        await self._table.wait_for_chain_version(await self._reporter.admission(iteration))
+        await self._table.wait_for_chain_version(
+            await self._reporter.wait_for_pull_permit(iteration)
+        )
 
     async def _settle_pushes(self) -> None:
         """Wait for the answers to an earlier step's pushes, whose buffers are free then."""
@@ -423,7 +413,7 @@ class RunWorker:
             return True
         made = "gradient of" if self._spec.local_optimizer is None else "local training on"
         self._reporter.pending.non_finite_error = (
-            f"its {made} {what} held NaN or infinity (on {self._device}); nothing was sent"
+            f"its {made} {what} held NaN or infinity (on {self._reporter.device}); nothing was sent"
         )
         log.error("%s", self._reporter.pending.non_finite_error)
         return False

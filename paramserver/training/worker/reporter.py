@@ -42,6 +42,8 @@ A = TypeVar("A")
 
 log = logging.getLogger(__name__)
 
+MAX_ERROR_CHARS = 1000
+DECLINE_ATTEMPTS = 20
 TRANSIENT_ERRORS = (RequestFailed, NotReady, Moved, UnknownTable, Unsupported, WrongAttempt)
 """Errors after which a worker asks again: a peer is away, or maps differ for a moment."""
 
@@ -109,13 +111,14 @@ class Reporter:
     ) -> None:
         self._spec = spec
         self._me = me
-        self._device = device
+        self.device = device
         self._kind = kind
         self._fingerprint = fingerprint
         self._pool = pool
         self._run_address = run_address
         self.pending = PendingReport()
-        self.useful = False
+        self.activity: str | None = None
+        self.has_reported_work = False
         now = asyncio.get_running_loop().time()
         self._awake = PauseAwareClock(now, 2 * spec.timeout)  # beats and their answers
         self._answered = now
@@ -147,7 +150,7 @@ class Reporter:
             run=self._spec.name,
             worker=self._me.name,
             incarnation=self._me.incarnation,
-            device=self._device,
+            device=self.device,
             data=self._fingerprint,
             wants_work=wants_work,
             number=self._reports,
@@ -177,28 +180,47 @@ class Reporter:
                     self._unsent.pop(0)
                 raise
             self._unsent.pop(0)
-            self.useful |= bool(report.microbatches or report.ranges or report.evaluated)
+            self.has_reported_work |= bool(report.microbatches or report.ranges or report.evaluated)
             if last:
                 return answer
 
-    async def beat(self) -> None:
+    def set_activity(self, activity: str) -> None:
+        """Set what heartbeats say that this worker is preparing; may be called from any thread."""
+        self.activity = activity
+
+    async def send_heartbeats(self) -> None:
         """Send heartbeats until cancelled, also while the worker computes.
 
         One that failed is sent again soon: its connection has used up much of the time after which
         the worker counts as silent.
         """
-        beat = Heartbeat(
-            run=self._spec.name, worker=self._me.name, incarnation=self._me.incarnation
-        )
-        pause = self._spec.heartbeat_interval
+        delay = interval = self._spec.heartbeat_interval
         while True:
-            await asyncio.sleep(pause)
+            await asyncio.sleep(delay)
             try:
-                await self._ask(beat)
-                pause = self._spec.heartbeat_interval
+                await self._ask(Heartbeat(self._spec.name, *self._me, self.activity))
+                delay = interval
             except (RequestFailed, NotReady) as error:
-                log.debug("heartbeat: %s", error)
-                pause = min(MIN_RETRY_DELAY, self._spec.heartbeat_interval)
+                log.debug("heartbeat failed: %s", error)
+                delay = min(MIN_RETRY_DELAY, interval)
+            except ParamserverError as error:
+                if self.activity is None:
+                    raise
+                log.debug("heartbeat rejected: %s", error)  # the first report handles the cause
+
+    async def decline(self, reason: str) -> None:
+        """Tell the scheduler why this worker cannot train, retrying `DECLINE_ATTEMPTS` times."""
+        reason = " ".join(reason.split()).encode(errors="replace").decode()
+        self.pending.fatal_error = reason[:MAX_ERROR_CHARS]
+        for _ in range(DECLINE_ATTEMPTS):
+            try:
+                await self.report(wants_work=False)
+                return
+            except ParamserverError as error:
+                log.debug("could not decline the run: %s", error)
+                if not isinstance(error, TRANSIENT_ERRORS):
+                    return
+                await asyncio.sleep(2 * MIN_RETRY_DELAY)
 
     async def leave(self) -> None:
         """Send the last report, and leave the run."""
@@ -207,7 +229,7 @@ class Reporter:
             Leave(run=self._spec.name, worker=self._me.name, incarnation=self._me.incarnation)
         )
 
-    async def admission(self, iteration: int) -> int:
+    async def wait_for_pull_permit(self, iteration: int) -> int:
         """Wait until the worker may pull for an iteration of ssp, by chains of the chain version returned."""
         ask = RequestPull(
             run=self._spec.name,

@@ -174,11 +174,16 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
 
 @message(97)
 class Heartbeat(RequestMessage[Ack]):
-    """A worker is alive, also while it computes."""
+    """Shows that a worker is alive, also while it computes or prepares.
+
+    Attributes:
+        preparing: What a worker that has not joined the run yet is doing, such as "loading data".
+    """
 
     run: str
     worker: str
     incarnation: int
+    preparing: str | None = None
 
 
 @message(105)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from paramserver.base.arrays import Floats, aligned
-from paramserver.training.task import WHOLE, Compute, Share, StepResult
+from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, StepResult
 
 
 class Counting:
@@ -16,8 +16,8 @@ class Counting:
 
     def __init__(self, inner: Compute) -> None:
         self._size = len(inner.initial_weights(0))
-        self.local, self.accrue = inner.local, inner.accrue
-        self.evaluate, self.forget = inner.evaluate, inner.forget
+        self.train_locally, self.accumulate = inner.train_locally, inner.accumulate
+        self.evaluate, self.release_buffers = inner.evaluate, inner.release_buffers
 
     def initial_weights(self, seed: int) -> Floats:
         """Return zeros."""
@@ -32,7 +32,7 @@ class Counting:
         start: int,
         stop: int,
         out: Floats,
-        share: Share = WHOLE,
+        info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
         """Write the number of examples to every element."""
         out[:] = np.float32(stop - start)

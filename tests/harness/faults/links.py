@@ -20,19 +20,19 @@ from typing import Any
 import numpy as np
 
 from nodes.data import load_dataset
-from nodes.driver.driver import Driver
-from nodes.driver.plan import Plan, name_run
+from nodes.driver.task import RecipeTask
 from nodes.inference.trained import load
-from nodes.models import Model
 from nodes.recipe.config import Recipe
-from nodes.worker.role import WorkerRole
 from paramserver.base.identity import Consistency, new_identity
 from paramserver.client.connect import Client, connect
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
 from paramserver.spec.table import Optimizer
+from paramserver.training.driver.driver import Driver
+from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result
 from paramserver_kernels.factory import open_optimizer_device
+from tests.harness.computes import worker_role
 from tests.harness.faults.counting import Counting
 from tests.harness.faults.frame_proxy import Damage, FrameProxy
 from tests.harness.zookeeper.server import free_ports
@@ -123,7 +123,7 @@ async def _peers(count: int) -> AsyncIterator[tuple[Peer, list[FrameProxy]]]:
                 b"",
                 candidate=host is not None,
                 shard=host is not None,
-                role=WorkerRole("numpy", wrap=Counting) if host is not None else None,
+                role=worker_role("numpy", wrap=Counting) if host is not None else None,
                 join=host.address if host is not None else None,
                 open_optimizer_device=partial(open_optimizer_device, "numpy"),
             )
@@ -227,7 +227,7 @@ class Standstill(Exception):
     """Work did not go on; the text says when."""
 
 
-def _plan(consistency: Consistency, folder: Path) -> Plan:
+def _plan(consistency: Consistency, folder: Path) -> Plan[RecipeTask]:
     """Return a run without end; its data do not matter."""
     file = folder / "examples.npz"
     if not file.exists():
@@ -248,9 +248,7 @@ def _plan(consistency: Consistency, folder: Path) -> Plan:
             "cluster": {"timeout": TIMEOUT},
         }
     )
-    dataset = load_dataset(recipe.data)
-    model = Model.for_dataset(recipe.model, dataset)
-    return Plan(recipe, dataset, model, name_run(recipe.name))
+    return RecipeTask(recipe, load_dataset(recipe.data)).plan(new_run_name(recipe.name))
 
 
 async def play(seed: int, faults: int, folder: Path) -> AsyncIterator[Outcome]:

@@ -8,15 +8,21 @@ of two, every sum is exact: an element has lost 1/batch for each time that its e
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
-from nodes.worker.role import WorkerRole
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
 from paramserver.spec.run import RunSpec
-from paramserver.training.task import WHOLE, Compute, Share, StepResult
+from paramserver.training.task import (
+    FULL_BATCH,
+    Compute,
+    MicrobatchInfo,
+    ReportActivity,
+    StepResult,
+)
 
 FIRST = 64.0
 """Each element of the first weights."""
@@ -41,7 +47,7 @@ class Arithmetic:
     def __repr__(self) -> str:
         return f"<Arithmetic of {self._spec.name}>"
 
-    def forget(self) -> None:
+    def release_buffers(self) -> None:
         """Keep the weights: they are a copy."""
 
     def initial_weights(self, seed: int) -> Floats:
@@ -55,7 +61,7 @@ class Arithmetic:
         start: int,
         stop: int,
         out: Floats,
-        share: Share = WHOLE,
+        info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
         """Mark the elements of the examples."""
         spec = self._spec
@@ -63,13 +69,13 @@ class Arithmetic:
             self._weights = weights.copy()
         if spec.table.consistency == "bsp":
             steps = spec.examples // spec.batch_size
-            self._check(epoch, (share.step % steps) * spec.batch_size)
+            self._check(epoch, (info.step % steps) * spec.batch_size)
         marked = out.reshape(-1, spec.examples)
         marked[:] = 0
         marked[:, start:stop] = 1
         return _result(stop - start)
 
-    def local(
+    def train_locally(
         self,
         weights: Floats | None,
         epoch: int,
@@ -81,7 +87,7 @@ class Arithmetic:
         """Refuse: no simulated run trains locally."""
         raise NotImplementedError
 
-    def accrue(
+    def accumulate(
         self,
         weights: Floats | None,
         epoch: int,
@@ -124,19 +130,17 @@ def _result(examples: int) -> StepResult:
     return StepResult(examples, {"loss": float(examples), "accuracy": float(examples)})
 
 
-class ArithmeticRole(WorkerRole):
-    """A worker that needs no device and no data."""
+@dataclass(frozen=True, slots=True)
+class ArithmeticBackend:
+    """A backend that needs no device and no data."""
 
-    def __init__(self) -> None:
-        super().__init__("none")
+    device = "arithmetic"
+    kind = ""
 
-    @property
-    def device(self) -> str:
-        """The device's name."""
-        return "arithmetic"
-
-    async def prepare(self) -> None:
+    def open(self) -> None:
         """Do nothing: there is no device to open."""
 
-    def _build(self, spec: RunSpec) -> tuple[Compute, str]:
+    def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
+        """Return the run's exact arithmetic."""
+        report("loading data")
         return Arithmetic(spec), "numbers"

@@ -16,10 +16,11 @@ from paramserver.coordination.store.messages import Transact
 from paramserver.coordination.store.tree import Tree
 from paramserver.errors import NoNode, ParamserverError
 from paramserver.peer.peer import Peer
+from paramserver.training.worker.role import WorkerRole
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.wire.handshake import Identity
 from paramserver_kernels.factory import open_optimizer_device
-from tests.harness.simulation.arithmetic import ArithmeticRole
+from tests.harness.simulation.arithmetic import ArithmeticBackend
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
 
@@ -110,7 +111,7 @@ class Member:
             me,
             b"",
             shard=self.shard,
-            role=ArithmeticRole() if self.worker else None,
+            role=WorkerRole(ArithmeticBackend()) if self.worker else None,
             join=cluster.address if leads else None,
             candidate=leads,
             open_optimizer_device=partial(open_optimizer_device, "numpy") if self.shard else None,

@@ -1,157 +1,72 @@
-"""Drives one run of a simulated cluster from its specification to its last weights."""
+"""The `Task` of a simulated run, and a handle on the real driver that trains it."""
 
 from __future__ import annotations
 
-import asyncio
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from safetensors.numpy import load_file, save_file
 
 from nodes.driver.solving.objective import RunObjective
 from paramserver.base.arrays import Floats
-from paramserver.checkpoint.checkpointer import Checkpointer
-from paramserver.checkpoint.files import MODEL_FILE, load_latest
-from paramserver.client.capture import CaptureClient, TableState
-from paramserver.client.retry import SCHEDULER_UNAVAILABLE
+from paramserver.checkpoint.files import MODEL_FILE, Checkpoint
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS
-from paramserver.errors import (
-    BadCheckpoint,
-    ParamserverError,
-    SlicesLost,
-    StoreError,
-    UnknownTable,
-)
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
+from paramserver.training.driver.driver import Driver
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.restarts import drive, latest_resume
+from paramserver.training.result import Result
+from paramserver.training.task import RunSolver, SolverOutcome
 from paramserver.wire.messages.run_document import RunDocument
-from paramserver.wire.messages.scheduler import WatchRun
 
-PAUSE = 0.1
-
-
-class Lost(Exception):
-    """The attempt's slices are lost: another one is needed."""
+MAX_RESTARTS = 1000
 
 
-@dataclass(slots=True)
-class Ending:
-    """How a run ended: its last state and weights, and the attempts that it took."""
+class ArithmeticTask:
+    """A task with a fixed specification, whose model file is the flat weight vector."""
 
-    spec: RunSpec
-    state: RunDocument
-    weights: Floats
+    def __init__(self, spec: RunSpec) -> None:
+        self._spec = spec
+
+    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+        """Return the fixed specification."""
+        return self._spec
+
+    def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
+        """Write the weights as one tensor."""
+        save_file({"weights": weights}, path, dict(metadata) or None)
+
+    def load(self, path: Path) -> Floats:
+        """Read the weights."""
+        return load_file(path)["weights"]
+
+    def has_diverged(self, weights: Floats) -> bool:
+        """Return False: counting cannot diverge."""
+        return False
+
+    def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
+        """Return no details."""
+        return {}
+
+    def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> RunSolver | None:
+        """Return a solver if the run needs one."""
+        return SgdSolver(spec, peer) if spec.uses_solver else None
 
 
-class RunDriver:
-    """Drives a run through ``peer``; ``folder`` takes its checkpoints, one every ``every`` seconds."""
+class SgdSolver:
+    """Computes what SGD with learning rate 1 would, using vector operations on the shards."""
 
-    def __init__(self, peer: Peer, spec: RunSpec, folder: Path, every: float) -> None:
-        self._peer = peer
-        self._spec = spec.model_copy(update={"driver": tuple(peer.me)})
-        self._folder = folder
-        self._every = every
-        self.state: RunDocument | None = None
-        """The run's last state that is known."""
+    def __init__(self, spec: RunSpec, peer: Peer) -> None:
+        self._spec, self._peer = spec, peer
+        self.outcome = SolverOutcome()
+        self.weights: Floats | None = None
 
-    def __repr__(self) -> str:
-        return f"<RunDriver of {self._spec.name}, attempt {self._spec.attempt}>"
-
-    @property
-    def attempt(self) -> int:
-        """The number of the attempt under way."""
-        return self._spec.attempt
-
-    async def run(self) -> Ending:
-        """Drive the run to its end, in as many attempts as it takes."""
-        while True:
-            try:
-                return await self._attempt()
-            except Lost:
-                attempt = self._spec.attempt + 1
-                self._spec = self._spec.model_copy(update={"attempt": attempt})
-
-    async def _attempt(self) -> Ending:
-        spec, peer = self._spec, self._peer
-        records = peer.coordinator.records
-        try:
-            found = load_latest(self._folder, lambda _: None)
-        except BadCheckpoint:
-            found = None
-        self._spec = spec = spec.model_copy(update={"resumed": found is not None})
-        client = CaptureClient(
-            peer.bulk_links,
-            peer.maps,
-            spec.table_name,
-            spec.attempt,
-            peer.me,
-            timeout=spec.timeout,
-        )
-        checkpointer = Checkpointer(
-            spec,
-            peer.pool,
-            client,
-            lambda: peer.runs.address(spec.name),
-            self._folder,
-            lambda path, snapshot: save_file({"weights": snapshot.table.weights}, path),
-            keep=2,
-        )
-        await records.put_config(spec.name, spec.model_dump(mode="json"))
-        await records.drop_outcome(spec.name)
-        other = self._solve() if spec.uses_solver else self._save(checkpointer)
-        beside = asyncio.create_task(other)
-        try:
-            serial = -1
-            while True:
-                try:
-                    answer = await peer.pool.request(
-                        peer.runs.address(spec.name),
-                        WatchRun(run=spec.name, after=serial),
-                        timeout=spec.timeout,
-                    )
-                    if answer.state["attempt"] != spec.attempt:
-                        raise UnknownTable("the run is still at an earlier attempt")
-                    if found is not None:
-                        if answer.state["phase"] == "initialize":
-                            weights = load_file(found.directory / MODEL_FILE)["weights"]
-                            table = TableState(weights, found.states(), found.versions)
-                            await checkpointer.restore(found, table)
-                        found = None
-                except SCHEDULER_UNAVAILABLE:
-                    await self._look_for_outcome()
-                    await peer.maps.wait_for_newer(peer.view.map.serial, PAUSE)
-                    continue
-                self.state, serial = answer.state, answer.serial
-                if self.state["phase"] == "finished":
-                    break
-                await asyncio.sleep(PAUSE)
-        finally:
-            beside.cancel()
-            await asyncio.wait({beside})
-        try:
-            snapshot = await checkpointer.take_snapshot()
-        except UnknownTable:
-            await self._look_for_outcome()
-            raise
-        return Ending(spec, self.state, snapshot.table.weights)
-
-    async def withdraw(self) -> None:
-        """Withdraw the run from the cluster."""
-        await self._peer.coordinator.records.drop_config(self._spec.name)
-
-    async def _save(self, checkpointer: Checkpointer) -> None:
-        """Take checkpoints until cancelled."""
-        while True:
-            await asyncio.sleep(self._every)
-            if self.state is not None and self.state["phase"] == "train":
-                try:
-                    await checkpointer.write(await checkpointer.take_snapshot())
-                except ParamserverError:
-                    continue  # the next one may succeed
-
-    async def _solve(self) -> None:
-        """Make the weights as SGD would with learning rate 1, by vectors on the shards."""
+    async def run(self) -> None:
+        """Take one step per minibatch until the epochs are done."""
         spec, peer = self._spec, self._peer
         table = TableClient(
             peer.pool,
@@ -167,20 +82,65 @@ class RunDriver:
             await objective.begin(used=True)
             await vectors.compute({"0": {WEIGHTS: 1.0}})
             for step in range(steps):
-                here, there, gradient = str(step), str(step + 1), f"gradient {step}"
-                await objective.evaluate(here, gradient)
-                made = {there: {here: 1.0, gradient: -1.0 / spec.batch_size}}
-                await vectors.compute(made, drop=[here, gradient])
+                point, following, gradient = str(step), str(step + 1), f"gradient {step}"
+                await objective.evaluate(point, gradient)
+                update = {following: {point: 1.0, gradient: -1.0 / spec.batch_size}}
+                await vectors.compute(update, drop=[point, gradient])
                 objective.move_on()
             await objective.begin_step(str(steps), over=True)
 
-    async def _look_for_outcome(self) -> None:
-        """Raise Lost if the leader ended this attempt because slices are gone."""
-        try:
-            outcome = await self._peer.coordinator.records.get_outcome(self._spec.name)
-        except StoreError:
-            return
-        if outcome is not None and outcome.get("attempt") == self._spec.attempt:
-            if outcome.get("exit_code") != SlicesLost.exit_code:
-                raise AssertionError(f"the leader ended the run: {outcome}")
-            raise Lost
+    def checkpoint_next(self, save: Callable[[], Awaitable[None]]) -> None:
+        """Skip the checkpoint: a new attempt starts from scratch."""
+
+    def write_state(self, directory: Path) -> None:
+        """Write nothing."""
+
+
+@dataclass(slots=True)
+class RunOutcome:
+    """The last attempt's specification, the final state and the final weights of a run."""
+
+    spec: RunSpec
+    state: RunDocument
+    weights: Floats
+
+
+class SimulatedRun:
+    """Trains ``spec`` through ``peer``, with a checkpoint in ``output`` every ``interval`` seconds.
+
+    Attributes:
+        state: The latest state that the driver has received.
+    """
+
+    def __init__(self, peer: Peer, spec: RunSpec, output: Path, interval: float) -> None:
+        self._peer, self._spec, self._output = peer, spec, output
+        self._plan = Plan(ArithmeticTask(spec), spec.name, interval, keep_checkpoints=2)
+        self._driver: Driver | None = None
+        self.state: RunDocument | None = None
+
+    @property
+    def attempt(self) -> int:
+        """The number of the current attempt."""
+        return self._driver._spec.attempt if self._driver is not None else 1
+
+    async def run(self) -> RunOutcome:
+        """Drive the run to its end, resuming from a checkpoint if ``output`` already has one."""
+        plan, given = (
+            replace(self._plan, resume=latest_resume(self._plan, self._output)),
+            self._spec,
+        )
+        spec = plan.spec(
+            workers=given.workers, min_workers=given.min_workers, min_shards=given.min_shards
+        )
+        driver = Driver(
+            plan, spec, self._peer, self._output, lambda new: setattr(self, "state", new)
+        )
+        result = Result(spec.name, "simulation")
+        await drive(
+            driver, result, lambda new: setattr(self, "_driver", new), restarts=MAX_RESTARTS
+        )
+        assert self._driver is not None
+        assert self.state is not None
+        if result.model_file is None:
+            raise AssertionError(f"the run left no model: {result.status}: {result.error}")
+        return RunOutcome(self._driver._spec, self.state, plan.task.load(self._output / MODEL_FILE))

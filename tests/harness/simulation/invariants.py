@@ -8,7 +8,7 @@ from paramserver.wire.messages.scheduler import PullPermit, RequestPull
 from paramserver.wire.messages.shard import Pull, PullReply
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster
-from tests.harness.simulation.driving import Ending
+from tests.harness.simulation.driving import RunOutcome
 from tests.harness.simulation.loop import Broken, Process
 
 
@@ -65,7 +65,7 @@ class Watch:
                 self._faults.append(f"{asker.name} wrote the map, and did not lead")
 
 
-def check_ending(ending: Ending, *, whole: bool) -> None:
+def check_ending(ending: RunOutcome, *, whole: bool) -> None:
     """Check the last state and weights of a run; ``whole`` if no report can have been lost.
 
     Raises:

@@ -19,7 +19,7 @@ from typing import Any
 from paramserver.base.wording import suppress_echo
 from paramserver.wire.messages.run_document import RunDocument
 from tests.harness.simulation.cluster import Cluster
-from tests.harness.simulation.driving import RunDriver
+from tests.harness.simulation.driving import SimulatedRun
 from tests.harness.simulation.faults import inflict
 from tests.harness.simulation.invariants import Watch, check_ending
 from tests.harness.simulation.loop import BEGINNING, Broken, SimulatedLoop
@@ -132,7 +132,7 @@ async def _play(scenario: Scenario, loop: SimulatedLoop, trace: Trace, folder: P
     for member in cluster.members:
         member.start()
     fabric.lossy = scenario.lossy
-    driver = RunDriver(peer, spec, folder, scenario.saves)
+    driver = SimulatedRun(peer, spec, folder, scenario.saves)
     driving = loop.create_task(driver.run(), context=cluster.host.process.context.copy())
     began = loop.time()
     chaos = [asyncio.create_task(inflict(cluster, fault)) for fault in scenario.faults]
@@ -149,7 +149,6 @@ async def _play(scenario: Scenario, loop: SimulatedLoop, trace: Trace, folder: P
     for fault in chaos:
         fault.cancel()
     await asyncio.gather(*chaos, return_exceptions=True)
-    await driver.withdraw()
     await _cleared(cluster)
     listeners = list(fabric.listeners.values())
     for member in cluster.members:

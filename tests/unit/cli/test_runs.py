@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodes.cli.runs import runs
-from nodes.driver.folder import RUNS, RunFolder
+from paramserver.training.driver.directory import RUNS, RunDirectory
 from paramserver.training.result import Result
 
 
@@ -77,7 +77,7 @@ def test_a_run_under_way_is_no_run_to_go_on_with(
         Result("one", "iris", "stopped").to_json(),
         '{"epoch": 7, "metrics": {}}\n',
     )
-    with RunFolder(tmp_path / "one", again=True):
+    with RunDirectory(tmp_path / "one", resuming=True):
         ((_, *row),) = listed(capsys, tmp_path)
     assert row == ["under way after 7 epochs", str(tmp_path / "one")]
     assert len(listed(capsys, tmp_path / "one")) == 2

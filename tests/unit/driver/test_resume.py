@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from nodes.driver.attempts import newest
-from nodes.driver.plan import Plan
 from nodes.driver.resume import changes, recipe_of
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import BadCheckpoint, ConfigurationError
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.restarts import latest_resume
 from tests.harness.cluster import plan_of
 from tests.harness.cluster import recipe_of as small
 
@@ -23,7 +23,7 @@ def stored(**changes: Any) -> Any:
         del layer["type"]
     del recipe["model"]["input_shape"], recipe["device"]["memory"], recipe["device"]["tune"]
     recipe["train"].update(changes)
-    return SimpleNamespace(spec=SimpleNamespace(recipe=recipe), folder=Path("somewhere"))
+    return SimpleNamespace(spec=SimpleNamespace(recipe=recipe), directory=Path("somewhere"))
 
 
 def test_keys_that_are_new_since_then_have_their_defaults() -> None:
@@ -102,7 +102,7 @@ def test_the_microbatches_of_a_step_are_those_of_the_run_on_however_many_workers
     plan = plan_of(small(model={"layers": layers}, train__batch_size=10))
     before = plan.spec(workers=2, min_workers=2, min_shards=1)
     checkpoint = SimpleNamespace(spec=before)
-    resume: Any = SimpleNamespace(checkpoint=checkpoint, attempt=2, batch_size=10, changed=())
+    resume: Any = SimpleNamespace(checkpoint=checkpoint, attempt=2, batch_size=10, overrides=())
     after = replace(plan, resume=resume).spec(workers=6, min_workers=6, min_shards=1)
     assert (after.table.microbatches, after.min_workers) == (2, 6)
 
@@ -110,9 +110,9 @@ def test_the_microbatches_of_a_step_are_those_of_the_run_on_however_many_workers
 def resumed_from(checkpoint: Path, attempt: int, *changed: str) -> Plan:
     nothing: Any = None
     resume: Any = SimpleNamespace(
-        checkpoint=SimpleNamespace(folder=checkpoint), changed=changed, attempt=attempt
+        checkpoint=SimpleNamespace(directory=checkpoint), overrides=changed, attempt=attempt
     )
-    return Plan(small(), nothing, nothing, "run", resume=resume)
+    return Plan(nothing, "run", 60.0, 3, resume=resume)
 
 
 def test_the_command_to_go_on_repeats_what_no_checkpoint_has_yet(tmp_path: Path) -> None:
@@ -120,20 +120,18 @@ def test_the_command_to_go_on_repeats_what_no_checkpoint_has_yet(tmp_path: Path)
     first.mkdir(parents=True)
     plan = resumed_from(first, 2, "train.epochs=9", "train.learning_rate=900.0")
     start = f"paramserver train --resume {tmp_path}"
-    again = plan.command_to_go_on(tmp_path, "--set", "train.learning_rate=0.1")
+    again = plan.resume_command(tmp_path, "--set", "train.learning_rate=0.1")
     assert again == f"{start} --set train.epochs=9 --set train.learning_rate=0.1"
     second.mkdir()
-    assert plan.command_to_go_on(tmp_path) == start
+    assert plan.resume_command(tmp_path) == start
 
 
 def test_the_command_to_go_on_gives_the_credentials_again(tmp_path: Path) -> None:
     (tmp_path / "checkpoints" / "run-1-000000080").mkdir(parents=True)
     recipe = small(cluster={"zookeeper": {"address": "zoo:2181", "auth_file": "/own"}})
-    nothing: Any = None
-    plan = Plan(recipe, nothing, nothing, "run")
+    plan = plan_of(recipe)
     start = f"paramserver train --resume {tmp_path}"
-    assert plan.command_to_go_on(tmp_path) == f"{start} --set cluster.zookeeper.auth_file=/own"
-    assert plan.command_to_go_on(tmp_path, "--peers", "2") == f"{start} --peers 2"
+    assert plan.resume_command(tmp_path) == f"{start} --set cluster.zookeeper.auth_file=/own"
 
 
 def test_a_run_that_went_back_does_not_go_on_from_what_it_gave_up(tmp_path: Path) -> None:
@@ -144,10 +142,10 @@ def test_a_run_that_went_back_does_not_go_on_from_what_it_gave_up(tmp_path: Path
     for one in (early, given_up):
         one.mkdir(parents=True)
     plan = resumed_from(early, 2, "train.learning_rate=0.01")
-    assert plan.command_to_go_on(tmp_path) == (
+    assert plan.resume_command(tmp_path) == (
         f"paramserver train --resume {early} --set train.learning_rate=0.01"
     )
-    assert newest(plan, tmp_path) is plan.resume
+    assert latest_resume(plan, tmp_path) is plan.resume
     own.mkdir()
-    assert plan.command_to_go_on(tmp_path) == f"paramserver train --resume {tmp_path}"
-    assert newest(plan, tmp_path) is plan.resume, "its own is damaged"
+    assert plan.resume_command(tmp_path) == f"paramserver train --resume {tmp_path}"
+    assert latest_resume(plan, tmp_path) is plan.resume, "its own is damaged"

@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 
 from nodes.data import Schema
+from nodes.driver.task import without_long_tables
 from nodes.inference.metrics import measure
 from nodes.reports.metrics_text import format_report
 from nodes.reports.notebook import result_as_html
-from nodes.reports.run_metrics import without_long_tables
 from paramserver.training.result import Result
 
 

@@ -8,7 +8,6 @@ from statistics import median
 
 import pytest
 
-from nodes.driver.plan import MICROBATCHES_OF_PASS
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LIVENESS_CHECKS_PER_TIMEOUT
 from paramserver.scheduler.commands.events import Event, Tick
@@ -16,6 +15,7 @@ from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import Phase
 from paramserver.spec.table import TableSpec
+from paramserver.training.driver.plan import MICROBATCHES_OF_PASS
 from paramserver.wire.messages.scheduler import Heartbeat, Microbatches, SolverStepDone
 from tests.harness.runs import done, handled, report, spec
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,11 +13,18 @@ import numpy as np
 import pytest
 
 from nodes.data import Schema
-from nodes.driver.best_model import bring_best, hold_best, link, link_best
 from nodes.models import Model
 from nodes.models.config import ModelConfig
-from nodes.models.file import BEST_FILE, read_validation, write_model
+from nodes.models.file import write_model
 from paramserver.errors import NotReady
+from paramserver.training.driver.best_model import (
+    BEST_FILE,
+    link,
+    link_best,
+    pin_best,
+    read_validation,
+    restore_best,
+)
 
 MODEL = Model(ModelConfig.model_validate({"layers": [{}]}), (2,), 3)
 
@@ -25,17 +33,24 @@ def write(path: Path, epoch: int) -> dict[str, Any]:
     found = {"epoch": epoch, "steps": epoch * 10, "metrics": {"loss": 0.1 * epoch, "accuracy": 0.5}}
     path.parent.mkdir(parents=True, exist_ok=True)
     weights = np.zeros(MODEL.size, np.float32)
-    write_model(path, weights, MODEL, Schema("classification", (2,), 3), "{}", found)
+    write_model(
+        path,
+        weights,
+        MODEL,
+        Schema("classification", (2,), 3),
+        "{}",
+        {"validation": json.dumps(found)},
+    )
     return found
 
 
 def checkpoint(folder: Path, best: dict[str, Any] | None) -> Any:
-    return SimpleNamespace(folder=folder, run={"early_stopping": {"best": best}})
+    return SimpleNamespace(directory=folder, run={"early_stopping": {"best": best}})
 
 
 def test_what_fits_stays(tmp_path: Path) -> None:
     best = write(tmp_path / BEST_FILE, 3)
-    bring_best(checkpoint(tmp_path / "c", best), tmp_path, tmp_path)
+    restore_best(checkpoint(tmp_path / "c", best), tmp_path, tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == [BEST_FILE]
 
 
@@ -43,7 +58,7 @@ def test_what_a_life_set_aside_found_is_replaced_by_the_checkpoints(tmp_path: Pa
     folder = tmp_path / "run"
     best = write(tmp_path / "c" / BEST_FILE, 2)
     ahead = write(folder / BEST_FILE, 5)
-    bring_best(checkpoint(tmp_path / "c", best), folder, folder)
+    restore_best(checkpoint(tmp_path / "c", best), folder, folder)
     assert read_validation(folder / BEST_FILE) == best
     assert read_validation(folder / "best-epoch-5.safetensors") == ahead
     # The next best takes the name, and the checkpoint keeps its own.
@@ -53,7 +68,7 @@ def test_what_a_life_set_aside_found_is_replaced_by_the_checkpoints(tmp_path: Pa
 
 def test_a_checkpoint_has_the_best_of_its_moment(tmp_path: Path) -> None:
     best = write(tmp_path / BEST_FILE, 3)
-    hold_best(tmp_path)
+    pin_best(tmp_path)
     later = write(tmp_path / BEST_FILE, 4)
     for number, wanted in enumerate((best, later, None)):
         (tmp_path / str(number)).mkdir()
@@ -64,9 +79,9 @@ def test_a_checkpoint_has_the_best_of_its_moment(tmp_path: Path) -> None:
 def test_another_folder_gets_the_best_of_the_run(tmp_path: Path) -> None:
     best = write(tmp_path / "old" / BEST_FILE, 2)
     (tmp_path / "new").mkdir()
-    bring_best(checkpoint(tmp_path / "c", best), tmp_path / "old", tmp_path / "new")
+    restore_best(checkpoint(tmp_path / "c", best), tmp_path / "old", tmp_path / "new")
     assert read_validation(tmp_path / "new" / BEST_FILE) == best
-    bring_best(checkpoint(tmp_path / "c", None), tmp_path / "old", tmp_path / "new")
+    restore_best(checkpoint(tmp_path / "c", None), tmp_path / "old", tmp_path / "new")
     assert not (tmp_path / "new" / BEST_FILE).exists(), "nothing was validated yet"
 
 

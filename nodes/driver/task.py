@@ -1,0 +1,193 @@
+"""The `Task` of the built-in models: a recipe with its dataset and model."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodes.data import Dataset
+from nodes.driver.sanity_checks import MAX_PROBED_PARAMETERS, sample_loss, untrained_loss
+from nodes.errors import DataError, ModelError
+from nodes.inference.metrics import figures
+from nodes.inference.tally import merge, unpack
+from nodes.models.file import read_model, write_model
+from nodes.models.layers import BatchNorm
+from nodes.pretraining.plan import Pretraining
+from nodes.recipe.config import Recipe
+from nodes.recipe.loading import AUTH_FILE
+from paramserver.base.arrays import Floats
+from paramserver.checkpoint.files import Checkpoint
+from paramserver.config.sections import MAX_MICROBATCHES
+from paramserver.errors import BadCheckpoint, ConfigurationError
+from paramserver.scheduler.early_stopping import exploded
+from paramserver.spec.run import EarlyStoppingSpec, RunSpec
+from paramserver.spec.table import Combine, Optimizer, TableSpec
+from paramserver.training.driver.plan import Plan
+from paramserver.training.task import RunSolver
+
+if TYPE_CHECKING:
+    from paramserver.peer.peer import Peer
+
+TABLES = ("classes", "confusion", "targets")
+MAX_TABLE_ROWS = 200
+"""Longer tables are omitted from a run's result; ``paramserver evaluate --json`` has them."""
+APPLY_DELTA = Optimizer(name="sgd", learning_rate=1.0)
+"""The shards' optimizer when workers train locally: it subtracts each push from the weights."""
+SOLVER_MICROBATCHES_PER_WORKER = 4
+"""Several microbatches per worker let fast workers take over a straggler's share of a solver's pass."""
+
+
+class RecipeTask:
+    """Trains the model that a recipe describes; implements `paramserver.training.task.Task`.
+
+    Attributes:
+        recipe: The run's settings.
+        dataset: Its training, validation and test data.
+        pretraining: Its layer-wise pretraining schedule, which may be empty.
+        model: The model to train.
+
+    Raises:
+        UserError: The recipe's model does not fit the dataset.
+    """
+
+    def __init__(self, recipe: Recipe, dataset: Dataset) -> None:
+        self.recipe = recipe
+        self.dataset = dataset
+        self.pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
+        self.model = self.pretraining.model
+
+    @cached_property
+    def untrained_loss(self) -> float | None:
+        """The reference loss for divergence detection; None if there is none."""
+        return untrained_loss(self.model, self.dataset, self.recipe.seed)
+
+    def plan(self, run: str, join: str | None = None) -> Plan[RecipeTask]:
+        """Return the plan of a new run; ``join`` is the coordinator's address, if one was given."""
+        options = ("--join", join) if join is not None else tuple[str, ...]()
+        if (auth_file := self.recipe.cluster.zookeeper.auth_file) is not None:
+            options += ("--set", f"{AUTH_FILE}={auth_file}")
+        checkpoint = self.recipe.checkpoint
+        return Plan(self, run, checkpoint.every, checkpoint.keep, cluster_options=options)
+
+    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+        """Translate the recipe into a run specification; see `Task.spec`."""
+        recipe, train, examples = self.recipe, self.recipe.train, self.dataset.examples
+        solves = train.solver is not None
+        batch_size = (
+            _balanced_batch_size(examples, train.batch_size) if solves else train.batch_size
+        )
+        if solves:
+            workers = min(SOLVER_MICROBATCHES_PER_WORKER * workers, MAX_MICROBATCHES, batch_size)
+        microbatches = microbatches or train.microbatches or workers
+        if recipe.consistency != "bsp":
+            microbatches = 1
+        self._check_microbatches(microbatches)
+        updates = -(-examples // (train.batch_size * train.local_steps))
+        optimizer = self.pretraining.schedule(train.build_optimizer(), updates)
+        local = optimizer if recipe.mode in ("delta", "average") else None
+        combine: Combine = "mean" if recipe.mode == "average" else "update"
+        pull_every = train.pull_every or train.local_steps
+        return RunSpec(
+            name=name,
+            seed=recipe.seed,
+            table=TableSpec(
+                size=self.model.size,
+                optimizer=optimizer if local is None and not solves else APPLY_DELTA,
+                consistency=recipe.consistency,
+                microbatches=microbatches,
+                combine="solver" if solves else combine,
+                state=self.model.state,
+            ),
+            staleness=recipe.staleness,
+            batch_size=batch_size,
+            local_steps=train.local_steps if not solves else 1,
+            local_optimizer=local,
+            pull_every=pull_every if recipe.mode == "downpour" else None,
+            epochs=train.epochs + self.pretraining.epochs,
+            pretraining=self.pretraining.layers(),
+            examples=examples,
+            test_examples=len(self.dataset.test_x),
+            validation_examples=len(self.dataset.validation_x),
+            early_stopping=EarlyStoppingSpec(**recipe.early_stopping.model_dump()),
+            untrained_loss=self.untrained_loss,
+            data_fingerprint=self.dataset.fingerprint(),
+            timeout=recipe.cluster.timeout,
+            recovery_timeout=recipe.cluster.recovery_timeout,
+            recipe=recipe.dump(),
+        )
+
+    def _check_microbatches(self, microbatches: int) -> None:
+        """Raise `ConfigurationError` if a step cannot be split into this many microbatches."""
+        batch_size = self.recipe.train.batch_size
+        if any(isinstance(layer, BatchNorm) for layer in self.model.layers):
+            if self.recipe.consistency != "bsp":
+                raise ConfigurationError(
+                    'model.layers: batch_norm needs consistency = "bsp", because stale updates '
+                    "corrupt its running statistics: use bsp, or layer_norm"
+                )
+            if batch_size < 2 * microbatches:
+                raise ConfigurationError(
+                    f"train.batch_size: batch_norm needs 2 examples per microbatch, and {batch_size} "
+                    f"in {microbatches} microbatches is fewer: set {2 * microbatches} or more, or "
+                    "lower train.microbatches"
+                )
+        chains = [rbm.chains.shape[0] for rbm in self.pretraining.stages if rbm.chains]
+        if min(chains, default=microbatches) < microbatches:
+            raise ConfigurationError(
+                f"pretrain.chains: {chains[0]} cannot be split over {microbatches} microbatches: "
+                "raise it, or lower train.microbatches"
+            )
+
+    def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
+        """Write a model file with the recipe and the data schema; see `Task.save`."""
+        recipe = json.dumps(self.recipe.dump_for_model())
+        write_model(path, weights, self.model, self.dataset.schema, recipe, metadata)
+
+    def load(self, path: Path) -> Floats:
+        """Return the weights of a model file with this task's layers; see `Task.load`."""
+        try:
+            saved = read_model(path)
+        except ModelError as error:
+            raise BadCheckpoint(str(error)) from error
+        if saved.model.layout != self.model.layout:
+            raise BadCheckpoint(f"{path}: its layers do not match the recipe's model")
+        return saved.weights
+
+    def has_diverged(self, weights: Floats) -> bool:
+        """Return True if the loss on a sample of the training data has exploded."""
+        if self.untrained_loss is None or self.model.size > MAX_PROBED_PARAMETERS:
+            return False
+        return exploded(sample_loss(self.model, self.dataset, weights), self.untrained_loss)
+
+    def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
+        """Return the metrics of `nodes.inference.metrics` on the test set; see `Task.test_report`."""
+        schema, examples = self.dataset.schema, len(self.dataset.test_x)
+        state = merge([unpack(payload, schema) for payload in payloads])
+        if state.rows != examples * schema.positions:
+            raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")
+        return without_long_tables(figures(schema, state))
+
+    def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> RunSolver | None:
+        """Return the batch optimizer that ``train.solver`` names, if any."""
+        if not spec.uses_solver:
+            return None
+        from nodes.driver.solving.run import RecipeSolver
+
+        return RecipeSolver(self.recipe.train, self.model, spec, peer, checkpoint)
+
+
+def without_long_tables(metrics: dict[str, Any]) -> dict[str, Any]:
+    """Return ``metrics`` with None in place of each table of more than `MAX_TABLE_ROWS` rows."""
+    return metrics | {key: None for key in TABLES if len(metrics.get(key) or ()) > MAX_TABLE_ROWS}
+
+
+def _balanced_batch_size(examples: int, limit: int) -> int:
+    """Return a batch size up to ``limit`` that splits ``examples`` into nearly equal minibatches.
+
+    A solver would overfit a small remainder batch.
+    """
+    minibatches = -(-examples // limit)
+    return -(-examples // minibatches)

@@ -1,0 +1,116 @@
+"""The `Backend` of the built-in models: an OpenCL or NumPy engine that runs recipes."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from nodes.data import load_dataset
+from nodes.pretraining.plan import Pretraining
+from nodes.recipe.config import Recipe
+from nodes.worker.compute import ModelCompute
+from nodes.worker.step import Clip, Local
+from paramserver.base.wording import suppress_echo
+from paramserver.config.sections import DeviceConfig
+from paramserver.config.untrusted import parse_strict
+from paramserver.errors import ConfigurationError
+from paramserver.spec.run import RunSpec
+from paramserver.spec.table import optimizer_spec
+from paramserver.training.task import Compute, ReportActivity
+from paramserver_kernels.device.selection import select_device
+from paramserver_kernels.factory import Engine, open_engine
+from paramserver_kernels.optimizer import OptimizerSpec
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class RecipeBackend:
+    """Builds a recipe's model on one device; implements `paramserver.training.task.Backend`.
+
+    Attributes:
+        config: Which device to use, and its limits.
+        data_root: This machine's dataset directory; None uses the recipe's.
+        on_progress: Called with a message about each slow stage of opening the device.
+        device: The device's display name.
+        kind: Identifies devices that compute bit-identical results.
+    """
+
+    config: DeviceConfig
+    data_root: Path | None = None
+    on_progress: ReportActivity = log.info
+    device: str = field(default="unknown device", init=False)
+    kind: str = field(default="", init=False)
+    _engine: Engine = field(init=False, repr=False)
+
+    def open(self) -> None:
+        """Select the device and compile its matrix multiplication kernels.
+
+        Raises:
+            DeviceError: No device matches the configuration, or the device fails its self-test.
+        """
+        select, target, progress = self.config.select, self.config.target_cpu, self.on_progress
+        info = select_device(select, target, progress)
+        self.device, self.kind = info.label, info.kind  # known before the slow compilation
+        self._engine = open_engine(
+            select,
+            self.config.memory,
+            target=target,
+            autotune=self.config.tune,
+            on_progress=progress,
+        )
+
+    def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
+        """Load the recipe's data and allocate its model on the device; see `Backend.build`."""
+        recipe = parse_strict(Recipe, spec.recipe)
+        data, train = recipe.data, recipe.train
+        if self.data_root is not None:
+            data = data.model_copy(update={"root": self.data_root})
+        report("loading data")
+        with suppress_echo():  # the driver has already shown the same notes to the user
+            dataset = load_dataset(data)
+        fingerprint = dataset.fingerprint()
+        if spec.data_fingerprint not in ("", fingerprint):
+            raise ConfigurationError(
+                f"its data differs from the run's (fingerprint {fingerprint}, expected "
+                f"{spec.data_fingerprint}): give every worker the same data"
+            )
+        report("building the model")
+        pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
+        model = pretraining.model
+        if model.size != spec.table.size:
+            raise ConfigurationError(
+                f"the recipe's model has {model.size:,} weights, the run's table {spec.table.size:,}"
+            )
+        microbatch = -(-spec.batch_size * spec.local_steps // spec.table.microbatches)
+        compute = ModelCompute(
+            self._engine,
+            model,
+            dataset,
+            seed=spec.seed,
+            largest=min(-(-microbatch // spec.local_steps), spec.examples),
+            pieces=train.gradient_accumulation_steps,
+            clip=Clip(train.clip_value, train.clip_norm),
+            local=_local_training(spec),
+            pretraining=pretraining,
+        )
+        return compute, fingerprint
+
+
+def _local_training(spec: RunSpec) -> Local | None:
+    """Return how workers train between pushes; None if they push every gradient."""
+    if spec.mode == "gradient":
+        return None
+    optimizer = (
+        optimizer_spec(spec.local_optimizer)
+        if spec.local_optimizer is not None
+        else OptimizerSpec("sgd")
+    )
+    return Local(
+        optimizer,
+        spec.local_steps,
+        average=spec.mode == "average",
+        weighted=spec.table.consistency == "bsp",
+        accrues=spec.mode == "downpour",
+    )

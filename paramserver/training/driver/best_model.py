@@ -1,0 +1,94 @@
+"""Keep a run's best-model file consistent with its checkpoints.
+
+The best model is written after each validation that improves, and checkpoints only periodically, so
+after a crash the file may be newer than the checkpoint. Each checkpoint therefore hard-links the best
+model as of its snapshot. A validation may replace that model while the checkpoint is being written,
+so it is pinned under a second name, `PINNED_FILE`, until then.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from pathlib import Path
+
+from safetensors import SafetensorError, safe_open
+
+from paramserver.base.files import regular_file_size, write_atomic
+from paramserver.base.wording import echo
+from paramserver.checkpoint.files import Checkpoint
+
+BEST_FILE = "best.safetensors"
+PINNED_FILE = f".{BEST_FILE}"
+VALIDATION_KEY = "validation"
+"""The metadata key under which a best-model file stores its validation result as JSON."""
+
+
+def read_validation(path: Path) -> dict[str, object] | None:
+    """Return the validation result stored in a model file; None if it has none or is unreadable."""
+    try:
+        regular_file_size(path)
+        with safe_open(path, "numpy") as file:
+            result = json.loads((file.metadata() or {}).get(VALIDATION_KEY, "null"))
+    except (OSError, SafetensorError, ValueError, RecursionError):
+        return None
+    return result if isinstance(result, dict) and isinstance(result.get("epoch"), int) else None
+
+
+def pin_best(directory: Path, validation: object = None) -> None:
+    """Pin a run's best model for a checkpoint; if ``validation`` is given, only if it has that result.
+
+    Raises:
+        NotReady: The file had to be copied, and the copy failed.
+        OSError: The directory is not writable.
+    """
+    pinned, best = (read_validation(directory / name) for name in (PINNED_FILE, BEST_FILE))
+    if validation is not None and (pinned == validation or best != validation):
+        return
+    (directory / PINNED_FILE).unlink(missing_ok=True)
+    link(directory / BEST_FILE, directory / PINNED_FILE)
+
+
+def link_best(validation: object, directory: Path, target: Path) -> None:
+    """Link ``target`` to the run's current or pinned best model, whichever has this result."""
+    _link_match(validation, [directory / BEST_FILE, directory / PINNED_FILE], target)
+
+
+def link(source: Path, target: Path) -> None:
+    """Hard-link ``target`` to ``source``, or copy it; do nothing if ``source`` does not exist.
+
+    Raises:
+        NotReady: The copy failed.
+    """
+    with contextlib.suppress(FileNotFoundError):
+        try:
+            os.link(source, target)
+        except FileNotFoundError:
+            raise
+        except OSError:  # the file system has no hard links
+            write_atomic(target, source.read_bytes())
+
+
+def restore_best(checkpoint: Checkpoint, origin: Path, directory: Path) -> None:
+    """Put the best model as of a checkpoint into ``directory``.
+
+    ``origin`` is the directory of the checkpoint's run. A different best model, left by an abandoned
+    attempt, is renamed rather than deleted.
+    """
+    validation, target = checkpoint.run["early_stopping"]["best"], directory / BEST_FILE
+    current = read_validation(target)
+    if validation is not None and current == validation:
+        return
+    if target.exists():
+        epoch = f"epoch-{current['epoch']}" if current is not None else "unknown"
+        renamed = target.rename(directory / f"best-{epoch}.safetensors")
+        echo(f"{target} belongs to an abandoned attempt: renamed to {renamed.name}")
+    _link_match(validation, [origin / BEST_FILE, checkpoint.directory / BEST_FILE], target)
+
+
+def _link_match(validation: object, candidates: list[Path], target: Path) -> None:
+    for model in candidates:
+        if validation is not None and read_validation(model) == validation:
+            link(model, target)
+            return

@@ -1,0 +1,172 @@
+"""A run's output directory, and the lock that keeps two drivers out of it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shlex
+from pathlib import Path
+
+from paramserver.checkpoint.files import CHECKPOINTS_DIR, MODEL_FILE, Checkpoint
+from paramserver.errors import UserError
+from paramserver.training.result import RESULT_FILE
+
+RUNS = Path("runs")
+LOCK_FILE = ".lock"
+
+
+def run_directory(run: str, checkpoint: Checkpoint | None) -> Path:
+    """Return a run's default directory: the one that holds its checkpoint, else ``runs/NAME``."""
+    home = owning_directory(checkpoint) if checkpoint is not None else None
+    if home is not None:
+        return home
+    return RUNS / (checkpoint.spec.name if checkpoint is not None else run)
+
+
+def owning_directory(checkpoint: Checkpoint) -> Path | None:
+    """Return the run directory that contains a checkpoint; None if the checkpoint was copied
+    elsewhere.
+    """
+    return (
+        checkpoint.directory.parent.parent
+        if checkpoint.directory.parent.name == CHECKPOINTS_DIR
+        else None
+    )
+
+
+def is_locked(directory: Path) -> bool:
+    """Return True if a driver is running in a run directory.
+
+    On a file system without locks, any run without a result file counts as running.
+    """
+    try:
+        lock = os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_NONBLOCK)
+    except OSError:
+        return False
+    try:
+        acquired = _try_lock(lock, fcntl.LOCK_SH)
+        return not (acquired if acquired is not None else (directory / RESULT_FILE).exists())
+    finally:
+        os.close(lock)
+
+
+def _try_lock(file: int, kind: int) -> bool | None:
+    """Lock an open file; return False if another process holds the lock, None if locks are
+    unsupported.
+    """
+    try:
+        fcntl.flock(file, kind | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):  # SMB shares raise the latter
+        return False
+    except OSError:
+        return None
+    return True
+
+
+class RunDirectory:
+    """Context manager that creates and locks a run's directory.
+
+    Unless `keep` is called, the directories that it created and the files passed to `track` are
+    removed on
+    exit, so a run that fails to start leaves nothing behind.
+
+    Args:
+        path: The directory.
+        resuming: True if the run that the directory already holds is being resumed.
+
+    Raises:
+        UserError: On entry, if the directory cannot be created, holds another run, or is locked.
+    """
+
+    def __init__(self, path: Path, *, resuming: bool = False) -> None:
+        self.path = path
+        self._resuming = resuming
+        self._created: list[Path] = []
+        self._tracked: list[Path] = []
+        self._lock: int | None = None
+        self._kept = False
+
+    def __repr__(self) -> str:
+        return f"<RunDirectory {self.path}>"
+
+    def __enter__(self) -> RunDirectory:
+        try:
+            self._acquire()
+        except OSError as error:
+            self.__exit__()
+            raise UserError(
+                f"cannot create directory {self.path}: {error.strerror}: choose another with --output"
+            ) from error
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if not self._kept:
+            for path in reversed(self._tracked):  # the lock file is removed last
+                with contextlib.suppress(OSError):
+                    path.unlink(missing_ok=True)
+            for level in reversed(self._created):
+                with contextlib.suppress(OSError):
+                    level.rmdir()
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
+
+    def track(self, *paths: Path) -> None:
+        """Register newly created files for removal if the run fails to start."""
+        self._tracked.extend(paths)
+
+    def keep(self) -> None:
+        """Keep the directory and its files when the context exits."""
+        self._kept = True
+
+    def _acquire(self) -> None:
+        lock_file = self.path / LOCK_FILE
+        while True:
+            self._create(self.path)
+            fresh = not lock_file.exists()
+            lock = os.open(lock_file, os.O_RDWR | os.O_CREAT, 0o644)
+            try:
+                if _try_lock(lock, fcntl.LOCK_EX) is False:  # None: continue without a lock
+                    raise UserError(
+                        f"{self.path}: another run is using this directory; stop it first"
+                    )
+                # The previous holder may have deleted the lock file since we opened it; then retry.
+                if lock_file.exists() and os.path.samestat(os.fstat(lock), lock_file.stat()):
+                    self._lock = lock
+                    break
+            finally:
+                if self._lock is None:
+                    os.close(lock)
+        if fresh:
+            self.track(lock_file)
+        occupied = (self.path / MODEL_FILE).exists() or any(self.path.glob(f"{CHECKPOINTS_DIR}/*"))
+        if occupied and not self._resuming:
+            raise UserError(
+                f"{self.path} holds another run: choose a new directory with --output, or continue with "
+                f"--resume {shlex.quote(str(self.path))}"
+            )
+
+    def _create(self, level: Path) -> None:
+        """Create a directory and its parents, and record which ones were created."""
+        try:
+            self._create_one(level)
+        except FileNotFoundError:
+            if level.parent == level:
+                raise
+            self._create(level.parent)
+            self._create_one(level)
+
+    def _create_one(self, level: Path) -> None:
+        try:
+            level.mkdir()
+        except FileNotFoundError:
+            raise
+        except OSError:
+            if not level.is_dir():
+                raise
+        else:
+            self._created.append(level)

@@ -1,0 +1,460 @@
+"""Drive one attempt of a run: submit it, follow it to its end, save its model, and withdraw it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+
+from paramserver.base.clock import PauseAwareClock
+from paramserver.base.timing import PROBE_TIMEOUT
+from paramserver.base.waiting import root_cause
+from paramserver.base.wording import echo, pluralize
+from paramserver.client.retry import SCHEDULER_UNAVAILABLE
+from paramserver.config.untrusted import parse_lenient
+from paramserver.errors import (
+    InvalidDocument,
+    ParamserverError,
+    RequestFailed,
+    SlicesLost,
+    StoreError,
+    TryAgain,
+    UnknownTable,
+    UserError,
+)
+from paramserver.peer.peer import Peer
+from paramserver.scheduler.evaluation import RANGE
+from paramserver.spec.run import RunSpec
+from paramserver.training.driver.plan import Plan, Resume
+from paramserver.training.driver.saver import RunSaver
+from paramserver.training.events.run_page import missing_peers
+from paramserver.training.result import Result
+from paramserver.training.task import RunSolver, Task
+from paramserver.wire.messages.cluster import Probe
+from paramserver.wire.messages.run_document import RunDocument
+from paramserver.wire.messages.scheduler import AwaitDirective, FetchEvalStats, StopRun
+
+log = logging.getLogger(__name__)
+
+WARN_UNREACHABLE_AFTER = 3.0
+"""Seconds before an unreachable run is logged; a scheduler failover takes less."""
+DEAD_DRIVER_SESSIONS = 1.5
+"""Session timeouts for which a dead driver may still be listed as a member."""
+
+StateListener = Callable[[RunDocument], None]
+"""Callback that receives each run state that the driver fetches."""
+
+
+class Driver:
+    """Drives one attempt of a run. Create it on the event loop.
+
+    Args:
+        plan: What to train, and where to start.
+        spec: The attempt's specification, from `Plan.spec`.
+        peer: A running peer that holds no slices and is not a leader candidate.
+        output: The run's directory, which must exist.
+        listener: Called with each new state of the run.
+        poll_peers: Called before each request to the scheduler. Raises if child processes that the
+            run needs have exited; returns True if any of them reported startup progress.
+
+    Attributes:
+        started: True once the scheduler has replied.
+    """
+
+    def __init__(
+        self,
+        plan: Plan[Task],
+        spec: RunSpec,
+        peer: Peer,
+        output: Path,
+        listener: StateListener,
+        poll_peers: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.plan, self.output = plan, output
+        self.started = False
+        self._spec = spec.model_copy(update={"driver": tuple(peer.me)})
+        self._peer, self._listener, self._poll_peers = peer, listener, poll_peers
+        kinds = plan.resume.checkpoint.run.get("kinds", ()) if plan.resume is not None else ()
+        self._device_kinds = frozenset(kinds if spec.table.consistency == "bsp" else ())
+        self._stop_reason: str | None = None
+        self._stop_timeout: asyncio.Timeout | None = None
+        self._queued_behind: str | None = None
+        self._unreachable = self._warned_unreachable = self._warned_idle = False
+        self._solver: RunSolver | None = None
+        self._solving: asyncio.Task[None] | None = None
+        self._loop = asyncio.get_running_loop()
+        self._clock = PauseAwareClock(self._loop.time(), 2 * spec.timeout)
+
+    def __repr__(self) -> str:
+        return f"<Driver of {self._spec.name}>"
+
+    def next_attempt(self, resume: Resume | None) -> Driver:
+        """Return a driver for the run's next attempt, which starts from scratch without ``resume``."""
+        last = self._spec
+        plan = replace(self.plan, resume=resume, weights=None if resume else self.plan.weights)
+        spec = plan.spec(
+            workers=last.workers,
+            microbatches=last.table.microbatches,
+            min_workers=last.min_workers,
+            min_shards=last.min_shards,
+        )
+        spec = spec.model_copy(update={"attempt": max(spec.attempt, last.attempt + 1)})
+        return Driver(plan, spec, self._peer, self.output, self._listener, self._poll_peers)
+
+    def require_peers(self, *, workers: int, shards: int) -> None:
+        """Set how many workers and shards the attempt waits for before it starts."""
+        peers = {"workers": workers, "min_workers": workers, "min_shards": shards}
+        self._spec = self._spec.model_copy(update=peers)
+
+    @property
+    def stopping(self) -> bool:
+        """True once `stop` has been called."""
+        return self._stop_reason is not None
+
+    def stop(self, reason: str) -> None:
+        """Request a graceful stop. An unreachable run gets one more request timeout to respond."""
+        self._stop_reason = reason
+        self._arm_stop_timeout()
+
+    def waits_for(self) -> str | None:
+        """Describe what the run is waiting for; return None if it is in progress."""
+        run = self._peer.view.map.run
+        if run is not None and run.name != self._spec.name:
+            return f"run {run.name} to end"
+        if self._unreachable:
+            return "an unreachable peer"
+        if self.started:
+            return None
+        members = self._peer.coordinator.members.current.values()
+        missing = missing_peers(members, self._spec.min_workers, self._spec.min_shards)
+        return missing or "the cluster to start it"
+
+    async def run(self, result: Result) -> Result:
+        """Submit the run, follow it to its end, and save its model.
+
+        Args:
+            result: Updated as the run progresses, so it is meaningful after an error too.
+
+        Returns:
+            ``result``, whose status is "failed" if the scheduler ended the run with an error.
+
+        Raises:
+            SlicesLost: All replicas of some slice are gone.
+            TryAgain: The run was unreachable for ``recovery_timeout`` seconds, or while stopping.
+            UserError: Another driver owns the run, or the cluster rejected its specification.
+        """
+        await self._submit()
+        try:
+            checkpoint = self.plan.resume.checkpoint if self.plan.resume is not None else None
+            self._solver = self.plan.task.solver(self._spec, self._peer, checkpoint)
+            saver = RunSaver(self.plan, self._spec, self._peer, self.output, self._solver)
+            async with asyncio.TaskGroup() as group:
+                state = await self._follow(result, saver, group)
+                if self._solving is not None:
+                    await self._finish_solver(self._solving, state)
+            await self._finish(result, state, saver)
+        except BaseExceptionGroup as errors:
+            raise root_cause(errors) from errors
+        finally:
+            await self._withdraw()
+        return result
+
+    async def _finish(self, result: Result, state: RunDocument, saver: RunSaver) -> None:
+        """Complete the result of a finished run, and save the best weights that it left."""
+        if self._solver is not None:
+            result.objective, result.loss, reason = self._solver.outcome
+            result.stopped_because = result.stopped_because or reason
+        if result.steps and result.status != "failed":
+            await self._add_test_report(result)
+            await self._detect_lost_slices(lambda: saver.save_final(result, self._final_timeout))
+        elif result.exit_code == ParamserverError.exit_code:  # training diverged
+            fallback = saver.save_fallback(result)
+            advice = f"kept {fallback}" if fallback else "no model was saved before that"
+            trained = any(end.get("pretraining") is None for end in state["epoch_ends"][:-1])
+            if not fallback and trained and not self._spec.validation_examples:
+                advice += ": set data.validation = 0.1 to keep the best model"
+            result.error = f"{result.error}; {advice}"
+        elif result.steps and result.exit_code == TryAgain.exit_code:  # e.g. no workers are left
+            directory, _ = await saver.checkpoint()
+            result.checkpoint = str(directory) if directory is not None else None
+
+    def _final_timeout(self) -> float:
+        """Return the seconds to wait for unreachable peers when saving the final model."""
+        return self._spec.recovery_timeout if not self.stopping else 0.0
+
+    async def _finish_solver(self, solving: asyncio.Task[None], state: RunDocument) -> None:
+        """Let the solver of a finished run restore its best weights, if they will be saved."""
+        if state["status"] != "failed" or state["exit_code"] == TryAgain.exit_code:
+            _, pending = await asyncio.wait((solving,), timeout=self._spec.recovery_timeout)
+            if pending:
+                log.warning("timed out waiting for the solver's best weights: saving a trial point")
+        solving.cancel()
+
+    async def _add_test_report(self, result: Result) -> None:
+        """Add the task's detailed test metrics to the result; a failure only logs a warning."""
+        if result.test_loss is None:
+            return
+        try:
+            starts = range(0, self._spec.test_examples, RANGE)
+            payloads = [await self._fetch_test_payload(start) for start in starts]
+            result.metrics |= self.plan.task.test_report(payloads)
+        except (ParamserverError, ArithmeticError) as error:
+            log.warning("could not compute detailed test metrics: %s", error)
+
+    async def _fetch_test_payload(self, start: int) -> bytes:
+        """Download a worker's statistics for the range of test examples that begins at ``start``."""
+        name, payload = self._spec.name, b""
+        while True:
+            request, address = (
+                FetchEvalStats(name, start, len(payload)),
+                self._peer.runs.address(name),
+            )
+            reply = await self._peer.pool.request(address, request, timeout=self._spec.timeout)
+            payload += reply.chunk
+            if not reply.chunk or len(payload) >= reply.size:
+                return payload
+
+    async def _submit(self) -> None:
+        """Write the run's specification to the coordinator, and delete its previous outcome.
+
+        Raises:
+            UserError: Another live driver owns the run.
+        """
+        coordinator, name = self._peer.coordinator, self._spec.name
+        try:
+            config = await coordinator.records.get_config(name)
+            previous = parse_lenient(RunSpec, config)[0] if config is not None else None
+        except InvalidDocument:
+            previous = None  # it gets overwritten
+        owner = previous.driver if previous is not None else None
+        if owner is not None and owner != (*self._peer.me,):
+
+            def owner_gone() -> bool:
+                member = coordinator.members.current.get(owner[0])
+                return member is None or member.incarnation != owner[1]
+
+            timeout = DEAD_DRIVER_SESSIONS * self._peer.config.cluster.session_timeout
+            if not await coordinator.changes.until(owner_gone, timeout):
+                raise UserError(f"run {name} is already driven by {owner[0]}: stop it there")
+        # An attempt that died before its first checkpoint may still be in the cluster, half restored.
+        placed = self._peer.view.map.run
+        attempts = [previous.attempt] if previous is not None else []
+        if placed is not None and placed.name == name:
+            attempts.append(placed.attempt)
+        attempt = max(self._spec.attempt, max(attempts, default=-1) + 1)
+        self._spec = self._spec.model_copy(update={"attempt": attempt})
+        await coordinator.records.put_config(name, self._spec.model_dump(mode="json"))
+        # Delete it last: otherwise the leader could reject the old configuration a second time.
+        await coordinator.records.drop_outcome(name)
+
+    async def _follow(
+        self, result: Result, saver: RunSaver, group: asyncio.TaskGroup
+    ) -> RunDocument:
+        """Follow the run until it finishes, and return its final state.
+
+        Raises:
+            TryAgain: A stop was requested, and a peer that the run needs is unreachable.
+        """
+        limit = asyncio.timeout(None)
+        try:
+            async with limit:
+                self._stop_timeout = limit
+                return await self._poll_scheduler(result, saver, group)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise TryAgain(
+                f"run {self._spec.name} could not stop gracefully: a peer did not respond within "
+                f"{self._spec.timeout:g} s, so the steps since the last checkpoint are lost"
+            ) from None
+        finally:
+            self._stop_timeout = None
+
+    async def _poll_scheduler(
+        self, result: Result, saver: RunSaver, group: asyncio.TaskGroup
+    ) -> RunDocument:
+        """Execute the scheduler's directives until the run finishes; checkpoints run in ``group``."""
+        name, timeout, pool = self._spec.name, self._spec.timeout, self._peer.pool
+        serial, stop_sent = -1, False
+        failing_since: float | None = None
+        while True:
+            if self._poll_peers():
+                failing_since = None
+            try:
+                address = self._peer.runs.address(name)
+                if self._stop_reason is not None and not stop_sent:
+                    await pool.request(address, StopRun(name, self._stop_reason), timeout=timeout)
+                    stop_sent = True
+                directive = await pool.request(
+                    address, AwaitDirective(name, serial), timeout=timeout
+                )
+                if directive.attempt != self._spec.attempt:
+                    raise UnknownTable(f"run {name} is still at an earlier attempt")
+                await saver.restore(initializing=directive.initializing)
+                if directive.save_best is not None:
+                    await saver.save_best(directive.save_best)
+                if directive.state["steps"] == result.steps and not directive.finished:
+                    await self._probe_replicas()
+            except SCHEDULER_UNAVAILABLE as error:
+                await self._resubmit_if_wiped()
+                await self._raise_outcome()
+                failing_since = self._record_failure(failing_since, error)
+                await self._peer.maps.wait_for_newer(self._peer.view.map.serial, 0.2)
+                continue
+            await self._resubmit_if_wiped()
+            failing_since = None
+            self._record_success()
+            if self._solver is not None and self._solving is None:
+                self._solving = group.create_task(self._detect_lost_slices(self._solver.run))
+            serial = directive.serial
+            result.update(directive.state)
+            self._listener(directive.state)
+            self._warn_about_workers(directive.state)
+            if directive.checkpoint is not None:
+                requested = directive.checkpoint_requested
+                saver.maybe_checkpoint(directive.checkpoint, requested=requested, group=group)
+            if directive.finished:
+                return directive.state
+            await asyncio.sleep(0.1)
+
+    async def _probe_replicas(self) -> None:
+        """Check that a stalled run's replicas are alive while the coordinator is down.
+
+        Without a coordinator there is no failover, so a run can stall while its scheduler responds.
+
+        Raises:
+            RequestFailed: A peer that holds the run's slices or scheduler state does not respond.
+        """
+        if self._peer.coordinator.state == "connected":
+            return
+        chains = self._peer.view.map.chains_of_run
+        for member in dict.fromkeys(member for chain in chains for member in chain.members):
+            try:
+                reply = await self._peer.pool.request(
+                    member.address, Probe(), timeout=PROBE_TIMEOUT
+                )
+            except ParamserverError:
+                reply = None
+            if reply is None or (reply.name, reply.incarnation) != member.id:
+                raise RequestFailed(
+                    f"{member.name} at {member.address} does not respond, and failover is impossible "
+                    "while the coordinator is down"
+                )
+
+    async def _detect_lost_slices(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Await ``work``; raise `SlicesLost` instead of `UnknownTable` if that is the cause."""
+        try:
+            await work()
+        except UnknownTable:
+            await self._raise_outcome()
+            raise
+
+    async def _resubmit_if_wiped(self) -> None:
+        """Submit the run again if the coordinator has lost all its data.
+
+        A wiped coordinator has lost the cluster map too. If only the run's configuration is gone,
+        someone withdrew the run on purpose.
+        """
+        coordinator, view, spec = self._peer.coordinator, self._peer.view, self._spec
+        run = view.map.run
+        placed = run is not None and (run.name, run.attempt) == (spec.name, spec.attempt)
+        if not view.lost or (self.started and not placed) or coordinator.state != "connected":
+            return
+        try:
+            if await coordinator.records.get_config(spec.name) is None:
+                await coordinator.records.put_config(spec.name, spec.model_dump(mode="json"))
+                log.warning("the coordinator lost run %s: submitted it again", spec.name)
+        except ParamserverError as error:
+            log.info("could not resubmit run %s yet: %s", spec.name, error)
+
+    def _warn_about_workers(self, state: RunDocument) -> None:
+        """Warn, once each, about a new kind of device and about workers without a microbatch."""
+        kinds = {worker["kind"] for worker in state["workers"].values() if worker["kind"]}
+        if self._device_kinds and (new := kinds - self._device_kinds):
+            echo(
+                f"new kind of device: {', '.join(sorted(new))}; the run started on "
+                f"{', '.join(sorted(self._device_kinds))}, so its result will not be bit-identical to "
+                "that of an uninterrupted run"
+            )
+            self._device_kinds = frozenset()
+        workers, microbatches = len(state["workers"]), self._spec.table.microbatches
+        if state["consistency"] == "bsp" and workers > microbatches and not self._warned_idle:
+            self._warned_idle = True
+            echo(
+                f"{pluralize(workers, 'worker')} but train.microbatches = {microbatches}, so some "
+                f"workers are idle; start a new run with `--set train.microbatches={workers}` to use all"
+            )
+
+    async def _raise_outcome(self) -> None:
+        """Raise the error with which the leader aborted this attempt, if it did."""
+        try:
+            outcome = await self._peer.coordinator.records.get_outcome(self._spec.name)
+        except StoreError as error:
+            log.debug("the coordinator is unreachable: %s", error)
+            return
+        if outcome is not None and outcome.get("attempt", self._spec.attempt) == self._spec.attempt:
+            message = outcome.get("error", "the leader aborted the run: its driver seemed dead")
+            code = outcome.get("exit_code")
+            kind = next(
+                (e for e in (UserError, SlicesLost) if e.exit_code == code), ParamserverError
+            )
+            raise kind(str(message))
+
+    def _record_failure(self, since: float | None, error: ParamserverError) -> float:
+        """Record a failed request, and return when the current run of failures began.
+
+        Time spent queued behind another run, or with this process suspended, does not count.
+
+        Raises:
+            TryAgain: Requests have failed for ``recovery_timeout`` seconds.
+        """
+        spec, now = self._spec, self._clock.read(self._loop.time())
+        since = since if since is not None else now
+        run = self._peer.view.map.run
+        if run is not None and run.name != spec.name:
+            if self._queued_behind != run.name:
+                self._queued_behind = run.name
+                echo(f"the cluster is training run {run.name}: this run starts when that one ends")
+            return now
+        self._unreachable |= self.started
+        elapsed = now - since
+        if self._unreachable and not self._warned_unreachable and elapsed >= WARN_UNREACHABLE_AFTER:
+            self._warned_unreachable = True
+            limit = spec.timeout if self.stopping else spec.recovery_timeout
+            log.warning("run %s is unreachable, retrying for %g s: %s", spec.name, limit, error)
+        self._arm_stop_timeout()
+        if elapsed <= spec.recovery_timeout:
+            return since
+        if self.started or run is not None:
+            raise TryAgain(
+                f"run {spec.name} was unreachable for {elapsed:.0f} s: {error}"
+            ) from error
+        raise TryAgain(
+            f"run {spec.name} did not start within {elapsed:.0f} s (cluster.recovery_timeout): "
+            f"it was waiting for {self.waits_for()}"
+        ) from error
+
+    def _arm_stop_timeout(self) -> None:
+        """Limit a run that is both stopping and unreachable to one more request timeout."""
+        limit = self._stop_timeout
+        if self.stopping and self._unreachable and limit is not None and limit.when() is None:
+            limit.reschedule(self._loop.time() + self._spec.timeout)
+
+    def _record_success(self) -> None:
+        self._clock.read(self._loop.time())
+        if self._unreachable and self._stop_timeout is not None:
+            self._stop_timeout.reschedule(None)
+        if self._warned_unreachable:
+            log.warning("run %s is reachable again", self._spec.name)
+        self.started, self._unreachable, self._warned_unreachable = True, False, False
+
+    async def _withdraw(self) -> None:
+        """Remove the run from the cluster, so that the shards free its slices."""
+        if self._unreachable and self._peer.coordinator.state != "connected":
+            return  # the cluster is gone, or its leader will notice that this driver is
+        try:
+            await self._peer.coordinator.records.drop_config(self._spec.name)
+        except (ParamserverError, TimeoutError) as error:
+            log.warning("could not withdraw run %s: %s", self._spec.name, error)

@@ -1,0 +1,144 @@
+"""Everything the driver knows about a run before it starts or resumes."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import shlex
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from paramserver.base.arrays import Floats, aligned
+from paramserver.checkpoint.files import (
+    CHECKPOINTS_DIR,
+    MODEL_FILE,
+    Checkpoint,
+    list_checkpoints,
+    next_attempt,
+)
+from paramserver.client.capture import TableState
+from paramserver.spec.run import RunSpec
+from paramserver.training.task import Task
+
+T = TypeVar("T", bound=Task, covariant=True)
+
+MUTABLE_ON_RESUME = (
+    *("staleness", "local_optimizer", "pull_every", "epochs", "untrained_loss", "early_stopping"),
+    *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
+)
+"""Fields of `RunSpec` that a resumed run takes from its task instead of from its checkpoint."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """A checkpoint loaded into memory, ready to be restored.
+
+    Attributes:
+        checkpoint: The checkpoint on disk.
+        table: Its weights and optimizer state.
+        attempt: The number of the attempt that resumes from it.
+        batch_size: The minibatch size to continue with.
+        overrides: Settings that differ from the checkpoint's, as ``key=value`` for ``--set``.
+    """
+
+    checkpoint: Checkpoint
+    table: TableState
+    attempt: int
+    batch_size: int
+    overrides: tuple[str, ...] = ()
+
+    @classmethod
+    def load(cls, checkpoint: Checkpoint, task: Task, output: Path) -> Resume:
+        """Load a checkpoint for an attempt numbered above all attempts in the directory ``output``.
+
+        Raises:
+            BadCheckpoint: Its model file is corrupt or does not match ``task``.
+        """
+        weights = aligned(checkpoint.spec.table.size)
+        weights[:] = task.load(checkpoint.directory / MODEL_FILE)
+        table = TableState(weights, checkpoint.states(), checkpoint.versions)
+        attempt = next_attempt(output / CHECKPOINTS_DIR, checkpoint)
+        return cls(checkpoint, table, attempt, int(checkpoint.run["batch_size"]))
+
+
+@dataclass(frozen=True, slots=True)
+class Plan(Generic[T]):
+    """A task, and how to start and checkpoint the run that trains it.
+
+    Attributes:
+        task: What to train.
+        run: The run's name.
+        checkpoint_interval: Seconds between periodic checkpoints.
+        keep_checkpoints: Number of checkpoints to retain.
+        resume: The checkpoint to resume from, if any.
+        weights: Initial weights of a new run, shape [table size]; None lets a worker create them.
+        cluster_options: Command-line options that a resume command needs to reach the cluster.
+    """
+
+    task: T
+    run: str
+    checkpoint_interval: float
+    keep_checkpoints: int
+    resume: Resume | None = None
+    weights: Floats | None = None
+    cluster_options: tuple[str, ...] = ()
+
+    def spec(
+        self, *, workers: int, min_workers: int, min_shards: int, microbatches: int | None = None
+    ) -> RunSpec:
+        """Return the specification to submit to the cluster.
+
+        A resumed run keeps its checkpoint's seed, data, table layout and microbatches.
+
+        Args:
+            workers: Number of workers available now.
+            min_workers: Number of workers to wait for before starting.
+            min_shards: Number of shards to wait for before starting.
+            microbatches: Microbatches per step of an earlier attempt, if there was one.
+        """
+        if self.resume is not None:
+            microbatches = self.resume.checkpoint.spec.table.microbatches
+        peers = {"workers": workers, "min_workers": min_workers, "min_shards": min_shards}
+        spec = self.task.spec(self.run, workers, microbatches)
+        spec = spec.model_copy(update={**peers, "resumed": self.weights is not None})
+        if self.resume is None:
+            return spec
+        old = self.resume.checkpoint.spec
+        return old.model_copy(
+            update={
+                **{key: getattr(spec, key) for key in MUTABLE_ON_RESUME},
+                "table": old.table.model_copy(update={"optimizer": spec.table.optimizer}),
+                "batch_size": self.resume.batch_size,
+                "attempt": self.resume.attempt,
+                "resumed": True,
+                "driver": None,
+            }
+        )
+
+    def resume_command(self, output: Path, *options: str) -> str | None:
+        """Return the shell command that resumes the run in ``output``; None without a checkpoint.
+
+        Until this attempt has written a checkpoint, the command repeats the attempt's overrides.
+        ``options`` are appended and take precedence.
+        """
+        saved, resume = list_checkpoints(output / CHECKPOINTS_DIR), self.resume
+        source, overrides = output, tuple[str, ...]()
+        if resume is not None and not list_checkpoints(output / CHECKPOINTS_DIR, resume.attempt):
+            overrides = resume.overrides
+            if not saved or saved[0].name != resume.checkpoint.directory.name:
+                source = resume.checkpoint.directory
+        elif not saved:
+            return None
+        command = ["paramserver", "train", "--resume", str(source), *self.cluster_options]
+        given = {option.partition("=")[0] for option in options}
+        for override in overrides:
+            command += ["--set", override] if override.partition("=")[0] not in given else []
+        return shlex.join([*command, *options])
+
+
+def new_run_name(prefix: str) -> str:
+    """Return a unique run name: the sanitized ``prefix``, the local time and four random hex digits."""
+    prefix = re.sub(r"[^A-Za-z0-9._-]", "-", prefix)[:64].lstrip(".") or "run"
+    return f"{prefix}-{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
