@@ -47,6 +47,9 @@ IDLE_TIMEOUT_FRACTION = 0.5
 MIN_IDLE_TIMEOUT = 1.0
 """The least seconds of a connection's patience, in clusters with a short timeout."""
 
+MIN_TRANSFER_RATE = 10_000
+"""Bytes per second below which a transfer counts as stalled, so that a trickle times out."""
+
 # The end of a worker's connection
 
 DISCONNECT_GRACE_HEARTBEATS = 1.5

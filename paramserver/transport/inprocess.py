@@ -13,7 +13,7 @@ from paramserver.transport.incoming import IncomingRequests
 from paramserver.transport.receive_budget import ReceiveBudget, ReceiveBuffer
 from paramserver.transport.requests import Buffer, Handler, Request, Response, flat, from_failure
 from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.handshake import Failure
+from paramserver.wire.messages.handshake import Failure, Progress
 from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
@@ -24,6 +24,9 @@ class _Pending:
     future: asyncio.Future[Any]
     into: Sequence[memoryview]
     on_interim: Callable[[object], None] | None
+    on_progress: Callable[[int], None] | None
+    timeout: float
+    limit: asyncio.Timeout | None = None
 
 
 class LoopbackChannel:
@@ -57,6 +60,7 @@ class LoopbackChannel:
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_interim: Callable[[object], None] | None = None,
+        on_progress: Callable[[int], None] | None = None,
     ) -> A:
         """Have the handler answer a request; see `paramserver.transport.network.Channel.request`."""
         loop = asyncio.get_running_loop()
@@ -72,11 +76,12 @@ class LoopbackChannel:
             raise self._lost()
         self._number = number = self._number + 1
         future: asyncio.Future[A] = loop.create_future()
-        self._pending[number] = _Pending(future, [*map(flat, into or ())], on_interim)
+        views = [*map(flat, into or ())]
+        self._pending[number] = _Pending(future, views, on_interim, on_progress, timeout)
         try:
             self._incoming.answer(Request(self, message, arrived, number, attempt))
             if not future.done():
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout_at(until) as self._pending[number].limit:
                     await future
             return future.result()
         except TimeoutError:
@@ -138,7 +143,14 @@ class LoopbackChannel:
     def send_interim(self, message: object, number: int) -> None:
         """Give the requester an answer before the answer to request ``number``."""
         pending = self._pending.get(number)
-        if pending is not None and pending.on_interim is not None:
+        if pending is None:
+            return
+        if isinstance(message, Progress):
+            if pending.limit is not None and not pending.limit.expired():
+                pending.limit.reschedule(asyncio.get_running_loop().time() + pending.timeout)
+            if pending.on_progress is not None:
+                pending.on_progress(message.size)
+        elif pending.on_interim is not None:
             pending.on_interim(message)
 
     def add_close_callback(self, callback: Callable[[], None]) -> None:

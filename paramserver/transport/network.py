@@ -37,6 +37,7 @@ class Channel(Protocol):
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_interim: Callable[[object], None] | None = None,
+        on_progress: Callable[[int], None] | None = None,
     ) -> A:
         """Send a request, and return its answer; wait for ``timeout`` seconds at most.
 

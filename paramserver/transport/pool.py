@@ -1,8 +1,9 @@
-"""The outgoing connections of one peer: one an address, made on demand, shared by all requests."""
+"""The connection pool of a process: one control and one bulk connection per address."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -12,74 +13,88 @@ from paramserver.transport.requests import Buffer
 from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
+_Key = tuple[str, bool]
+"""An address, and True for its bulk connection."""
 
 
 class ConnectionPool:
-    """Channels by address; a broken one is made anew by the next request."""
+    """Opens connections on demand, shares them between requests, and replaces broken ones.
+
+    Requests that send or receive a body use an address's bulk connection, all others its control
+    connection, so heartbeats and reports never queue behind a model. There is no ordering between
+    the two. A message class can opt out with `paramserver.wire.registry.RequestMessage.control`.
+
+    Attributes:
+        last_progress: Event loop time at which a slow transfer last made progress.
+    """
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._open: dict[str, Channel] = {}
-        self._locks: dict[str, asyncio.Lock] = {}
+        self._channels: dict[_Key, Channel] = {}
+        self._locks: dict[_Key, asyncio.Lock] = {}
         self._attempts: dict[str, set[asyncio.Timeout]] = {}
         self._closed = False
+        self.last_progress = -math.inf
 
     def __repr__(self) -> str:
-        return f"<ConnectionPool to {', '.join(sorted(self._open)) or 'no address'}>"
+        addresses = sorted({address for address, _ in self._channels})
+        return f"<ConnectionPool to {', '.join(addresses) or 'no address'}>"
 
-    async def connection(self, address: str, timeout: float) -> Channel:
-        """Return the connection to ``address``; make it, within ``timeout`` seconds, if there is none.
+    async def connection(self, address: str, timeout: float, *, bulk: bool = False) -> Channel:
+        """Return the control or ``bulk`` connection to ``address``, opening it if necessary.
 
         Raises:
-            Unreachable, NotReady: see `paramserver.transport.network.Network.connect`.
-            ConnectionLost: this pool is closed, or the address was dropped meanwhile.
+            Unreachable: No connection within ``timeout`` seconds.
+            NotReady: The handshake failed; see `paramserver.transport.network.Network.connect`.
+            ConnectionLost: The pool is closed, or `drop` was called for the address meanwhile.
         """
-        found = self._open.get(address)
-        if found is not None and not found.closed:
-            return found
+        key = address, bulk
+        channel = self._channels.get(key)
+        if channel is not None and not channel.closed:
+            return channel
         if self._closed:
-            raise self._leaving(address)
-        lock = self._locks.setdefault(address, asyncio.Lock())
+            raise _shutdown_error(address)
         attempts = self._attempts.setdefault(address, set())
         attempt = asyncio.timeout(timeout)
         try:
             async with attempt:
                 attempts.add(attempt)
-                async with lock:
-                    found = self._open.get(address)
-                    if found is None or found.closed:
-                        found = await self._connect(address, timeout)
+                async with self._locks.setdefault(key, asyncio.Lock()):
+                    channel = self._channels.get(key)
+                    if channel is None or channel.closed:
+                        channel = await self._connect(key, timeout)
         except TimeoutError:
             if attempt not in attempts:
-                raise ConnectionLost(f"not connecting to {address}: it was dropped") from None
+                raise ConnectionLost(f"not connecting to {address}: the peer was removed") from None
             raise Unreachable(
                 f"cannot reach {address}: no connection within {timeout:.1f} s; check that the "
-                "peer runs there"
+                "peer is running"
             ) from None
         finally:
             attempts.discard(attempt)
             del attempt  # it refers to this task, which may fail with this frame in its traceback
-        return found
+        return channel
 
-    async def _connect(self, address: str, timeout: float) -> Channel:
-        made = await self._network.connect(address, timeout)
+    async def _connect(self, key: _Key, timeout: float) -> Channel:
+        channel = await self._network.connect(key[0], timeout)
         if self._closed:
-            await made.close()
-            raise self._leaving(address)
-        self.add(address, made)
-        return made
+            await channel.close()
+            raise _shutdown_error(key[0])
+        self._register(key, channel)
+        return channel
 
     def add(self, address: str, channel: Channel) -> None:
-        """Use a channel for the requests to ``address`` until it closes."""
-        self._open[address] = channel
-        channel.add_close_callback(lambda: self._forget(address, channel))
+        """Use ``channel`` for all requests to ``address`` until it closes."""
+        for bulk in (False, True):
+            self._register((address, bulk), channel)
 
-    def _forget(self, address: str, connection: Channel) -> None:
-        if self._open.get(address) is connection:
-            del self._open[address]
+    def _register(self, key: _Key, channel: Channel) -> None:
+        def unregister() -> None:
+            if self._channels.get(key) is channel:
+                del self._channels[key]
 
-    def _leaving(self, address: str) -> ConnectionLost:
-        return ConnectionLost(f"not connecting to {address}: this peer is leaving")
+        self._channels[key] = channel
+        channel.add_close_callback(unregister)
 
     async def request(
         self,
@@ -91,50 +106,62 @@ class ConnectionPool:
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_interim: Callable[[object], None] | None = None,
+        on_progress: Callable[[int], None] | None = None,
     ) -> A:
-        """Send a request to ``address``, within a timeout that covers connecting.
+        """Send a request to ``address`` and return its reply; ``timeout`` includes connecting.
 
-        See `paramserver.transport.network.Channel.request`.
+        See `paramserver.transport.network.Channel.request` for the arguments and further errors.
 
         Raises:
-            Unreachable: no peer answers there; the request was not sent.
+            Unreachable: No peer responds at ``address``; the request was not sent.
         """
         loop = asyncio.get_running_loop()
-        until = loop.time() + timeout
+        deadline = loop.time() + timeout
+        bulk = bool(body or into) and not message.control
+
+        def record_progress(size: int) -> None:
+            self.last_progress = loop.time()
+            if on_progress is not None:
+                on_progress(size)
+
         while True:
-            connection = self._open.get(address)
-            if connection is None or connection.closed:
-                connection = await self.connection(address, timeout)
-                timeout = max(until - loop.time(), 0.001)
+            channel = self._channels.get((address, bulk))
+            if channel is None or channel.closed:
+                channel = await self.connection(address, timeout, bulk=bulk)
+                timeout = max(deadline - loop.time(), 0.001)
             try:
-                return await connection.request(
+                return await channel.request(
                     message,
                     body,
                     timeout=timeout,
                     into=into,
                     attempt=attempt,
                     on_interim=on_interim,
+                    on_progress=record_progress,
                 )
             except Unreachable:
-                # This process was busy, and the other side had given the silent connection up.
-                timeout = until - loop.time()
-                if not connection.closed or timeout <= 0:
+                # This process was blocked, and the remote side closed the idle connection.
+                timeout = deadline - loop.time()
+                if not channel.closed or timeout <= 0:
                     raise
 
     async def drop(self, address: str) -> None:
-        """Close the connection to ``address``, and end attempts to connect: all that wait there fail.
+        """Close the connections to ``address`` and abort attempts to connect to it.
 
-        A frozen peer would answer neither.
+        Their requests fail at once instead of waiting for a peer that may be frozen.
         """
         attempts = self._attempts.get(address, set())
         while attempts:
             attempt = attempts.pop()
             if not attempt.expired():
                 attempt.reschedule(asyncio.get_running_loop().time())
-        if (found := self._open.get(address)) is not None:
-            await found.close()
+        await asyncio.gather(*[c.close() for key, c in self._channels.items() if key[0] == address])
 
     async def close(self) -> None:
-        """Close all connections."""
+        """Close all connections and reject further requests."""
         self._closed = True
-        await asyncio.gather(*(one.close() for one in list(self._open.values())))
+        await asyncio.gather(*[channel.close() for channel in self._channels.values()])
+
+
+def _shutdown_error(address: str) -> ConnectionLost:
+    return ConnectionLost(f"not connecting to {address}: this peer is shutting down")

@@ -46,6 +46,9 @@ class RequestMessage(Generic[A_co]):
     So a request's answer is named once, where the request is, for the type checker and at run time.
     """
 
+    control = False
+    """True if requests of this class use the control connection even when they have a body."""
+
 
 class ReplyKinds(NamedTuple):
     """The kinds that may answer a request: at the end, and before it."""
@@ -72,8 +75,8 @@ class _MessageKind:
 
 STRICT = ConfigDict(strict=True, arbitrary_types_allowed=True)
 
-FAILURE = 5
-"""The kind of message that may answer any request."""
+FAILURE, PROGRESS = 5, 10
+"""The kinds of the final reply and of the interim reply that are valid for every request."""
 
 _KINDS: dict[int, _MessageKind] = {}
 _NUMBERS: dict[type, int] = {}
@@ -120,7 +123,7 @@ def message(kind: int, *, interim: tuple[type, ...] = ()) -> Callable[[type[T]],
         made.__hash__ = None  # type: ignore[assignment]
         made.__repr__ = _repr  # type: ignore[method-assign]
         _KINDS[kind] = _MessageKind(
-            made, ReplyKinds((*_kinds(_answers_of(cls)), FAILURE), _kinds(interim))
+            made, ReplyKinds((*_kinds(_answers_of(cls)), FAILURE), (*_kinds(interim), PROGRESS))
         )
         _NUMBERS[made] = kind
         return made

@@ -27,7 +27,7 @@ from paramserver.wire.frames import (
     parse_header,
 )
 from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake
-from paramserver.wire.messages.handshake import Ping, Pong
+from paramserver.wire.messages.handshake import Ping, Pong, Progress
 from paramserver.wire.registry import RequestMessage, decode, encode, message
 
 SECRET = b"a secret for tests"
@@ -244,7 +244,7 @@ class Raw:
                 meta = await self.reader.readexactly(header.meta)
                 message = decode(header.kind, meta)
                 body = await self.reader.readexactly(header.body)
-                if signs or not isinstance(message, Ping | Pong):
+                if signs or not isinstance(message, Ping | Pong | Progress):
                     return header, message, body
 
     async def rest(self) -> bytes:

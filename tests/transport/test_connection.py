@@ -395,7 +395,7 @@ async def test_a_pool_shares_one_connection_and_makes_it_anew() -> None:
     with pytest.raises((ConnectionLost, Unreachable)):
         await pool.request(address, Ask("x"), timeout=1)
     await pool.close()
-    with pytest.raises(ConnectionLost, match="this peer is leaving"):
+    with pytest.raises(ConnectionLost, match="this peer is shutting down"):
         await pool.request(address, Ask("x"), timeout=1)
 
 
@@ -430,7 +430,7 @@ async def test_nobody_waits_for_a_connection_to_an_address_that_is_dropped() -> 
         await reached.wait()
         await pool.drop(address)
         for one in asked:
-            with pytest.raises(ConnectionLost, match="it was dropped"):
+            with pytest.raises(ConnectionLost, match="the peer was removed"):
                 await one
     await pool.close()
 
@@ -489,7 +489,7 @@ async def test_bodies_wait_for_room_in_the_budget_in_their_order() -> None:
         pools = [ConnectionPool(TcpNetwork(YOU, SECRET)) for _ in range(4)]
         asked = []
         for word, one in zip("abcd", pools, strict=True):
-            await one.connection(server.address, 5)
+            await one.connection(server.address, 5, bulk=True)
             asked.append(
                 asyncio.create_task(
                     one.request(server.address, Ask(word), [bytes(1 << 20)], timeout=5)

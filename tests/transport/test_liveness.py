@@ -17,7 +17,7 @@ from paramserver.transport.tcp.liveness import (
 
 NOTHING, CLIENT_IDLE_TICKS, PING, PONG = (
     LivenessAction.NOTHING,
-    LivenessAction.CLIENT_IDLE_TICKS,
+    LivenessAction.IDLE,
     LivenessAction.PING,
     LivenessAction.PONG,
 )

@@ -78,7 +78,7 @@ async def test_a_retry_takes_a_new_connection_within_the_timeout(
         way_to(server.address) as (address, way),
         pooled() as pool,
     ):
-        await pool.request(address, Ask("x"), timeout=5)
+        await pool.request(address, Ask("x"), [b""], timeout=5)  # opens the bulk connection
         way.lose(to_clients=to_clients)
         begun = time.monotonic()
         with pytest.raises(ConnectionLost, match=r"answer: nothing came from .* for 0\.\d s"):

@@ -49,7 +49,14 @@ from paramserver.transport.tcp.shared_memory import (
 from paramserver.transport.tcp.sockets import unix_socket
 from paramserver.wire.frames import Flags, FrameMac, Header, Limits
 from paramserver.wire.handshake import ClientHandshake, Identity, ServerHandshake
-from paramserver.wire.messages.handshake import Failure, MemoryOpened, OfferMemory, Ping, Pong
+from paramserver.wire.messages.handshake import (
+    Failure,
+    MemoryOpened,
+    OfferMemory,
+    Ping,
+    Pong,
+    Progress,
+)
 from paramserver.wire.receiver import BodySink, Frame
 from paramserver.wire.registry import RequestMessage, decode
 
@@ -232,6 +239,12 @@ class Connection(FrameStream):
             return None
         return BodyProgress(header.request, self._receiver.body_left, self.last_heard)
 
+    def _report_progress(self, header: Header, size: int) -> None:
+        if header.flags & _REPLY:
+            self._pending.extend_for_download(header.request, size)
+        else:
+            self.send_interim(Progress(size, upload=True), header.request)
+
     def _wake(self) -> None:
         """Ask for memory again in the loop's next turn: there may be room for the body that waits."""
         self._loop.call_soon(self._take)
@@ -309,6 +322,7 @@ class Connection(FrameStream):
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_interim: Callable[[object], None] | None = None,
+        on_progress: Callable[[int], None] | None = None,
     ) -> A:
         """Send a request, and return its answer; wait for ``timeout`` seconds at most.
 
@@ -333,7 +347,7 @@ class Connection(FrameStream):
         if self._rests:
             self._stir()
         views = None if into is None else [*map(flat, into)]
-        number, future = self._pending.add(type(message), timeout, views, on_interim)
+        number, future = self._pending.add(type(message), timeout, views, on_interim, on_progress)
         unsent: list[Sequence[Buffer]] = []
         try:
             if body:

@@ -64,7 +64,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self._timer: asyncio.TimerHandle | None = None
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.address = ""
-        self.last_heard = self._heard_before = self._loop.time()
+        self.last_heard = self._loop.time()
+        self._received = 0  # bytes since the last tick
         self._liveness = Liveness()
         self._interval = self._rest = 0.0
         self._rests = False
@@ -88,6 +89,10 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         Raises:
             ProtocolError, VersionMismatch, AuthenticationFailed: the stream ends.
         """
+
+    @abc.abstractmethod
+    def _report_progress(self, header: Header, size: int) -> None:
+        """Handle a tick in which ``size`` bytes arrived and a frame's body is still incomplete."""
 
     @abc.abstractmethod
     def _has_room(self) -> bool:
@@ -126,6 +131,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         if self._rests:
             self._stir()
         self.last_heard = self._loop.time()
+        self._received += nbytes
         self._receiver.buffer_updated(nbytes)
         self._take()
 
@@ -212,16 +218,15 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
     def _tick(self) -> None:
         """Do what is to be done at a tick."""
         assert self._sender is not None
-        heard = self.last_heard != self._heard_before
-        self._heard_before = self.last_heard
+        received, self._received = self._received, 0
         step = self._liveness.tick(
-            heard=heard,
+            heard=received > 0,
             taken=self._sender.is_taken(),
             reading=self._reading,
             incomplete=self._receiver.incomplete,
             expecting=self._expects(),
         )
-        self._rests = step is LivenessAction.CLIENT_IDLE_TICKS
+        self._rests = step is LivenessAction.IDLE
         self._call_later(self._rest if self._rests else self._interval, self._tick)
         if step is LivenessAction.PING:
             self._send(Ping(), _NONE, 0)
@@ -231,6 +236,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             self._give_up()
         elif step is LivenessAction.GIVE_UP_UNREAD:
             self.abort(ConnectionLost(f"{self.address} takes nothing of what is sent to it"))
+        if received and (header := self._receiver.arriving) is not None:
+            self._report_progress(header, received)
         if self._receiver.stalled:
             self._take()
 

@@ -37,7 +37,7 @@ class LivenessAction(Enum):
     """What a connection has to do at a tick."""
 
     NOTHING = auto()
-    CLIENT_IDLE_TICKS = auto()
+    IDLE = auto()
     """Nothing, and the next tick may come after a rest, unless something happens before."""
     PING = auto()
     """Ask if the other side is alive."""
@@ -88,4 +88,4 @@ class Liveness:
             self._asked = 1
             return LivenessAction.PING
         self._rests = taken and not expecting
-        return LivenessAction.CLIENT_IDLE_TICKS if self._rests else LivenessAction.NOTHING
+        return LivenessAction.IDLE if self._rests else LivenessAction.NOTHING

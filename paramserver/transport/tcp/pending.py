@@ -8,10 +8,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from paramserver.base.timing import MIN_TRANSFER_RATE
 from paramserver.errors import BadMessage, ParamserverError
 from paramserver.wire.frames import Flags, Header
+from paramserver.wire.messages.handshake import Progress
 from paramserver.wire.receiver import BodySink, Discard, Frame
-from paramserver.wire.registry import ReplyKinds, decode, reply_kinds
+from paramserver.wire.registry import PROGRESS, ReplyKinds, decode, reply_kinds
 
 HIGHEST_NUMBER = 0xFFFFFFFF
 
@@ -37,10 +39,22 @@ class PendingRequest:
     future: asyncio.Future[Any]
     into: Sequence[memoryview] | None
     on_interim: Callable[[object], None] | None
+    on_progress: Callable[[int], None] | None
     name: str
     answers: ReplyKinds
     timeout: float
+    started: float
     until: float
+    reply_by: float
+
+    def extend(self, size: int, now: float) -> None:
+        """Postpone the deadline by what ``size`` bytes take at `MIN_TRANSFER_RATE`.
+
+        The deadline never moves beyond ``now + timeout`` (like ``MinRate`` in Apache's mod_reqtimeout).
+        """
+        self.until = min(self.until + size / MIN_TRANSFER_RATE, now + self.timeout)
+        if self.on_progress is not None:
+            self.on_progress(size)
 
     def fail(self, error: ParamserverError) -> None:
         """End the wait with an error, unless it is over."""
@@ -76,6 +90,7 @@ class PendingRequests:
         timeout: float,
         into: Sequence[memoryview] | None,
         on_interim: Callable[[object], None] | None,
+        on_progress: Callable[[int], None] | None,
     ) -> tuple[int, asyncio.Future[Any]]:
         """Add a request of a class; return a number that no other has (never 0), and its answer.
 
@@ -88,9 +103,10 @@ class PendingRequests:
             number = number % HIGHEST_NUMBER + 1
         self._number = number
         future: asyncio.Future[Any] = self._loop.create_future()
-        until = self._loop.time() + timeout
+        now, name = self._loop.time(), message.__name__
+        until = now + timeout
         self._pending[number] = PendingRequest(
-            future, into, on_interim, message.__name__, answers, timeout, until
+            future, into, on_interim, on_progress, name, answers, timeout, now, until, until
         )
         if until < self._alarm_at:
             self._set_alarm(until)
@@ -124,6 +140,9 @@ class PendingRequests:
             BadMessage: it cannot be read, or does not answer this request.
         """
         header = frame.header
+        if header.kind == PROGRESS and header.flags & _INTERIM:
+            self._extend(header.request, decode(PROGRESS, frame.meta))
+            return
         pending = self._pending.get(header.request)
         if pending is None or pending.future.done():
             return
@@ -141,6 +160,24 @@ class PendingRequests:
             except (Exception, asyncio.CancelledError) as error:
                 # The requester's own: it fails this request, and no other on the connection.
                 pending.future.set_exception(error)
+
+    def _extend(self, number: int, progress: Progress) -> None:
+        """Extend request ``number`` and, while it is uploading, the requests queued behind it."""
+        for other, pending in self._pending.items():
+            behind = (other - number) % HIGHEST_NUMBER < HIGHEST_NUMBER // 2  # numbers wrap around
+            if other == number or (progress.upload and behind):
+                pending.extend(progress.size, self._loop.time())
+                pending.reply_by = pending.until
+
+    def extend_for_download(self, number: int, size: int) -> None:
+        """Extend request ``number``, whose reply is arriving, and those that may queue behind it.
+
+        Replies come in any order. But a reply that was already overdue when request ``number`` started is not merely queued, so a stream of downloads cannot keep a stuck request alive.
+        """
+        started = self._pending[number].started if number in self._pending else -math.inf
+        for pending in self._pending.values():
+            if started <= pending.reply_by:
+                pending.extend(size, self._loop.time())
 
     def fail(self, error: Callable[[], ParamserverError]) -> None:
         """Fail every request, each with an error of its own; there will be no more."""

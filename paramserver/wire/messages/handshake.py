@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from paramserver.wire.registry import FAILURE, message
+from typing import Annotated
+
+from pydantic import Field
+
+from paramserver.wire.registry import FAILURE, PROGRESS, message
 
 
 @message(1)
@@ -78,3 +82,15 @@ class OfferMemory:
 @message(9)
 class MemoryOpened:
     """The other side's memory is open here: bodies may lie there from now on."""
+
+
+@message(PROGRESS)
+class Progress:
+    """Interim reply to any request: ``size`` more bytes were transferred, so keep waiting.
+
+    If ``upload`` is True they belong to the request's own body, and later requests on the
+    connection queue behind them. Otherwise the handler waits for them, as in replication.
+    """
+
+    size: Annotated[int, Field(ge=0)]
+    upload: bool = False

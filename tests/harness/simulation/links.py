@@ -31,7 +31,7 @@ from paramserver.transport.tcp.liveness import (
     LivenessAction,
 )
 from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.handshake import Failure
+from paramserver.wire.messages.handshake import Failure, Progress
 from paramserver.wire.registry import RequestMessage, decode, encode, reply_kinds
 from tests.harness.simulation.loop import Process
 
@@ -57,7 +57,7 @@ class End:
         self.unread = False
         self.changes = Notifier()
         self._loop = link.fabric.loop
-        self._arrives = 0.0
+        self._arrives = self.body_arrives = 0.0
         self._heard = True
         self._liveness = Liveness()
         self._rest = rest
@@ -78,6 +78,8 @@ class End:
             return
         sent = fabric.sent(self.process, sum(len(one) for one in args if isinstance(one, bytes)))
         self._arrives = max(self._arrives, sent + fabric.delay())
+        if sent > self._loop.time():
+            self.body_arrives = self._arrives
         self._loop.arrive(self._arrives, self.other.process, self.other.take, callback, *args)
 
     def take(self, callback: Callable[..., None], *args: Any) -> None:
@@ -118,7 +120,7 @@ class End:
         step = self._liveness.tick(
             heard=heard, taken=True, reading=True, incomplete=False, expecting=self.expects()
         )
-        self._rests = step is LivenessAction.CLIENT_IDLE_TICKS
+        self._rests = step is LivenessAction.IDLE
         self._call_later(self.link.idle_timeout / TICKS * (self._rest if self._rests else 1))
         if step is LivenessAction.PING:
             self.send(self.other.say_alive)
@@ -207,6 +209,8 @@ class _Pending:
     into: list[memoryview]
     on_interim: Callable[[object], None] | None
     kinds: tuple[int, ...]
+    extend: Callable[[int], None]
+    arrives: float = 0.0
 
 
 class ClientEnd(End):
@@ -236,6 +240,7 @@ class ClientEnd(End):
         into: Sequence[memoryview] | None = None,
         attempt: int = 0,
         on_interim: Callable[[object], None] | None = None,
+        on_progress: Callable[[int], None] | None = None,
     ) -> A:
         """Send a request; see `paramserver.transport.network.Channel.request`."""
         if self.closed:
@@ -243,19 +248,37 @@ class ClientEnd(End):
         self.stir()
         self._number = number = self._number + 1
         future = self._loop.create_future()
-        self._pending[number] = _Pending(
-            future, [*map(flat, into or ())], on_interim, reply_kinds(type(message)).final
-        )
         alarm = self._loop.call_later(max(timeout, 0), self._late, number, message, timeout)
+
+        def extend(size: int) -> None:
+            nonlocal alarm
+            alarm.cancel()
+            alarm = self._loop.call_later(timeout, self._late, number, message, timeout)
+            if on_progress is not None:
+                on_progress(size)
+
+        pending = self._pending[number] = _Pending(
+            future, [*map(flat, into or ())], on_interim, reply_kinds(type(message)).final, extend
+        )
         kind, meta = encode(message)
         copied = b"".join(map(flat, body))
         try:
             self.send(self._server.receive, number, kind, meta, copied, attempt)
+            pending.arrives = self.body_arrives
             answer: A = await future
             return answer
         finally:
             alarm.cancel()
             self._pending.pop(number, None)
+
+    def _tick(self) -> None:
+        """Extend the requests that wait for a body in transit, as real connections do."""
+        super()._tick()
+        now, other = self._loop.time(), self.other
+        if not (self.closed or other.closed or other.process.frozen):
+            for pending in self._pending.values():
+                if max(pending.arrives, other.body_arrives) > now:
+                    pending.extend(1)
 
     @property
     def _server(self) -> ServerEnd:
@@ -278,7 +301,9 @@ class ClientEnd(End):
         if pending is None or pending.future.done():
             return
         message = decode(kind, meta)
-        if interim:
+        if isinstance(message, Progress):
+            pending.extend(message.size)
+        elif interim:
             if pending.on_interim is not None:
                 pending.on_interim(message)
         elif isinstance(message, Failure):

@@ -51,8 +51,8 @@ def test_what_is_no_frame_is_shown() -> None:
 
 
 def test_another_version_is_named_even_where_the_rest_has_another_layout() -> None:
-    with pytest.raises(VersionMismatch, match=f"speaks protocol 9, this is {PROTOCOL}: install"):
-        parse_header(b"PS\x09" + b"\xff" * 37, LIMITS)
+    with pytest.raises(VersionMismatch, match=f"speaks protocol 99, this is {PROTOCOL}: install"):
+        parse_header(b"PS\x63" + b"\xff" * 37, LIMITS)
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])

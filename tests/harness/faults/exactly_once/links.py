@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from paramserver.errors import ConnectionLost, ParamserverError
 from paramserver.transport.network import Network
@@ -49,9 +49,8 @@ class LossyLinks(ConnectionPool):
         body: Sequence[Buffer] = (),
         *,
         timeout: float,
-        into: Sequence[memoryview] | None = None,
         attempt: int = 0,
-        on_interim: Callable[[object], None] | None = None,
+        **options: Any,
     ) -> A:
         """Send a request; see `ConnectionPool.request`."""
         fails = self.lossy and isinstance(message, Push)
@@ -65,13 +64,7 @@ class LossyLinks(ConnectionPool):
             late.add_done_callback(self._late.discard)
             raise ConnectionLost(f"the request to {address} is late")
         answer = await super().request(
-            address,
-            message,
-            body,
-            timeout=timeout,
-            into=into,
-            attempt=attempt,
-            on_interim=on_interim,
+            address, message, body, timeout=timeout, attempt=attempt, **options
         )
         if fault == 2:
             raise ConnectionLost(f"the answer of {address} was lost")
