@@ -1,19 +1,37 @@
-"""The members that take nothing from this one, though others may reach them. Pure."""
+"""The send loop that replicates tables and runs, and the monitor of its links.
+
+`paramserver.replication.replicator` sends slices through it, and the scheduler sends commands.
+"""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Generic, NamedTuple, TypeVar
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import REPORT_UNREACHABLE_AFTER
+from paramserver.base.timing import MIN_RETRY_DELAY, REPORT_UNREACHABLE_AFTER
+from paramserver.cluster.map_view import MapView
 from paramserver.errors import OutOfMemory, ParamserverError, RequestFailed
+from paramserver.transport.pool import ConnectionPool
+from paramserver.transport.requests import Buffer
+from paramserver.wire.registry import RequestMessage
+
+log = logging.getLogger(__name__)
+
+R = TypeVar("R")
+S = TypeVar("S")
 
 
 class ReplicationLink(NamedTuple):
-    """What this member passes on: the changes of a table, or the commands of the run if it is None.
+    """One kind of replication traffic to one successor; failures are tracked per link.
 
-    The ``snapshots`` of slices, which a newcomer gets first, are another matter than what follows them.
+    Attributes:
+        successor: The next replica in the chain.
+        table: The replicated table, or None for the scheduler's command log.
+        snapshots: True for snapshots to a joining replica, False for incremental changes.
     """
 
     successor: PeerId
@@ -22,9 +40,9 @@ class ReplicationLink(NamedTuple):
 
 
 class LinkMonitor:
-    """Remembers since when this member fails to pass something on to the next one of its chains.
+    """Tracks how long replication to each successor has been failing.
 
-    A member without memory for one table may well take another.
+    Links are tracked separately: a successor without memory for one table may accept another.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -36,26 +54,120 @@ class LinkMonitor:
         return f"<LinkMonitor: {', '.join(map(str, self._unreachable)) or 'none'}>"
 
     def record_failure(self, link: ReplicationLink, error: ParamserverError) -> None:
-        """Note a request that failed, or for which the member has no memory; others prove it well."""
+        """Record a network or out-of-memory failure. Any other error proves that the link works."""
+        now = self._clock()
         if not isinstance(error, RequestFailed | OutOfMemory):
             self.reset(link)
-        elif (
-            self._clock() - self._failing_since.setdefault(link, self._clock())
-            >= REPORT_UNREACHABLE_AFTER
-        ):
+        elif now - self._failing_since.setdefault(link, now) >= REPORT_UNREACHABLE_AFTER:
             self._unreachable[link] = None
 
     def reset(self, link: ReplicationLink) -> None:
-        """Forget the failures: the member has answered, or the leader knows of them."""
+        """Clear a link's failures, after a reply or after reporting the link to the leader."""
         self._failing_since.pop(link, None)
         self._unreachable.pop(link, None)
 
     def remove_table(self, table: str) -> None:
-        """Forget the failures of a table that is gone."""
+        """Clear the failures of all links of a dropped table."""
         for link in [link for link in self._failing_since if link.table == table]:
             self.reset(link)
 
     @property
     def unreachable(self) -> tuple[ReplicationLink, ...]:
-        """The members that the leader has to know of."""
+        """The links that have failed for `REPORT_UNREACHABLE_AFTER` seconds or longer."""
         return tuple(self._unreachable)
+
+
+class ReplicationSender(Generic[S]):
+    """Sends batches to successors, with at most one message in flight per stream.
+
+    A stream is any hashable key. Failed sends are retried every `MIN_RETRY_DELAY` seconds.
+
+    Args:
+        pool: Connections to other peers.
+        view: The cluster map, which has the successors' addresses.
+        monitor: Receives the outcome of every request.
+        send_next: Sends a stream's next message through `request`. Returns True if it was
+            acknowledged, False if it must be retried, and None if there is nothing to send.
+    """
+
+    def __init__(
+        self,
+        pool: ConnectionPool,
+        view: MapView,
+        monitor: LinkMonitor,
+        send_next: Callable[[S], Awaitable[bool | None]],
+    ) -> None:
+        self._pool, self._view, self._monitor, self._send_next = pool, view, monitor, send_next
+        self._pending: dict[S, None] = {}
+        self._active: set[S] = set()
+        self._in_flight: dict[asyncio.Task[object], None] = {}
+        self._wake = asyncio.Event()
+
+    def wake(self, stream: S) -> None:
+        """Schedule a stream that may have something to send."""
+        self._pending[stream] = None
+        self._wake.set()
+
+    def cancel_requests(self) -> None:
+        """Cancel all requests in flight. Their streams resume only after a `wake`."""
+        for task in self._in_flight:
+            task.cancel()
+
+    async def run(self) -> None:
+        """Run one task per scheduled stream, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            while await self._wake.wait():
+                self._wake.clear()
+                for stream in [stream for stream in self._pending if stream not in self._active]:
+                    del self._pending[stream]
+                    self._active.add(stream)
+                    group.create_task(self._drain(stream))
+
+    async def _drain(self, stream: S) -> None:
+        """Send until the successor is up to date; after a failure, back off and reschedule."""
+        try:
+            while acked := await self._send_next(stream):
+                pass
+            if acked is not None:
+                self._pending[stream] = None
+                await asyncio.sleep(MIN_RETRY_DELAY)
+        finally:
+            self._active.discard(stream)
+            self._wake.set()
+
+    async def request(
+        self,
+        link: ReplicationLink,
+        message: RequestMessage[R],
+        body: Sequence[Buffer],
+        timeout: float,
+        attempt: int,
+    ) -> R | None:
+        """Send one message to a successor and record the outcome in the link monitor.
+
+        Args:
+            link: The successor and the kind of traffic.
+            message: The request.
+            body: The request's payload.
+            timeout: Request timeout in seconds.
+            attempt: The attempt number of the table or run.
+
+        Returns:
+            The reply, or None if the request failed or was rejected.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        self._in_flight[task] = None
+        try:
+            address = self._view.address(link.successor)
+            reply = await self._pool.request(
+                address, message, body, timeout=timeout, attempt=attempt
+            )
+        except ParamserverError as error:
+            log.debug("replication failed on %s: %s", link, error)
+            self._monitor.record_failure(link, error)
+            return None
+        finally:
+            del self._in_flight[task]
+        self._monitor.reset(link)
+        return reply

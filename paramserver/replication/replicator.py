@@ -12,12 +12,12 @@ import numpy as np
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY, POLL_INTERVAL
+from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
 from paramserver.cluster.chain import CatchUpStatus, Position, Replica
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.positions import positions_of
-from paramserver.cluster.sender import LinkMonitor, ReplicationLink
+from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
 from paramserver.errors import (
     NotReady,
     OutOfMemory,
@@ -98,9 +98,7 @@ class Replicator:
         self._monitor = monitor
         self._clock = clock
         self._tables: dict[str, ReplicatedTable] = {}
-        self._due: dict[ReplicationStream, None] = {}
-        self._busy: set[ReplicationStream] = set()
-        self._wake = asyncio.Event()
+        self._sender = ReplicationSender(pool, view, monitor, self._send_next)
 
     def __repr__(self) -> str:
         return f"<Replicator of {self._me}: {list(self._tables.values())}>"
@@ -129,50 +127,38 @@ class Replicator:
             self._monitor.remove_table(name)
         self._applier.published.notify()
 
-    # To the member behind
+    # Sending
 
     def _on_change(self, table: str, position: Position) -> None:
         if position.successor is not None:
             for snapshots in (False, True) if position.successor_joining else (False,):
-                self._due[
-                    ReplicationStream(table, position.successor, position.depth, snapshots)
-                ] = None
-            self._wake.set()
+                stream = ReplicationStream(table, position.successor, position.depth, snapshots)
+                self._sender.wake(stream)
 
     async def run(self) -> None:
-        """Send what is due, until cancelled."""
+        """Replicate changes and report to the leader, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._report())
-            while True:
-                await self._wake.wait()
-                self._wake.clear()
-                for stream in [stream for stream in self._due if stream not in self._busy]:
-                    del self._due[stream]
-                    self._busy.add(stream)
-                    group.create_task(self._send(stream))
+            await self._sender.run()
 
-    async def _send(self, stream: ReplicationStream) -> None:
-        """Send what a successor lacks of a table, until it lacks nothing or does not answer."""
-        loop = asyncio.get_running_loop()
+    async def _send_next(self, stream: ReplicationStream) -> bool | None:
+        """Send a stream's next message; see `ReplicationSender` for the result."""
+        loop, replicated = asyncio.get_running_loop(), self._tables.get(stream.table)
+        if replicated is None:
+            return None
+        started = loop.time()
         try:
-            while (replicated := self._tables.get(stream.table)) is not None:
-                started = loop.time()
-                batches = await self._build_batches(replicated, stream)
-                if not batches:
-                    return
-                if not await self._deliver(replicated, stream, batches):
-                    raise NotReady(f"{stream.successor} does not take all of them now")
-                if stream.snapshots:
-                    self._due[stream._replace(snapshots=False)] = None  # for what came meanwhile
-                    self._wake.set()
-                    await asyncio.sleep(loop.time() - started)
+            batches = await self._build_batches(replicated, stream)
         except ParamserverError as error:
-            log.debug("changes of table %r wait: %s", stream.table, error)
-            self._due[stream] = None
-            await asyncio.sleep(MIN_RETRY_DELAY)
-        finally:
-            self._busy.discard(stream)
-            self._wake.set()
+            log.debug("cannot build batches for table %r, will retry: %s", stream.table, error)
+            return False
+        if not batches:
+            return None
+        acked = await self._deliver(replicated, stream, batches)
+        if acked and stream.snapshots:
+            self._sender.wake(stream._replace(snapshots=False))  # changes since the snapshot
+            await asyncio.sleep(loop.time() - started)
+        return acked
 
     async def _build_batches(
         self, replicated: ReplicatedTable, stream: ReplicationStream
@@ -205,24 +191,16 @@ class Replicator:
         self, replicated: ReplicatedTable, stream: ReplicationStream, batches: list[OutgoingBatch]
     ) -> bool:
         """Send parcels; return True if the successor, and all behind it, have taken them."""
-        successor, acked = stream.successor, set[int]()
-        link = ReplicationLink(successor, stream.table, stream.snapshots)
+        acked = set[int]()
+        link = ReplicationLink(stream.successor, stream.table, stream.snapshots)
+        message = ReplicateSlices(replicated.name, [outgoing.message for outgoing in batches])
         body = [array.data.cast("B") for outgoing in batches for array in outgoing.body]
-        # Nothing waits for images: over a slow link they may take as long as they need.
+        # No commit waits for a snapshot, so it may take as long as a slow link needs.
         extra = sum(map(len, body)) / MIN_SNAPSHOT_BANDWIDTH if stream.snapshots else 0.0
+        timeout = self._timeout + extra
         try:
-            reply = await self._pool.request(
-                self._view.address(successor),
-                ReplicateSlices(replicated.name, [outgoing.message for outgoing in batches]),
-                body,
-                timeout=self._timeout + extra,
-                attempt=replicated.attempt,
-            )
-            acked = set(reply.slices)
-            self._monitor.reset(link)
-        except ParamserverError as error:
-            log.debug("%s does not take changes of table %r: %s", successor, replicated.name, error)
-            self._monitor.record_failure(link, error)
+            reply = await self._sender.request(link, message, body, timeout, replicated.attempt)
+            acked.update(reply.slices if reply is not None else ())
         finally:
             for outgoing in batches:
                 outgoing.complete(acked=outgoing.message.slice in acked)

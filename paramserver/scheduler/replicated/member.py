@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
-
 from paramserver.base.clock import Clock
-from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY
-from paramserver.base.waiting import Notifier, cancel_and_wait
+from paramserver.base.timing import LONG_POLL_FRACTION
+from paramserver.base.waiting import Notifier
 from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
-from paramserver.cluster.sender import LinkMonitor, ReplicationLink
-from paramserver.errors import Moved, NotReady, ParamserverError, UnknownTable, WrongAttempt
+from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
+from paramserver.errors import Moved, NotReady, UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.history import Command
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.spec.run import RunSpec
@@ -19,8 +16,6 @@ from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.wire.codec import pack, unpack
 from paramserver.wire.messages.replication import ReplicateCommands, ReplicateCommandsReply
-
-log = logging.getLogger(__name__)
 
 
 class RunReplica:
@@ -40,14 +35,10 @@ class RunReplica:
         *,
         clock: Clock,
     ) -> None:
-        self._due = asyncio.Event()
-        self.chained = ReplicatedRun(spec, position, clock(), self._due.set)
+        self._sender = ReplicationSender[None](pool, view, broken, self._send_next)
+        self.chained = ReplicatedRun(spec, position, clock(), lambda: self._sender.wake(None))
         self.changes = Notifier()
-        self._pool = pool
-        self._view = view
-        self._broken = broken
         self._clock = clock
-        self._delivery: asyncio.Task[bool] | None = None
 
     def __repr__(self) -> str:
         return f"<RunReplica with {self.chained!r}>"
@@ -66,59 +57,36 @@ class RunReplica:
         """Take this peer's position by a newer map."""
         if position.chain_version > self.chained.replica.position.chain_version:
             self.chained.move(position, self._clock())
-            if self._delivery is not None:
-                self._delivery.cancel()
+            self._sender.cancel_requests()
             self.changes.notify()
 
     async def pass_on(self) -> None:
         """Send the next member what it lacks, until cancelled."""
-        replica = self.chained.replica
-        while True:
-            await self._due.wait()
-            self._due.clear()
-            while (batch := replica.next_batch(self._clock())) is not None:
-                body = self._body_of(batch)  # at once: the next command changes the run
-                delivery = self._delivery = asyncio.create_task(self._deliver(batch, body))
-                try:
-                    await asyncio.wait((delivery,))
-                finally:
-                    await cancel_and_wait(delivery)
-                if delivery.cancelled():
-                    continue  # this peer has another position
-                if delivery.result():
-                    replica.on_ack(batch)
-                    self.changes.notify()
-                else:
-                    replica.on_failure(batch)
-                    await asyncio.sleep(MIN_RETRY_DELAY)
+        await self._sender.run()
+
+    async def _send_next(self, _: None) -> bool | None:
+        """Send the next batch of commands; see `ReplicationSender` for the result."""
+        spec, replica = self.chained.spec, self.chained.replica
+        batch, successor = replica.next_batch(self._clock()), replica.position.successor
+        if batch is None or successor is None:
+            return None
+        body = self._body_of(batch)  # before any await: the next command changes the run
+        link = ReplicationLink(successor, None, batch.prev_index is None)
+        message = ReplicateCommands(
+            spec.name, batch.chain_version, batch.prev_index, batch.last_index
+        )
+        if await self._sender.request(link, message, [body], spec.timeout, spec.attempt) is None:
+            replica.on_failure(batch)
+            return False
+        replica.on_ack(batch)
+        self.changes.notify()
+        return True
 
     def _body_of(self, batch: Batch[Command]) -> bytes:
         """Return a batch's commands, or the image of the run after the last one."""
         if batch.prev_index is None:
             return pack(self.chained.image())
         return pack([command.encode() for command in batch.changes])
-
-    async def _deliver(self, batch: Batch[Command], body: bytes) -> bool:
-        """Send a batch; return True if the successor, and all behind it, have taken it."""
-        spec, successor = self.chained.spec, self.chained.replica.position.successor
-        assert successor is not None
-        feed = ReplicationLink(successor, None, batch.prev_index is None)
-        try:
-            await self._pool.request(
-                self._view.address(successor),
-                ReplicateCommands(
-                    spec.name, batch.chain_version, batch.prev_index, batch.last_index
-                ),
-                [body],
-                timeout=spec.timeout,
-                attempt=spec.attempt,
-            )
-        except ParamserverError as error:
-            log.debug("%s does not take commands of run %s: %s", successor, spec.name, error)
-            self._broken.record_failure(feed, error)
-            return False
-        self._broken.reset(feed)
-        return True
 
     @handles(ReplicateCommands)
     async def _take(self, request: Request[ReplicateCommands]) -> Response:
