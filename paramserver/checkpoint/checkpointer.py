@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -136,25 +137,20 @@ class Checkpointer:
         The scheduler begins it as soon as the shards hold all microbatches of the one before. If a shard dies
         then, and no worker is left to repeat them, the shards never do.
         """
-        loop = asyncio.get_running_loop()
+        now, timeout = asyncio.get_running_loop().time, self._spec.recovery_timeout
+        deadline = math.inf  # for the shards to reach the step; it does not limit the transfer
 
-        async def state() -> dict[str, object]:
-            found = await self._state(step)
-            limit.reschedule(loop.time() + 2 * self._spec.recovery_timeout)
-            return found
+        async def scheduler_state() -> dict[str, object]:
+            nonlocal deadline
+            state = await self._state(step)
+            deadline = now() + 2 * timeout
+            return state
 
-        try:
-            async with asyncio.timeout(None) as limit:
-                found, table = await gather_or_cancel(
-                    [state(), self._client.capture(step, timeout=self._spec.recovery_timeout)]
-                )
-        except TimeoutError:
-            raise NotReady(
-                f"the shards of run {self._spec.name} did not begin step {step}"
-            ) from None
-        assert isinstance(found, dict)
+        capture = self._client.capture(step, timeout=timeout, overdue=lambda: now() > deadline)
+        state, table = await gather_or_cancel([scheduler_state(), capture])
+        assert isinstance(state, dict)
         assert isinstance(table, TableState)
-        return Snapshot(found, table)
+        return Snapshot(state, table)
 
     async def _take_last(self, now: SnapshotAt) -> Snapshot | None:
         """Capture the table of a run that makes no more steps; None if its slices' steps differ.

@@ -49,7 +49,7 @@ def checkpoint(
     async def ask() -> str:
         async with operator(local, join, zookeeper, secret_file, config, set_) as run:
             echo(f"run {run.run}")
-            return await run.checkpoint()
+            return await run.checkpoint(echo)
 
     print(run_loop(ask()))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -54,7 +55,9 @@ class CaptureClient(TableClient):
     def _arrays(self, entry: TableEntry) -> int:
         return 1 + state_count(entry.spec.optimizer.name)
 
-    async def capture(self, step: int | None, *, timeout: float) -> TableState:
+    async def capture(
+        self, step: int | None, *, timeout: float, overdue: Callable[[], bool] = lambda: False
+    ) -> TableState:
         """Capture weights and optimizer state, in bsp as of the beginning of ``step``.
 
         In ssp and asp each slice is captured as it is now. The step may take any time to begin, as
@@ -88,10 +91,13 @@ class CaptureClient(TableClient):
                 )
 
         while waiting:
+            last_round = overdue()
             until = asyncio.get_running_loop().time() + self._timeout
             await send_to_all(
                 self._router, one, until, lambda group: not waiting.isdisjoint(group.indices)
             )
+            if waiting and last_round:
+                raise NotReady(f"the shards of table {self.name!r} did not reach step {step}")
         return state
 
     async def restore(self, state: TableState, *, timeout: float) -> None:

@@ -13,7 +13,7 @@ from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.timing import MAX_MAP_LAG
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import find_table
-from paramserver.client.table import TableClient
+from paramserver.client.table import PulledTable, TableClient
 from paramserver.client.values import join, put_together, take_apart
 from paramserver.cluster.map import ClusterMap, TableEntry
 from paramserver.cluster.map_view import RemoteMap
@@ -24,6 +24,7 @@ from paramserver.errors import (
     NotReady,
     ParamserverError,
     RequestFailed,
+    UnknownTable,
     UserError,
 )
 from paramserver.spec.table import Optimizer, check_table_name, parse_table_spec
@@ -113,12 +114,13 @@ class Client:
         value = put_together(spec, join(name, arrays, spec))
         until = self._until()
         creation = 1 + secrets.randbelow((1 << 32) - 1)
+        message = CreateTable(name, spec.model_dump(mode="json"), exist_ok, creation)
+        if exist_ok:  # never roll back: another client may be using the table already
+            with contextlib.suppress(UnknownTable):  # an exclusive creator has rolled it back
+                return await self._create(message, value, until)
+            return await self._create(message, value, self._until())
         try:
-            return await self._create(
-                CreateTable(name, spec.model_dump(mode="json"), exist_ok, creation),
-                value,
-                until - UNDO_SHARE * self._timeout,
-            )
+            return await self._create(message, value, until - UNDO_SHARE * self._timeout)
         except BaseException:
             await self._undo(name, creation, until)
             raise
@@ -127,8 +129,14 @@ class Client:
         await self._change(message, until)
         entry = find_table(self._maps.view.map, message.name)
         table = self._open(message.name, entry)
-        if entry.creation == message.creation:
-            await table.initialize(initial, timeout=until - asyncio.get_running_loop().time())
+        now = asyncio.get_running_loop().time
+        if entry.creation != message.creation:
+            # Give the creator half of the remaining time, then fill the slices that are still empty.
+            with contextlib.suppress(DeadlineExceeded):
+                buffer = PulledTable(entry.spec.size)
+                if await table.pull_into(buffer, step=None, timeout=(until - now()) / 2):
+                    return table
+        await table.initialize(initial, timeout=until - now())
         return table
 
     async def _undo(self, name: str, creation: int, until: float) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TypeVar
 
 from paramserver.base.identity import new_identity
@@ -11,7 +12,7 @@ from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.config.sections import ClusterConfig
 from paramserver.coordination.connecting import looking_in
 from paramserver.coordination.coordinator import MemberInfo
-from paramserver.errors import NotReady, TryAgain
+from paramserver.errors import NotReady
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.run_document import RunDocument
@@ -24,8 +25,8 @@ from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
-PATIENCE = 120.0
-"""Seconds that a checkpoint may take."""
+PROGRESS_INTERVAL = 10.0
+"""Seconds between progress reports while waiting for a checkpoint."""
 
 
 class Operator(Client):
@@ -57,19 +58,28 @@ class Operator(Client):
             return None
         return status.state
 
-    async def checkpoint(self) -> str:
-        """Have the run's driver write a checkpoint; return its folder on the driver's machine.
+    async def checkpoint(self, report: Callable[[str], None] = lambda _: None) -> str:
+        """Ask the run's driver to write a checkpoint, and wait for it.
+
+        There is no overall time limit: the wait lasts as long as the run exists and its driver keeps
+        polling the scheduler.
+
+        Args:
+            report: Called with a line of progress every `PROGRESS_INTERVAL` seconds.
+
+        Returns:
+            The checkpoint's directory on the driver's machine.
 
         Raises:
-            NotReady: it could not be written, or the run ended before.
-            TryAgain: it was not written within two minutes.
+            NotReady: The checkpoint could not be written, the run ended, or the driver is silent.
+            RequestFailed: The scheduler was unreachable for the client's timeout.
         """
         run = self.run
         asked = await self._ask(run, RequestCheckpoint(run=run))
         serial = -1
         loop = asyncio.get_running_loop()
-        until = loop.time() + PATIENCE
-        while loop.time() < until:
+        start = reported = loop.time()
+        while True:
             status = await self._ask(run, WatchRun(run=run, after=serial))
             serial = status.serial
             made = status.state["checkpoint"]
@@ -79,10 +89,18 @@ class Operator(Client):
                 return str(made["folder"])
             if status.state["phase"] == "finished":
                 raise _ended(run)
+            if status.driver_silent:
+                raise NotReady(
+                    f"the driver of run {run} is not responding, so it cannot write a checkpoint: "
+                    "check the process that started the run"
+                )
+            if (now := loop.time()) - reported >= PROGRESS_INTERVAL:
+                reported = now
+                report(
+                    f"waiting for the checkpoint: {now - start:.0f} s so far; run {run} is in phase "
+                    f"{status.state['phase']} after {status.state['steps']:,} steps"
+                )
             await asyncio.sleep(0.1)
-        raise TryAgain(
-            f"the driver of run {run} wrote no checkpoint within {PATIENCE:g} s: look at its output"
-        )
 
     async def set_batch_size(self, size: int) -> None:
         """Change the run's minibatch, from the next step or lease on.
@@ -110,7 +128,9 @@ class Operator(Client):
 
 
 def _ended(run: str) -> NotReady:
-    return NotReady(f"run {run} has ended: its last checkpoint is in the run's folder")
+    return NotReady(
+        f"run {run} has ended or lost its driver: its last checkpoint is in the run's directory"
+    )
 
 
 async def list_members(cluster: ClusterConfig, join: str | None, secret: bytes) -> list[MemberInfo]:

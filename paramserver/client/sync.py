@@ -99,7 +99,14 @@ class _ClientThread:
                 raise ClientClosed(CLIENT_CLOSED_MESSAGE) from None
             raise
         try:
-            return result.result(seconds)
+            while True:
+                try:
+                    return result.result(seconds)
+                except TimeoutError:
+                    if result.done():
+                        return result.result()
+                    if not self._is_responsive(seconds):
+                        raise
         except CancelledError:
             raise ClientClosed(CLIENT_CLOSED_MESSAGE) from None
         except BaseException as error:
@@ -112,6 +119,14 @@ class _ClientThread:
             raise
         finally:
             del result  # a failed future and this frame would form a reference cycle
+
+    def _is_responsive(self, seconds: float) -> bool:
+        """Return True if the event loop runs a callback within ``seconds``."""
+        assert self._loop is not None
+        ran = threading.Event()
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(ran.set)
+        return ran.wait(seconds)
 
     def _refuse_ended(self) -> None:
         if os.getpid() != self._process:

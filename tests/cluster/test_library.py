@@ -18,6 +18,7 @@ import pytest
 import paramserver
 from paramserver import Optimizer, SyncClient
 from paramserver.client import sync
+from paramserver.client.table import TableClient
 from paramserver.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -289,3 +290,62 @@ def test_the_thread_that_never_answers_is_given_up(
     with pytest.raises(ParamserverError, match="the client has no answer after 0.2 s"):
         client._thread.call(block(), 0.2)
     blocked.set()
+
+
+async def test_slow_call_is_awaited_while_the_event_loop_runs(
+    client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A large transfer may take longer than the timeout, which measures lack of progress."""
+    monkeypatch.setattr(sync, "PATIENCE", 0.1)
+    assert client._thread.call(asyncio.sleep(1.0, "done"), 0.3) == "done"
+
+
+@pytest.mark.parametrize("uploaded", [True, False])
+async def test_timed_out_create_keeps_a_table_that_another_client_shares(
+    shard: str, monkeypatch: pytest.MonkeyPatch, uploaded: bool
+) -> None:
+    """The creator times out after its weights have arrived, or before."""
+    created, opened = asyncio.Event(), asyncio.Event()
+    initialize = TableClient.initialize
+
+    async def time_out(table: TableClient, *arguments: Any, **options: Any) -> int:
+        monkeypatch.undo()
+        if uploaded:
+            await initialize(table, *arguments, **options)
+        created.set()
+        await opened.wait()
+        raise DeadlineExceeded("no reply to Initialize")
+
+    monkeypatch.setattr(TableClient, "initialize", time_out)
+    async with (
+        paramserver.connect(shard) as first,
+        paramserver.connect(shard, timeout=3.0) as second,
+    ):
+        creating = asyncio.create_task(first.create_table("t", [1.0], exist_ok=True))
+        await created.wait()
+        table = await second.create_table("t", [2.0], exist_ok=True)
+        opened.set()
+        with pytest.raises(DeadlineExceeded, match="no reply to Initialize"):
+            await creating
+        assert (await table.pull()).tolist() == [1.0 if uploaded else 2.0]
+
+
+async def test_exist_ok_recreates_a_table_whose_exclusive_creator_rolls_back(
+    shard: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    created = asyncio.Event()
+
+    async def time_out(*_: Any, **__: Any) -> int:
+        monkeypatch.undo()
+        created.set()
+        await until(lambda: "t" in second._maps.view.map.tables)
+        raise DeadlineExceeded("no reply to Initialize")
+
+    async with paramserver.connect(shard) as first, paramserver.connect(shard) as second:
+        monkeypatch.setattr(TableClient, "initialize", time_out)
+        creating = asyncio.create_task(first.create_table("t", [1.0]))
+        await created.wait()
+        table = await second.create_table("t", [2.0], exist_ok=True)
+        with pytest.raises(DeadlineExceeded, match="no reply to Initialize"):
+            await creating
+        assert (await table.pull()).tolist() == [2.0]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 import weakref
 from collections.abc import Callable, Iterable
@@ -138,6 +139,7 @@ class SchedulerService:
         self._wait = LONG_POLL_FRACTION * spec.timeout
         self._watched: set[tuple[Requester, PeerId]] = set()
         self._primaries = self._primaries_in(view.map)
+        self._driver_deadline = self._awake.read(clock()) + spec.recovery_timeout
 
     def __repr__(self) -> str:
         return f"<SchedulerService {self.run!r}>"
@@ -386,7 +388,8 @@ class SchedulerService:
         self._check_run(ask.run)
         await self._followers.until(lambda: self.run.serial > ask.after, self._wait)
         await self._settle()
-        return Response(RunStatus(serial=self.run.serial, state=self.describe()))
+        silent = self._now() > self._driver_deadline
+        return Response(RunStatus(self.run.serial, self.describe(), driver_silent=silent))
 
     @handles(AwaitDirective)
     async def _drive(self, request: Request[AwaitDirective]) -> Response:
@@ -394,7 +397,11 @@ class SchedulerService:
         self._check_run(ask.run)
         await self._followers.until(lambda: self.run.serial > ask.after, self._wait)
         await self._settle()
-        return Response(direct(self.run, self._chained.time(self._now())))
+        directive = direct(self.run, self._chained.time(now := self._now()))
+        # The driver does not poll while it transfers weights, which may take arbitrarily long.
+        busy = directive.initializing or directive.save_best is not None
+        self._driver_deadline = math.inf if busy else now + self.spec.recovery_timeout
+        return Response(directive)
 
     @handles(AwaitSnapshot)
     async def _await_snapshot(self, request: Request[AwaitSnapshot]) -> Response:

@@ -170,6 +170,7 @@ class RunWorker:
             if isinstance(work, InitWeights):
                 weights = await self._off_loop(self._compute.initial_weights, work.seed)
                 await self._table.initialize(weights)
+                del weights  # or this copy of the model stays in memory for the whole run
                 self._reporter.pending.initialized = True
             elif isinstance(work, Microbatches):
                 await self._do_microbatches(work)

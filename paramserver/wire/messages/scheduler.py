@@ -214,6 +214,8 @@ class RunStatus:
 
     serial: int
     state: Annotated[RunDocument, SkipValidation]
+    driver_silent: bool = False
+    """True if the driver has not polled the scheduler for the run's ``recovery_timeout``."""
 
 
 @message(106)

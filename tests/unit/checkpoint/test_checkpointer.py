@@ -1,4 +1,4 @@
-"""What a snapshot of a run asks of the scheduler and the shards."""
+"""The requests that a snapshot of a run sends to the scheduler and the shards."""
 
 from __future__ import annotations
 
@@ -9,60 +9,83 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.base.identity import PeerId
 from paramserver.checkpoint.checkpointer import Checkpointer
-from paramserver.client.capture import TableState
+from paramserver.client.capture import CaptureClient, TableState
+from paramserver.cluster.map import Block, ClusterMap, Member, TableEntry
+from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.errors import NotReady
+from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import SnapshotAt
+from paramserver.wire.messages.shard import Capture, CapturedVersion, CaptureReply
 from tests.harness.runs import spec
 from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
+HOUR = 3600.0
 
-async def test_no_primary_that_was_deposed_before_the_state_is_asked_for_its_weights() -> None:
+
+def checkpointer(consistency: Any, pool: Any, client: Any) -> Checkpointer:
+    run = spec(consistency, microbatches=1)
+    return Checkpointer(run, pool, client, str, Path(), lambda *_: None, keep=1)
+
+
+async def test_snapshot_does_not_read_from_a_deposed_primary() -> None:
     """The driver may learn of a failover later than the workers whose pushes the state counts."""
-    asked: list[object] = []
+    calls: list[object] = []
 
-    class Links:
+    class Pool:
         async def request(self, *_: Any, **__: Any) -> SnapshotAt:
             return SnapshotAt(step=None, state={}, chain_version=7)
 
     class Client:
         async def wait_for_chain_version(self, chain_version: int) -> None:
-            asked.append(chain_version)
+            calls.append(chain_version)
 
         async def capture(self, step: int | None, **_: Any) -> TableState:
-            asked.append("capture")
+            calls.append("capture")
             return TableState(np.zeros(10, np.float32), (), np.zeros((1, 2), np.int64))
 
-    links: Any = Links()
-    client: Any = Client()
-    checkpointer = Checkpointer(
-        spec("asp", microbatches=1), links, client, str, Path(), lambda *_: None, keep=1
-    )
-    await checkpointer.take_snapshot()
-    assert asked == [7, "capture"]
+    await checkpointer("asp", Pool(), Client()).take_snapshot()
+    assert calls == [7, "capture"]
 
 
-async def take_a_snapshot_that_no_shard_begins() -> None:
-    class Links:
-        async def request(self, *_: Any, **__: Any) -> SnapshotAt:
-            await elapse(1.0)
-            return SnapshotAt(step=5, state={"step": 5} if virtual_loop().time() > 3600 else None)
+class SlowCluster:
+    """A scheduler that reaches step 5 after an hour, and a shard that takes an hour to send it."""
 
-    class Client:
-        async def capture(self, *_: Any, **__: Any) -> TableState:
-            await elapse(1e9)
-            raise AssertionError
+    def __init__(self, *, shard_reaches_step: bool) -> None:
+        self.shard_reaches_step = shard_reaches_step
 
-    links: Any = Links()
-    client: Any = Client()
-    run = spec("bsp")
-    checkpointer = Checkpointer(run, links, client, str, Path(), lambda *_: None, keep=1)
-    with pytest.raises(NotReady, match="did not begin step 5"):
-        await checkpointer._take_at(5)
-    assert 3600 < virtual_loop().time() < 3600 + 3 * run.recovery_timeout
+    async def connection(self, *_: Any, **__: Any) -> SlowCluster:
+        return self
+
+    async def request(self, *arguments: Any, **_: Any) -> object:
+        await elapse(1.0)
+        reached = virtual_loop().time() > HOUR
+        if not any(isinstance(argument, Capture) for argument in arguments):
+            return SnapshotAt(step=5, state={"step": 5} if reached else None)
+        if not (reached and self.shard_reaches_step):
+            return CaptureReply(False, [])
+        await elapse(HOUR)
+        return CaptureReply(True, [CapturedVersion(5, 5)])
+
+    def checkpointer(self: Any) -> Checkpointer:
+        view = MapView()
+        entry = TableEntry(spec=TableSpec(size=9), attempt=1, blocks=(Block(1, (0,), 1),))
+        shard = Member(name="shard", incarnation=1, address="shard:1")
+        view.map = ClusterMap(serial=1, members=(shard,), tables={"t": entry})
+        client = CaptureClient(self, LocalMap(view), "t", 1, PeerId("me", 1), timeout=10.0)
+        return checkpointer("bsp", self, client)
 
 
-def test_a_snapshot_waits_for_a_slow_step_and_not_for_one_that_never_begins() -> None:
-    """The primary may die with the microbatches of the last step, when no worker is left to repeat them."""
+def test_snapshot_waits_for_a_slow_step_and_a_slow_transfer() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(take_a_snapshot_that_no_shard_begins())
+        snapshot = runner.run(SlowCluster(shard_reaches_step=True).checkpointer()._take_at(5))
+    assert snapshot.table.versions.tolist() == [[5, 5]]
+
+
+def test_snapshot_fails_if_the_shards_never_reach_the_step() -> None:
+    """The primary may die with the last step's microbatches when no worker is left to resend them."""
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        with pytest.raises(NotReady, match="did not reach step 5"):
+            runner.run(SlowCluster(shard_reaches_step=False).checkpointer()._take_at(5))
+        assert HOUR < runner.get_loop().time() < HOUR + 3 * spec("bsp").recovery_timeout
