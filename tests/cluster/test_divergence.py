@@ -72,7 +72,7 @@ async def test_a_loss_that_explodes_ends_the_run_and_the_best_model_is_kept(
     assert "lower train.learning_rate" in str(result.error)
     assert result.validation is not None
     best = result.validation["best"]
-    assert f"the best model, of epoch {best['epoch']}, is kept" in str(result.error)
+    assert f"kept the best model, from epoch {best['epoch']}" in str(result.error)
     assert best["metrics"]["accuracy"] > 0.3
     np.testing.assert_array_equal(weights, read_model(tmp_path / BEST_FILE).weights)
 
@@ -85,5 +85,5 @@ async def test_without_validation_the_model_of_the_last_checkpoint_is_kept(tmp_p
         checkpoint={"every": 0.001, "keep": 2},
     )
     result, weights = await train(recipe, tmp_path, both=2)
-    assert "the model of the last checkpoint, is kept" in str(result.error)
+    assert "kept the model of the last checkpoint" in str(result.error)
     assert 0 < np.abs(weights).max() < 10, "no checkpoint was taken of exploded weights"

@@ -67,7 +67,9 @@ async def test_local_training_that_diverged_is_named(tmp_path: Path) -> None:
         recipe, tmp_path, both=1, wrap={"peer-0": lambda compute: Poisoned(compute, honest=True)}
     )
     assert result.status == "failed"
-    assert "its local training on microbatch 0 of step 0 held NaN or infinity" in str(result.error)
+    assert "its local training on microbatch 0 of step 0 contained NaN or infinity" in str(
+        result.error
+    )
 
 
 async def test_iterative_reduce_is_the_mean_of_what_ten_workers_learned(tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ RECIPE = recipe_of(train__epochs=1)
         ({"recipe": dict.fromkeys(map(str, range(10_000)))}, "model: missing (and 10001 more)"),
         ({"recipe": {**RECIPE.dump(), "data": {"path": "/a\0b.csv"}}}, "no file has such a name"),
         ({"recipe": recipe_of(model__layers=[{"units": 10}]).dump()}, "the recipe's model has 650"),
-        ({"data_fingerprint": "another"}, "it has other data than the run's"),
+        ({"data_fingerprint": "another"}, "its data differs from the run's"),
     ],
     ids=["types", "many", "path", "size", "data"],
 )
@@ -95,7 +95,7 @@ async def test_a_worker_whose_pushes_are_refused_takes_the_next_run(
         await coordinator.documents.put("/local/1/map", moved)
         await until(lambda: all(one.view.map.serial >= moved["serial"] for one in running.peers))
         going.set()
-        await until(lambda: f"computing no more for run {plan.run}" in caplog.text)
+        await until(lambda: f"stopped computing for run {plan.run}" in caplog.text)
         await coordinator.records.drop_config(plan.run)
         plan = plan_of(RECIPE)
         spec = plan.spec(workers=1, min_workers=1, min_shards=2)
@@ -125,7 +125,7 @@ async def test_a_peer_that_fails_at_a_request_ends_a_run_and_no_worker(
         await until(lambda: (shard.runs.document() or {}).get("steps", 0) > 0)
         serving = shard.requests.handlers[asked]
         shard.requests.handlers[asked] = fail
-        await until(lambda: f"computing no more for run {plan.run}" in caplog.text)
+        await until(lambda: f"stopped computing for run {plan.run}" in caplog.text)
         shard.requests.handlers[asked] = serving
         await records.drop_config(plan.run)
         plan = plan_of(RECIPE)

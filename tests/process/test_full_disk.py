@@ -96,7 +96,7 @@ def test_training_goes_on_while_the_disk_is_full(tmp_path: Path) -> None:
         made = there / "out" / "checkpoints"
         running.wait_until(lambda: made.is_dir() and any(made.glob("[!.]*")))
         filler = fill(there)
-        running.wait_until(lambda: "no checkpoint now" in running.said)
+        running.wait_until(lambda: "checkpoint skipped" in running.said)
         running.wait_until(lambda: "  step " in running.said)
         reached = steps(running)
         running.wait_until(lambda: steps(running) > reached)

@@ -146,7 +146,7 @@ class RunDirectory:
         occupied = (self.path / MODEL_FILE).exists() or any(self.path.glob(f"{CHECKPOINTS_DIR}/*"))
         if occupied and not self._resuming:
             raise UserError(
-                f"{self.path} holds another run: choose a new directory with --output, or continue with "
+                f"{self.path} holds another run: choose another --output, or continue with "
                 f"--resume {shlex.quote(str(self.path))}"
             )
 

@@ -384,7 +384,7 @@ class Driver:
             self._warned_idle = True
             echo(
                 f"{pluralize(workers, 'worker')} but train.microbatches = {microbatches}, so some "
-                f"workers are idle; start a new run with `--set train.microbatches={workers}` to use all"
+                f"workers are idle; start a run with `--set train.microbatches={workers}` to use all"
             )
 
     async def _raise_outcome(self) -> None:

@@ -1,7 +1,7 @@
-"""A worker's own steps between pushes and pulls, each of which has a period of its own.
+"""Downpour SGD: local steps, with separate intervals for pushes and for pulls.
 
-This is Downpour SGD of Dean et al., "Large Scale Distributed Deep Networks" (2012), section 4.1. The
-shards apply the gradients, by AdaGrad in the paper.
+Dean et al., "Large Scale Distributed Deep Networks" (2012), section 4.1. The shards apply the pushed
+gradients, with AdaGrad in the paper.
 """
 
 from __future__ import annotations
@@ -16,50 +16,61 @@ from paramserver.training.worker.prefetch import WeightPrefetcher
 
 
 class Downpour:
-    """Trains a worker's own weights, and takes those of the shards instead after ``every`` steps.
+    """Trains a local copy of the weights, and replaces it with the shards' copy periodically.
 
-    A push has the gradients of ``local_steps`` steps. The last one of an epoch may have fewer, and counts as
-    a whole one: so pulls and pushes stay in step. ``accrue`` is `nodes.worker.compute.Compute.accrue`,
-    off the event loop.
+    The last push of an epoch may cover fewer steps. It still counts as ``local_steps`` steps, which
+    keeps
+    pulls aligned with pushes.
+
+    Args:
+        prefetcher: Pulls the weights.
+        local_steps: Steps per push.
+        pull_every: Steps per pull.
+        optimizer: Supplies the learning rate schedule.
+        accumulate: `paramserver.training.task.Compute.accumulate`, run on the compute thread.
     """
 
     def __init__(
         self,
-        pulling: WeightPrefetcher,
+        prefetcher: WeightPrefetcher,
         local_steps: int,
-        every: int,
+        pull_every: int,
         optimizer: Optimizer,
-        accrue: Callable[..., Awaitable[StepResult]],
+        accumulate: Callable[..., Awaitable[StepResult]],
     ) -> None:
-        self._pulling = pulling
+        self._prefetcher = prefetcher
         self._local_steps = local_steps
-        self._every = every
+        self._pull_every = pull_every
         self._optimizer = optimizer
-        self._accrue = accrue
+        self._accumulate = accumulate
         self._pulls = 0
-        self._left = 0
-        self._pushed = 0
+        self._steps_until_pull = 0
+        self._pushes_since_pull = 0
 
     def __repr__(self) -> str:
-        return f"<Downpour: {self._left} of {self._every} steps until the next pull>"
+        return (
+            f"<Downpour: {self._steps_until_pull} of {self._pull_every} steps until the next pull>"
+        )
 
-    async def train(self, epoch: int, pieces: Sequence[Span], out: Floats) -> StepResult:
-        """Take a step on each piece of the epoch's order; write the sum of their mean gradients."""
+    async def train(self, epoch: int, batches: Sequence[Span], out: Floats) -> StepResult:
+        """Take one step per minibatch, and write the sum of their mean gradients to ``out``."""
         result: StepResult | None = None
-        missing = max(self._local_steps - len(pieces), 0)
-        while pieces:
-            pulling = self._pulling
-            if not self._left or pulling.iteration != self._pulls:
+        missing = max(self._local_steps - len(batches), 0)
+        while batches:
+            prefetcher = self._prefetcher
+            if not self._steps_until_pull or prefetcher.iteration != self._pulls:
                 self._pulls += 1
-                await pulling.next(None, self._pulls)
-                self._left, self._pushed = self._every, 0
-            now, pieces = pieces[: self._left], pieces[self._left :]
-            self._left -= len(now)
-            rate = self._optimizer.rate_at(int(pulling.front.versions.min()) + self._pushed)
+                await prefetcher.next(None, self._pulls)
+                self._steps_until_pull, self._pushes_since_pull = self._pull_every, 0
+            now, batches = batches[: self._steps_until_pull], batches[self._steps_until_pull :]
+            self._steps_until_pull -= len(now)
+            rate = self._optimizer.rate_at(
+                int(prefetcher.front.versions.min()) + self._pushes_since_pull
+            )
             more = result is not None
-            found = await self._accrue(pulling.weights(), epoch, now, rate, out, more)
+            found = await self._accumulate(prefetcher.weights(), epoch, now, rate, out, more)
             result = found if result is None else result + found
         assert result is not None
-        self._left = max(self._left - missing, 0)
-        self._pushed += 1
+        self._steps_until_pull = max(self._steps_until_pull - missing, 0)
+        self._pushes_since_pull += 1
         return result

@@ -1,4 +1,4 @@
-"""The worker's loop of one run: ask for work, pull, compute, push, report."""
+"""The training loop of one worker in one run: request work, pull, compute, push, report."""
 
 from __future__ import annotations
 
@@ -40,9 +40,14 @@ T = TypeVar("T")
 
 
 class RunWorker:
-    """Works on one run until it has finished.
+    """One incarnation of a worker in one run.
 
-    ``run_address`` returns the address of the scheduler's primary by the current map.
+    Args:
+        spec: The run.
+        reporter: This incarnation's client of the scheduler.
+        table: This incarnation's client of the run's weights.
+        compute: Does the numerical work.
+        executor: The single thread on which ``compute`` is called.
     """
 
     def __init__(
@@ -58,183 +63,199 @@ class RunWorker:
         self._compute = compute
         self._executor = executor
         self._reporter = reporter
-        admission = self._admission if spec.table.consistency == "ssp" else None
-        self._pulling = WeightPrefetcher(table, spec.table.size, spec.timeout, admission)
+        wait_for_permit = self._wait_for_permit if spec.table.consistency == "ssp" else None
+        self._prefetcher = WeightPrefetcher(table, spec.table.size, spec.timeout, wait_for_permit)
         self._downpour: Downpour | None = None
         if spec.pull_every is not None:
-            accrue = partial(self._off_loop, compute.accumulate)
+            accumulate = partial(self._run_compute, compute.accumulate)
             self._downpour = Downpour(
-                self._pulling, spec.local_steps, spec.pull_every, spec.table.optimizer, accrue
+                self._prefetcher,
+                spec.local_steps,
+                spec.pull_every,
+                spec.table.optimizer,
+                accumulate,
             )
         self._pushes: dict[int, asyncio.Task[bool]] = {}
         self._gradients: dict[int, Floats] = {}
-        self._spare: list[Floats] = []
+        self._free_buffers: list[Floats] = []
         self._group: asyncio.TaskGroup | None = None
         self._leaving = False
-        self._push_limit: asyncio.Timeout | None = None
-        self._pass = 0
+        self._push_timeout: asyncio.Timeout | None = None
+        self._eval_pass = 0
 
     def __repr__(self) -> str:
-        return f"<RunWorker on {self._spec.name}: {self._reporter!r}, {self._pulling!r}>"
+        return f"<RunWorker on {self._spec.name}: {self._reporter!r}, {self._prefetcher!r}>"
 
     @property
     def scheduler_unreachable(self) -> bool:
-        """True if the scheduler has not answered for a while, not even to heartbeats."""
-        return self._reporter.silence > max(LEAVE_TIMEOUT, 2 * self._spec.heartbeat_interval)
+        """True if neither reports nor heartbeats have been acknowledged for several seconds."""
+        return self._reporter.seconds_since_reply > max(
+            LEAVE_TIMEOUT, 2 * self._spec.heartbeat_interval
+        )
 
     def leave(self) -> None:
-        """Finish the step under way, report it, and leave the run."""
+        """Ask the loop to finish the current step, report it, and leave the run."""
         self._leaving = True
-        if self._push_limit is not None:
+        if self._push_timeout is not None:
             now = asyncio.get_running_loop().time()
-            self._push_limit.reschedule(now + self._spec.timeout)
+            self._push_timeout.reschedule(now + self._spec.timeout)
 
     async def run(self) -> Finished:
-        """Work until the run is over, or until this worker has left it.
+        """Work until the run finishes or this worker has left it.
 
-        After a failed request the worker asks for work again, since the map may have changed, for
-        as long as the scheduler's primary can be reached. If the run has begun another attempt, this
-        peer's map will say so soon, and end this worker.
+        After a transient error the worker requests work again, because the cluster map may have
+        changed.
+        If the run has moved to a new attempt, `WorkerRole` sees that in the map and cancels this
+        call.
+
+        Returns:
+            The run's final status, or status "left".
 
         Raises:
-            Evicted: this incarnation was dropped.
-            Barred: it was dropped for a fault of its own.
-            TryAgain: the scheduler could not be reached for ``recovery_timeout`` seconds.
-            ParamserverError: a peer refused a request for good, or failed at it; the scheduler knows.
+            Evicted: The scheduler evicted this incarnation; `Banned` if it was at fault.
+            TryAgain: The scheduler was unreachable for ``recovery_timeout`` seconds.
+            ParamserverError: A request failed permanently; the scheduler has been told.
         """
-        pause, said = MIN_RETRY_DELAY, ""
+        delay, last_error = MIN_RETRY_DELAY, ""
         while True:
             try:
                 return await self._work()
-            except NonFinite as error:  # the weights of a step whose microbatches have overflowed
+            except NonFinite as error:  # the sum of a step's microbatches overflowed
                 self._reporter.pending.non_finite_error = str(error)
             except TRANSIENT_ERRORS as error:
-                if str(error) != said:
-                    said = str(error)
-                    log.debug("asking for work again: %s", said)
-                self._reporter.pending.transient_error = said[:MAX_ERROR_CHARS]
-                if self._reporter.silence > self._spec.recovery_timeout:
+                if str(error) != last_error:
+                    last_error = str(error)
+                    log.debug("requesting work again after: %s", last_error)
+                self._reporter.pending.transient_error = last_error[:MAX_ERROR_CHARS]
+                if self._reporter.seconds_since_reply > self._spec.recovery_timeout:
                     raise TryAgain(
-                        f"run {self._spec.name} was out of reach for "
+                        f"run {self._spec.name} was unreachable for "
                         f"{self._spec.recovery_timeout:g} s: {error}"
                     ) from error
-                await asyncio.sleep(pause)
-                recent = self._reporter.silence < 2 * pause
-                pause = MIN_RETRY_DELAY if recent else min(pause * 2, MAX_RETRY_DELAY)
-                self._pulling.forget()
+                await asyncio.sleep(delay)
+                recent = self._reporter.seconds_since_reply < 2 * delay
+                delay = MIN_RETRY_DELAY if recent else min(delay * 2, MAX_RETRY_DELAY)
+                self._prefetcher.invalidate()
             except Evicted as error:
-                # It may have been a shard that said so: the scheduler knows why it dropped this worker.
-                raise await self._last_report() or error from None
+                # The error may come from a shard; only the scheduler knows the reason.
+                raise await self._send_final_report() or error from None
             except ParamserverError as error:
                 self._reporter.pending.fatal_error = str(error)[:MAX_ERROR_CHARS]
-                await self._last_report()
+                await self._send_final_report()
                 raise
 
-    async def _last_report(self) -> Evicted | None:
-        """Report once more, if the scheduler takes it; return why it dropped this worker, if it did."""
+    async def _send_final_report(self) -> Evicted | None:
+        """Send a last report, best effort; return the eviction error if the scheduler replies
+        with one.
+        """
         try:
             await self._reporter.report(wants_work=False)
         except Evicted as error:
             return error
         except ParamserverError as error:
-            log.info("the last report was not taken: %s", error)
+            log.info("the final report failed: %s", error)
         return None
 
     async def _work(self) -> Finished:
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
-                beats = group.create_task(self._reporter.send_heartbeats())
+                heartbeats = group.create_task(self._reporter.send_heartbeats())
                 try:
                     return await self._loop()
                 finally:
-                    beats.cancel()
-                    self._pulling.stop()
+                    heartbeats.cancel()
+                    self._prefetcher.stop()
                     for push in self._pushes.values():
                         push.cancel()
                     self._pushes.clear()
-        except BaseExceptionGroup as several:
-            raise root_cause(several) from several
+        except BaseExceptionGroup as errors:
+            raise root_cause(errors) from errors
         finally:
             self._group = None
 
     async def _loop(self) -> Finished:
         while True:
             if self._leaving:
-                await self._settle_pushes()
+                await self._drain_pushes()
                 await self._reporter.leave()
                 return Finished("left", None)
             work = await self._reporter.report(wants_work=True)
             if isinstance(work, Finished):
                 return work
             if isinstance(work, InitWeights):
-                weights = await self._off_loop(self._compute.initial_weights, work.seed)
+                weights = await self._run_compute(self._compute.initial_weights, work.seed)
                 await self._table.initialize(weights)
                 del weights  # or this copy of the model stays in memory for the whole run
                 self._reporter.pending.initialized = True
             elif isinstance(work, Microbatches):
-                await self._do_microbatches(work)
+                await self._train_microbatches(work)
             elif isinstance(work, TrainRange):
-                await self._do_range(work)
+                await self._train_range(work)
             elif isinstance(work, Evaluate):
-                await self._do_evaluate(work)
+                await self._evaluate(work)
 
     async def _train(
         self,
         epoch: int,
         span: Span,
-        pieces: Sequence[Span],
+        batches: Sequence[Span],
         update: int,
         out: Floats,
-        share: MicrobatchInfo = FULL_BATCH,
+        info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
-        """Compute what a span pushes: its gradient, or the result of local steps on it.
+        """Compute the push for a span of the epoch: its gradient, or the result of local steps.
 
-        ``pieces`` are the local steps' minibatches, ``update`` the number of server updates in the
-        weights, ``share`` the microbatch of the step that the span is.
+        ``batches`` are the minibatches of the local steps. ``update`` is the number of optimizer
+        updates
+        in the current weights, which selects the scheduled learning rate.
         """
-        weights, optimizer = self._pulling.weights(), self._spec.local_optimizer
+        weights, optimizer = self._prefetcher.weights(), self._spec.local_optimizer
         if optimizer is None:
             gradient = self._compute.gradient
-            where = epoch, span.start, span.stop, out, share
-            return await self._off_loop(gradient, weights, *where)
+            where = epoch, span.start, span.stop, out, info
+            return await self._run_compute(gradient, weights, *where)
         rate, momentum, _ = optimizer.hyperparameters_at(update)
-        return await self._off_loop(
-            self._compute.train_locally, weights, epoch, pieces, rate, out, momentum
+        return await self._run_compute(
+            self._compute.train_locally, weights, epoch, batches, rate, out, momentum
         )
 
-    # Training in bsp
+    # BSP training
 
-    async def _do_microbatches(self, work: Microbatches) -> None:
-        pulling = self._pulling
-        if pulling.iteration != work.step:
+    async def _train_microbatches(self, work: Microbatches) -> None:
+        prefetcher = self._prefetcher
+        if prefetcher.iteration != work.step:
             assert self._group is not None
-            if pulling.iteration > work.step:
-                await self._give_up([*self._pushes])
-            if not await pulling.begins(self._group, work.step):
+            if prefetcher.iteration > work.step:
+                await self._abandon_pushes([*self._pushes])
+            if not await prefetcher.wait_for_step(self._group, work.step):
                 return
-            await self._settle_pushes()
-            if not pulling.front.is_at_step(work.step):
-                pulling.forget()
-                # Other workers had our microbatches, and the scheduler has yet to hear of them.
+            await self._drain_pushes()
+            if not prefetcher.front.is_at_step(work.step):
+                prefetcher.invalidate()
+                # Other workers finished this step, and the scheduler does not know yet.
                 await asyncio.sleep(MIN_RETRY_DELAY)
                 return
         for microbatch, start, stop in work.microbatches:
             gradient = self._gradients.get(microbatch)
             if gradient is None:
-                gradient = self._spare.pop() if self._spare else aligned(self._spec.table.size)
+                gradient = (
+                    self._free_buffers.pop()
+                    if self._free_buffers
+                    else aligned(self._spec.table.size)
+                )
                 self._gradients[microbatch] = gradient
-            await self._give_up([microbatch])
+            await self._abandon_pushes([microbatch])
             span = Span(start, stop)
-            pieces = span.split(work.local_steps)
-            share = MicrobatchInfo(
+            batches = span.split(work.local_steps)
+            info = MicrobatchInfo(
                 work.step, microbatch, self._spec.table.microbatches, work.examples
             )
-            result = await self._train(work.epoch, span, pieces, work.step, gradient, share)
+            result = await self._train(work.epoch, span, batches, work.step, gradient, info)
             if self._spec.uses_solver and not result.finite:
-                gradient[:] = 0  # a trial that went too far is no fault: its solver goes back
+                gradient[:] = 0  # the line search overshot and will backtrack
                 result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
-            if not self._sound(result, f"microbatch {microbatch} of step {work.step}"):
+            if not self._check_finite(result, f"microbatch {microbatch} of step {work.step}"):
                 return
             last, chain_version = (
                 microbatch == work.microbatches[-1].microbatch,
@@ -247,25 +268,28 @@ class RunWorker:
                 MicrobatchDone(work.step, microbatch, result.examples, dict(result.sums)),
                 chain_version,
             )
-            if closed:  # idle workers have done the rest
+            if closed:  # other workers computed the remaining microbatches
                 return
 
     async def _push_microbatch(
         self, step: int, microbatch: int, result: StepResult, gradient: Floats, *, last: bool
     ) -> bool:
-        """Push a microbatch and wait until every primary holds it; return True if its step has closed.
+        """Push a microbatch and wait until every primary has received it.
 
-        Else its commit is awaited later.
+        The commit is awaited in the background. The commit of the ``last`` microbatch also returns
+        the
+        next step's weights.
 
-        With the commit of the ``last`` microbatch come the next step's weights.
+        Returns:
+            True if the step has already been committed.
         """
         assert self._group is not None
-        held: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        into = self._pulling.room() if last else None
+        received: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        into = self._prefetcher.back_buffer() if last else None
 
-        def note(_: object = None) -> None:
-            if not held.done():
-                held.set_result(None)
+        def on_received(_: object = None) -> None:
+            if not received.done():
+                received.set_result(None)
 
         async def push() -> bool:
             try:
@@ -274,7 +298,7 @@ class RunWorker:
                     step=step,
                     microbatch=microbatch,
                     examples=result.examples,
-                    on_received=note,
+                    on_received=on_received,
                     into=into,
                 )
             except NonFinite as error:
@@ -286,30 +310,31 @@ class RunWorker:
 
         self._pushes[microbatch] = task = self._group.create_task(push())
         if last:
-            self._pulling.comes_with(task)
-        task.add_done_callback(note)
-        await held
+            self._prefetcher.expect_from(task)
+        task.add_done_callback(on_received)
+        await received
         return task.done() and task.result()
 
-    async def _admission(self, iteration: int) -> None:
-        """Wait until this worker may pull for an iteration of ssp, from the right primaries."""
+    async def _wait_for_permit(self, iteration: int) -> None:
+        """Wait until the SSP staleness bound allows a pull, and until the cluster map is new enough."""
         await self._table.wait_for_chain_version(
             await self._reporter.wait_for_pull_permit(iteration)
         )
 
-    async def _settle_pushes(self) -> None:
-        """Wait for the answers to an earlier step's pushes, whose buffers are free then."""
+    async def _drain_pushes(self) -> None:
+        """Wait for the previous step's pushes to commit, and recycle their buffers."""
         for microbatch, push in list(self._pushes.items()):
             await push
             self._pushes.pop(microbatch, None)
-        self._spare += self._gradients.values()
+        self._free_buffers += self._gradients.values()
         self._gradients.clear()
 
-    async def _give_up(self, microbatches: Iterable[int]) -> None:
-        """Wait no more for the answers to pushes of some microbatches.
+    async def _abandon_pushes(self, microbatches: Iterable[int]) -> None:
+        """Stop waiting for the pushes of these microbatches to commit.
 
-        After a failover, microbatches that were pushed are assigned again, or those of the step before. The
-        answers come when their step closes, which may need the work that we are about to do.
+        After a failover, microbatches that were already pushed may be assigned again. Their pushes
+        commit
+        only when the step closes, which may depend on the work that this worker is about to do.
         """
         pushes = [
             self._pushes.pop(microbatch)
@@ -321,27 +346,27 @@ class RunWorker:
         if pushes:
             await asyncio.wait(pushes)
 
-    # Training in ssp and asp
+    # SSP and ASP training
 
-    async def _do_range(self, work: TrainRange) -> None:
+    async def _train_range(self, work: TrainRange) -> None:
         size = work.batch_size
         batch = max(size // self._spec.local_steps, 1)
         iteration = work.step
         gradient = self._gradients.setdefault(0, aligned(self._spec.table.size))
         for start in range(work.start, work.stop, size):
             stop = min(start + size, work.stop)
-            pieces = [Span(at, min(at + batch, stop)) for at in range(start, stop, batch)]
+            batches = [Span(at, min(at + batch, stop)) for at in range(start, stop, batch)]
             if self._downpour is not None:
-                result = await self._downpour.train(work.epoch, pieces, gradient)
+                result = await self._downpour.train(work.epoch, batches, gradient)
             else:
-                await self._pulling.next(None, iteration)
+                await self._prefetcher.next(None, iteration)
                 if self._spec.local_optimizer is None:
                     assert self._group is not None
-                    # In local training, weights without its own last period would add it twice.
-                    self._pulling.pull_ahead(self._group, None, iteration + 1)
-                update = int(self._pulling.front.versions.min())
-                result = await self._train(work.epoch, Span(start, stop), pieces, update, gradient)
-            if not self._sound(result, f"positions {start} to {stop} of epoch {work.epoch}"):
+                    # Not with local steps: weights that lack our last push would repeat it.
+                    self._prefetcher.prefetch(self._group, None, iteration + 1)
+                update = int(self._prefetcher.front.versions.min())
+                result = await self._train(work.epoch, Span(start, stop), batches, update, gradient)
+            if not self._check_finite(result, f"positions {start} to {stop} of epoch {work.epoch}"):
                 return
             try:
                 outcome = await self._push(gradient, stop - start)
@@ -360,46 +385,47 @@ class RunWorker:
             )
             iteration += 1
             if stop < work.stop:
-                answer = await self._reporter.report(wants_work=False)
-                lease_revoked = isinstance(answer, Ack) and answer.lease_revoked
+                reply = await self._reporter.report(wants_work=False)
+                lease_revoked = isinstance(reply, Ack) and reply.lease_revoked
                 if lease_revoked or self._leaving:
                     return
 
     async def _push(self, gradient: Floats, examples: int) -> PushResult:
-        """Push what so many examples made, and repeat that push for ``recovery_timeout`` seconds.
+        """Push an SSP or ASP update, retrying for ``recovery_timeout`` seconds.
 
-        If it was given up while its copies are on a slow link, the examples would be trained again. A
-        worker that leaves waits one timeout at most.
+        Giving up while the update is still replicating over a slow link would train its examples
+        twice. A
+        worker that is leaving waits for only one request timeout.
         """
         try:
-            async with asyncio.timeout(None) as self._push_limit:
+            async with asyncio.timeout(None) as self._push_timeout:
                 return await self._table.push(
                     gradient,
                     scale=1.0 / examples if self._spec.mode == "gradient" else 1.0,
-                    computed_from=self._pulling.front,
+                    computed_from=self._prefetcher.front,
                     finite=True,
                     timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
                 )
         except TimeoutError:
-            raise DeadlineExceeded("a push had no answer, and this worker leaves") from None
+            raise DeadlineExceeded("a push timed out while this worker was leaving") from None
         finally:
-            self._push_limit = None
+            self._push_timeout = None
 
     # Evaluation
 
-    async def _do_evaluate(self, work: Evaluate) -> None:
-        """Evaluate with the weights of the pass: in bsp of its step, else as they stand now."""
+    async def _evaluate(self, work: Evaluate) -> None:
+        """Evaluate a range: in BSP with the weights of the given step, otherwise with the latest."""
         if work.step is not None:
-            if self._pulling.iteration != work.step:
+            if self._prefetcher.iteration != work.step:
                 assert self._group is not None
-                if not await self._pulling.begins(self._group, work.step):
+                if not await self._prefetcher.wait_for_step(self._group, work.step):
                     return
-                await self._settle_pushes()
-        elif self._pass != work.pass_id:
-            await self._pulling.fresh()
-        self._pass = work.pass_id
-        result = await self._off_loop(
-            self._compute.evaluate, self._pulling.weights(), work.start, work.stop, work.split
+                await self._drain_pushes()
+        elif self._eval_pass != work.pass_id:
+            await self._prefetcher.pull_latest()
+        self._eval_pass = work.pass_id
+        result = await self._run_compute(
+            self._compute.evaluate, self._prefetcher.weights(), work.start, work.stop, work.split
         )
         self._reporter.pending.evaluated.append(
             RangeEvaluated(work.lease, result.examples, dict(result.sums))
@@ -408,18 +434,18 @@ class RunWorker:
 
     # Computing
 
-    def _sound(self, result: StepResult, what: str) -> bool:
-        """Return True if a result is finite; if it is not, the next report says so."""
+    def _check_finite(self, result: StepResult, what: str) -> bool:
+        """Return True if a result is finite; otherwise put the error into the next report."""
         if result.finite:
             return True
         made = "gradient of" if self._spec.local_optimizer is None else "local training on"
         self._reporter.pending.non_finite_error = (
-            f"its {made} {what} held NaN or infinity (on {self._reporter.device}); nothing was sent"
+            f"its {made} {what} contained NaN or infinity on {self._reporter.device}"
         )
         log.error("%s", self._reporter.pending.non_finite_error)
         return False
 
-    async def _off_loop(self, function: Callable[..., T], *arguments: object) -> T:
+    async def _run_compute(self, function: Callable[..., T], *arguments: object) -> T:
         """Run blocking numerical work on the compute thread."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._executor, function, *arguments)

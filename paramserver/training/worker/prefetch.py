@@ -1,4 +1,4 @@
-"""The weights that a worker computes with, and those it pulls meanwhile."""
+"""Double buffering of weights: compute with one copy while pulling the next."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from paramserver.errors import ParamserverError
 
 log = logging.getLogger(__name__)
 
-NONE = -1
-"""The iteration if there are no weights."""
-FRESH = -2
-"""The iteration of weights that are for evaluation only."""
+NO_WEIGHTS = -1
+"""The iteration number of an empty buffer."""
+EVAL_WEIGHTS = -2
+"""The iteration number of weights that were pulled for evaluation."""
 
 
 class WeightPrefetcher:
     """Two buffers of a table's weights: the front one to compute with, the back one to pull into.
 
     Args:
-        table: the table, of ``size`` elements (the map may no longer name it).
-        timeout: seconds that any one request may take.
-        admission: in ssp, waits until weights for an iteration may be pulled.
+        table: The table to pull from.
+        size: Its number of elements.
+        timeout: Timeout of each request, in seconds.
+        wait_for_permit: In SSP, waits until the weights of an iteration may be pulled.
     """
 
     def __init__(
@@ -34,113 +35,113 @@ class WeightPrefetcher:
         table: TableClient,
         size: int,
         timeout: float,
-        admission: Callable[[int], Awaitable[None]] | None,
+        wait_for_permit: Callable[[int], Awaitable[None]] | None,
     ) -> None:
         self._table = table
         self._timeout = timeout
-        self._admission = admission
+        self._wait_for_permit = wait_for_permit
         self.front = PulledTable(size)
         self._back = PulledTable(size)
         self._on_device = False
-        self.iteration = NONE
-        """The iteration of the front weights: in bsp a step, in ssp and asp the worker's own count."""
+        self.iteration = NO_WEIGHTS
+        """The front buffer's iteration: the step in BSP, the worker's own counter in SSP and ASP."""
         self._push: asyncio.Task[bool] | None = None
         self._task: asyncio.Task[None] | None = None
-        self._ahead = NONE
+        self._prefetched = NO_WEIGHTS
         self._chain_version = 0
-        """The table's chain version when the weights under way were asked for."""
+        """The table's chain version when the pull in flight was started."""
 
     def __repr__(self) -> str:
-        return f"<WeightPrefetcher {self._table.name!r}: weights for {self.iteration}, next {self._ahead}>"
+        return f"<WeightPrefetcher {self._table.name!r} at {self.iteration}>"
 
-    def forget(self) -> None:
-        """Drop the front weights: they may be another attempt's."""
-        self.iteration = NONE
+    def invalidate(self) -> None:
+        """Mark the front buffer as empty; after an error it may hold another attempt's weights."""
+        self.iteration = NO_WEIGHTS
         self._on_device = False
 
     def weights(self) -> Floats | None:
-        """Return the front weights, or None if the device has them already."""
+        """Return the front weights, or None if they are unchanged since the last call."""
         if self._on_device:
             return None
         self._on_device = True
         return self.front.weights
 
-    # Ahead of time
+    # Prefetching
 
-    def room(self) -> PulledTable:
-        """Return the back buffer, of no step, for weights that come with the answers to a push."""
-        self._back.steps.fill(NONE)
+    def back_buffer(self) -> PulledTable:
+        """Clear and return the back buffer, for weights that arrive in the replies to a push."""
+        self._back.steps.fill(NO_WEIGHTS)
         return self._back
 
-    def comes_with(self, push: asyncio.Task[bool]) -> None:
-        """Expect the next step's weights by the end of a push, in the buffer that `room` gave it."""
+    def expect_from(self, push: asyncio.Task[bool]) -> None:
+        """Expect the next step's weights in the back buffer when ``push`` completes."""
         self._push = push
         self._chain_version = self._table.chain_version
 
-    def pull_ahead(self, group: asyncio.TaskGroup, step: int | None, iteration: int) -> None:
-        """Begin the next pull while a minibatch computes; the task is the group's."""
+    def prefetch(self, group: asyncio.TaskGroup, step: int | None, iteration: int) -> None:
+        """Start pulling the weights of ``iteration`` in the background, as a task of ``group``."""
         self.stop()
         self._chain_version = self._table.chain_version
-        self._ahead = iteration
-        self._task = group.create_task(self._fetch_ahead(step, iteration))
+        self._prefetched = iteration
+        self._task = group.create_task(self._prefetch(step, iteration))
 
     def stop(self) -> None:
-        """Cancel the pull that was begun ahead of time."""
+        """Cancel the background pull."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
-        self._ahead = NONE
+        self._prefetched = NO_WEIGHTS
 
-    # Now
+    # Waiting for weights
 
     async def next(self, step: int | None, iteration: int) -> None:
-        """Make the weights for ``iteration`` the front ones."""
+        """Wait for the weights of ``iteration``, and swap them to the front."""
         if self._push is not None:
             push, self._push = self._push, None
             if not push.done():
                 await asyncio.wait({push})
             if self._back.is_at_step(iteration):
-                self._ahead = iteration
-        elif self._task is not None and self._ahead == iteration:
+                self._prefetched = iteration
+        elif self._task is not None and self._prefetched == iteration:
             await self._task
-        if self._ahead != iteration:
+        if self._prefetched != iteration:
             self.stop()
             await self._fetch(step, iteration)
-        self._task, self._ahead = None, NONE
+        self._task, self._prefetched = None, NO_WEIGHTS
         self._swap(iteration)
 
-    async def begins(self, group: asyncio.TaskGroup, step: int) -> bool:
-        """Make the weights of a step of bsp the front ones; return False if it does not begin soon.
+    async def wait_for_step(self, group: asyncio.TaskGroup, step: int) -> bool:
+        """Swap the weights of a BSP step to the front; return False if they do not arrive soon.
 
-        They come meanwhile. If the step before lacks microbatches that were lost with a shard, the scheduler
-        knows which.
+        The pull continues in the background. The caller should then ask the scheduler, because the
+        previous
+        step may be missing microbatches that were lost with a shard.
         """
         done = False
         if self._push is not None:
-            done = await self._comes(self._push)
+            done = await self._wait_briefly(self._push)
             if done and not self._back.is_at_step(step):
                 self._push = None
-                self.pull_ahead(group, step, step)
+                self.prefetch(group, step, step)
         if self._push is None:
-            if self._task is None or self._ahead != step:
-                self.pull_ahead(group, step, step)
+            if self._task is None or self._prefetched != step:
+                self.prefetch(group, step, step)
             assert self._task is not None
-            done = await self._comes(self._task)
+            done = await self._wait_briefly(self._task)
         if done:
             await self.next(step, step)
         return done
 
-    async def _comes(self, weights: asyncio.Task[None] | asyncio.Task[bool]) -> bool:
-        """Wait for weights under way; return False if they do not come soon.
+    async def _wait_briefly(self, weights: asyncio.Task[None] | asyncio.Task[bool]) -> bool:
+        """Wait for a pull in flight; return False after a long-poll interval or a failover.
 
-        After a failover they may need microbatches that are done again, perhaps by us: the scheduler knows. It
-        may hear of the failover a moment later than we do.
+        The scheduler may learn of a failover slightly later than this worker, hence the short sleep.
         """
-        patience = LONG_POLL_FRACTION * self._timeout
-        done, _ = await asyncio.wait({weights}, timeout=min(MIN_RETRY_DELAY, patience))
+        timeout = LONG_POLL_FRACTION * self._timeout
+        done, _ = await asyncio.wait({weights}, timeout=min(MIN_RETRY_DELAY, timeout))
         if not done:
             moved = asyncio.create_task(
-                self._table.wait_for_new_chains(self._chain_version, patience)
+                self._table.wait_for_new_chains(self._chain_version, timeout)
             )
             try:
                 await asyncio.wait({weights, moved}, return_when=asyncio.FIRST_COMPLETED)
@@ -151,29 +152,29 @@ class WeightPrefetcher:
                 await asyncio.sleep(MIN_RETRY_DELAY)
         return weights.done()
 
-    async def fresh(self) -> None:
-        """Make the current weights the front ones, without asking for admission."""
+    async def pull_latest(self) -> None:
+        """Pull the latest weights to the front for evaluation, ignoring the staleness bound."""
         self.stop()
         await self._pull(None)
-        self._swap(FRESH)
+        self._swap(EVAL_WEIGHTS)
 
     def _swap(self, iteration: int) -> None:
         self.front, self._back = self._back, self.front
         self.iteration = iteration
         self._on_device = False
 
-    async def _fetch_ahead(self, step: int | None, iteration: int) -> None:
-        """Fetch in the background. An error must not end the push under way: `next` tries again."""
+    async def _prefetch(self, step: int | None, iteration: int) -> None:
+        """Pull in the background. An error must not cancel the push in flight; `next` retries."""
         try:
             await self._fetch(step, iteration)
         except ParamserverError as error:
-            log.debug("the weights for %s are not here yet: %s", iteration, error)
-            self._ahead = NONE
+            log.debug("prefetch for iteration %s failed: %s", iteration, error)
+            self._prefetched = NO_WEIGHTS
 
     async def _fetch(self, step: int | None, iteration: int) -> None:
-        """Pull into the back buffer once the run's consistency allows it."""
-        if self._admission is not None:
-            await self._admission(iteration)
+        """Pull into the back buffer once the consistency model allows it."""
+        if self._wait_for_permit is not None:
+            await self._wait_for_permit(iteration)
         await self._pull(step)
 
     async def _pull(self, step: int | None) -> None:

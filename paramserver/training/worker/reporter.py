@@ -1,4 +1,4 @@
-"""What a worker tells the scheduler: that it is alive, what it did, and that it leaves."""
+"""A worker's client of the scheduler: reports, heartbeats and SSP pull permits."""
 
 from __future__ import annotations
 
@@ -45,15 +45,12 @@ log = logging.getLogger(__name__)
 MAX_ERROR_CHARS = 1000
 DECLINE_ATTEMPTS = 20
 TRANSIENT_ERRORS = (RequestFailed, NotReady, Moved, UnknownTable, Unsupported, WrongAttempt)
-"""Errors after which a worker asks again: a peer is away, or maps differ for a moment."""
+"""Errors that a worker retries: a peer is down, or two peers briefly have different cluster maps."""
 
 
 @dataclass(slots=True)
 class PendingReport:
-    """The content of the next report; ``measured`` is its body.
-
-    ``chain_version`` is the table's chain version: see `paramserver.wire.messages.scheduler.Report`.
-    """
+    """The fields of the next `paramserver.wire.messages.scheduler.Report`; ``measured`` is its body."""
 
     initialized: bool = False
     microbatches: list[MicrobatchDone] = field(default_factory=list)
@@ -72,18 +69,18 @@ class PendingReport:
     fatal_error: str | None = None
 
     def microbatch_done(self, microbatch: MicrobatchDone, chain_version: int) -> None:
-        """Count a microbatch, before whose push the table had this chain version."""
+        """Add a pushed microbatch; ``chain_version`` is the table's from before the push."""
         if not self.microbatches:
             self.chain_version = chain_version
         self.microbatches.append(microbatch)
 
     def range_done(self, done: RangeDone, chain_version: int) -> None:
-        """Count progress in a lease, after whose push the table had this chain version."""
+        """Add progress within a lease; ``chain_version`` is the table's from after the push."""
         self.chain_version = chain_version
         self.ranges.append(done)
 
     def pushed(self, result: PushResult) -> None:
-        """Count one logical push."""
+        """Add the outcome and staleness of one push."""
         if result.duplicate:
             self.duplicate += 1
         else:
@@ -93,10 +90,21 @@ class PendingReport:
 
 
 class Reporter:
-    """Speaks for one worker with the scheduler of one run.
+    """Talks to a run's scheduler on behalf of one incarnation of a worker.
 
-    ``run_address`` returns the address of the scheduler's primary by the current map. ``pending`` is
-    the next report; ``useful`` is True once the scheduler has taken work from this worker.
+    Args:
+        spec: The run.
+        me: The worker's name and incarnation.
+        device: The display name of its device.
+        kind: Identifies devices that compute bit-identical results.
+        fingerprint: The fingerprint of its dataset.
+        pool: Connections to other peers.
+        run_address: Returns the address of the scheduler's primary in the current cluster map.
+
+    Attributes:
+        pending: The next report, which the worker fills in.
+        activity: What the worker is preparing; None once it trains.
+        has_reported_work: True once the scheduler has acknowledged completed work.
     """
 
     def __init__(
@@ -120,29 +128,37 @@ class Reporter:
         self.activity: str | None = None
         self.has_reported_work = False
         now = asyncio.get_running_loop().time()
-        self._awake = PauseAwareClock(now, 2 * spec.timeout)  # beats and their answers
-        self._answered = now
-        self._unsent: list[tuple[Report, bytes]] = []
+        self._clock = PauseAwareClock(now, 2 * spec.timeout)
+        self._last_reply = now
+        self._unacked: list[tuple[Report, bytes]] = []
         self._reports = 0
 
     def __repr__(self) -> str:
-        return f"<Reporter of {self._me}, {self._reports} reports, {len(self._unsent)} unsent>"
+        return f"<Reporter of {self._me}, {self._reports} reports, {len(self._unacked)} unacknowledged>"
 
     @property
-    def silence(self) -> float:
-        """The seconds since the last answer, but for those in which this process stood still."""
-        return self._awake.read(asyncio.get_running_loop().time()) - self._answered
+    def seconds_since_reply(self) -> float:
+        """Seconds since the scheduler last replied, not counting time when this process was
+        suspended.
+        """
+        return self._clock.read(asyncio.get_running_loop().time()) - self._last_reply
 
     async def report(self, *, wants_work: bool) -> Ack | Work:
-        """Report what was done and return the answer: work, if the worker ``wants_work`` some.
+        """Send the pending report, after resending any earlier ones that were not acknowledged.
 
-        Reports that got no answer are sent again first. One that the scheduler refuses is not: the next
-        one can say why the worker stops.
+        A report that the scheduler rejects is discarded, so that the next one can explain the
+        failure.
+
+        Args:
+            wants_work: Wait for an assignment.
+
+        Returns:
+            An assignment, or `Ack` if none was requested or none became available in time.
 
         Raises:
-            RequestFailed: the scheduler's primary did not answer.
-            Evicted: this incarnation was dropped.
-            ParamserverError: the scheduler refused a report, or failed at it.
+            RequestFailed: The scheduler did not reply.
+            Evicted: This incarnation was evicted.
+            ParamserverError: The scheduler rejected the report.
         """
         done, self.pending = self.pending, PendingReport()
         self._reports += 1
@@ -167,38 +183,37 @@ class Reporter:
             kind=self._kind,
             chain_version=done.chain_version,
         )
-        self._unsent.append((report, done.measured))
+        self._unacked.append((report, done.measured))
         while True:
-            report, body = self._unsent[0]
-            last = len(self._unsent) == 1
+            report, body = self._unacked[0]
+            last = len(self._unacked) == 1
             try:
-                answer = await self._ask(
+                reply = await self._request(
                     report if last else replace(report, wants_work=False), body
                 )
             except ParamserverError as error:
                 if not isinstance(error, TRANSIENT_ERRORS):
-                    self._unsent.pop(0)
+                    self._unacked.pop(0)
                 raise
-            self._unsent.pop(0)
+            self._unacked.pop(0)
             self.has_reported_work |= bool(report.microbatches or report.ranges or report.evaluated)
             if last:
-                return answer
+                return reply
 
     def set_activity(self, activity: str) -> None:
         """Set what heartbeats say that this worker is preparing; may be called from any thread."""
         self.activity = activity
 
     async def send_heartbeats(self) -> None:
-        """Send heartbeats until cancelled, also while the worker computes.
+        """Send heartbeats until cancelled.
 
-        One that failed is sent again soon: its connection has used up much of the time after which
-        the worker counts as silent.
+        A failed heartbeat is retried at once, because it has used up much of the eviction timeout.
         """
         delay = interval = self._spec.heartbeat_interval
         while True:
             await asyncio.sleep(delay)
             try:
-                await self._ask(Heartbeat(self._spec.name, *self._me, self.activity))
+                await self._request(Heartbeat(self._spec.name, *self._me, self.activity))
                 delay = interval
             except (RequestFailed, NotReady) as error:
                 log.debug("heartbeat failed: %s", error)
@@ -223,14 +238,16 @@ class Reporter:
                 await asyncio.sleep(2 * MIN_RETRY_DELAY)
 
     async def leave(self) -> None:
-        """Send the last report, and leave the run."""
+        """Send the pending report, then leave the run."""
         await self.report(wants_work=False)
-        await self._ask(
+        await self._request(
             Leave(run=self._spec.name, worker=self._me.name, incarnation=self._me.incarnation)
         )
 
     async def wait_for_pull_permit(self, iteration: int) -> int:
-        """Wait until the worker may pull for an iteration of ssp, by chains of the chain version returned."""
+        """Wait until SSP allows a pull for ``iteration``; return the minimum chain version to
+        pull from.
+        """
         ask = RequestPull(
             run=self._spec.name,
             worker=self._me.name,
@@ -238,17 +255,17 @@ class Reporter:
             step=iteration,
         )
         while True:
-            answer = await self._ask(ask)
-            if answer.ready:
-                return answer.chain_version
+            reply = await self._request(ask)
+            if reply.ready:
+                return reply.chain_version
 
-    async def _ask(self, message: RequestMessage[A], body: bytes = b"") -> A:
-        answer = await self._pool.request(
+    async def _request(self, message: RequestMessage[A], body: bytes = b"") -> A:
+        reply = await self._pool.request(
             self._run_address(),
             message,
             [body] if body else (),
             timeout=self._spec.timeout,
             attempt=self._spec.attempt,
         )
-        self._answered = self._awake.read(asyncio.get_running_loop().time())
-        return answer
+        self._last_reply = self._clock.read(asyncio.get_running_loop().time())
+        return reply

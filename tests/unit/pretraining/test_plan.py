@@ -136,7 +136,5 @@ def test_persistent_chains_need_steps_with_enough_of_them() -> None:
     with pytest.raises(ConfigurationError, match='needs the consistency "bsp"'):
         load_recipe("digits", sets=[*own, "consistency=asp"], environ={})
     found = plan_of(load_recipe("digits", sets=[*own, "train.microbatches=4"], environ={}).config)
-    with pytest.raises(
-        ConfigurationError, match="3 cannot be shared by the 4 microbatches of a step"
-    ):
+    with pytest.raises(ConfigurationError, match="3 cannot be split over 4 microbatches"):
         found.spec(workers=1, min_workers=1, min_shards=1)
