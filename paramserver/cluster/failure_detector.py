@@ -135,7 +135,7 @@ class FailureDetector:
         """Tell if other peers are `unreachable`."""
         unreachable = self.unreachable
         for peer in sorted(unreachable ^ self._reported):
-            log.debug("%s is %s", peer, "out of reach" if peer in unreachable else "in reach again")
+            log.debug("%s is %s", peer, "unreachable" if peer in unreachable else "reachable again")
         if unreachable != self._reported:
             self._reported = unreachable
             self.changes.notify()
@@ -299,7 +299,7 @@ class FailureDetector:
         remote = PeerId(connection.remote.name, connection.remote.incarnation)
         if remote == peer:
             if peer not in self._seen:
-                log.debug("watching over %s at %s", peer, address)
+                log.debug("monitoring %s at %s", peer, address)
             self._seen.add(peer)
             self._suspects.discard(peer)
             return connection

@@ -143,7 +143,7 @@ def test_the_dead_make_room_at_once(tmp_path: Path, zookeeper: str) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
     with peers(tmp_path, address, "shard", "worker-1") as started:
         shard, worker = started["shard"], started["worker-1"]
-        shard.wait_until(lambda: "watching over worker-1" in shard.said)
+        shard.wait_until(lambda: "monitoring worker-1" in shard.said)
 
         def incarnation() -> int | None:
             found = status(shard, "/status")[1]["members"].get("worker-1")
