@@ -1,7 +1,8 @@
-"""The entry of both programs: ``paramserver`` (also ``python -m paramserver``) and ``node``.
+"""Entry points of the ``paramserver`` (also ``python -m paramserver``) and ``node`` commands.
 
-Their commands are listed in `nodes.cli.main`, because they reach into all packages. They begin here and
-not there, because Python may find another package called nodes: this is checked before the import.
+The subcommands are registered in `nodes.cli.main`, because they use all three packages. The entry
+points live here so that they can verify, before importing ``nodes``, that no other package shadows
+it.
 """
 
 import contextlib
@@ -11,7 +12,7 @@ import sys
 
 from paramserver.errors import NotReady
 
-COMMANDS = "nodes.cli.main"
+CLI_MODULE = "nodes.cli.main"
 
 
 def main() -> None:
@@ -25,16 +26,16 @@ def node() -> None:
 
 
 def _run(program: str) -> None:
-    """Run a program. Until it handles Ctrl-C itself, Ctrl-C ends it without a traceback."""
+    """Run a command-line program. During the slow imports, Ctrl-C exits without a traceback."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    names = importlib.import_module("paramserver.package_names")  # only now, since it takes long
+    names = importlib.import_module("paramserver.package_names")  # slow, so after signal()
     try:
-        names.require_ours()
+        names.check_nodes_package()
     except NotReady as error:
         with contextlib.suppress(OSError):
             print(f"{program}: {error}", file=sys.stderr, flush=True)
         raise SystemExit(error.exit_code) from None
-    importlib.import_module(COMMANDS).main(program)
+    importlib.import_module(CLI_MODULE).main(program)
 
 
 if __name__ == "__main__":

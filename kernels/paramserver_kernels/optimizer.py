@@ -33,7 +33,7 @@ _FLOAT32 = np.dtype(np.float32)
 
 REFERENCE_BELOW = (98304, 40960, 20480)
 """Elements below which numpy is faster than a launch and a wait, for optimizers with 0, 1 and 2 state
-arrays (`scripts/bench rules` prints both sides). Each update in a call is a launch: it adds as many."""
+arrays (`scripts/bench optimizers` prints both sides). Each update in a call is a launch: it adds as many."""
 
 MODERATE = 1000.0
 """The largest scale, rate, weight decay and L1 called moderate; see `OptimizerRunner.apply`."""

@@ -1,5 +1,6 @@
-"""Compare this system with others of its kind, side by side on the same cores.
+"""Benchmarks that compare this system with baselines on the same CPU cores.
 
-Each suite is one file: its cases, how they are run, and our side. The other sides have a file for each
-library. A side is a process with an environment that suits it, and sides take turns.
+Each suite is one module that defines its cases and our implementation; baselines have one module
+per library. Each contender (our implementation or a baseline) runs in its own process with its own
+environment variables, and the contenders are measured alternately, in rounds.
 """

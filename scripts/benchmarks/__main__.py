@@ -1,12 +1,12 @@
-"""The entry of ``scripts/bench``."""
+"""Entry point of ``scripts/bench``."""
 
 import signal
 
 
 def main() -> None:
-    """Run the command. Until it handles Ctrl-C itself, Ctrl-C ends it without a traceback."""
+    """Run the CLI. During the slow imports, Ctrl-C exits without a traceback."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    from benchmarks.cli import main as run
+    from scripts.benchmarks.cli import main as run
 
     run()
 

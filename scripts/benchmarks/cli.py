@@ -1,4 +1,4 @@
-"""The command line of ``scripts/bench``."""
+"""Command-line interface of ``scripts/bench``."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from typing import Annotated
 
 import typer
 
-from benchmarks.harness.busy import BUSY, busy_share
-from benchmarks.harness.machine import cpu_name
-from benchmarks.harness.printing import Sheet
-from benchmarks.harness.suite import Settings, Suite
-from benchmarks.suites import (
+from paramserver.base.loop import run_loop
+from paramserver.cli.console import run_app
+from paramserver.cli.signals import Signals
+from paramserver.errors import UserError
+from scripts.benchmarks.harness.cpu_load import MAX_CPU_LOAD, cpu_load
+from scripts.benchmarks.harness.machine import cpu_name
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites import (
     checkpoint,
     conv,
-    copies,
     faults,
     gemm,
     latency,
-    rules,
+    optimizers,
+    replication,
     scheduler,
     start,
     step,
     train,
     wire,
 )
-from paramserver.base.loop import run_loop
-from paramserver.cli.console import run_app
-from paramserver.cli.signals import Signals
-from paramserver.errors import UserError
 
 SUITES: dict[str, Suite] = {
     suite.name: suite
@@ -38,13 +38,13 @@ SUITES: dict[str, Suite] = {
         gemm.SUITE,
         conv.SUITE,
         step.SUITE,
-        rules.SUITE,
+        optimizers.SUITE,
         wire.SUITE,
         latency.SUITE,
         scheduler.SUITE,
         train.SUITE,
         checkpoint.SUITE,
-        copies.SUITE,
+        replication.SUITE,
         faults.SUITE,
         start.SUITE,
     )
@@ -53,7 +53,7 @@ ALL = "all"
 USAGE = "\n".join(
     [
         "usage: scripts/bench SUITE… [--json] [--quick] [--device cpu]",
-        *(f"  {suite.name:10} {suite.times}" for suite in SUITES.values()),
+        *(f"  {suite.name:10} {suite.summary}" for suite in SUITES.values()),
         f"  {ALL:10} all of these",
     ]
 )
@@ -61,58 +61,57 @@ USAGE = "\n".join(
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 
-@app.command(help="Compare this system with others, side by side on this machine's cores.")
+@app.command(help="Benchmark this system against baselines on this machine.")
 def bench(
     suites: Annotated[
         list[str] | None,
         typer.Argument(metavar="SUITE…", help=f"{', '.join(SUITES)}; or {ALL}."),
     ] = None,
-    json: Annotated[bool, typer.Option("--json", help="Print one JSON object a line.")] = False,
+    json: Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")] = False,
     quick: Annotated[
-        bool, typer.Option("--quick", help="Few and short cases: to see that it works.")
+        bool, typer.Option("--quick", help="Run a few short cases as a smoke test.")
     ] = False,
     device: Annotated[
-        str, typer.Option(help="Our side's device: cpu, gpu, an index, a name, numpy.")
+        str, typer.Option(help="Device for our code: cpu, gpu, numpy, an index or a name.")
     ] = "cpu",
 ) -> None:
-    """Run the suites named, in their order."""
+    """Run the named suites in order."""
     if not suites:
         print(USAGE)
         raise typer.Exit(UserError.exit_code)
-    wanted = list(SUITES) if ALL in suites else list(dict.fromkeys(suites))
-    for name in wanted:
+    selected = list(SUITES) if ALL in suites else list(dict.fromkeys(suites))
+    for name in selected:
         if name not in SUITES:
             raise UserError(f"unknown suite {name!r}: use {', '.join(SUITES)} or {ALL}")
     cores = tuple(sorted(os.sched_getaffinity(0)))
     settings = Settings(device=device, cores=cores, quick=quick)
-    sheet = Sheet(sys.stdout, as_json=json)
-    run_loop(run_suites([SUITES[name] for name in wanted], settings, sheet)).reraise()
+    reporter = Reporter(sys.stdout, as_json=json)
+    run_loop(run_suites([SUITES[name] for name in selected], settings, reporter)).reraise()
 
 
-async def run_suites(suites: list[Suite], settings: Settings, sheet: Sheet) -> Signals:
-    """Run suites one after another; a signal ends them, and every process, in good order."""
-    me = asyncio.current_task()
-    assert me is not None
+async def run_suites(suites: list[Suite], settings: Settings, reporter: Reporter) -> Signals:
+    """Run suites sequentially. SIGINT or SIGTERM stops them and their child processes gracefully."""
+    task = asyncio.current_task()
+    assert task is not None
 
     def stop(_: str) -> None:
-        me.cancel()
+        task.cancel()
 
     signals = Signals(stop)
     signals.install()
     try:
         for suite in suites:
-            busy = await busy_share(settings.cores)
-            with sheet.open(suite.name, suite.times):
+            load = await cpu_load(settings.cores)
+            with reporter.open(suite.name, suite.summary):
                 cores = ", ".join(map(str, settings.cores))
-                sheet.note(f"processor: {cpu_name()}, cores {cores}")
-                for line in suite.how:
-                    sheet.note(line)
-                if busy > BUSY:
-                    sheet.note(
-                        f"NOT IDLE: other processes use {busy:.0%} of these cores: do not trust "
-                        "these figures"
+                reporter.note(f"processor: {cpu_name()}, cores {cores}")
+                for line in suite.notes:
+                    reporter.note(line)
+                if load > MAX_CPU_LOAD:
+                    reporter.note(
+                        f"NOT IDLE: other processes use {load:.0%} CPU; results are unreliable"
                     )
-                await suite.run(settings, sheet)
+                await suite.run(settings, reporter)
     except asyncio.CancelledError:
         if signals.got is None:
             raise
@@ -120,5 +119,5 @@ async def run_suites(suites: list[Suite], settings: Settings, sheet: Sheet) -> S
 
 
 def main() -> None:
-    """Run the command."""
+    """Run the CLI."""
     run_app(app, "bench")

@@ -1,53 +1,43 @@
 # shellcheck shell=bash
-# Other implementations of OpenCL, for scripts/test --all, which sources this after environment.sh.
+# Runs tests/device on other OpenCL implementations, for scripts/test --all. Each test_* function
+# takes the pytest command as its arguments.
 #
-# None becomes a device of ordinary tests and runs: Debian's PoCL and Intel's runtime lie in folders of
-# their own inside `.venv`, and Oclgrind is a command that runs another one.
+# Ordinary tests and runs never see these implementations: Debian's PoCL and Intel's runtime live in
+# private directories inside .venv, and Oclgrind is a wrapper command.
 
 debian="$venv/debian-pocl"
 intel="$venv/intel-opencl"
 
-# Print the levels of CPUs below this one's own, for which pip's PoCL can compile too.
-list_older_levels() {
-  "$venv/bin/python" -c '
+# Test pip's PoCL compiling for each x86-64 microarchitecture level below that of this CPU.
+test_older_cpus() {
+  local levels level
+  levels=$("$venv/bin/python" -c '
 from paramserver_kernels.device.target_cpu import LEVELS, host_isa_level
 names = list(LEVELS)
-print(*names[: names.index(host_isa_level())] if host_isa_level() else "")'
-}
-
-# Run pytest on the device tests on pip's PoCL, compiling for each of the levels in $levels.
-test_on_levels() {
-  local level
+print(*names[: names.index(host_isa_level())] if host_isa_level() else "")') || return
+  [[ -n $levels ]] || skip_stage 'older CPUs: PoCL has no target below this CPU'
   for level in $levels; do
-    say "the device tests on pip's PoCL for $level"
+    log "compiling for $level"
     POCL_LLVM_CPU_NAME=$level TEST_DEVICES="for $level" "$@" tests/device || return
   done
 }
 
-# Unpack Debian's PoCL and what it needs beyond this system, once (70 MB to fetch, 380 MB on disk).
-ensure_debian_pocl() (
-  local package library packages
+# Unpack Debian's PoCL and its missing dependencies (70 MB download, 380 MB on disk).
+ensure_debian_pocl() {
+  local library packages
   [[ ! -r $debian/vendors/pocl.icd ]] || return 0
-  command -v apt-get >/dev/null || return 1
-  folder=$(mktemp -d) && cd -- "$folder" || return 1
-  trap 'rm -rf "$folder"' EXIT
   mapfile -t packages < <(apt-get install -s --no-install-recommends pocl-opencl-icd 2>/dev/null |
     awk '$1 == "Inst" { print $2 }')
-  ((${#packages[@]} > 0)) || return 1
-  say "unpacking Debian's PoCL into $debian, once"
-  apt-get -qq download "${packages[@]}" >/dev/null 2>&1 || return 1
-  rm -rf "$debian"
-  for package in *.deb; do
-    dpkg -x "$package" "$debian" || return 1
-  done
+  ((${#packages[@]} > 0)) && apt_unpack "$debian" "${packages[@]}" || return 1
   library=$(find "$debian/usr/lib" -name 'libpocl.so.*' ! -type l | head -n 1)
-  [[ -n $library ]] || return 1
-  mkdir -p "$debian/vendors" && printf '%s\n' "$library" >"$debian/vendors/pocl.icd"
-)
+  [[ -n $library ]] && mkdir -p "$debian/vendors" && echo "$library" >"$debian/vendors/pocl.icd"
+}
 
-# Run pytest on the device tests on Debian's PoCL alone; pip's is listed beside it.
-test_on_debian_pocl() {
+test_debian_pocl() {
   local library
+  # A PoCL that is installed system-wide was already covered by the main test run.
+  [[ ! -e /etc/OpenCL/vendors/pocl.icd ]] || return 0
+  ensure_debian_pocl || { skip_stage "Debian's PoCL: cannot download pocl-opencl-icd" && return; }
   library=$(<"$debian/vendors/pocl.icd")
   local -x OCL_ICD_VENDORS="$debian/vendors" LD_LIBRARY_PATH="${library%/*}"
   for library in "$debian"/usr/lib/llvm-*/lib; do
@@ -56,54 +46,37 @@ test_on_debian_pocl() {
   TEST_DEVICES=debian "$@" tests/device
 }
 
-# Install Intel's runtime for CPUs (280 MB to fetch, 800 MB on disk), once. Its packages name it to the
-# loader by a path of the machine they were built on, so `vendors/` here says where it is.
+# Install Intel's CPU runtime (280 MB download, 800 MB on disk).
 ensure_intel() {
-  local log="$venv/intel-opencl.log"
   [[ ! -r $intel/vendors/intel.icd ]] || return 0
   [[ $HOSTTYPE == x86_64 ]] || return 1
-  say "installing Intel's OpenCL runtime in $intel, once"
+  log "installing Intel's OpenCL runtime into $intel"
   rm -rf "$intel"
-  # pip's --target leaves out the libraries: they lie in the folder `lib`.
-  if ! "$venv/bin/python" -I -m pip install --quiet --disable-pip-version-check --no-input \
-    --ignore-installed --prefix "$intel" intel-opencl-rt intel-cmplr-lib-rt >"$log" 2>&1; then
-    tail -n 3 "$log" >&2
-    rm -rf "$intel"
-    return 1
-  fi
-  mkdir -p "$intel/vendors"
-  printf '%s\n' "$intel/lib/libintelocl.so" >"$intel/vendors/intel.icd"
+  # --prefix, because --target omits the shared libraries in lib/.
+  "$venv/bin/python" -I -m pip install --quiet --disable-pip-version-check --no-input \
+    --ignore-installed --prefix "$intel" intel-opencl-rt intel-cmplr-lib-rt >&2 || return 1
+  # The ICD file in the package holds a path from its build machine, so write a correct one.
+  mkdir -p "$intel/vendors" && echo "$intel/lib/libintelocl.so" >"$intel/vendors/intel.icd"
 }
 
-# Run a command where Intel's runtime is the only one.
-on_intel() {
-  OCL_ICD_VENDORS="$intel/vendors" POCL_DEVICES=none "$@"
-}
-
-# Run pytest on the device tests where Intel's is the only device, and make sure that it is there.
-test_on_intel() {
-  # A platform without a device is passed over, and the tests would pass on numpy alone.
-  on_intel "$venv/bin/python" -c '
+test_intel() {
+  ensure_intel || { skip_stage "Intel's runtime: cannot install intel-opencl-rt (x86-64 only)" && return; }
+  local -x OCL_ICD_VENDORS="$intel/vendors" POCL_DEVICES=none
+  # If the runtime exposed no device, the tests would silently pass on NumPy alone.
+  "$venv/bin/python" -c '
 from paramserver_kernels.device.discovery import devices
 assert [info.platform for info in devices()] == ["Intel(R) OpenCL"], devices()' || return
-  on_intel "$@" tests/device
+  "$@" tests/device
 }
 
-ensure_oclgrind() {
-  command -v oclgrind >/dev/null || {
-    command -v apt-get >/dev/null && ((EUID == 0)) && install_packages oclgrind
-  }
-}
-
-# Run pytest on the device tests under Oclgrind, which simulates a device and reports accesses out of
-# bounds and races; tests/device/conftest.py makes a report fail its test. Then once more on the
-# products and convolutions, with the tiles for CPUs with AVX-512.
-test_under_oclgrind() {
-  # pyopencl would take what it once built with other options from its cache.
+# Oclgrind simulates a device and reports out-of-bounds accesses and data races;
+# tests/device/conftest.py turns each report into a failure. The second run covers the AVX-512 tiles.
+test_oclgrind() {
+  command -v oclgrind >/dev/null || apt_install oclgrind || { skip_stage 'Oclgrind: not installed' && return; }
+  # pyopencl would otherwise reuse programs that it built with other options.
   local -x PYOPENCL_NO_CACHE=1
-  local simulated=(oclgrind --data-races --compute-units 4)
-  "${simulated[@]}" "$@" -m 'not heavy' tests/device || return
-  "${simulated[@]}" --build-options -D__AVX512F__ "$@" -m 'not heavy' -k 'not GPUs' \
-    tests/device/test_products.py tests/device/test_engine.py \
-    tests/device/test_convolution.py
+  local oclgrind=(oclgrind --data-races --compute-units 4) light=(-m 'not heavy and not integration')
+  "${oclgrind[@]}" "$@" "${light[@]}" tests/device || return
+  "${oclgrind[@]}" --build-options -D__AVX512F__ "$@" "${light[@]}" -k 'not GPUs' \
+    tests/device/test_products.py tests/device/test_engine.py tests/device/test_convolution.py
 }

@@ -141,6 +141,7 @@ def test_large_scores_do_not_overflow_and_a_nan_stays_in_its_sequence(engine: En
 
 
 @pytest.mark.parametrize("causal", [False, True])
+@pytest.mark.integration
 def test_it_is_what_pytorch_computes(engine: Engine, causal: bool) -> None:
     torch = pytest.importorskip("torch")
     batch, steps, features, heads = shape = (2, 33, 32, 4)

@@ -127,6 +127,7 @@ def test_weights_that_do_not_learn_need_no_gradient(engine: Engine) -> None:
     np.testing.assert_array_equal(get(engine, grad_input), wanted)
 
 
+@pytest.mark.integration
 def test_it_is_what_pytorch_computes(engine: Engine) -> None:
     torch = pytest.importorskip("torch")
     case = Case(engine, (3, 5, 4, 6))

@@ -277,6 +277,7 @@ def test_kernel_and_reference_agree_on_what_is_finite(
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.integration
 def test_fifty_steps_are_pytorch_s(engine: Engine, name: str) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed")
     decay = 0.01

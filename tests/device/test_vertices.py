@@ -176,6 +176,7 @@ def test_gradients_of_lengths_and_distances_match_finite_differences() -> None:
     assert_gradient(of_distance, plain(pair.b), plain(pair.by_b))
 
 
+@pytest.mark.integration
 def test_gradients_are_those_of_pytorch(engine: Engine) -> None:
     torch = pytest.importorskip("torch")
     pair = Pair(engine, (2, 40))

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.harness.process import ROOT, run
+from tests.harness.process import run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -22,7 +21,6 @@ def chaos(*arguments: str, folder: Path) -> list[dict[str, Any]]:
         "--json",
         cwd=folder,
         seconds=900.0,
-        PYTHONPATH=os.pathsep.join([str(ROOT / "scripts"), str(ROOT)]),
     )
     assert done.returncode == 0, (done.stdout, done.stderr)
     return [json.loads(line) for line in done.stdout.splitlines()]

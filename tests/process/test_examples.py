@@ -1,4 +1,4 @@
-"""The programs of `examples/` do what their texts say."""
+"""The files in `examples/` work as documented."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 EXAMPLES = ROOT / "examples"
 
 
-def test_a_program_minimizes_by_a_method_of_its_own(tmp_path: Path) -> None:
+def test_custom_solver(tmp_path: Path) -> None:
     with shard_thread() as shard:
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, EXAMPLES / "own_solver.py", shard.address],
             cwd=tmp_path,
             env=environment(PYTHONPATH=os.pathsep.join([str(ROOT), *sys.path])),
@@ -31,19 +31,23 @@ def test_a_program_minimizes_by_a_method_of_its_own(tmp_path: Path) -> None:
             text=True,
             timeout=60,
         )
-    assert done.returncode == 0, done.stderr
-    assert float(done.stdout.removeprefix("accuracy ")) > 0.85
+    assert result.returncode == 0, result.stderr
+    assert float(result.stdout.removeprefix("accuracy ")) > 0.85
 
 
 @pytest.mark.parametrize(
     ("program", "needs"),
-    [("numpy_gradients", "numpy"), ("pytorch_gradients", "torch"), ("jax_gradients", "jax")],
+    [
+        ("numpy_gradients", "numpy"),
+        pytest.param("pytorch_gradients", "torch", marks=pytest.mark.integration),
+        pytest.param("jax_gradients", "jax", marks=pytest.mark.integration),
+    ],
 )
-def test_two_copies_of_a_program_train_one_table(program: str, needs: str, tmp_path: Path) -> None:
+def test_two_processes_train_one_table(program: str, needs: str, tmp_path: Path) -> None:
     if importlib.util.find_spec(needs) is None:
         pytest.skip(f"NO {needs.upper()}: examples/{program}.py was not run")
     with shard_thread() as shard:
-        copies = [
+        processes = [
             subprocess.Popen(
                 [sys.executable, EXAMPLES / f"{program}.py", shard.address],
                 cwd=tmp_path,
@@ -54,42 +58,42 @@ def test_two_copies_of_a_program_train_one_table(program: str, needs: str, tmp_p
             for _ in range(2)
         ]
         try:
-            for copy in copies:
-                said, _ = copy.communicate(timeout=90)
-                assert copy.returncode == 0
-                (accuracy,) = re.findall(r"^accuracy (0\.\d+)$", said, re.MULTILINE)
+            for process in processes:
+                stdout, _ = process.communicate(timeout=90)
+                assert process.returncode == 0
+                (accuracy,) = re.findall(r"^accuracy (0\.\d+)$", stdout, re.MULTILINE)
                 assert float(accuracy) > 0.85
         finally:
-            for copy in copies:
-                copy.kill()
-                copy.communicate()
+            for process in processes:
+                process.kill()
+                process.communicate()
 
 
 @pytest.mark.long
-def test_the_notebook_runs_from_top_to_bottom(tmp_path: Path) -> None:
+def test_notebook_runs(tmp_path: Path) -> None:
     notebook = json.loads((EXAMPLES / "notebook.ipynb").read_text())
     assert (notebook["nbformat"], notebook["nbformat_minor"]) == (4, 5)
     assert len({cell["id"] for cell in notebook["cells"]}) == len(notebook["cells"])
-    cells = ["".join(one["source"]) for one in notebook["cells"] if one["cell_type"] == "code"]
-    draws = importlib.util.find_spec("matplotlib") is not None
+    cells = ["".join(item["source"]) for item in notebook["cells"] if item["cell_type"] == "code"]
+    has_matplotlib = importlib.util.find_spec("matplotlib") is not None
     for cell in cells:
-        if not draws and "matplotlib" in cell:
+        if not has_matplotlib and "matplotlib" in cell:
             columns = re.findall(r'history\["(\w+)"\]', cell)
             cells[cells.index(cell)] = f"assert {set(columns)} <= set(result.history)"
     cells.append(
         "assert result.accuracy > 0.9\nassert own.model.classes([[2, 2], [2, -2]]).tolist() == [1, 0]"
     )
     (tmp_path / "cells.py").write_text("\n\n".join(cells))
-    done = run("cells", cwd=tmp_path, MPLBACKEND="agg")
-    assert done.returncode == 0, done.stderr
-    if not draws:
-        pytest.skip("NO MATPLOTLIB: the cell that draws was not run")
+    result = run("cells", cwd=tmp_path, MPLBACKEND="agg")
+    assert result.returncode == 0, result.stderr
+    if not has_matplotlib:
+        pytest.skip("NO MATPLOTLIB: the plotting cell was not run")
 
 
-def test_the_commands_of_the_containers_have_their_options(tmp_path: Path) -> None:
+def test_compose_file_uses_valid_options(tmp_path: Path) -> None:
     yaml = pytest.importorskip("yaml", reason="NO PYYAML: examples/compose.yaml was not read")
     services = yaml.safe_load((EXAMPLES / "compose.yaml").read_text())["services"]
-    assert len([one for one in services.values() if "profiles" not in one]) == 3
+    assert len([item for item in services.values() if "profiles" not in item]) == 3
     modules = {"paramserver": "paramserver", "node": "nodes"}
     options: dict[tuple[str, str], set[str]] = {}
     for service in services.values():

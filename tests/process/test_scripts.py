@@ -1,405 +1,341 @@
-"""The scripts a person types, in a copy of their folder with a stand-in for Python.
-
-The stand-in answers the scripts' questions at once and writes down each installation, so that what
-is tested is the scripts' own logic: what they install, when, and what they hand on.
-"""
+"""The shell scripts, run in a copy of the checkout with fake Python, pip and apt-get executables."""
 
 import os
 import platform
-import re
 import shutil
 import subprocess
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from paramserver_kernels.device.cache import preferred_directory
+from tests.harness.process import ROOT, run
+from tests.harness.skips import ALLOWED_SKIPS
 
+IS_ROOT = os.geteuid() == 0
 SYSTEM_POCL = Path("/etc/OpenCL/vendors/pocl.icd").exists()
-CHECKOUT = Path(__file__).resolve().parents[2]
 TOOLS = (
-    "awk bash cat chmod cp cut dirname env find flock grep head mkdir mktemp readlink rm sha256sum "
+    "awk bash cat chmod cp dirname env find flock grep head mkdir mktemp mv readlink rm sha256sum "
     "tail touch"
 )
 
-PYTHON = r"""#!/usr/bin/env bash
+FAKE_PYTHON = r"""
 case "$*" in
-*_base_executable*) echo "$0" ;;
-*version_info*) echo 3.11 ;;
-*samefile*) ;;
-*ensurepip*) ;;
 *'-m venv'*)
-  echo "venv" >>"$RECORD"
-  mkdir -p "${!#}/bin"
-  cp "$0" "${!#}/bin/python"
+  echo venv >>"$RECORD"
+  rm -rf "${!#}" && mkdir -p "${!#}/bin" && cp "$0" "${!#}/bin/python"
+  echo "echo 'pip from ${!#}/lib'" >"${!#}/bin/pip" && chmod +x "${!#}/bin/pip"
   ;;
 *'-m pip install'*)
   echo "pip ${!#}" >>"$RECORD"
-  [[ -z ${PIP_NO_CACHE_DIR:-} ]] || touch "$RECORD.uncached"
-  if [[ -n ${PIP_FAILS:-} ]]; then
-    echo "no matching distribution"
-    exit 1
-  fi
-  for program in node ruff mypy lint-imports; do
-    cp "$TOOL" "${0%/*}/$program"
-  done
+  [[ -z ${PIP_FAILS:-} ]] || { echo 'no matching distribution' && exit 1; }
+  for program in node ruff mypy lint-imports mkdocs; do cp "$TOOL" "${0%/*}/$program"; done
   ;;
 *'-m paramserver_kernels.device'*)
-  echo "tried" >>"$RECORD.devices"
-  if [[ -n ${NO_DEVICE:-} ]] && ! grep -q pocl-opencl-icd "$RECORD"; then
-    echo "no OpenCL device works: the compiler's words"
-    exit 3
-  fi
-  echo "0: a device"
+  echo probe >>"$RECORD.probes"
+  [[ -z ${NO_DEVICE:-} ]] || grep -q pocl-opencl-icd "$RECORD" || { echo 'build failed' && exit 3; }
   ;;
-*paramserver_kernels.device*) ;;
-*'-m pytest'*) exec "$TOOL" "$@" ;;
-*) echo "unforeseen: $*" >&2; exit 99 ;;
+-m*) exec "$TOOL" "$@" ;;
 esac
 """
 
-# Stands for node, ruff, mypy, lint-imports and pytest: shows what it was given.
-TOOL = r"""#!/usr/bin/env bash
+# Replaces node, ruff, mypy and the like: prints its name, its arguments and its environment.
+FAKE_TOOL = r"""
 echo "${0##*/}"
 printf '<%s>' "$@"
 echo
-echo "PYTHONPATH=${PYTHONPATH-unset} PYTHONHOME=${PYTHONHOME-unset} in $PWD"
-[[ ${FAILS:-} != "${0##*/}" ]] || exit 7
+echo "PYTHONPATH=${PYTHONPATH-} PYTHONHOME=${PYTHONHOME-} in $PWD" \
+  "device=${PARAMSERVER_DEVICE__SELECT-} no_cache=${PIP_NO_CACHE_DIR-}"
+[[ ${FAILS:-} != "${0##*/}" && $* != *"${FAILS:-none}" ]] || exit 7
 """
 
-# Runs nothing: what it was to run is what matters.
-OCLGRIND = r"""#!/usr/bin/env bash
-echo "oclgrind $*"
-"""
-
-APT = r"""#!/usr/bin/env bash
+FAKE_APT = r"""
 case "$*" in
-*'install -s'*) echo "Inst libpocl2 (3.1 Debian)"; exit ;;
-*download*) touch libpocl2.deb; exit ;;
+*'install -s'*) echo 'Inst libpocl2 (3.1 Debian)' ;;
+*download*) touch libpocl2.deb ;;
+*) echo "apt-get $*" >>"$RECORD" ;;
 esac
-echo "apt-get $*" >>"$RECORD"
-case "$*" in
-*install*) cp "$TOOL" "${0%/*}/ld" ;;
-esac
-"""
-
-DPKG = r"""#!/usr/bin/env bash
-mkdir -p "$3/usr/lib"
-touch "$3/usr/lib/libpocl.so.2.9"
 """
 
 
 @dataclass
-class Copy:
-    """A checkout with scripts and pyproject.toml only, and a PATH with nothing but stand-ins."""
+class Checkout:
+    """A copy of the scripts and the packaging files, with a PATH of fake executables."""
 
     base: Path
-    variables: dict[str, str] = field(default_factory=dict)
-
-    @property
-    def root(self) -> Path:
-        return self.base / "a check out"
-
-    @property
-    def bin(self) -> Path:
-        return self.base / "bin"
+    root: Path
 
     @property
     def record(self) -> list[str]:
-        """Everything made or installed so far."""
+        """One line for each environment created and each installation so far."""
         path = self.base / "record"
         return path.read_text().splitlines() if path.exists() else []
 
-    def command(self, name: str, *arguments: str, **more: str) -> subprocess.Popen[str]:
-        environment = {
-            "PATH": str(self.bin),
-            "HOME": str(self.base),
-            "RECORD": str(self.base / "record"),
-            "TOOL": str(self.base / "tool"),
-            **self.variables,
-            **more,
-        }
+    def start(self, name: str, *arguments: str, **variables: str) -> subprocess.Popen[str]:
+        paths = {"PATH": "bin", "HOME": "", "RECORD": "record", "TOOL": "tool"}
         return subprocess.Popen(
             [self.root / "scripts" / name, *arguments],
             cwd=self.base,
-            env=environment,
+            env={key: str(self.base / path) for key, path in paths.items()} | variables,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
         )
 
-    def call(self, name: str, *arguments: str, **more: str) -> tuple[int, str, str]:
-        """Run a script to its end; give exit status, stdout and stderr."""
-        with self.command(name, *arguments, **more) as process:
+    def call(
+        self, name: str, *arguments: str, status: int = 0, **variables: str
+    ) -> tuple[str, str]:
+        """Run a script, check its exit status, and return its stdout and stderr."""
+        with self.start(name, *arguments, **variables) as process:
             out, err = process.communicate(timeout=30)
-        return process.returncode, out, err
+        assert process.returncode == status, err
+        return out, err
 
-    def program(self, name: str, text: str) -> Path:
-        path = self.base / name
-        path.write_text(text)
-        path.chmod(0o755)
-        return path
+    def add_executable(self, name: str, script: str) -> None:
+        (self.base / name).write_text(f"#!/usr/bin/env bash\n{script}")
+        (self.base / name).chmod(0o755)
 
 
 @pytest.fixture
-def copy(tmp_path: Path) -> Copy:
-    made = Copy(tmp_path)
-    made.bin.mkdir()
-    made.root.mkdir()
-    shutil.copytree(CHECKOUT / "scripts", made.root / "scripts")
-    shutil.copy(CHECKOUT / "pyproject.toml", made.root)
+def checkout(tmp_path: Path) -> Checkout:
+    checkout = Checkout(tmp_path, tmp_path / "a check out")
+    ignored = shutil.ignore_patterns("benchmarks")
+    shutil.copytree(ROOT / "scripts", checkout.root / "scripts", ignore=ignored)
+    for name in ("pyproject.toml", "constraints.txt"):
+        shutil.copy(ROOT / name, checkout.root)
+    (tmp_path / "bin").mkdir()
     for tool in TOOLS.split():
-        found = shutil.which(tool)
-        assert found is not None, f"the scripts need {tool}"
-        (made.bin / tool).symlink_to(found)
-    made.program("tool", TOOL)
-    made.program("bin/ld", TOOL)
-    made.program("bin/apt-get", APT)
-    made.program("bin/python3", PYTHON)
-    # Node.js's program, which must never be taken for ours.
-    made.program("bin/node", "#!/usr/bin/env bash\nexit 88\n")
-    return made
+        (tmp_path / "bin" / tool).symlink_to(shutil.which(tool))
+    for name in ("tool", "bin/ld", "bin/chromium", "bin/ip"):
+        checkout.add_executable(name, FAKE_TOOL)
+    checkout.add_executable("bin/apt-get", FAKE_APT)
+    checkout.add_executable("bin/python3", FAKE_PYTHON)
+    checkout.add_executable("bin/node", "exit 88")  # Node.js, which must never be run
+    return checkout
+
+
+def pip_installs(checkout: Checkout) -> list[str]:
+    """Return the targets of all pip installations, without the checkout's path."""
+    lines = (line for line in checkout.record if line.startswith("pip "))
+    return [line.removeprefix("pip ").removeprefix(str(checkout.root)) for line in lines]
 
 
 @pytest.mark.parametrize(
-    ("given", "handed_on"),
+    ("given", "recipe"),
     [
-        ([], ["train", "digits"]),
-        (["--json"], ["train", "digits", "--json"]),
-        (["--epochs", "3"], ["train", "digits", "--epochs", "3"]),
-        (["mnist"], ["train", "mnist"]),
-        (["mnist", "--help"], ["train", "mnist", "--help"]),
-        (["my recipe.toml", "--json", ""], ["train", "my recipe.toml", "--json", ""]),
-        (["--resume", "runs/one"], ["train", "--resume", "runs/one"]),
-        (["--json", "--resume=runs/one"], ["train", "--json", "--resume=runs/one"]),
+        ([], ["digits"]),
+        (["--json"], ["digits"]),
+        (["--epochs", "3"], ["digits"]),
+        (["mnist"], []),
+        (["mnist", "--help"], []),
+        (["my recipe.toml", "--json", ""], []),
+        (["--resume", "runs/one"], []),
+        (["--json", "--resume=runs/one"], []),
     ],
 )
-def test_run_hands_its_arguments_on(copy: Copy, given: list[str], handed_on: list[str]) -> None:
-    status, out, _ = copy.call("run", *given)
-    assert status == 0
-    program, arguments, _ = out.splitlines()
+def test_run_forwards_arguments(checkout: Checkout, given: list[str], recipe: list[str]) -> None:
+    program, arguments, _ = checkout.call("run", *given)[0].splitlines()
     assert program == "node"
-    assert arguments == "".join(f"<{argument}>" for argument in handed_on)
+    assert arguments == "".join(f"<{argument}>" for argument in ["train", *recipe, *given])
 
 
-@pytest.mark.parametrize("asked", ["--help", "-h"])
-@pytest.mark.parametrize(
-    ("name", "line"),
-    [("run", "all arguments go to `node train`"), ("test", "  scripts/test --all ")],
-)
-def test_help_sets_nothing_up(copy: Copy, name: str, line: str, asked: str) -> None:
-    status, out, err = copy.call(name, asked)
-    assert (status, err) == (0, "")
-    assert line in out
+@pytest.mark.parametrize("flag", ["--help", "-h"])
+@pytest.mark.parametrize("name", ["run", "test", "docs", "pin"])
+def test_help_installs_nothing(checkout: Checkout, name: str, flag: str) -> None:
+    out, err = checkout.call(name, flag)
+    assert f"\n  scripts/{name} " in out
     assert "#" not in out
-    assert copy.record == []
-    assert not (copy.root / ".venv").exists()
+    assert (err, checkout.record) == ("", [])
 
 
-def test_run_installs_once_and_says_so_on_stderr_only(copy: Copy) -> None:
-    first, out, err = copy.call("run")
-    assert len(out.splitlines()) == 3, out
-    assert err.count("\n") == 2, err
-    second, _, err = copy.call("run")
-    assert (first, second, err) == (0, 0, "")
-    assert copy.record == ["venv", f"pip {copy.root}"]
+def test_run_installs_once_and_logs_to_stderr(checkout: Checkout) -> None:
+    out, err = checkout.call("run")
+    assert (out.count("\n"), err.count("\n")) == (3, 1)
+    assert checkout.call("run")[1] == ""
+    assert checkout.record == ["venv", f"pip {checkout.root}"]
 
 
-def test_run_is_not_disturbed_by_a_foreign_environment(copy: Copy) -> None:
-    status, out, _ = copy.call(
-        "run", PYTHONPATH="/nowhere", PYTHONHOME="/nowhere", VIRTUAL_ENV="/nowhere", CDPATH="/usr"
-    )
-    assert status == 0
-    assert f"PYTHONPATH=unset PYTHONHOME=unset in {copy.base}" in out
+def test_run_ignores_an_active_environment(checkout: Checkout) -> None:
+    variables = dict.fromkeys(("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV"), "/nowhere")
+    out, _ = checkout.call("run", CDPATH="/usr", **variables)
+    assert f"PYTHONPATH= PYTHONHOME= in {checkout.base}" in out
 
 
-@pytest.mark.parametrize("home", ["", "/", "relative", "/nowhere/at/all"])
-def test_without_a_home_pip_keeps_no_cache(copy: Copy, home: str) -> None:
-    status, _, err = copy.call("run", HOME=home)
-    assert status == 0, err
-    assert (copy.base / "record.uncached").exists()
+@pytest.mark.parametrize(("home", "no_cache"), [("", "1"), ("/nowhere", "1"), ("/tmp", "")])
+def test_pip_cache_needs_a_home_directory(checkout: Checkout, home: str, no_cache: str) -> None:
+    assert checkout.call("run", HOME=home)[0].endswith(f"no_cache={no_cache}\n")
 
 
-@pytest.mark.parametrize("variables", [{}, {"HOME": "/", "XDG_CACHE_HOME": "/nowhere/at/all"}])
-def test_with_one_or_with_a_cache_pip_keeps_its_own(copy: Copy, variables: dict[str, str]) -> None:
-    assert copy.call("run", **variables)[0] == 0
-    assert not (copy.base / "record.uncached").exists()
+def test_run_works_through_a_symlink(checkout: Checkout) -> None:
+    (checkout.base / "link").symlink_to(checkout.root / "scripts" / "run")
+    checkout.call(str(checkout.base / "link"))
+    assert (checkout.root / ".venv").is_dir()
 
 
-USER_CACHE = 'set -eu; source "$1/scripts/lib/environment.sh"; user_cache'
-
-
-@pytest.mark.parametrize("home", [None, "", "/", "//", "relative", "~", "/nowhere", "/tmp"])
-@pytest.mark.parametrize("given", [None, "", "relative", "/some/where"])
-def test_the_scripts_and_the_command_agree_on_the_users_cache(
-    home: str | None, given: str | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name, value in (("HOME", home), ("XDG_CACHE_HOME", given)):
-        monkeypatch.setenv(name, value or "")
-        if value is None:
-            monkeypatch.delenv(name)
-    bash = ["bash", "-c", USER_CACHE, "bash", str(CHECKOUT)]
-    done = subprocess.run(bash, capture_output=True, text=True, timeout=30, check=True)
-    expected = preferred_directory("cache", "x")
-    assert done.stdout == ("" if expected is None else f"{expected.parents[1]}\n")
-
-
-def test_run_works_through_a_symlink(copy: Copy) -> None:
-    (copy.base / "link").symlink_to(copy.root / "scripts" / "run")
-    environment = {"PATH": str(copy.bin), "RECORD": "record", "TOOL": str(copy.base / "tool")}
-    done = subprocess.run(
-        ["./link"], cwd=copy.base, env=environment, capture_output=True, text=True, timeout=30
-    )
-    assert done.returncode == 0, done.stderr
-    assert (copy.root / ".venv").is_dir()
-
-
-def test_two_first_calls_at_once_install_once(copy: Copy) -> None:
-    calls = [copy.command("run") for _ in range(4)]
-    for process in calls:
+def test_concurrent_setups_install_once(checkout: Checkout) -> None:
+    for process in [checkout.start("run") for _ in range(4)]:
         with process:
             _, err = process.communicate(timeout=30)
         assert process.returncode == 0, err
-    assert copy.record == ["venv", f"pip {copy.root}"]
+    assert checkout.record == ["venv", f"pip {checkout.root}"]
 
 
-def test_interrupted_set_up_is_made_anew(copy: Copy) -> None:
-    assert copy.call("run")[0] == 0
-    (copy.root / ".venv" / ".installed-run").unlink()
-    (copy.root / ".venv" / ".installing").touch()
-    assert copy.call("run")[0] == 0
-    assert copy.record == ["venv", f"pip {copy.root}"] * 2
+def test_interrupted_setup_starts_over(checkout: Checkout) -> None:
+    checkout.call("run")
+    (checkout.root / ".venv" / ".installing").touch()
+    checkout.call("run")
+    assert checkout.record == ["venv", f"pip {checkout.root}"] * 2
 
 
-def test_moved_checkout_gets_an_environment_of_its_own(copy: Copy) -> None:
-    assert copy.call("run")[0] == 0
-    moved = Copy(copy.base / "elsewhere", {"PATH": str(copy.bin), "TOOL": str(copy.base / "tool")})
-    moved.base.mkdir()
-    shutil.copytree(copy.root, moved.root)
-    assert moved.call("run")[0] == 0
-    assert moved.record == ["venv", f"pip {moved.root}"]
+def test_copied_checkout_gets_a_new_environment(checkout: Checkout) -> None:
+    checkout.call("run")
+    copy = Checkout(checkout.base, shutil.copytree(checkout.root, checkout.base / "copy"))
+    copy.call("run")
+    assert copy.record[2:] == ["venv", f"pip {copy.root}"]
 
 
-def test_changed_dependencies_are_installed_and_changed_lint_rules_are_not(copy: Copy) -> None:
-    assert copy.call("run")[0] == 0
-    project = copy.root / "pyproject.toml"
-    text = project.read_text()
-    project.write_text(text.replace("line-length = 100", "line-length = 99"))
-    assert copy.call("run")[0] == 0
-    assert len(copy.record) == 2
-    project.write_text(re.sub(r'"numpy>=[\d.]+"', '"numpy>=99"', text))
-    assert copy.call("run")[0] == 0
-    assert copy.record == ["venv", f"pip {copy.root}", f"pip {copy.root}"]
+@pytest.mark.parametrize(
+    ("name", "old", "new", "installs"),
+    [
+        ("pyproject.toml", "line-length = 100", "line-length = 99", 1),
+        ("pyproject.toml", "numpy>=", "numpy>=9", 2),
+        ("constraints.txt", "numpy==", "numpy==9", 2),
+    ],
+)
+def test_only_dependency_changes_reinstall(
+    checkout: Checkout, name: str, old: str, new: str, installs: int
+) -> None:
+    checkout.call("run")
+    path = checkout.root / name
+    path.write_text(path.read_text().replace(old, new))
+    checkout.call("run")
+    assert checkout.record == ["venv", *[f"pip {checkout.root}"] * installs]
 
 
-def test_failed_installation_shows_why_and_is_tried_again(copy: Copy) -> None:
-    status, out, err = copy.call("run", PIP_FAILS="1")
-    assert (status, out) == (3, "")
+def test_failed_install_is_reported_and_retried(checkout: Checkout) -> None:
+    out, err = checkout.call("run", status=3, PIP_FAILS="1")
+    assert out == ""
     assert "no matching distribution" in err
-    assert copy.call("run")[0] == 0
+    checkout.call("run")
 
 
-def test_missing_linker_is_installed_or_named(copy: Copy) -> None:
-    (copy.bin / "ld").unlink()
-    status, _, err = copy.call("run")
-    if os.geteuid() == 0:
-        assert status == 0, err
-        assert [line for line in copy.record if "binutils" in line]
+@pytest.mark.parametrize("package", ["binutils", "pocl-opencl-icd"])
+def test_missing_package_is_installed_or_named(checkout: Checkout, package: str) -> None:
+    if package == "binutils":
+        (checkout.base / "bin/ld").unlink()
+    out, err = checkout.call("run", NO_DEVICE="1")
+    command = f"install -y --no-install-recommends {package}"
+    assert "run: no working OpenCL device: build failed\n" in err
+    if IS_ROOT:
+        assert any(line.endswith(command) for line in checkout.record)
     else:
-        assert status == 3
-        assert "apt-get install -y --no-install-recommends binutils\n" in err
+        assert f"sudo apt-get update && sudo apt-get {command}\n" in err
+    assert ("device=numpy" in out) != IS_ROOT
 
 
-def test_where_no_device_works_pocl_is_installed_or_the_line_to_type_named(copy: Copy) -> None:
-    status, _, err = copy.call("run", NO_DEVICE="1")
-    assert status == 0, err
-    assert "run: no OpenCL device yet: no OpenCL device works: the compiler's words\n" in err
-    packages = "install -y --no-install-recommends pocl-opencl-icd"
-    if os.geteuid() == 0:
-        assert [line for line in copy.record if line.endswith(packages)]
-        assert err.endswith("run: found device 0: a device\n")
-    else:
-        assert err.endswith(f"sudo apt-get update && sudo apt-get {packages}\n")
-
-
-def test_a_device_is_looked_for_until_one_works(copy: Copy) -> None:
-    (copy.bin / "apt-get").unlink()
-    tried = copy.base / "record.devices"
+def test_numpy_is_used_until_a_device_works(checkout: Checkout) -> None:
+    (checkout.base / "bin/apt-get").unlink()
     for _ in range(2):
-        status, _, err = copy.call("run", NO_DEVICE="1")
-        assert status == 0  # the command itself says what is wrong
-        assert err.endswith("run: install PoCL from this system's packages, or a GPU's driver\n")
-    assert copy.call("run")[2] == ""
-    assert copy.call("run")[2] == ""
-    assert tried.read_text().count("tried") == 3
+        out, err = checkout.call("run", NO_DEVICE="1")
+        assert "missing pocl-opencl-icd" in err
+        assert "device=numpy" in out
+    for _ in range(2):
+        out, err = checkout.call("run")
+        assert (err, "device=numpy" in out) == ("", False)
+    assert (checkout.base / "record.probes").read_text().count("probe") == 3
 
 
-def test_no_python_and_no_package_manager_is_one_line(copy: Copy) -> None:
-    (copy.bin / "python3").unlink()
-    (copy.bin / "apt-get").unlink()
-    status, out, err = copy.call("run")
-    assert (status, out) == (3, "")
-    assert err.count("\n") == 1
-    assert "python3-venv" in err
+def test_missing_python_is_named(checkout: Checkout) -> None:
+    for name in ("python3", "apt-get"):
+        (checkout.base / "bin" / name).unlink()
+    out, err = checkout.call("run", status=3)
+    assert out == ""
+    assert "missing python3-venv" in err.splitlines()[-1]
 
 
-def test_test_runs_every_stage_and_leaves_the_long_ones_out(copy: Copy) -> None:
-    status, out, _ = copy.call("test", "tests/unit", "-k", "a or b")
-    assert status == 0
+def test_default_tier(checkout: Checkout) -> None:
+    out, _ = checkout.call("test", "tests/unit", "-k", "a or b")
     stages = [line for line in out.splitlines() if line in {"ruff", "mypy", "lint-imports", "tool"}]
     assert stages == ["ruff", "ruff", "mypy", "lint-imports", "tool"]
-    assert "<worksteal><-m><not long><tests/unit><-k><a or b>" in out
-    assert copy.record == ["venv", f"pip {copy.root}[test]"]
-    # What the tests need includes what a run needs.
-    assert copy.call("run")[0] == 0
-    assert len(copy.record) == 2
+    assert "<-m><not long and not integration><tests/unit><-k><a or b>" in out
+    checkout.call("run")
+    assert pip_installs(checkout) == ["[test]"]
 
 
-def test_test_takes_all_with_the_long_ones(copy: Copy) -> None:
-    _, out, _ = copy.call("test", "-x", "--all")
-    assert "<worksteal><-x>" in out
+def test_integration_tier(checkout: Checkout) -> None:
+    out, _ = checkout.call("test", "--integration")
+    assert "<-m><integration and not long>\n" in out
+    checkout.call("test")
+    assert pip_installs(checkout) == ["[test,integration]"]
 
 
-@pytest.mark.skipif(
-    platform.machine() != "x86_64", reason="pip has Intel's runtime for x86-64 only"
-)
-def test_test_all_runs_the_device_tests_on_other_implementations(copy: Copy) -> None:
-    copy.program("bin/oclgrind", OCLGRIND)
-    copy.program("bin/dpkg", DPKG)
-    status, out, err = copy.call("test", "--all")
-    assert status == 0, err
-    assert "NO " not in err.replace("NO OLDER CPU", "")  # as the CPU is
-    intel = copy.root / ".venv" / "intel-opencl"
-    icd = (intel / "vendors" / "intel.icd").read_text()
-    assert icd == f"{intel}/lib/libintelocl.so\n"
-    assert out.count("<worksteal><tests/device>") == (1 if SYSTEM_POCL else 2)
-    if not SYSTEM_POCL:
-        debian = copy.root / ".venv" / "debian-pocl"
-        icd = (debian / "vendors" / "pocl.icd").read_text()
-        assert icd == f"{debian}/usr/lib/libpocl.so.2.9\n"
-    first, second = (line for line in out.splitlines() if line.startswith("oclgrind "))
-    assert first.endswith("-m not heavy tests/device")
-    assert "__AVX512F__" in second
-    assert copy.call("test", "--all")[0] == 0
-    assert copy.record == ["venv", f"pip {copy.root}[test]", "pip intel-cmplr-lib-rt"]
+def test_missing_system_packages_do_not_stop_the_tests(checkout: Checkout) -> None:
+    for name in ("apt-get", "chromium", "ld"):
+        (checkout.base / "bin" / name).unlink()
+    out, err = checkout.call("test", NO_DEVICE="1")
+    assert "test: pytest passed" in out
+    assert "tests that need chromium will be skipped" in err
+    assert "tests that need ZooKeeper will be skipped" in err
 
 
-def test_test_all_names_the_implementations_that_it_could_not_have(copy: Copy) -> None:
-    assert copy.call("test")[0] == 0
-    (copy.bin / "apt-get").unlink()
-    status, _, err = copy.call("test", "--all", PIP_FAILS="1")
-    assert status == 0
-    assert err.count("NO INTEL RUNTIME: tests/device did not run on it") == 2
-    assert SYSTEM_POCL or err.count("NO DEBIAN POCL: tests/device did not run on it") == 2
-    last = err.splitlines()[-1]
-    assert last.startswith("test: NO OCLGRIND: tests/device did not run under it")
-    _, _, err = copy.call("test", "--all", "tests/unit")
-    assert "NO RUN OF tests/device on other implementations" in err
-
-
-def test_test_stops_at_the_first_failing_stage(copy: Copy) -> None:
-    status, out, _ = copy.call("test", FAILS="mypy")
-    assert status == 7
+def test_first_failing_stage_stops_the_tests(checkout: Checkout) -> None:
+    out, _ = checkout.call("test", status=7, FAILS="mypy")
     assert "test: mypy FAILED (exit status 7)" in out
     assert "lint-imports" not in out
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="Intel's runtime needs x86-64")
+def test_all_runs_other_implementations_and_mutations(checkout: Checkout) -> None:
+    checkout.add_executable("bin/oclgrind", 'echo "oclgrind $*"')
+    checkout.add_executable("bin/dpkg", 'mkdir -p "$3/usr/lib"; touch "$3/usr/lib/libpocl.so.2"')
+    out, err = checkout.call("test", "--all")
+    assert "SKIPPED" not in err.replace("SKIPPED older CPUs", "")
+    assert "<worksteal><-m><>\n" in out
+    venv = checkout.root / ".venv"
+    icd = (venv / "intel-opencl/vendors/intel.icd").read_text()
+    assert icd == f"{venv}/intel-opencl/lib/libintelocl.so\n"
+    assert out.count("<worksteal><tests/device>") == (1 if SYSTEM_POCL else 2)
+    if not SYSTEM_POCL:
+        icd = (venv / "debian-pocl/vendors/pocl.icd").read_text()
+        assert icd == f"{venv}/debian-pocl/usr/lib/libpocl.so.2\n"
+    first, second = (line for line in out.splitlines() if line.startswith("oclgrind "))
+    assert first.endswith("-m not heavy and not integration tests/device")
+    assert "__AVX512F__" in second
+    out, _ = checkout.call("test", "--all", status=7, FAILS="--mutations")
+    assert "test: mutation tests FAILED" in out
+    assert pip_installs(checkout) == ["[test,integration]", "intel-cmplr-lib-rt"]
+
+
+def test_all_reports_unavailable_implementations(checkout: Checkout) -> None:
+    _, err = checkout.call("test", "--all", "tests/unit")
+    assert "SKIPPED other OpenCL implementations" in err
+    (checkout.base / "bin/apt-get").unlink()
+    _, err = checkout.call("test", "--all", PIP_FAILS="1")
+    assert err.count("SKIPPED Intel's runtime") == 2
+    assert SYSTEM_POCL or err.count("SKIPPED Debian's PoCL") == 2
+    assert err.splitlines()[-1].startswith("test: SKIPPED Oclgrind")
+
+
+def test_bench_and_docs(checkout: Checkout) -> None:
+    out, _ = checkout.call("bench", "gemm", "a b")
+    assert f"<-m><scripts.benchmarks><gemm><a b>\nPYTHONPATH={checkout.root} " in out
+    assert "mkdocs\n<build><--strict>\n" in checkout.call("docs")[0]
+    assert "mkdocs\n<serve>\n" in checkout.call("docs", "serve")[0]
+    assert pip_installs(checkout) == ["[bench]", "[docs]"]
+
+
+def test_strict_skips_fails_unexpected_skips(tmp_path: Path) -> None:
+    (tmp_path / "test_module.py").write_text("import pytest; pytest.importorskip('nonesuch')")
+    (tmp_path / "test_functions.py").write_text(
+        f"import pytest\ndef test_allowed(): pytest.skip({next(iter(ALLOWED_SKIPS))!r})\n"
+        "def test_unexpected(): pytest.skip('no OpenCL device')"
+    )
+    options = ("-p", "tests.harness.skips", "--strict-skips", "--continue-on-collection-errors")
+    result = run("pytest", *options, cwd=tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+    assert "1 failed, 1 skipped, 1 error" in result.stdout
+
+
+def test_every_allowed_skip_is_still_in_use() -> None:
+    paths = [path for path in (ROOT / "tests").rglob("*.py") if path.name != "skips.py"]
+    source = "".join(path.read_text() for path in paths)
+    assert [fragment for fragment in ALLOWED_SKIPS if fragment not in source] == []

@@ -1,4 +1,4 @@
-"""Finds other users of our names: packages ``kernels`` and ``nodes``, commands ``node``."""
+"""Checks for name conflicts with the ``nodes`` package and the ``node`` command."""
 
 from __future__ import annotations
 
@@ -9,70 +9,68 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from paramserver.doctor.findings import Findings
-from paramserver.package_names import OURS, PACKAGES, owner
+from paramserver.package_names import INSTALL_ROOT, foreign_owner
 
-HEAD = 4096
+HEADER_BYTES = 4096
 
 
-def other_packages(places: Iterable[str]) -> list[Path]:
-    """Return the other packages of our names that can be imported from ``places``, in that order.
+def find_conflicts(search_path: Iterable[str]) -> list[Path]:
+    """Return other ``nodes`` modules on ``search_path``, in import order.
 
-    Another copy of this project is one entry: its package paramserver.
+    Another installation of this project is reported once, by its ``paramserver`` package.
     """
-    found = []
-    for place in dict.fromkeys(Path(place or ".").resolve() for place in places):
-        copy = place / "paramserver" / "__init__.py"
+    paths = []
+    for directory in dict.fromkeys(Path(directory or ".").resolve() for directory in search_path):
+        copy = directory / "paramserver" / "__init__.py"
         if copy.is_file():
-            if place != OURS:
-                found.append(copy)
+            if directory != INSTALL_ROOT:
+                paths.append(copy)
             continue
-        for name in PACKAGES:
-            candidates = (place / name / "__init__.py", place / f"{name}.py")
-            found += [path for path in candidates if path.is_file()]
-    return found
+        candidates = (directory / "nodes" / "__init__.py", directory / "nodes.py")
+        paths += [path for path in candidates if path.is_file()]
+    return paths
 
 
 def node_commands(path: str) -> list[Path]:
-    """Return every command ``node`` of a PATH, in its order: a shell runs the first."""
-    found = []
-    for folder in dict.fromkeys(path.split(os.pathsep)):
-        command = Path(folder or ".") / "node"
+    """Return all executables named ``node`` on a PATH string, in lookup order."""
+    paths = []
+    for directory in dict.fromkeys(path.split(os.pathsep)):
+        command = Path(directory or ".") / "node"
         if command.is_file() and os.access(command, os.X_OK):
-            found.append(command)
-    return found
+            paths.append(command)
+    return paths
 
 
-def is_ours(command: Path) -> bool:
-    """Return True if a command ``node`` is this project's."""
+def is_our_script(command: Path) -> bool:
+    """Return True if the executable is this project's ``node`` script and not, say, Node.js."""
     try:
         with command.open("rb") as file:
-            return b"paramserver.__main__" in file.read(HEAD)
+            return b"paramserver.__main__" in file.read(HEADER_BYTES)
     except OSError:
         return False
 
 
 def examine_names(findings: Findings) -> None:
-    """Report which of our names others use, and what to type instead."""
-    clashes = other_packages(sys.path)
-    for path in clashes:
-        name = path.stem if path.stem in PACKAGES else path.parent.name
-        if name == "paramserver":
-            findings.note(f"{path.parent} is another copy of this project; this one is {OURS}")
+    """Report conflicts with the ``nodes`` package or the ``node`` command, and the workaround."""
+    conflicts = find_conflicts(sys.path)
+    for path in conflicts:
+        if path.parent.name == "paramserver":
+            findings.note(f"another copy of paramserver is at {path.parent}; using {INSTALL_ROOT}")
         else:
             findings.note(
-                f"{path}{owner(path)} is called {name} too: Python imports the first that it finds; "
-                "uninstall it, or give this project an environment of its own"
+                f"{path} ({foreign_owner(path) or 'a local file'}) is also named nodes: remove it, "
+                "or install paramserver in a separate virtual environment"
             )
-    if not clashes:
-        findings.ok("no other package is called kernels or nodes")
+    if not conflicts:
+        findings.ok("no other package is named nodes")
     commands = node_commands(os.environ.get("PATH", ""))
     scripts = Path(sysconfig.get_path("scripts")) / "node"
-    if commands and is_ours(commands[0]):
-        findings.ok(f"the command node is ours: {commands[0]}")
+    if commands and is_our_script(commands[0]):
+        findings.ok(f"node on PATH is paramserver's: {commands[0]}")
     elif commands:
-        ours = f"{scripts} or " if is_ours(scripts) else ""
+        ours = f"{scripts} or " if is_our_script(scripts) else ""
         findings.note(
-            f"the command node is another's, {commands[0]}: type {ours}`python -m nodes` instead"
+            f"node on PATH is another program, {commands[0]}: run {ours}`python -m nodes` instead"
         )
     else:
-        findings.note("the command node is not in PATH: `python -m nodes` does the same")
+        findings.note("node is not on PATH: run `python -m nodes` instead")

@@ -1,1 +1,1 @@
-"""The harness of all suites: starts the sides, times their turns, and prints the rows."""
+"""Benchmark harness: starts the contenders, times them, and prints the results."""

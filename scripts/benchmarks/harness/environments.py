@@ -1,4 +1,4 @@
-"""The environment variables of the processes of a comparison."""
+"""Environment variables for benchmark child processes."""
 
 from __future__ import annotations
 
@@ -7,21 +7,22 @@ from collections.abc import Mapping
 
 from nodes.driver.local_peers import environment
 
-HOLDS_BACK = (
+TUNING_PREFIXES = (
     *("OPENBLAS_", "GOTO_", "MKL_", "BLIS_", "VECLIB_", "NVPL_", "NPY_", "NUMEXPR_"),
     *("OMP_", "KMP_", "GOMP_", "ONEDNN_", "DNNL_"),
     *("ATEN_", "PYTORCH_", "TORCH_", "TORCHDYNAMO_", "TORCHINDUCTOR_", "XLA_", "JAX_"),
     *("POCL_", "OCL_", "PYOPENCL_", "CL_"),
 )
-"""Prefixes of the variables that make a numerics library use fewer threads, older instructions or
-another algorithm than by default."""
+"""Prefixes of environment variables that can make a numerical library use fewer threads, an
+older instruction set or a non-default algorithm.
+"""
 
 
-def ours(threads: int) -> dict[str, str]:
-    """Return the environment of our side, as `node train` gives it to a peer with so many cores."""
+def for_ours(threads: int) -> dict[str, str]:
+    """Return the environment that `node train` would give a peer with ``threads`` cores."""
     return {**os.environ, **environment(threads)}
 
 
-def others(found: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return the environment of another side: ``found`` without the variables of `HOLDS_BACK`."""
-    return {name: value for name, value in found.items() if not name.startswith(HOLDS_BACK)}
+def for_baseline(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return ``environ`` without the variables that could slow down a baseline."""
+    return {name: value for name, value in environ.items() if not name.startswith(TUNING_PREFIXES)}

@@ -1,6 +1,6 @@
-"""Finds and imports frameworks that are optional.
+"""Detects and imports the optional frameworks, PyTorch and JAX.
 
-Their types are Any, so that a type checker gives the same result whether they are installed or not.
+They are typed as Any, so that type checking gives the same result whether or not they are installed.
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ import importlib.util
 import sys
 from typing import Any
 
-from benchmarks.harness.printing import Sheet
 from paramserver.errors import NotReady
+from scripts.benchmarks.harness.reporter import Reporter
 
 TITLES = {"torch": "PyTorch", "jax": "JAX"}
-"""The usual names of the packages."""
+"""Display name of each package."""
 
 
-def is_installed(package: str, sheet: Sheet) -> bool:
-    """Return True if a framework is installed; else note how to install it."""
+def is_installed(package: str, reporter: Reporter) -> bool:
+    """Return True if a framework is installed; otherwise print how to install it."""
     if importlib.util.find_spec(package) is not None:
         return True
-    sheet.note(
-        f"{TITLES[package]} is not installed, so it is left out; to compare with it: "
+    reporter.note(
+        f"{TITLES[package]} is not installed and is skipped; to add it as a baseline: "
         f"{sys.executable} -m pip install {package}"
     )
     return False
@@ -32,9 +32,9 @@ def load(module: str) -> Any:
     """Import a framework's module.
 
     Raises:
-        NotReady: it cannot be imported.
+        NotReady: The import failed.
     """
     try:
         return importlib.import_module(module)
-    except Exception as error:  # native code that does not fit raises any class
+    except Exception as error:  # incompatible native code can raise anything
         raise NotReady(f"cannot import {module}: {type(error).__name__}: {error}") from error

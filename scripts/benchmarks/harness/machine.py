@@ -1,4 +1,4 @@
-"""Names the processor of this machine, on which the figures depend."""
+"""Identifies this machine's CPU, which is printed with the results."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ CPUINFO = Path("/proc/cpuinfo")
 
 
 def cpu_name(cpuinfo: Path = CPUINFO) -> str:
-    """Return the processor's name, "unknown" if the system does not tell; see proc_cpuinfo(5)."""
+    """Return the CPU model name from /proc/cpuinfo, or "unknown" if it is not listed."""
     try:
         lines = cpuinfo.read_text().splitlines()
     except OSError:

@@ -1,4 +1,4 @@
-"""The parent's end of a side: starts its process, asks it, and receives its answers."""
+"""Starts and controls benchmark child processes (child end of the protocol: `channel`)."""
 
 from __future__ import annotations
 
@@ -10,131 +10,145 @@ from contextlib import asynccontextmanager
 from tempfile import TemporaryFile
 from typing import IO, Any
 
-from benchmarks.harness import environments
-from benchmarks.harness.busy import at_rest
-from benchmarks.harness.rows import Case, Ready
-from benchmarks.harness.suite import Settings
-from benchmarks.harness.tied import command
 from paramserver.doctor.trial_process import TrialProcess
 from paramserver.errors import NotReady, from_wire
+from scripts.benchmarks.harness import environments
+from scripts.benchmarks.harness.cpu_load import wait_until_idle
+from scripts.benchmarks.harness.pinning import pinned_command
+from scripts.benchmarks.harness.results import Case, Prepared
+from scripts.benchmarks.harness.suite import Settings
 
-LONGEST = 3600.0
-READY_WITHIN = 120.0
-"""Seconds that a side may take to begin, with a cold kernel cache and a cold disk."""
-PREPARED_WITHIN = 60.0
-OTHER_PREPARED_WITHIN = 600.0
-"""Seconds of another side, which may compile a network for each number of threads."""
-ANSWER_WITHIN = 60.0
+MAX_LIFETIME = 3600.0
+START_TIMEOUT = 120.0
+"""Seconds that a child may take to start, allowing for cold kernel and disk caches."""
+PREPARE_TIMEOUT = 60.0
+BASELINE_PREPARE_TIMEOUT = 600.0
+"""Seconds that a baseline may take to prepare; it may compile a network once per thread count."""
+MEASURE_TIMEOUT = 60.0
 
 
-class Side(TrialProcess):
-    """The process of a side; `benchmarks.harness.conversation` is its own end."""
+class BenchProcess(TrialProcess):
+    """Handle to a benchmark child process; implements `Contender`."""
 
     def __init__(
         self,
         name: str,
         process: asyncio.subprocess.Process,
         errors: IO[bytes],
-        prepared_within: float = PREPARED_WITHIN,
+        prepare_timeout: float = PREPARE_TIMEOUT,
     ) -> None:
-        super().__init__(process, errors, LONGEST)
+        super().__init__(process, errors, MAX_LIFETIME)
         assert process.stdin is not None
-        self._questions = process.stdin
-        self._prepared_within = prepared_within
+        self._requests = process.stdin
+        self._prepare_timeout = prepare_timeout
         self.name = name
-        self.about = ""
+        self.description = ""
         self.address = ""
         self._case = ""
 
     def __repr__(self) -> str:
-        return f"<Side {self.name}, pid {self.pid}>"
+        return f"<BenchProcess {self.name}, pid {self.pid}>"
 
-    async def hear(self, what: str, within: float) -> dict[str, Any]:
-        """Return the side's next document; ``what`` describes it for an error.
+    async def read_reply(self, what: str, timeout: float) -> dict[str, Any]:
+        """Return the child's next message.
+
+        Args:
+            what: The operation being waited for, named in the timeout error.
+            timeout: Seconds to wait.
 
         Raises:
-            ParamserverError: the side's own error.
-            NotReady: the side ended, or sent nothing within ``within`` seconds.
+            ParamserverError: The child reported an error.
+            NotReady: The child exited, or the timeout expired.
         """
         try:
-            async with asyncio.timeout(within):
-                told = await self.receive()
+            async with asyncio.timeout(timeout):
+                message = await self.receive()
         except TimeoutError:
-            raise NotReady(f"{self.name}: {what} did not come within {within:g} s") from None
+            raise NotReady(f"{self.name}: {what} timed out after {timeout:g} s") from None
         except NotReady as error:
             raise NotReady(f"{self.name}: {error}") from None
-        if "error" in told:
-            raise from_wire(told["error"], f"{self.name}: {told['text']}", {})
-        return told
+        if "error" in message:
+            raise from_wire(message["error"], f"{self.name}: {message['text']}", {})
+        return message
 
-    async def begin(self) -> None:
-        """Wait until the side has begun, and take what it is and its address."""
-        told = await self.hear("its beginning", READY_WITHIN)
-        self.about, self.address = told.get("about", ""), told.get("address", "")
+    async def wait_started(self) -> None:
+        """Wait for the child to start, and record its description and address."""
+        message = await self.read_reply("startup", START_TIMEOUT)
+        self.description, self.address = message.get("description", ""), message.get("address", "")
 
-    async def ask(self, what: str, within: float, **question: Any) -> dict[str, Any]:
-        """Ask the side for ``what``, and return its answer; errors as in `hear`."""
-        with contextlib.suppress(ConnectionError):  # the side has ended: `hear` raises how
-            self._questions.write(json.dumps(question).encode() + b"\n")
-            await self._questions.drain()
-        return await self.hear(what, within)
+    async def request(self, what: str, timeout: float, **request: Any) -> dict[str, Any]:
+        """Send a request and return the reply; raises like `read_reply`."""
+        with contextlib.suppress(ConnectionError):  # read_reply reports why the child exited
+            self._requests.write(json.dumps(request).encode() + b"\n")
+            await self._requests.drain()
+        return await self.read_reply(what, timeout)
 
-    async def prepare(self, case: Case) -> Ready:
-        """Prepare the side for a case; see `Contender.prepare`."""
+    async def prepare(self, case: Case) -> Prepared:
+        """Have the child set up a case and warm up."""
         self._case = case.name
-        told = await self.ask(
-            f"its preparation of {case.name}", self._prepared_within, prepare=case.given
+        message = await self.request(
+            f"preparing {case.name}", self._prepare_timeout, prepare=case.params
         )
-        return Ready(**told)
+        return Prepared(**message)
 
     async def measure(self) -> dict[str, float]:
-        """Let the side take a turn; see `Contender.measure`."""
-        return await self.ask(f"its turn at {self._case}", ANSWER_WITHIN)
+        """Have the child time one round; return seconds per run."""
+        return await self.request(f"measuring {self._case}", MEASURE_TIMEOUT)
 
-    async def rest(self) -> None:
-        """Wait until the side's threads are idle; see `at_rest`."""
-        await at_rest(self.pid)
+    async def wait_idle(self) -> None:
+        """Wait until the child's threads stop using the CPU."""
+        await wait_until_idle(self.pid)
 
 
 @asynccontextmanager
-async def side(
+async def spawn(
     suite: str,
     name: str,
     settings: Settings,
     *,
     ours: bool,
     cores: tuple[int, ...] | None = None,
-    **more: Any,
-) -> AsyncIterator[Side]:
-    """Start a side of a suite on ``cores``, all of them unless given.
+    **options: Any,
+) -> AsyncIterator[BenchProcess]:
+    """Start a benchmark child process, which stops when the context or this process exits.
 
-    Our side has a thread for each core, as a peer has. The environment of another side has nothing that
-    would slow it down. The side gets ``more`` with its settings; `begun` waits for it. It ends with the
-    context, and with this process.
+    Args:
+        suite: Name of the suite module.
+        name: Role of the child, a key of the suite's ``ROLES``.
+        settings: Command-line settings.
+        ours: True for our code, which gets one thread per core like a peer. False for a baseline,
+            which gets an environment without tuning variables.
+        cores: CPU cores to pin the child to; by default, all of ``settings.cores``.
+        **options: JSON values that are added to the child's settings.
+
+    Yields:
+        The child, which may still be starting; see `wait_all_started`.
     """
     cores = settings.cores if cores is None else cores
     threads = len(set(cores))
-    told = {"device": settings.device, "quick": settings.quick, "threads": threads, **more}
+    message = {"device": settings.device, "quick": settings.quick, "threads": threads, **options}
     with TemporaryFile() as errors:
         process = await asyncio.create_subprocess_exec(
-            *command(cores, "benchmarks.harness.side", suite, name, json.dumps(told)),
+            *pinned_command(
+                cores, "scripts.benchmarks.harness.child", suite, name, json.dumps(message)
+            ),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=errors,
             start_new_session=True,
-            env=environments.ours(threads) if ours else environments.others(),
+            env=environments.for_ours(threads) if ours else environments.for_baseline(),
         )
-        within = PREPARED_WITHIN if ours else OTHER_PREPARED_WITHIN
-        made = Side(f"{suite}, side {name}", process, errors, within)
+        timeout = PREPARE_TIMEOUT if ours else BASELINE_PREPARE_TIMEOUT
+        child = BenchProcess(f"{suite}, process {name}", process, errors, timeout)
         try:
-            yield made
+            yield child
         except BaseException:
-            made.kill()
+            child.kill()
             raise
         finally:
-            await made.end()
+            await child.end()
 
 
-async def begun(*sides: Side) -> None:
-    """Wait until all these sides have begun; errors as in `Side.hear`."""
-    await asyncio.gather(*(one.begin() for one in sides))
+async def wait_all_started(*children: BenchProcess) -> None:
+    """Wait for all children to start; raises like `BenchProcess.read_reply`."""
+    await asyncio.gather(*(child.wait_started() for child in children))

@@ -1,37 +1,44 @@
-"""The parts of a suite, and its settings."""
+"""Definition and settings of a benchmark suite."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from benchmarks.harness.printing import Sheet
+from scripts.benchmarks.harness.reporter import Reporter
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The options of the command, and the CPU cores that the sides share."""
+    """Command-line options, and the CPU cores that the contenders share."""
 
     device: str
     cores: tuple[int, ...]
     quick: bool = False
 
     @property
-    def turns(self) -> int:
-        """The number of turns of each side."""
+    def rounds(self) -> int:
+        """Number of timed rounds per contender."""
         return 3 if self.quick else 7
 
     @property
     def pair(self) -> tuple[int, int]:
-        """The cores of a pair of processes: one each if there are two."""
+        """One core for each of two processes; the same core twice on a single-core machine."""
         return self.cores[0], self.cores[min(1, len(self.cores) - 1)]
 
 
 @dataclass(frozen=True)
 class Suite:
-    """A suite: its name, a line that says what it times, lines that say how, and its function."""
+    """A benchmark suite.
+
+    Attributes:
+        name: Name on the command line, and of the suite's module.
+        summary: One line on what is measured.
+        notes: Lines on the methodology, printed before the results.
+        run: Runs the suite and reports its rows.
+    """
 
     name: str
-    times: str
-    how: tuple[str, ...]
-    run: Callable[[Settings, Sheet], Awaitable[None]]
+    summary: str
+    notes: tuple[str, ...]
+    run: Callable[[Settings, Reporter], Awaitable[None]]

@@ -1,40 +1,40 @@
-"""Times many runs of one case, one after another."""
+"""Times repeated runs of one benchmark case."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
 
-TURN = 0.05
-QUICK_TURN = 0.005
-"""Seconds of one turn; a turn has one run at least."""
+ROUND_DURATION = 0.05
+QUICK_ROUND_DURATION = 0.005
+"""Target duration of a round, in seconds. A round has at least one run."""
 
-BEYOND_CACHES = 64 << 20
+WORKING_SET_BYTES = 64 << 20
 MAX_SETS = 16
 MAX_RUNS = 4000
-"""The most runs that may be under way on a device at once."""
+"""Maximum number of runs in flight on a device."""
 
 
-def sets_for(size: int) -> int:
-    """Return the number of sets of buffers, of ``size`` bytes each, that are used in turn.
+def buffer_set_count(size: int) -> int:
+    """Return how many buffer sets of ``size`` bytes to cycle through.
 
-    Together they exceed every cache, so that no run finds its inputs in a cache. There are 16 at most:
-    a training step finds small inputs in a cache too.
+    Together the sets exceed the CPU caches, so every run starts with cold inputs. The count is
+    capped at 16, because small inputs stay cached in real training too.
     """
-    return min(max(-(-BEYOND_CACHES // size), 1), MAX_SETS)
+    return min(max(-(-WORKING_SET_BYTES // size), 1), MAX_SETS)
 
 
-class Loop:
-    """Runs of one case over sets of buffers in turn.
+class TimingLoop:
+    """Times repeated runs of one case, cycling through buffer sets.
 
-    Before each turn comes one that is not timed, because processors and threads that rested during the
-    other side's turn are slow at first.
+    Each timed round follows an untimed warm-up, because cores and threads that were idle during
+    another contender's round start slowly.
 
     Args:
-        run: starts or does the case with the set of this number.
-        sets: the number of sets.
-        quick: True for short turns.
-        finish: waits for all runs that were started.
+        run: Runs or enqueues the case on the buffer set with the given index.
+        sets: Number of buffer sets.
+        quick: Use short rounds.
+        finish: Waits for all enqueued runs.
     """
 
     def __init__(
@@ -50,22 +50,22 @@ class Loop:
         self._finish = finish
         self._next = 0
         self._count = sets
-        self._warm = 0.0
-        self.seconds()  # every set once, to warm up
-        turn = QUICK_TURN if quick else TURN
-        self._count = min(max(round(turn / self.seconds()), 1), MAX_RUNS)
-        self._warm = turn
+        self._warmup = 0.0
+        self.seconds()  # warm up each buffer set once
+        duration = QUICK_ROUND_DURATION if quick else ROUND_DURATION
+        self._count = min(max(round(duration / self.seconds()), 1), MAX_RUNS)
+        self._warmup = duration
 
     def seconds(self, *, wait_each: bool = False) -> float:
-        """Return the mean seconds of a run, with a wait after the last run or after each one."""
-        warm = time.perf_counter() + self._warm
-        while time.perf_counter() < warm:
-            self._turn(wait_each=wait_each)
+        """Time one round; return mean seconds per run. ``wait_each`` synchronizes after each run."""
+        warmup_end = time.perf_counter() + self._warmup
+        while time.perf_counter() < warmup_end:
+            self._run_round(wait_each=wait_each)
         start = time.perf_counter()
-        self._turn(wait_each=wait_each)
+        self._run_round(wait_each=wait_each)
         return (time.perf_counter() - start) / self._count
 
-    def _turn(self, *, wait_each: bool) -> None:
+    def _run_round(self, *, wait_each: bool) -> None:
         run, finish, sets = self._run, self._finish, self._sets
         first, stop = self._next, self._next + self._count
         self._next = stop % sets
@@ -76,11 +76,11 @@ class Loop:
         finish()
 
 
-class Looped:
-    """A side that measures with one loop, which `prepare` makes."""
+class LoopWorkload:
+    """Base class for a workload whose ``prepare`` method creates a single `TimingLoop`."""
 
-    loop: Loop
+    loop: TimingLoop
 
     async def measure(self) -> dict[str, float]:
-        """Return the mean seconds of a run."""
+        """Time one round and return the mean seconds per run."""
         return {"seconds": self.loop.seconds()}

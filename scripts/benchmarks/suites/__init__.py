@@ -1,1 +1,1 @@
-"""The suites, one file each, and the other sides, one file a library."""
+"""Benchmark suites (one module each) and their baselines (one module per library)."""

@@ -1,4 +1,4 @@
-"""What checkpoints cost a run while they are written."""
+"""Benchmarks the overhead of checkpointing on training throughput."""
 
 from __future__ import annotations
 
@@ -6,40 +6,40 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.harness.comparing import compare
-from benchmarks.harness.printing import Sheet
-from benchmarks.harness.rows import Case
-from benchmarks.harness.suite import Settings, Suite
-from benchmarks.suites.running import BATCH, NETWORK, Command, find_data
+from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.training_run import BATCH, NETWORK, TrainCommand, prepare_data
 
-TURNS = 7
-QUICK_TURNS = 2
-EVERY = {"always": 0.001, "every-second": 1.0}
-"""Seconds from a checkpoint's end to the next one's beginning; the driver looks ten times a second."""
+ROUNDS = 7
+QUICK_ROUNDS = 2
+INTERVALS = {"always": 0.001, "every-second": 1.0}
+"""Seconds from the end of one checkpoint to the start of the next; the driver polls at 10 Hz."""
 NEVER = 86400
 
 
-async def run(settings: Settings, sheet: Sheet) -> None:
-    """Measure the run with checkpoints and without."""
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure training throughput with and without periodic checkpoints."""
     cores = tuple(dict.fromkeys(settings.pair))
     async with AsyncExitStack() as stack:
-        folder = Path(stack.enter_context(TemporaryDirectory(prefix="bench-")))
-        data, words = find_data(folder, quick=settings.quick)
-        sheet.note(f"data: {words}")
-        sheet.note(f"written to {folder} (TMPDIR names another disk)")
-        sheet.note(f"both sides on cores {', '.join(str(core) for core in cores)}")
-        without = Command(folder, settings, cores, data, **{"checkpoint.every": NEVER})
-        for name, every in EVERY.items():
-            often = Command(folder, settings, cores, data, **{"checkpoint.every": every})
+        directory = Path(stack.enter_context(TemporaryDirectory(prefix="bench-")))
+        data, description = prepare_data(directory, quick=settings.quick)
+        reporter.note(f"data: {description}")
+        reporter.note(f"written to {directory} (set TMPDIR to use another disk)")
+        reporter.note(f"all processes on cores {', '.join(str(core) for core in cores)}")
+        baseline = TrainCommand(directory, settings, cores, data, **{"checkpoint.every": NEVER})
+        for name, interval in INTERVALS.items():
+            ours = TrainCommand(directory, settings, cores, data, **{"checkpoint.every": interval})
             case = Case(f"{name}/{NETWORK}/batch{BATCH}", "examples/s", 1.0)
-            turns = QUICK_TURNS if settings.quick else TURNS
-            await compare(sheet, SUITE.name, [case], often, {"none": without}, turns)
-            sheet.note(f"{name}: {often.checkpoints / often.seconds:.1f} checkpoints a second")
+            rounds = QUICK_ROUNDS if settings.quick else ROUNDS
+            await compare(reporter, SUITE.name, [case], ours, {"none": baseline}, rounds)
+            reporter.note(f"{name}: {ours.checkpoints / ours.seconds:.1f} checkpoints per second")
 
 
 SUITE = Suite(
     "checkpoint",
-    "`node train mnist` with two peers while checkpoints are written, against none but the last",
-    ("bsp, a gradient each step, sgd, global minibatch 128; files and folder synced each time",),
+    "`node train mnist` with two peers and periodic checkpoints, vs. only a final checkpoint",
+    ("BSP, one push per step, SGD, global minibatch 128; every checkpoint is fsynced",),
     run,
 )

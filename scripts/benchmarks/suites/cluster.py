@@ -1,4 +1,4 @@
-"""A shard in a process of its own, and tables of it as a worker sees them."""
+"""Shard and client roles shared by the network benchmarks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from functools import partial
 
 import numpy as np
 
-from benchmarks.harness.conversation import Conversation, Measured
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.client.table import PulledTable, TableClient
@@ -16,20 +15,21 @@ from paramserver.errors import DeadlineExceeded
 from paramserver.peer.peer import Peer
 from paramserver.spec.table import Optimizer
 from paramserver_kernels.factory import open_optimizer_device
+from scripts.benchmarks.harness.channel import ParentChannel, Workload
 
 TIMEOUT = 10.0
 
 
-async def shard_side(conversation: Conversation) -> None:
-    """Be the one shard of a cluster."""
-    engine = partial(open_optimizer_device, conversation.settings["device"])
+async def shard_role(channel: ParentChannel) -> None:
+    """Run the only shard of a cluster."""
+    engine = partial(open_optimizer_device, channel.settings["device"])
     peer = Peer(PeerConfig(), new_identity("shard"), b"", shard=True, open_optimizer_device=engine)
     async with peer.running():
-        await conversation.serve(peer.address)
+        await channel.serve(peer.address)
 
 
 async def create(client: Client, name: str, size: int, *, bsp: bool) -> TableClient:
-    """Create a table of ``size`` zeros, updated by sgd; in bsp a step has two microbatches."""
+    """Create a table of ``size`` zeros with the SGD optimizer; a BSP step has two microbatches."""
     return await client.create_table(
         name,
         np.zeros(size, np.float32),
@@ -39,24 +39,26 @@ async def create(client: Client, name: str, size: int, *, bsp: bool) -> TableCli
     )
 
 
-async def pull(table: TableClient, copy: PulledTable) -> None:
-    """Pull a table into memory that is there, as a worker does in asp.
+async def pull(table: TableClient, destination: PulledTable) -> None:
+    """Pull a table into a preallocated buffer, as an ASP worker does.
 
     Raises:
-        DeadlineExceeded: it was not sent in time.
+        DeadlineExceeded: The pull timed out.
     """
-    if not await table.pull_into(copy, step=None, timeout=TIMEOUT):
-        raise DeadlineExceeded(f"table {table.name!r} was not sent within {TIMEOUT:g} s")
+    if not await table.pull_into(destination, step=None, timeout=TIMEOUT):
+        raise DeadlineExceeded(f"pulling table {table.name!r} timed out after {TIMEOUT:g} s")
 
 
-def on_client(make: Callable[..., Measured]) -> Callable[[Conversation], Awaitable[None]]:
-    """Return a side that measures with what ``make`` returns for a client of the shard."""
+def client_role(
+    create_workload: Callable[..., Workload],
+) -> Callable[[ParentChannel], Awaitable[None]]:
+    """Return a role that connects to the shard and times ``create_workload(client)``."""
 
-    async def answer(conversation: Conversation) -> None:
-        settings, name = conversation.settings, PeerConfig().cluster.name
+    async def role(channel: ParentChannel) -> None:
+        settings, name = channel.settings, PeerConfig().cluster.name
         async with open_client(
             Client, [settings["address"]], cluster=name, secret=b"", timeout=TIMEOUT
         ) as client:
-            await conversation.answer("", make(client, quick=settings["quick"]))
+            await channel.serve_requests("", create_workload(client, quick=settings["quick"]))
 
-    return answer
+    return role

@@ -1,8 +1,9 @@
-"""Training while processes are killed, against PyTorch under torchrun, and against no kills."""
+"""Benchmarks training while processes are killed, against torchrun and a fault-free run."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import json
 import os
@@ -15,98 +16,105 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
+import psutil
 
-from benchmarks.harness.environments import others
-from benchmarks.harness.frameworks import is_installed
-from benchmarks.harness.printing import Sheet
-from benchmarks.harness.rows import Case, Taken, compared
-from benchmarks.harness.suite import Settings, Suite
-from benchmarks.harness.tied import command
-from benchmarks.suites import torchrun_rank
-from benchmarks.suites.networks import RATE
-from benchmarks.suites.running import (
-    BATCH,
-    NETWORK,
-    PEERS,
-    RUN_WITHIN,
-    Command,
-    Event,
-    end,
-    events_of,
-    find_data,
-    leave_alone,
-    words_of,
-)
 from nodes.data import load_dataset
 from nodes.data.config import DataConfig
 from paramserver.base.wording import pluralize
 from paramserver.errors import NotReady
-from tests.harness.faults.pause import children_of, peers_of
+from scripts.benchmarks.harness.environments import for_baseline
+from scripts.benchmarks.harness.frameworks import is_installed
+from scripts.benchmarks.harness.pinning import pinned_command
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case, Measurements, build_row
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites import torchrun_rank
+from scripts.benchmarks.suites.networks import LEARNING_RATE
+from scripts.benchmarks.suites.training_run import (
+    BATCH,
+    NETWORK,
+    PEERS,
+    RUN_TIMEOUT,
+    Event,
+    TrainCommand,
+    log_tail,
+    no_faults,
+    prepare_data,
+    read_events,
+    terminate,
+)
 
-TURNS = 3
+ROUNDS = 3
 EPOCHS = 8
 QUICK_EPOCHS = 5
-EVERY = 15.0
-"""Seconds between two kills; the first comes so long after the first step."""
-QUICK_KILL = 0.5
-"""Seconds from the first step to the only kill."""
-LOOK_EVERY = 0.05
-CHECKPOINT_EVERY = 50
-"""Steps of the other side, half a second. A checkpoint takes it some 5 ms, and a kill costs it half of
-these steps."""
+KILL_INTERVAL = 15.0
+"""Seconds between kills, and from the first training step to the first kill."""
+QUICK_KILL_DELAY = 0.5
+"""With ``--quick``: seconds from the first training step to the only kill."""
+POLL_INTERVAL = 0.05
+CHECKPOINT_INTERVAL = 50
+"""Steps between the torchrun baseline's checkpoints (about 0.5 s). A checkpoint takes about 5
+ms, and a kill loses half an interval on average.
+"""
 MAX_RESTARTS = 1000
 TORCHRUN = "torchrun"
 ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "OMP_NUM_THREADS": "1",
-    # Else the ranks find the addresses of dead ones in the store that all attempts share.
+    # Otherwise restarted ranks read the addresses of dead ranks from the shared rendezvous store.
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
 }
 
 
-async def run(settings: Settings, sheet: Sheet) -> None:
-    """Measure our disturbed run beside the other side's, and beside our undisturbed one."""
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure our run with kills against torchrun with kills, and against our run without."""
     epochs = QUICK_EPOCHS if settings.quick else EPOCHS
     with TemporaryDirectory(prefix="bench-") as name:
-        folder = Path(name)
-        data, words = find_data(folder, quick=settings.quick)
-        sheet.note(f"data: {words}")
+        directory = Path(name)
+        data, description = prepare_data(directory, quick=settings.quick)
+        reporter.note(f"data: {description}")
         cores = tuple(dict.fromkeys(settings.pair))
-        trained = Command(folder, settings, cores, data, **{"train.epochs": epochs})
+        command = TrainCommand(directory, settings, cores, data, **{"train.epochs": epochs})
         killers = {"ours": Killer(quick=settings.quick)}
-        ours = Peers(trained, killers["ours"])
-        rivals: dict[str, Peers | Ranks] = {}
-        if is_installed("torch", sheet):
+        ours = OurRun(command, killers["ours"])
+        baselines: dict[str, OurRun | TorchrunRun] = {}
+        if is_installed("torch", reporter):
             killers[TORCHRUN] = Killer(quick=settings.quick)
-            rivals[TORCHRUN] = Ranks(folder, settings.pair, data, epochs, killers[TORCHRUN])
-        rivals["no kills"] = Peers(trained, None)
-        sides = [ours, *rivals.values()]
-        turns = 1 if settings.quick else TURNS
-        taken: list[list[dict[str, float]]] = [[] for _ in sides]
-        for turn in range(turns):
-            sheet.begin(f"{SUITE.name}, all sides", turn + 1, turns)
-            for one, its in zip(sides, taken, strict=True):
-                its.append({"seconds": await one.measure()})
-        sheet.note("; ".join(f"{name}: {killer}" for name, killer in killers.items()))
-        for against, its in zip(rivals, taken[1:], strict=True):
+            baselines[TORCHRUN] = TorchrunRun(
+                directory, settings.pair, data, epochs, killers[TORCHRUN]
+            )
+        baselines["no kills"] = OurRun(command, None)
+        contenders = [ours, *baselines.values()]
+        rounds = 1 if settings.quick else ROUNDS
+        all_samples: list[list[dict[str, float]]] = [[] for _ in contenders]
+        for index in range(rounds):
+            reporter.show_progress(f"{SUITE.name}, all contenders", index + 1, rounds)
+            for one, samples in zip(contenders, all_samples, strict=True):
+                samples.append({"seconds": await one.measure()})
+        reporter.note("; ".join(f"{name}: {killer}" for name, killer in killers.items()))
+        for against, samples in zip(baselines, all_samples[1:], strict=True):
             case = Case(f"{against.replace(' ', '-')}/{NETWORK}/batch{BATCH}", "examples/s", 1.0)
-            sheet.add(compared(SUITE.name, case, Taken(taken[0]), {against: Taken(its)}))
+            reporter.add(
+                build_row(
+                    SUITE.name, case, Measurements(all_samples[0]), {against: Measurements(samples)}
+                )
+            )
 
 
 SUITE = Suite(
     "faults",
-    "`node train mnist` while peers are killed, against torchrun's DDP and a run without kills",
+    "`node train mnist` while peers are killed, vs. DDP under torchrun and a fault-free run",
     (
-        f"every {EVERY:g} s one of two processes is killed, at the same moments on both sides",
-        "examples in the final model a second, from the first step to the last, with all pauses",
-        f"torchrun's ranks go on from a checkpoint, written every {CHECKPOINT_EVERY} steps",
+        f"every {KILL_INTERVAL:g} s one of two processes is killed, on the same schedule for both",
+        "goodput: examples in the final model per second, including recovery time",
+        f"torchrun's ranks resume from a checkpoint, written every {CHECKPOINT_INTERVAL} steps",
     ),
     run,
 )
 
 
 class Killer:
-    """Kills processes of runs: each killer the same ones, at the same times after the first step."""
+    """Kills the processes of a run on a fixed, seeded schedule."""
 
     def __init__(self, *, quick: bool) -> None:
         self._quick = quick
@@ -119,127 +127,136 @@ class Killer:
     def __str__(self) -> str:
         return f"{pluralize(self._kills, 'kill')} in {pluralize(self._runs, 'run')}"
 
-    async def disturb(self, victims: Callable[[], list[int]]) -> None:
-        """Kill one of ``victims()`` at a time, from a run's first step on, until this is cancelled."""
+    async def inject_faults(self, victims: Callable[[], list[int]]) -> None:
+        """Periodically SIGKILL a random process from ``victims()``, until canceled."""
         self._runs += 1
-        begun, chance = time.monotonic(), random.Random(self._runs)
-        for after in (QUICK_KILL,) if self._quick else itertools.count(EVERY, EVERY):
-            await asyncio.sleep(begun + after - time.monotonic())
-            if found := victims():
-                os.kill(chance.choice(found), signal.SIGKILL)
+        start, rng = time.monotonic(), random.Random(self._runs)
+        for delay in (
+            (QUICK_KILL_DELAY,) if self._quick else itertools.count(KILL_INTERVAL, KILL_INTERVAL)
+        ):
+            await asyncio.sleep(start + delay - time.monotonic())
+            if pids := victims():
+                os.kill(rng.choice(pids), signal.SIGKILL)
                 self._kills += 1
 
 
-class Peers:
-    """Our side: `node train`, which replaces the peers that ``killer`` kills, if there is one."""
+class OurRun:
+    """Runs `node train`, which restarts any peers that the optional ``killer`` kills."""
 
-    def __init__(self, trained: Command, killer: Killer | None) -> None:
-        self._command = trained
+    def __init__(self, command: TrainCommand, killer: Killer | None) -> None:
+        self._command = command
         self._killer = killer
 
     async def measure(self) -> float:
-        """Train; return the seconds from the first step to the last, for one example.
+        """Train, and return seconds per example from the first step to the last.
 
         Raises:
-            NotReady: the command failed or did not end in time.
+            NotReady: The command failed or timed out.
         """
-        disturb = leave_alone if self._killer is None else self._disturb
-        result, events = await self._command.train(disturb)
-        begun, *_ = _times(events, "phase", "train")
-        *_, done = _times(events, "epoch")
-        return (done - begun) / int(result["examples"])
+        inject_faults = no_faults if self._killer is None else self._inject_faults
+        result, events = await self._command.train(inject_faults)
+        start, *_ = _event_times(events, "phase", "train")
+        *_, done = _event_times(events, "epoch")
+        return (done - start) / int(result["examples"])
 
-    async def _disturb(self, launcher: int, output: Path) -> None:
+    async def _inject_faults(self, launcher: int, output: Path) -> None:
         assert self._killer is not None
-        while not _times(events_of(output), "phase", "train"):  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_EVERY)
-        await self._killer.disturb(lambda: [pid for _, pid in sorted(peers_of(launcher).items())])
+        while not _event_times(read_events(output), "phase", "train"):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL)
+        await self._killer.inject_faults(lambda: _child_pids(launcher, "--name"))
 
 
-def _times(events: list[Event], kind: str, phase: str | None = None) -> list[float]:
-    """Return when the events of a kind happened, in Unix seconds."""
+def _event_times(events: list[Event], kind: str, phase: str | None = None) -> list[float]:
+    """Return the Unix timestamps of the events of one kind."""
     return [one["time"] for one in events if (one["kind"], one.get("phase")) == (kind, phase)]
 
 
-class Ranks:
-    """The other side: DistributedDataParallel's ranks, which torchrun starts again after each kill."""
+class TorchrunRun:
+    """Baseline: DistributedDataParallel under torchrun, which restarts all ranks after a kill."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         cores: tuple[int, int],
         data: dict[str, Any],
         epochs: int,
         killer: Killer,
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._cores = tuple(dict.fromkeys(cores))
         self._killer = killer
-        self._checkpoint = folder / "checkpoint.pt"
+        self._checkpoint = directory / "checkpoint.pt"
         dataset = load_dataset(DataConfig.model_validate(data))
-        inputs, labels = folder / "x.npy", folder / "y.npy"
+        inputs, labels = directory / "x.npy", directory / "y.npy"
         np.save(inputs, dataset.train_x.astype(np.float32) * np.float32(dataset.scale))
         np.save(labels, dataset.train_y.astype(np.int64))
         self._steps = len(dataset.train_x) // BATCH * epochs
-        self._told = {
+        self._options = {
             "x": str(inputs),
             "y": str(labels),
             "widths": [int(width) for width in NETWORK.split("-")],
             "batch": BATCH,
             "steps": self._steps,
-            "rate": RATE,
+            "rate": LEARNING_RATE,
             "checkpoint": str(self._checkpoint),
-            "every": CHECKPOINT_EVERY,
+            "every": CHECKPOINT_INTERVAL,
             "cores": cores,
         }
 
     async def measure(self) -> float:
-        """Train; return the seconds from the first step to the last, for one example.
+        """Train, and return seconds per example from the first step to the last.
 
         Raises:
-            NotReady: torchrun failed or did not end in time.
+            NotReady: torchrun failed or timed out.
         """
         self._checkpoint.unlink(missing_ok=True)
-        log = self._folder / "torchrun.log"
+        log = self._directory / "torchrun.log"
         with log.open("wb") as errors:
             process = await asyncio.create_subprocess_exec(
-                *command(self._cores, "torch.distributed.run"),
+                *pinned_command(self._cores, "torch.distributed.run"),
                 *("--standalone", f"--nproc-per-node={PEERS}", f"--max-restarts={MAX_RESTARTS}"),
-                *("--module", torchrun_rank.__name__, json.dumps(self._told)),
+                *("--module", torchrun_rank.__name__, json.dumps(self._options)),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=errors,
                 start_new_session=True,
-                env=others() | ENVIRONMENT,
+                env=for_baseline() | ENVIRONMENT,
             )
         try:
-            async with asyncio.timeout(RUN_WITHIN):
-                await _hear(process, torchrun_rank.BEGUN)
-                begun = time.monotonic()
-                killing = asyncio.create_task(self._killer.disturb(lambda: _ranks_of(process.pid)))
+            async with asyncio.timeout(RUN_TIMEOUT):
+                await _wait_for_line(process, torchrun_rank.STARTED)
+                start = time.monotonic()
+                killing = asyncio.create_task(
+                    self._killer.inject_faults(
+                        lambda: _child_pids(process.pid, torchrun_rank.__name__)
+                    )
+                )
                 try:
-                    await _hear(process, torchrun_rank.DONE)
-                    seconds = time.monotonic() - begun
+                    await _wait_for_line(process, torchrun_rank.DONE)
+                    seconds = time.monotonic() - start
                 finally:
                     killing.cancel()
         except TimeoutError:
-            raise NotReady(f"torchrun: no end after {RUN_WITHIN:g} s") from None
+            raise NotReady(f"torchrun timed out after {RUN_TIMEOUT:g} s") from None
         except EOFError:
-            raise NotReady(f"torchrun ended: {words_of(log)}") from None
+            raise NotReady(f"torchrun exited early: {log_tail(log)}") from None
         finally:
-            await end(process)
+            await terminate(process)
         return seconds / (self._steps * BATCH)
 
 
-async def _hear(process: asyncio.subprocess.Process, word: str) -> None:
-    """Wait until a process prints a line; raise EOFError if it ends before."""
+async def _wait_for_line(process: asyncio.subprocess.Process, marker: str) -> None:
+    """Wait until a process prints the line ``marker``; raise EOFError if it exits first."""
     assert process.stdout is not None
     while line := await process.stdout.readline():
-        if line.decode().strip() == word:
+        if line.decode().strip() == marker:
             return
     raise EOFError
 
 
-def _ranks_of(agent: int) -> list[int]:
-    """Return the ranks that torchrun's agent started."""
-    return [pid for pid, words in children_of(agent).items() if torchrun_rank.__name__ in words]
+def _child_pids(parent: int, argument: str) -> list[int]:
+    """Return the children of ``parent`` that have ``argument``, sorted by command line."""
+    children = []
+    with contextlib.suppress(psutil.Error):  # a process may exit at any time
+        children = [(child.cmdline(), child.pid) for child in psutil.Process(parent).children()]
+    return [pid for command, pid in sorted(children) if argument in command]

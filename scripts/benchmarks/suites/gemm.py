@@ -1,19 +1,19 @@
-"""Matrix products: the engine's against those of numpy's BLAS."""
+"""Benchmarks matrix multiplication (GEMM) against NumPy's BLAS."""
 
 from __future__ import annotations
 
 import numpy as np
 
-from benchmarks.harness.comparing import compare
-from benchmarks.harness.printing import Sheet
-from benchmarks.harness.rivals import contest
-from benchmarks.harness.rows import Case, Ready
-from benchmarks.harness.suite import Settings, Suite
-from benchmarks.harness.timing import Loop
-from benchmarks.suites import numpy_side
-from benchmarks.suites.engine_side import on_engine
-from benchmarks.suites.problems import checksum, factors
 from paramserver_kernels.factory import Array, Engine, GemmLayout, Replay
+from scripts.benchmarks.harness.baselines import start_contenders
+from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case, Prepared
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.harness.timing import TimingLoop
+from scripts.benchmarks.suites import numpy_baseline
+from scripts.benchmarks.suites.engine import engine_role
+from scripts.benchmarks.suites.problems import checksum, factors
 
 ROWS = (32, 128, 512)
 LAYERS = (
@@ -25,13 +25,13 @@ LAYERS = (
     (784, 2048),
     (2048, 2048),
 )
-"""(K, N) of the products."""
+"""(K, N) dimensions of typical dense layers."""
 SQUARES = (256, 512, 1024, 2048)
 FORMS: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
 
 
 def cases(quick: bool) -> list[Case]:
-    """Return the products, named form/MxNxK."""
+    """Return the GEMM cases, named transpose/MxNxK."""
     if quick:
         return [_case("nn", 32, 64, 64), _case("tn", 32, 500, 784), _case("nt", 128, 512, 784)]
     products = [
@@ -42,36 +42,36 @@ def cases(quick: bool) -> list[Case]:
 
 
 def _case(form: str, m: int, n: int, k: int) -> Case:
-    given = {"form": form, "m": m, "n": n, "k": k}
-    return Case(f"{form}/{m}x{n}x{k}", "GFLOP/s", 2e-9 * m * n * k, given)
+    params = {"form": form, "m": m, "n": n, "k": k}
+    return Case(f"{form}/{m}x{n}x{k}", "GFLOP/s", 2e-9 * m * n * k, params)
 
 
-async def run(settings: Settings, sheet: Sheet) -> None:
-    """Measure every product on both sides."""
-    async with contest("gemm", [], settings, sheet) as (ours, rivals):
-        await compare(sheet, "gemm", cases(settings.quick), ours, rivals, settings.turns)
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure every GEMM case."""
+    async with start_contenders("gemm", [], settings, reporter) as (ours, baselines):
+        await compare(reporter, "gemm", cases(settings.quick), ours, baselines, settings.rounds)
 
 
 SUITE = Suite(
     "gemm",
-    "float32 matrix products, against numpy's BLAS on as many threads as it is quickest on",
+    "float32 matrix multiplication, vs. NumPy's BLAS at its fastest thread count",
     (
-        "packed each time; up to 16 sets of inputs in turn; one wait at the end (`with wait`: each)",
-        "ours as a training step enqueues them: recorded once, replayed",
+        "includes packing; cycles through up to 16 inputs; one sync per round (`with wait`: per run)",
+        "our kernels are recorded once and replayed, as in a training step",
     ),
     run,
 )
 
 
 class Ours:
-    """Products on our engine."""
+    """Matrix multiplication on our engine."""
 
     def __init__(self, engine: Engine, *, quick: bool) -> None:
         self._engine = engine
         self._quick = quick
 
-    async def prepare(self, form: GemmLayout, m: int, n: int, k: int) -> Ready:
-        """Bring the inputs to the device, and multiply each set once."""
+    async def prepare(self, form: GemmLayout, m: int, n: int, k: int) -> Prepared:
+        """Upload the input matrices to the device and warm up."""
         engine = self._engine
         sets: list[tuple[Array, Array, Array]] = []
         products: list[Replay] = []
@@ -88,18 +88,18 @@ class Ours:
         def multiply(number: int) -> None:
             products[number]()
 
-        self.loop = Loop(multiply, len(sets), quick=self._quick, finish=engine.wait)
+        self.loop = TimingLoop(multiply, len(sets), quick=self._quick, finish=engine.wait)
         result = np.empty((m, n), np.float32)
         engine.download(sets[0][2], result)
         engine.wait()
-        return Ready(checksum(result))
+        return Prepared(checksum(result))
 
     async def measure(self) -> dict[str, float]:
-        """Multiply with one wait at the end, then with one after each product."""
+        """Time one round with a single synchronization, and one that synchronizes after each run."""
         return {
             "seconds": self.loop.seconds(),
             "with_wait": self.loop.seconds(wait_each=True),
         }
 
 
-SIDES = {"ours": on_engine(Ours), "numpy": numpy_side.multiply}
+ROLES = {"ours": engine_role(Ours), "numpy": numpy_baseline.multiply}

@@ -1,4 +1,4 @@
-"""A model's forward pass in JAX: what sequences take."""
+"""JAX forward pass for the sequence models (transformer and LSTM)."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEm
 from paramserver.errors import ParamserverError
 
 
-def outputs_of(jax: Any, model: Model, weights: list[Any], x: Any) -> Any:
-    """Return the first output for x [rows, inputs]; weights are arrays in the model's order."""
-    left = iter(weights)
-    made: list[Any] = []
+def forward_pass(jax: Any, model: Model, weights: list[Any], x: Any) -> Any:
+    """Return the model's first output for ``x`` [rows, inputs], with ``weights`` in layout order."""
+    remaining = iter(weights)
+    activations: list[Any] = []
     for vertex in model.vertices:
         inputs = [
-            (x if source.vertex == INPUT_VERTEX else made[source.vertex]).reshape(
+            (x if source.vertex == INPUT_VERTEX else activations[source.vertex]).reshape(
                 len(x), *source.shape
             )
             for source in vertex.sources
         ]
-        own = [next(left) for _ in vertex.layer.weights]
-        out = _compute(jax, vertex.layer, own, inputs)
+        params = [next(remaining) for _ in vertex.layer.weights]
+        out = _compute(jax, vertex.layer, params, inputs)
         if vertex.layer.activation != "identity":
             out = getattr(jax.nn, vertex.layer.activation)(out)
-        made.append(out)
-    return made[model.heads[0].source.vertex]
+        activations.append(out)
+    return activations[model.heads[0].source.vertex]
 
 
-def _compute(jax: Any, layer: Layer, own: list[Any], inputs: list[Any]) -> Any:
+def _compute(jax: Any, layer: Layer, params: list[Any], inputs: list[Any]) -> Any:
     """Return a layer's output before its activation."""
     x, numpy = inputs[0], jax.numpy
     match layer:
         case Dense():
-            return x.reshape(len(x), *layer.outputs[:-1], layer.width) @ own[0] + own[1]
+            return x.reshape(len(x), *layer.outputs[:-1], layer.width) @ params[0] + params[1]
         case Embedding():
-            return own[0][x.astype(int)]
+            return params[0][x.astype(int)]
         case PositionEmbedding():
-            return x + own[0]
+            return x + params[0]
         case LayerNorm():
             mean, variance = x.mean(-1, keepdims=True), x.var(-1, keepdims=True)
-            return (x - mean) / numpy.sqrt(variance + layer.epsilon) * own[0] + own[1]
+            return (x - mean) / numpy.sqrt(variance + layer.epsilon) * params[0] + params[1]
         case Gelu():
             return jax.nn.gelu(x, approximate=False)
         case ElementwiseMerge(kind="add"):
@@ -54,25 +54,25 @@ def _compute(jax: Any, layer: Layer, own: list[Any], inputs: list[Any]) -> Any:
             return jax.lax.slice_in_dim(x, layer.start, layer.stop, axis=layer.axis + 1)
         case Attention() if len(inputs) == 1:
             shape = (len(x), layer.steps, layer.heads, layer.units // layer.heads)
-            q, k, v = (one.reshape(shape) for one in numpy.split(x, 3, axis=-1))
-            seen = jax.nn.dot_product_attention(q, k, v, is_causal=layer.causal)
-            return seen.reshape(len(x), layer.steps, layer.units)
+            q, k, v = (part.reshape(shape) for part in numpy.split(x, 3, axis=-1))
+            attended = jax.nn.dot_product_attention(q, k, v, is_causal=layer.causal)
+            return attended.reshape(len(x), layer.steps, layer.units)
         case Lstm() if len(inputs) == 1:
-            return _lstm(jax, layer, own, x)
-    raise ParamserverError(f"{layer} cannot be compared: it is not written for the other side")
+            return _lstm(jax, layer, params, x)
+    raise ParamserverError(f"the JAX baseline does not implement layer {layer}")
 
 
-def _lstm(jax: Any, layer: Lstm, own: list[Any], x: Any) -> Any:
-    by_input, by_hidden, bias = own
+def _lstm(jax: Any, layer: Lstm, params: list[Any], x: Any) -> Any:
+    w_input, w_hidden, bias = params
     numpy, sigmoid = jax.numpy, jax.nn.sigmoid
 
     def step(state: Any, projected: Any) -> Any:
         hidden, cell = state
-        i, f, g, o = numpy.split(projected + hidden @ by_hidden, 4, axis=-1)
+        i, f, g, o = numpy.split(projected + hidden @ w_hidden, 4, axis=-1)
         cell = sigmoid(f) * cell + sigmoid(i) * numpy.tanh(g)
         hidden = sigmoid(o) * numpy.tanh(cell)
         return (hidden, cell), hidden
 
     zeros = numpy.zeros((len(x), layer.units), x.dtype)
-    projected = (x @ by_input + bias).transpose(1, 0, 2)
+    projected = (x @ w_input + bias).transpose(1, 0, 2)
     return jax.lax.scan(step, (zeros, zeros), projected)[1].transpose(1, 0, 2)

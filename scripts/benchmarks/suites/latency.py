@@ -1,4 +1,4 @@
-"""Small pushes and pulls between two processes, against a bare echo."""
+"""Benchmarks the latency of small pushes and pulls between two processes, against a bare echo."""
 
 from __future__ import annotations
 
@@ -13,57 +13,59 @@ from typing import cast
 
 import numpy as np
 
-from benchmarks.harness.comparing import compare
-from benchmarks.harness.conversation import Conversation
-from benchmarks.harness.printing import Sheet
-from benchmarks.harness.processes import Side, begun, side
-from benchmarks.harness.rows import Case, Ready
-from benchmarks.harness.suite import Settings, Suite
-from benchmarks.suites.cluster import create, on_client, pull, shard_side
 from paramserver.base.arrays import aligned
 from paramserver.client.connect import Client
 from paramserver.client.table import PulledTable, TableClient
+from scripts.benchmarks.harness.channel import ParentChannel
+from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case, Prepared
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.cluster import client_role, create, pull, shard_role
 
 SIZE = 1024
-TRIPS = 1000
-QUICK_TRIPS = 50
+ROUND_TRIPS = 1000
+QUICK_ROUND_TRIPS = 50
 
 
-async def run(settings: Settings, sheet: Sheet) -> None:
-    """Measure both kinds of trip on both sides."""
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure the round-trip time of a push and of a pull."""
     server, client = settings.pair
     async with AsyncExitStack() as stack:
 
-        async def started(name: str, core: int, address: str = "", *, ours: bool) -> Side:
+        async def launch(name: str, core: int, address: str = "", *, ours: bool) -> BenchProcess:
             return await stack.enter_async_context(
-                side("latency", name, settings, ours=ours, cores=(core,), address=address)
+                spawn("latency", name, settings, ours=ours, cores=(core,), address=address)
             )
 
-        shard = await started("shard", server, ours=True)
-        echo = await started("echo_server", server, ours=False)
-        await begun(shard, echo)
-        ours = await started("ours", client, shard.address, ours=True)
-        other = await started("echo_client", client, echo.address, ours=False)
-        await begun(ours, other)
-        sheet.note(f"on both sides the server on core {server}, the client on core {client}")
-        trips = [Case(f"{kind}/1kB", "µs", given={"kind": kind}) for kind in ("push", "pull")]
-        await compare(sheet, "latency", trips, ours, {"uvloop echo": other}, settings.turns)
+        shard = await launch("shard", server, ours=True)
+        echo = await launch("echo_server", server, ours=False)
+        await wait_all_started(shard, echo)
+        ours = await launch("ours", client, shard.address, ours=True)
+        other = await launch("echo_client", client, echo.address, ours=False)
+        await wait_all_started(ours, other)
+        reporter.note(f"servers on core {server}, clients on core {client}")
+        cases = [Case(f"{kind}/1kB", "µs", params={"kind": kind}) for kind in ("push", "pull")]
+        await compare(reporter, "latency", cases, ours, {"uvloop echo": other}, settings.rounds)
 
 
 SUITE = Suite(
     "latency",
-    "a push and a pull of 1 kB, one after another, against a bare uvloop echo of 1 kB",
-    ("medians; the push is applied (asp, sgd) and acknowledged",),
+    "round-trip time of a 1 kB push and pull, vs. a bare 1 kB uvloop echo",
+    ("medians; the push is applied (ASP, SGD) and acknowledged",),
     run,
 )
 
 
-async def median_trip(trip: Callable[[], Awaitable[object]], *, quick: bool) -> dict[str, float]:
-    """Return the median seconds of many trips, one after another."""
+async def median_latency(
+    round_trip: Callable[[], Awaitable[object]], *, quick: bool
+) -> dict[str, float]:
+    """Return the median duration of many sequential round trips, in seconds."""
     times = []
-    for _ in range(QUICK_TRIPS if quick else TRIPS):
+    for _ in range(QUICK_ROUND_TRIPS if quick else ROUND_TRIPS):
         start = time.perf_counter()
-        await trip()
+        await round_trip()
         times.append(time.perf_counter() - start)
     return {"seconds": statistics.median(times)}
 
@@ -75,104 +77,104 @@ class Ours:
         self._client = client
         self._quick = quick
         self._table: TableClient | None = None
-        self._copy = PulledTable(SIZE // 4)
+        self._pulled = PulledTable(SIZE // 4)
         self._gradient = aligned(SIZE // 4)
         self._gradient[:] = np.random.default_rng(1).random(SIZE // 4, np.float32)
 
-    async def prepare(self, kind: str) -> Ready:
+    async def prepare(self, kind: str) -> Prepared:
         """Create the table, and warm up."""
         if self._table is None:
             self._table = await create(self._client, "small", SIZE // 4, bsp=False)
-        self._trip = self._push if kind == "push" else self._pull
+        self._round_trip = self._push if kind == "push" else self._pull
         await self.measure()
-        return Ready()
+        return Prepared()
 
     async def _push(self) -> None:
         assert self._table is not None
-        await self._table.push(self._gradient, computed_from=self._copy, finite=True)
+        await self._table.push(self._gradient, computed_from=self._pulled, finite=True)
 
     async def _pull(self) -> None:
         assert self._table is not None
-        await pull(self._table, self._copy)
+        await pull(self._table, self._pulled)
 
     async def measure(self) -> dict[str, float]:
-        """Push, or pull."""
-        return await median_trip(self._trip, quick=self._quick)
+        """Return the median latency of a push or a pull."""
+        return await median_latency(self._round_trip, quick=self._quick)
 
 
 class EchoServer(asyncio.Protocol):
-    """Sends back what comes."""
+    """Echoes all received bytes."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass of it
+        """Store the transport."""
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
 
     def data_received(self, data: bytes) -> None:
-        """Send it back."""
+        """Echo the data."""
         self._transport.write(data)
 
 
 class EchoClient(asyncio.Protocol):
-    """Sends 1 kB and waits until as much has come back."""
+    """Sends 1 kB and waits for the complete echo."""
 
     def __init__(self, *, quick: bool) -> None:
         self._quick = quick
         self._body = bytes(SIZE)
-        self._missing = 0
-        self._back: asyncio.Future[None] | None = None
+        self._remaining = 0
+        self._reply: asyncio.Future[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport."""
+        """Store the transport."""
         self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """End the trip under way."""
-        if self._back is not None and not self._back.done():
-            self._back.set_exception(error or ConnectionResetError("the echo is gone"))
+        """Fail the round trip in flight."""
+        if self._reply is not None and not self._reply.done():
+            self._reply.set_exception(error or ConnectionResetError("echo server disconnected"))
 
     def data_received(self, data: bytes) -> None:
-        """Count what came back."""
-        self._missing -= len(data)
-        if self._missing == 0 and self._back is not None:
-            self._back.set_result(None)
+        """Complete the round trip once all bytes have been echoed."""
+        self._remaining -= len(data)
+        if self._remaining == 0 and self._reply is not None:
+            self._reply.set_result(None)
 
-    def _trip(self) -> asyncio.Future[None]:
-        self._missing = SIZE
-        back = self._back = asyncio.get_running_loop().create_future()
+    def _round_trip(self) -> asyncio.Future[None]:
+        self._remaining = SIZE
+        reply = self._reply = asyncio.get_running_loop().create_future()
         self._transport.write(self._body)
-        return back
+        return reply
 
-    async def prepare(self, kind: str) -> Ready:
-        """Warm up; an echo is both push and pull."""
+    async def prepare(self, kind: str) -> Prepared:
+        """Warm up; the same echo is the baseline for both push and pull."""
         await self.measure()
-        return Ready()
+        return Prepared()
 
     async def measure(self) -> dict[str, float]:
-        """Have it echoed."""
-        return await median_trip(self._trip, quick=self._quick)
+        """Return the median latency of an echo."""
+        return await median_latency(self._round_trip, quick=self._quick)
 
 
-async def echo_server_side(conversation: Conversation) -> None:
-    """Echo."""
-    name = f"\0echo-{os.getpid()}"  # as a peer's: processes of one machine talk over Unix sockets
+async def echo_server_role(channel: ParentChannel) -> None:
+    """Run the echo server."""
+    name = f"\0echo-{os.getpid()}"  # a Unix socket, as used between peers on the same host
     await asyncio.get_running_loop().create_unix_server(EchoServer, name)
-    await conversation.serve(name)
+    await channel.serve(name)
 
 
-async def echo_client_side(conversation: Conversation) -> None:
-    """Ask for echoes as asked."""
-    settings = conversation.settings
+async def echo_client_role(channel: ParentChannel) -> None:
+    """Run the echo client."""
+    settings = channel.settings
     raw = socket.socket(socket.AF_UNIX)
     raw.connect(settings["address"])
     _, client = await asyncio.get_running_loop().create_unix_connection(
         lambda: EchoClient(quick=settings["quick"]), sock=raw
     )
-    await conversation.answer("", client)
+    await channel.serve_requests("", client)
 
 
-SIDES = {
-    "shard": shard_side,
-    "ours": on_client(Ours),
-    "echo_server": echo_server_side,
-    "echo_client": echo_client_side,
+ROLES = {
+    "shard": shard_role,
+    "ours": client_role(Ours),
+    "echo_server": echo_server_role,
+    "echo_client": echo_client_role,
 }

@@ -1,4 +1,4 @@
-"""The networks that sides train, their first weights and their minibatches, the same for all."""
+"""Networks, initial weights and minibatches shared by all contenders."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LENET: tuple[dict[str, object], ...] = (
     {"units": 500},
     {},
 )
-"""LeNet 20/50 for images of 28 by 28 and 10 classes, as Deeplearning4j's example has it."""
+"""LeNet with 20 and 50 filters for 28x28 images and 10 classes, as in Deeplearning4j's example."""
 TRANSFORMER: tuple[dict[str, object], ...] = (
     {"type": "embedding", "units": 128},
     {"type": "position_embedding"},
@@ -38,7 +38,7 @@ TRANSFORMER: tuple[dict[str, object], ...] = (
     {"type": "layer_norm"},
     {"time_distributed": True},
 )
-"""A small transformer over 64 of 65 characters."""
+"""A small character-level transformer: context length 64, vocabulary size 65."""
 LSTM: tuple[dict[str, object], ...] = (
     {"type": "embedding", "units": 64},
     {"type": "lstm", "units": 128},
@@ -47,19 +47,19 @@ LSTM: tuple[dict[str, object], ...] = (
 SEQUENCES = {"transformer": TRANSFORMER, "lstm": LSTM}
 STEPS, CHARACTERS = 64, 65
 MINIBATCHES = 8
-RATE = 0.01
-AGREE_AFTER = 3
-"""After so many steps the sides' losses are compared."""
+LEARNING_RATE = 0.01
+CHECKED_STEP = 3
+"""Index of the training step whose loss must match between the contenders."""
 
 
-def model_of(network: str) -> Model:
-    """Return a network by its name: one of the above, or widths with relu between its layers.
+def build_model(network: str) -> Model:
+    """Build a model by name: "lenet", "transformer", "lstm", "rbm", or MLP widths like "64-64-10".
 
-    "rbm" is one whose first layer a Boltzmann machine pretrains.
+    MLPs use ReLU. The first layer of "rbm" is pretrained as a restricted Boltzmann machine.
     """
     if network == "rbm":
-        machine = LayerConfig(units=500, activation="sigmoid")
-        return Model(ModelConfig(layers=(machine, LayerConfig())), (784,), 10)
+        hidden_layer = LayerConfig(units=500, activation="sigmoid")
+        return Model(ModelConfig(layers=(hidden_layer, LayerConfig())), (784,), 10)
     if network in SEQUENCES:
         config = ModelConfig.model_validate({"layers": SEQUENCES[network]})
         return Model(config, (STEPS,), CHARACTERS, STEPS)
@@ -72,17 +72,17 @@ def model_of(network: str) -> Model:
 
 
 def has_images(model: Model) -> bool:
-    """Say whether a network's inputs are images, whose layout a framework may choose."""
+    """Return True if the inputs are images, for which a framework can choose a memory layout."""
     return len(model.vertices[0].sources[0].shape) > 1
 
 
 def has_sequences(model: Model) -> bool:
-    """Say whether a network's inputs are the ids of characters."""
+    """Return True if the inputs are sequences of token IDs."""
     return isinstance(model.layers[0], Embedding)
 
 
 def minibatches(model: Model, batch: int) -> list[tuple[Floats, npt.NDArray[np.int32]]]:
-    """Return minibatches, the same on all sides: inputs in [0, 1) or ids, and labels."""
+    """Return deterministic random minibatches: inputs (in [0, 1), or token IDs) and labels."""
     source = np.random.default_rng(1)
     if has_sequences(model):
         shape = (batch, model.inputs)
@@ -102,9 +102,10 @@ def minibatches(model: Model, batch: int) -> list[tuple[Floats, npt.NDArray[np.i
     ]
 
 
-def tensors_of(model: Model) -> list[Floats]:
-    """Return the first weights of a model as arrays: weight [inputs, units], bias, and so on."""
+def initial_tensors(model: Model) -> list[Floats]:
+    """Return a model's initial weights as one array per tensor, in layout order."""
     flat = model.initial_weights(1)
     return [
-        flat[one.offset : one.offset + one.size].reshape(one.shape).copy() for one in model.layout
+        flat[tensor.offset : tensor.offset + tensor.size].reshape(tensor.shape).copy()
+        for tensor in model.layout
     ]

@@ -1,9 +1,8 @@
-"""What the scheduler's decisions cost, by the number of workers.
+"""Benchmarks the scheduler's CPU time per worker report, for different numbers of workers.
 
-A row is the processor time of one worker's report, from the event to the instructions. In ``step`` the
-report brings the worker's microbatch of a step of bsp, and the time has the worker's share of closing the
-step, opening the next one and assigning its microbatches. In ``lease`` the report brings the one minibatch of
-a lease of asp: the lease ends, and the worker gets the next one.
+In the ``step`` cases (BSP), a report completes one microbatch; the time includes the worker's share
+of closing the step, opening the next one and assigning its microbatches. In the ``lease`` cases
+(ASP), a report completes a lease of one minibatch, and the worker is assigned the next lease.
 """
 
 from __future__ import annotations
@@ -11,11 +10,6 @@ from __future__ import annotations
 import time
 from collections import deque
 
-from benchmarks.harness.comparing import compare
-from benchmarks.harness.printing import Sheet
-from benchmarks.harness.rows import Case, Ready
-from benchmarks.harness.suite import Settings, Suite
-from benchmarks.suites.start import Budget
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.handlers import handle
@@ -33,78 +27,83 @@ from paramserver.wire.messages.scheduler import (
     VersionStaleness,
     Work,
 )
+from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case, Prepared
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.start import Budget
 
 BUDGET = 20e-6
-"""Seconds that a worker may cost in a step (bsp), and a lease (asp)."""
+"""Target CPU seconds per worker and BSP step, and per ASP lease."""
 WORKERS = 2, 32, 256, 1024
 BATCH = 16
-"""Examples of a worker's microbatch, and of a lease."""
-EACH = 8
-"""Microbatches or leases of a worker in an epoch: with so few, a lease has one minibatch."""
+"""Examples per microbatch, and per lease."""
+WORK_ITEMS_PER_WORKER = 8
+"""Microbatches or leases per worker and epoch; few enough that each lease is one minibatch."""
 REPORTS = 8192
 QUICK_REPORTS = 2048
-"""Reports of one turn: whole steps, and whole epochs but for the most workers."""
+"""Reports per round: a whole number of steps, and of epochs except at the largest worker count."""
 
 
-class Scheduled:
-    """Our side: a run that handles the reports of its workers.
+class SchedulerWorkload:
+    """A `Contender` that times how long the scheduler takes to handle worker reports.
 
-    The workers are played once, before the turns. In each turn a new run handles the same reports, so
-    the time is the run's alone.
+    The reports are recorded once. Each round replays them into a new scheduler state, so only the
+    scheduler is timed.
     """
 
-    about = ""
+    description = ""
 
     def __init__(self, *, quick: bool) -> None:
         self._count = QUICK_REPORTS if quick else REPORTS
 
-    async def prepare(self, case: Case) -> Ready:
-        """Play the workers, and warm up."""
-        workers, bsp = case.given["workers"], case.given["bsp"]
+    async def prepare(self, case: Case) -> Prepared:
+        """Record the workers' reports and warm up."""
+        workers, bsp = case.params["workers"], case.params["bsp"]
         table = TableSpec(size=1, consistency="bsp", microbatches=workers)
         self._spec = RunSpec(
             name="run",
             table=table if bsp else TableSpec(size=1, consistency="asp"),
-            examples=EACH * BATCH * workers,
+            examples=WORK_ITEMS_PER_WORKER * BATCH * workers,
             batch_size=BATCH * workers if bsp else BATCH,
             epochs=MAX_EPOCHS,
         )
-        reports = played(self._spec, workers, self._count)
-        self._first, self._reports = reports[: -self._count], reports[-self._count :]
+        reports = record_reports(self._spec, workers, self._count)
+        self._setup_reports, self._reports = reports[: -self._count], reports[-self._count :]
         await self.measure()
-        return Ready()
+        return Prepared()
 
     async def measure(self) -> dict[str, float]:
-        """Return the seconds that a run takes for a report that brings work and asks for more."""
+        """Return the CPU seconds per report; each report completes work and requests more."""
         run = Run(self._spec, 0.0)
-        for report in self._first:
+        for report in self._setup_reports:
             handle(run, report, 0.0)
-        begun = time.thread_time()
+        start = time.thread_time()
         for report in self._reports:
             handle(run, report, 0.0)
-        return {"seconds": (time.thread_time() - begun) / self._count}
+        return {"seconds": (time.thread_time() - start) / self._count}
 
-    async def rest(self) -> None:
-        """Do nothing: no work is left."""
+    async def wait_idle(self) -> None:
+        """Do nothing: there is no background work."""
 
 
-def played(spec: RunSpec, workers: int, count: int) -> list[Report]:
-    """Return the reports of workers that join, make the weights, and bring work ``count`` times."""
+def record_reports(spec: RunSpec, workers: int, count: int) -> list[Report]:
+    """Simulate workers that join, initialize the weights and complete ``count`` work items."""
     run, reports = Run(spec, 0.0), list[Report]()
     busy = deque[tuple[PeerId, Work | None]](
         (PeerId(f"worker-{n}", 1), None) for n in range(workers)
     )
     while len(reports) < workers + 1 + count:
-        who, work = busy.popleft()
-        reports.append(_report(who, len(reports) + 1, work))
-        for one in handle(run, reports[-1], 0.0):
-            if isinstance(one, Assign):
-                busy.append((one.worker, one.work))
+        peer, work = busy.popleft()
+        reports.append(_report(peer, len(reports) + 1, work))
+        for instruction in handle(run, reports[-1], 0.0):
+            if isinstance(instruction, Assign):
+                busy.append((instruction.worker, instruction.work))
     return reports
 
 
-def _report(who: PeerId, number: int, work: Work | None) -> Report:
-    """Return a worker's report on all of its work, with the question for more."""
+def _report(peer: PeerId, number: int, work: Work | None) -> Report:
+    """Return a report that completes a worker's assignment and requests the next one."""
     microbatches: list[MicrobatchDone] = []
     ranges: list[RangeDone] = []
     pushes, versions = PushCounts(), VersionStaleness()
@@ -120,8 +119,8 @@ def _report(who: PeerId, number: int, work: Work | None) -> Report:
         pushes, versions = PushCounts(applied=1), VersionStaleness(slices=1)
     return Report(
         run="run",
-        worker=who.name,
-        incarnation=who.incarnation,
+        worker=peer.name,
+        incarnation=peer.incarnation,
         device="",
         data="",
         wants_work=True,
@@ -134,20 +133,20 @@ def _report(who: PeerId, number: int, work: Work | None) -> Report:
     )
 
 
-async def run(settings: Settings, sheet: Sheet) -> None:
+async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure a step and a lease against the budget, for each number of workers."""
     cases = [
-        Case(f"{name}/{workers}", "µs", given={"workers": workers, "bsp": name == "step"})
+        Case(f"{name}/{workers}", "µs", params={"workers": workers, "bsp": name == "step"})
         for name in ("step", "lease")
         for workers in WORKERS
     ]
-    ours = Scheduled(quick=settings.quick)
-    await compare(sheet, SUITE.name, cases, ours, {"budget": Budget(BUDGET)}, settings.turns)
+    ours = SchedulerWorkload(quick=settings.quick)
+    await compare(reporter, SUITE.name, cases, ours, {"budget": Budget(BUDGET)}, settings.rounds)
 
 
 SUITE = Suite(
     "scheduler",
-    "what one worker costs it in a step of bsp, and one lease of asp, by the number of workers",
-    ("processor time, without the network; each report brings work and asks for more",),
+    "scheduler CPU time per worker and BSP step, and per ASP lease, vs. a fixed budget",
+    ("excludes networking; each report completes work and requests more",),
     run,
 )

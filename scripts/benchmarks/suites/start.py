@@ -1,4 +1,4 @@
-"""How long a person waits for the first step, with kernels to build and without."""
+"""Benchmarks the time to the first training step, with cold and warm kernel caches."""
 
 from __future__ import annotations
 
@@ -11,82 +11,82 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.harness.comparing import compare
-from benchmarks.harness.printing import Sheet
-from benchmarks.harness.rows import Case, Ready
-from benchmarks.harness.suite import Settings, Suite
-from benchmarks.harness.tied import command
-from benchmarks.suites.running import RUN_WITHIN, end, words_of
 from paramserver.errors import NotReady
+from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.pinning import pinned_command
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case, Prepared
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.training_run import RUN_TIMEOUT, log_tail, terminate
 
 BUDGETS = {"cold": 15.0, "warm": 2.0}
-"""Seconds until the first step is done, with empty kernel caches and with full ones."""
-TURNS = 5
+"""Target seconds until the first step completes, with cold and warm kernel caches."""
+ROUNDS = 5
 
 
 class Budget:
-    """The other side: what we allow ourselves."""
+    """A baseline that always reports a fixed target time."""
 
-    about = ""
+    description = ""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
 
-    async def prepare(self, case: Case) -> Ready:
+    async def prepare(self, case: Case) -> Prepared:
         """Do nothing."""
-        return Ready()
+        return Prepared()
 
     async def measure(self) -> dict[str, float]:
         """Return the budget."""
         return {"seconds": self._seconds}
 
-    async def rest(self) -> None:
+    async def wait_idle(self) -> None:
         """Do nothing."""
 
 
-class Start:
-    """Our side: `node train digits`, with kernel caches of its own."""
+class Startup:
+    """A `Contender` that runs `node train digits` with private kernel caches."""
 
-    about = ""
+    description = ""
 
-    def __init__(self, folder: Path, settings: Settings, *, cold: bool) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, settings: Settings, *, cold: bool) -> None:
+        self._directory = directory
         self._settings = settings
         self._cold = cold
-        self._caches = {name: folder / name for name in ("XDG_CACHE_HOME", "POCL_CACHE_DIR")}
+        self._caches = {name: directory / name for name in ("XDG_CACHE_HOME", "POCL_CACHE_DIR")}
 
-    async def prepare(self, case: Case) -> Ready:
-        """Fill the caches, unless they are to be empty."""
+    async def prepare(self, case: Case) -> Prepared:
+        """Populate the kernel caches for the warm case."""
         if not self._cold:
             await self._run()
-        return Ready()
+        return Prepared()
 
     async def measure(self) -> dict[str, float]:
-        """Return the seconds from the command to the first step's end.
+        """Return the seconds from launching the command to the end of the first step.
 
-        The run is looked at ten times a second, so they are up to a tenth too many.
+        The driver polls the run at 10 Hz, so the result can be up to 0.1 s too high.
 
         Raises:
-            NotReady: the command failed or did not end in time.
+            NotReady: The command failed or timed out.
         """
         if self._cold:
             for cache in self._caches.values():
                 shutil.rmtree(cache, ignore_errors=True)
         return {"seconds": await self._run()}
 
-    async def rest(self) -> None:
-        """Do nothing: the command has ended."""
+    async def wait_idle(self) -> None:
+        """Do nothing: the command has already exited."""
 
     async def _run(self) -> float:
         for cache in self._caches.values():
             cache.mkdir(exist_ok=True)
-        output = self._folder / f"run-{time.monotonic_ns()}"
+        output = self._directory / f"run-{time.monotonic_ns()}"
         log = output.with_suffix(".log")
         device = f"--set=device.select={self._settings.device}"
-        begun = time.time()
+        start = time.time()
         with log.open("wb") as errors:
             process = await asyncio.create_subprocess_exec(
-                *command(self._settings.cores, "nodes", "train", "digits"),
+                *pinned_command(self._settings.cores, "nodes", "train", "digits"),
                 *("--epochs=1", f"--output={output}", device),
                 env=os.environ | {name: str(path) for name, path in self._caches.items()},
                 stdin=asyncio.subprocess.DEVNULL,
@@ -95,33 +95,33 @@ class Start:
                 start_new_session=True,
             )
         try:
-            async with asyncio.timeout(RUN_WITHIN):
+            async with asyncio.timeout(RUN_TIMEOUT):
                 await process.wait()
         except TimeoutError:
-            raise NotReady(f"node train: no end after {RUN_WITHIN:g} s") from None
+            raise NotReady(f"node train timed out after {RUN_TIMEOUT:g} s") from None
         finally:
-            await end(process)
+            await terminate(process)
         if process.returncode != 0:
-            raise NotReady(f"node train ended ({process.returncode}): {words_of(log)}")
+            raise NotReady(f"node train exited with code {process.returncode}: {log_tail(log)}")
         events = map(json.loads, (output / "events.jsonl").read_text().splitlines())
         first: float = next(event["time"] for event in events if event["step"] >= 1)
-        return first - begun
+        return first - start
 
 
-async def run(settings: Settings, sheet: Sheet) -> None:
-    """Measure both starts against their budgets."""
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure cold and warm startup against their budgets."""
     async with AsyncExitStack() as stack:
         for name, budget in BUDGETS.items():
-            folder = Path(stack.enter_context(TemporaryDirectory(prefix="bench-")))
-            ours = Start(folder, settings, cold=name == "cold")
-            turns = 1 if settings.quick else TURNS
+            directory = Path(stack.enter_context(TemporaryDirectory(prefix="bench-")))
+            ours = Startup(directory, settings, cold=name == "cold")
+            rounds = 1 if settings.quick else ROUNDS
             case = Case(name, "ms")
-            await compare(sheet, SUITE.name, [case], ours, {"budget": Budget(budget)}, turns)
+            await compare(reporter, SUITE.name, [case], ours, {"budget": Budget(budget)}, rounds)
 
 
 SUITE = Suite(
     "start",
-    "`node train digits` with two peers until its first step is done, kernels built or cached",
-    ("cold: with empty kernel caches; warm: with those of a run before",),
+    "time to the first step of `node train digits` with two peers, vs. a fixed budget",
+    ("cold: empty kernel caches; warm: caches populated by an earlier run",),
     run,
 )

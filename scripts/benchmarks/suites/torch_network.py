@@ -1,4 +1,4 @@
-"""A model as a PyTorch module, with the same weights."""
+"""Builds PyTorch modules for the benchmark networks, with the same weights as ours."""
 
 from __future__ import annotations
 
@@ -9,15 +9,11 @@ import numpy.typing as npt
 
 from nodes.models import Model
 from nodes.models.graph import INPUT_VERTEX
-from nodes.models.layers import BatchNorm, Conv2d, Dense, Layer, Pool2d
-from nodes.models.layers.elementwise import Activation, Affine, Gelu
+from nodes.models.layers import Conv2d, Dense, Layer, Pool2d
+from nodes.models.layers.elementwise import Gelu
 from nodes.models.layers.merging import (
-    Concatenate,
-    Distance,
     ElementwiseMerge,
     Slice,
-    Transpose,
-    UnitNorm,
 )
 from nodes.models.layers.normalization import LayerNorm
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
@@ -26,77 +22,66 @@ from paramserver.errors import ParamserverError
 Floats = npt.NDArray[np.float32]
 
 
-def network_of(torch: Any, model: Model, weights: Floats) -> Any:
-    """Return a model as a module that begins with ``weights`` [size]; it maps x to the first output."""
+def build_network(torch: Any, model: Model, weights: Floats) -> Any:
+    """Return a module that computes the model's first output, initialized from flat ``weights``."""
 
-    class Network(torch.nn.Module):  # type: ignore[misc]  # PyTorch has no types here
+    class Network(torch.nn.Module):  # type: ignore[misc]  # torch is typed as Any
         def __init__(self) -> None:
             super().__init__()
             layers = [vertex.layer for vertex in model.vertices]
-            self.parts = torch.nn.ModuleList([_module(torch, layer) for layer in layers])
+            self.layers = torch.nn.ModuleList([_build_module(torch, layer) for layer in layers])
 
         def forward(self, x: Any) -> Any:
-            made: list[Any] = []
-            for vertex, part in zip(model.vertices, self.parts, strict=True):
+            activations: list[Any] = []
+            for vertex, module in zip(model.vertices, self.layers, strict=True):
                 inputs = [
-                    (x if source.vertex == INPUT_VERTEX else made[source.vertex]).reshape(
+                    (x if source.vertex == INPUT_VERTEX else activations[source.vertex]).reshape(
                         len(x), *source.shape
                     )
                     for source in vertex.sources
                 ]
-                out = _compute(torch, vertex.layer, part, inputs)
-                made.append(_activated(torch, vertex.layer.activation, out))
-            return made[model.heads[0].source.vertex]
+                out = _compute(torch, vertex.layer, module, inputs)
+                activations.append(_apply_activation(torch, vertex.layer.activation, out))
+            return activations[model.heads[0].source.vertex]
 
     network = Network()
     with torch.no_grad():
-        for tensor, parameter, turned in _pairs(torch, model, network):
+        for tensor, parameter, transposed in _match_parameters(torch, model, network):
             ours = weights[tensor.offset : tensor.offset + tensor.size].reshape(tensor.shape)
-            parameter.copy_(torch.from_numpy(np.ascontiguousarray(ours.T if turned else ours)))
+            parameter.copy_(torch.from_numpy(np.ascontiguousarray(ours.T if transposed else ours)))
     return network
 
 
-def gradient_of(torch: Any, model: Model, network: Any) -> Floats:
-    """Return the gradients of a module's weights in the order of the model's: [size]."""
-    flat = np.zeros(model.size, np.float32)
-    for tensor, parameter, turned in _pairs(torch, model, network):
-        if parameter.grad is not None:
-            found = parameter.grad.numpy()
-            values = (found.T if turned else found).reshape(-1)
-            flat[tensor.offset : tensor.offset + tensor.size] = values
-    return flat
-
-
-def _pairs(torch: Any, model: Model, network: Any) -> list[tuple[Any, Any, bool]]:
-    """Return each tensor with PyTorch's parameter, and whether that is transposed."""
-    found = []
-    for vertex, places, part in zip(
-        model.vertices, model.vertex_tensors, network.parts, strict=False
+def _match_parameters(torch: Any, model: Model, network: Any) -> list[tuple[Any, Any, bool]]:
+    """Return (our tensor, PyTorch parameter, whether PyTorch stores it transposed) triples."""
+    matches = []
+    for vertex, tensors, module in zip(
+        model.vertices, model.vertex_tensors, network.layers, strict=False
     ):
         layer = vertex.layer
         if isinstance(layer, Dense):
-            theirs = [(part.weight, True), (part.bias, False)]
+            theirs = [(module.weight, True), (module.bias, False)]
         elif isinstance(layer, Lstm):
             theirs = [
-                (part.weight_ih_l0, True),
-                (part.weight_hh_l0, True),
-                (part.bias_ih_l0, False),
+                (module.weight_ih_l0, True),
+                (module.weight_hh_l0, True),
+                (module.bias_ih_l0, False),
             ]
         elif isinstance(layer, Embedding | PositionEmbedding):
-            theirs = [(part.weight, False)]
+            theirs = [(module.weight, False)]
         elif layer.weights:
-            theirs = [(part.weight, False), (part.bias, False)]
+            theirs = [(module.weight, False), (module.bias, False)]
         else:
             theirs = []
-        found += [
-            (tensor, parameter, turned)
-            for tensor, (parameter, turned) in zip(places, theirs, strict=False)
+        matches += [
+            (tensor, parameter, transposed)
+            for tensor, (parameter, transposed) in zip(tensors, theirs, strict=False)
         ]
-    return found
+    return matches
 
 
-def _module(torch: Any, layer: Layer) -> Any:
-    """Return what holds a layer's weights."""
+def _build_module(torch: Any, layer: Layer) -> Any:
+    """Return the PyTorch module that holds a layer's parameters."""
     nn = torch.nn
     match layer:
         case Dense():
@@ -104,9 +89,6 @@ def _module(torch: Any, layer: Layer) -> Any:
         case Conv2d(window=window):
             sizes = (window.size, window.stride, window.padding, window.dilation)
             return nn.Conv2d(layer.inputs[0], layer.filters, *sizes)
-        case BatchNorm():
-            kind = nn.BatchNorm1d if len(layer.shape) == 1 else nn.BatchNorm2d
-            return kind(layer.shape[0], layer.epsilon, 1 - layer.decay)
         case LayerNorm():
             return nn.LayerNorm(layer.shape[-1], layer.epsilon)
         case Embedding():
@@ -120,52 +102,36 @@ def _module(torch: Any, layer: Layer) -> Any:
     return nn.Identity()
 
 
-def _compute(torch: Any, layer: Layer, part: Any, inputs: list[Any]) -> Any:
+def _compute(torch: Any, layer: Layer, module: Any, inputs: list[Any]) -> Any:
     """Return a layer's output before its activation."""
     x, functional = inputs[0], torch.nn.functional
     match layer:
         case Dense():
-            return part(x.reshape(len(x), *layer.outputs[:-1], layer.width))
-        case Pool2d(kind=kind, window=window):
-            sizes = (window.size, window.stride, window.padding)
-            if kind == "max":
-                return functional.max_pool2d(x, *sizes)
-            return functional.avg_pool2d(x, *sizes, count_include_pad=False)
+            return module(x.reshape(len(x), *layer.outputs[:-1], layer.width))
+        case Pool2d(kind="max", window=window):
+            return functional.max_pool2d(x, window.size, window.stride, window.padding)
         case Embedding():
-            return part(x.long())
+            return module(x.long())
         case PositionEmbedding():
-            return x + part.weight
+            return x + module.weight
         case Lstm() if len(inputs) == 1:
-            return part(x)[0]
+            return module(x)[0]
         case Attention() if len(inputs) == 1:
             q, k, v = x.view(len(x), layer.steps, 3, layer.heads, -1).permute(2, 0, 3, 1, 4)
-            seen = functional.scaled_dot_product_attention(q, k, v, is_causal=layer.causal)
-            return seen.transpose(1, 2).reshape(len(x), layer.steps, layer.units)
+            attended = functional.scaled_dot_product_attention(q, k, v, is_causal=layer.causal)
+            return attended.transpose(1, 2).reshape(len(x), layer.steps, layer.units)
         case Gelu():
             return functional.gelu(x)
-        case Affine():
-            return x * layer.scale + layer.shift
-        case ElementwiseMerge(kind=kind):
-            stacked = torch.stack(inputs)
-            if kind == "max":
-                return stacked.max(0).values
-            return {"add": stacked.sum, "average": stacked.mean, "multiply": stacked.prod}[kind](0)
-        case Concatenate():
-            return torch.cat(inputs, layer.axis + 1)
+        case ElementwiseMerge(kind="add"):
+            return torch.stack(inputs).sum(0)
         case Slice():
             return x.narrow(layer.axis + 1, layer.start, layer.stop - layer.start)
-        case Transpose():
-            return x.transpose(1, 2)
-        case UnitNorm():
-            return functional.normalize(x.reshape(len(x), -1)).reshape(x.shape)
-        case Distance():
-            return torch.linalg.vector_norm((x - inputs[1]).reshape(len(x), -1), dim=1)[:, None]
-        case Activation() | BatchNorm() | Conv2d() | LayerNorm():
-            return part(x)
-    raise ParamserverError(f"{layer} cannot be compared: it is not written for the other side")
+        case Conv2d() | LayerNorm():
+            return module(x)
+    raise ParamserverError(f"the PyTorch baseline does not implement layer {layer}")
 
 
-def _activated(torch: Any, name: str, x: Any) -> Any:
+def _apply_activation(torch: Any, name: str, x: Any) -> Any:
     if name == "identity":
         return x
     if name in ("relu", "tanh", "sigmoid"):

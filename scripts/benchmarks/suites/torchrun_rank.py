@@ -1,6 +1,6 @@
-"""A rank of PyTorch's DistributedDataParallel under torchrun, written as its users write one.
+"""A conventional DistributedDataParallel training script, run by torchrun.
 
-It imports nothing of this system, because it starts anew after each kill.
+It does not import paramserver, which would slow down the restart after each kill.
 """
 
 from __future__ import annotations
@@ -14,22 +14,23 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.harness.tied import tie
+from scripts.benchmarks.harness.pinning import pin_process
 
-BEGUN, DONE = "begun", "done"
-"""The lines that the first rank prints: before its first step after each start; after the last step."""
+STARTED, DONE = "started", "done"
+"""Lines that rank 0 prints before its first step after every (re)start, and after the last step."""
 
 
 def main() -> None:
-    """Train from the newest checkpoint, or from the beginning, to the end.
+    """Train to completion, resuming from the checkpoint if there is one.
 
-    The argument is a JSON object: ``x`` and ``y`` (files of inputs and labels), ``widths`` of the
-    layers, ``batch`` of all ranks, ``steps``, ``rate``, ``checkpoint`` (its file), ``every`` (the steps
-    between two), and ``cores``, one a rank.
+    The argument is a JSON object with the keys ``x`` and ``y`` (paths of the inputs and labels),
+    ``widths`` (layer sizes), ``batch`` (global minibatch size), ``steps``, ``rate`` (learning
+    rate), ``checkpoint`` (path), ``every`` (steps between checkpoints) and ``cores`` (one per
+    rank).
     """
     settings = json.loads(sys.argv[1])
     rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    tie(os.getppid(), settings["cores"][rank : rank + 1])
+    pin_process(os.getppid(), settings["cores"][rank : rank + 1])
     torch: Any = importlib.import_module("torch")
     torch.set_num_threads(1)
     torch.distributed.init_process_group("gloo")
@@ -41,33 +42,33 @@ def main() -> None:
         layers += [torch.nn.Linear(inputs, units), torch.nn.ReLU()]
         inputs = units
     module = torch.nn.Sequential(*layers[:-1])
-    place, step = Path(settings["checkpoint"]), 0
-    if place.exists():
-        saved = torch.load(place)
+    checkpoint, step = Path(settings["checkpoint"]), 0
+    if checkpoint.exists():
+        saved = torch.load(checkpoint)
         module.load_state_dict(saved["module"])
         step = saved["step"]
     network = torch.nn.parallel.DistributedDataParallel(module)
     optimizer = torch.optim.SGD(network.parameters(), lr=settings["rate"])
 
-    # Mapped, so that a rank that starts again finds them in memory.
+    # Memory-mapped, so that a restarted rank reads the data from the page cache.
     x, y = (torch.from_numpy(np.load(settings[name], mmap_mode="c")) for name in ("x", "y"))
     batch, epoch = settings["batch"], len(x) // settings["batch"]
     order = None
     if rank == 0:
-        print(BEGUN, flush=True)
+        print(STARTED, flush=True)
     for number in range(step, settings["steps"]):
         if order is None or number % epoch == 0:
-            chance = torch.Generator().manual_seed(number // epoch)
-            order = torch.randperm(len(x), generator=chance)
+            generator = torch.Generator().manual_seed(number // epoch)
+            order = torch.randperm(len(x), generator=generator)
         start = number % epoch * batch
-        mine = order[start + rank : start + batch : ranks]
+        indices = order[start + rank : start + batch : ranks]
         optimizer.zero_grad()
-        torch.nn.functional.cross_entropy(network(x[mine]), y[mine]).backward()
+        torch.nn.functional.cross_entropy(network(x[indices]), y[indices]).backward()
         optimizer.step()
         if rank == 0 and (number + 1) % settings["every"] == 0:
-            new = place.with_suffix(".new")
-            torch.save({"module": module.state_dict(), "step": number + 1}, new)
-            new.replace(place)
+            temporary = checkpoint.with_suffix(".new")
+            torch.save({"module": module.state_dict(), "step": number + 1}, temporary)
+            temporary.replace(checkpoint)
     if rank == 0:
         print(DONE, flush=True)
     torch.distributed.destroy_process_group()

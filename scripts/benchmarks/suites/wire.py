@@ -1,4 +1,4 @@
-"""Goodput of push and pull between two processes, against a raw socket."""
+"""Benchmarks the goodput of push and pull between two processes, against a raw socket."""
 
 from __future__ import annotations
 
@@ -10,30 +10,30 @@ from contextlib import AsyncExitStack
 
 import numpy as np
 
-from benchmarks.harness.comparing import compare
-from benchmarks.harness.conversation import Conversation
-from benchmarks.harness.printing import Sheet
-from benchmarks.harness.processes import Side, begun, side
-from benchmarks.harness.rows import Case, Ready
-from benchmarks.harness.suite import Settings, Suite
-from benchmarks.suites.cluster import create, on_client, pull, shard_side
 from paramserver.base.arrays import aligned
 from paramserver.base.waiting import root_cause
 from paramserver.client.connect import Client
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.doctor.network_pair import receive
 from paramserver.errors import ConnectionLost
+from scripts.benchmarks.harness.channel import ParentChannel
+from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case, Prepared
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.cluster import client_role, create, pull, shard_role
 
-KINDS = ("pull", "held", "applied")
+KINDS = ("pull", "received", "applied")
 SIZES = (1, 4, 16, 64)
-"""MiB of one transfer."""
-A_TURN = 128 << 20
-A_QUICK_TURN = 4 << 20
-"""Bytes that a turn moves, in two transfers at least."""
+"""Transfer sizes in MiB."""
+BYTES_PER_ROUND = 128 << 20
+QUICK_BYTES_PER_ROUND = 4 << 20
+"""Bytes transferred per round; a round has at least two transfers."""
 
 HEADER = struct.Struct("<?Q")
-"""What the raw client asks with: whether it wants bytes or brings them, and how many."""
-DONE = b"."
+"""Request header of the raw socket baseline: whether it is a pull, and the size in bytes."""
+ACK = b"."
 
 
 def cases(quick: bool) -> list[Case]:
@@ -45,40 +45,40 @@ def cases(quick: bool) -> list[Case]:
     ]
 
 
-async def run(settings: Settings, sheet: Sheet) -> None:
-    """Measure every transfer on both sides."""
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure every transfer case."""
     async with AsyncExitStack() as stack:
 
-        async def started(name: str, address: str = "", *, ours: bool) -> Side:
+        async def launch(name: str, address: str = "", *, ours: bool) -> BenchProcess:
             return await stack.enter_async_context(
-                side("wire", name, settings, ours=ours, address=address)
+                spawn("wire", name, settings, ours=ours, address=address)
             )
 
-        shard = await started("shard", ours=True)
-        raw = await started("raw_server", ours=False)
-        await begun(shard, raw)
-        ours = await started("ours", shard.address, ours=True)
-        other = await started("raw_client", raw.address, ours=False)
-        await begun(ours, other)
+        shard = await launch("shard", ours=True)
+        raw = await launch("raw_server", ours=False)
+        await wait_all_started(shard, raw)
+        ours = await launch("ours", shard.address, ours=True)
+        other = await launch("raw_client", raw.address, ours=False)
+        await wait_all_started(ours, other)
         transfers = cases(settings.quick)
-        sheet.note(f"both sides on cores {', '.join(str(core) for core in settings.cores)}")
-        await compare(sheet, "wire", transfers, ours, {"raw socket": other}, settings.turns)
+        reporter.note(f"all processes on cores {', '.join(str(core) for core in settings.cores)}")
+        await compare(reporter, "wire", transfers, ours, {"raw socket": other}, settings.rounds)
 
 
 SUITE = Suite(
     "wire",
-    "pushes and pulls between a worker and a shard, against a raw blocking socket",
+    "pushes and pulls between a worker and a shard, vs. a raw blocking socket",
     (
-        "pulled; held by the shard (bsp, two microbatches a step, the second first); applied (asp, sgd)",
-        "one transfer after another between two processes; ours have a Unix socket and shared memory",
+        "received: BSP push until buffered (two microbatches, out of order); applied: ASP push, SGD",
+        "sequential transfers between two processes; ours use a Unix socket and shared memory",
     ),
     run,
 )
 
 
-def transfers_of(size: int, *, quick: bool) -> int:
-    """Return how many transfers make a turn; an even number, since a bsp step takes two."""
-    return max((A_QUICK_TURN if quick else A_TURN) // size // 2 * 2, 2)
+def transfer_count(size: int, *, quick: bool) -> int:
+    """Return the number of transfers per round; it is even, because a BSP step takes two."""
+    return max((QUICK_BYTES_PER_ROUND if quick else BYTES_PER_ROUND) // size // 2 * 2, 2)
 
 
 class Ours:
@@ -87,49 +87,49 @@ class Ours:
     def __init__(self, client: Client, *, quick: bool) -> None:
         self._client = client
         self._quick = quick
-        self._made: dict[tuple[bool, int], TableClient] = {}
+        self._tables: dict[tuple[bool, int], TableClient] = {}
         self._steps: dict[int, int] = {}
 
-    async def prepare(self, kind: str, size: int) -> Ready:
-        """Create the table that is needed, and take a turn to make its memory real."""
-        self._kind, self._size, bsp = kind, size // 4, kind == "held"
-        table = self._made.get((bsp, size))
+    async def prepare(self, kind: str, size: int) -> Prepared:
+        """Create the table if necessary, and run one round to fault in its memory."""
+        self._kind, self._size, bsp = kind, size // 4, kind == "received"
+        table = self._tables.get((bsp, size))
         if table is None:
             name = f"{'bsp' if bsp else 'asp'}-{size}"
             table = await create(self._client, name, self._size, bsp=bsp)
-            self._made[bsp, size] = table
+            self._tables[bsp, size] = table
         self._table = table
-        self._copy = PulledTable(self._size)
+        self._pulled = PulledTable(self._size)
         self._gradient = aligned(self._size)
         self._gradient[:] = np.random.default_rng(1).random(self._size, np.float32)
         await self.measure()
-        return Ready()
+        return Prepared()
 
     async def measure(self) -> dict[str, float]:
-        """Transfer, one after another."""
-        count = transfers_of(self._size * 4, quick=self._quick)
-        if self._kind == "held":
+        """Return the mean seconds per transfer."""
+        count = transfer_count(self._size * 4, quick=self._quick)
+        if self._kind == "received":
             return {"seconds": sum([await self._step() for _ in range(count // 2)]) / count}
         start = time.perf_counter()
         for _ in range(count):
             if self._kind == "pull":
-                await pull(self._table, self._copy)
+                await pull(self._table, self._pulled)
             else:
-                await self._table.push(self._gradient, computed_from=self._copy, finite=True)
+                await self._table.push(self._gradient, computed_from=self._pulled, finite=True)
         return {"seconds": (time.perf_counter() - start) / count}
 
     async def _step(self) -> float:
-        """Push both microbatches of a step, the second first; return the seconds until both were held.
+        """Push a step's two microbatches in reverse order; return the seconds until both arrived.
 
-        The microbatch that comes first has to wait for the other. The step's close is not timed.
+        The shard must buffer the out-of-order microbatch. The optimizer update is not timed.
         """
         step = self._steps.get(self._size, 0)
         self._steps[self._size] = step + 1
-        took = 0.0
+        elapsed = 0.0
         try:
             async with asyncio.TaskGroup() as group:
                 for microbatch in (1, 0):
-                    held = asyncio.Event()
+                    received = asyncio.Event()
                     start = time.perf_counter()
                     group.create_task(
                         self._table.send_microbatch(
@@ -137,18 +137,18 @@ class Ours:
                             step=step,
                             microbatch=microbatch,
                             examples=1,
-                            on_received=held.set,
+                            on_received=received.set,
                         )
                     )
-                    await held.wait()
-                    took += time.perf_counter() - start
-        except BaseExceptionGroup as several:
-            raise root_cause(several) from several
-        return took
+                    await received.wait()
+                    elapsed += time.perf_counter() - start
+        except BaseExceptionGroup as errors:
+            raise root_cause(errors) from errors
+        return elapsed
 
 
 class RawSocket:
-    """Blocking calls on a plain socket; the parent's timeout holds for them."""
+    """Baseline: blocking calls on a plain TCP socket, bounded by the parent's timeout."""
 
     def __init__(self, address: str, *, quick: bool) -> None:
         host, _, port = address.rpartition(":")
@@ -156,56 +156,56 @@ class RawSocket:
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._quick = quick
 
-    async def prepare(self, kind: str, size: int) -> Ready:
-        """Make the memory, and take a turn to make it real."""
-        self._wants = kind == "pull"
+    async def prepare(self, kind: str, size: int) -> Prepared:
+        """Allocate the buffer, and run one round to fault in its memory."""
+        self._is_pull = kind == "pull"
         self._buffer = bytearray(size)
         await self.measure()
-        return Ready()
+        return Prepared()
 
     async def measure(self) -> dict[str, float]:
-        """Transfer, one after another."""
-        count = transfers_of(len(self._buffer), quick=self._quick)
-        header = HEADER.pack(self._wants, len(self._buffer))
-        view = memoryview(self._buffer if self._wants else bytearray(DONE))
+        """Return the mean seconds per transfer."""
+        count = transfer_count(len(self._buffer), quick=self._quick)
+        header = HEADER.pack(self._is_pull, len(self._buffer))
+        view = memoryview(self._buffer if self._is_pull else bytearray(ACK))
         start = time.perf_counter()
         for _ in range(count):
             self._socket.sendall(header)
-            if not self._wants:
+            if not self._is_pull:
                 self._socket.sendall(self._buffer)
             if not receive(self._socket, view):
-                raise ConnectionLost("the raw socket's other end is gone")
+                raise ConnectionLost("the raw socket server closed the connection")
         return {"seconds": (time.perf_counter() - start) / count}
 
 
-async def raw_client_side(conversation: Conversation) -> None:
-    """Send and receive as asked."""
-    settings = conversation.settings
-    await conversation.answer("", RawSocket(settings["address"], quick=settings["quick"]))
+async def raw_client_role(channel: ParentChannel) -> None:
+    """Run the client of the raw socket baseline."""
+    settings = channel.settings
+    await channel.serve_requests("", RawSocket(settings["address"], quick=settings["quick"]))
 
 
-async def raw_server_side(conversation: Conversation) -> None:
-    """Serve one connection with blocking calls."""
+async def raw_server_role(channel: ParentChannel) -> None:
+    """Run the server of the raw socket baseline, for a single connection."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         host, port = listener.getsockname()
-        conversation.tell(address=f"{host}:{port}")
+        channel.send(address=f"{host}:{port}")
         client, _ = listener.accept()
     client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     header = memoryview(bytearray(HEADER.size))
     buffer = bytearray()
     while receive(client, header):
-        wanted, size = HEADER.unpack(header)
+        is_pull, size = HEADER.unpack(header)
         if len(buffer) != size:
             buffer = bytearray(size)
-        if wanted:
+        if is_pull:
             client.sendall(buffer)
         elif receive(client, memoryview(buffer)):
-            client.sendall(DONE)
+            client.sendall(ACK)
 
 
-SIDES = {
-    "shard": shard_side,
-    "ours": on_client(Ours),
-    "raw_server": raw_server_side,
-    "raw_client": raw_client_side,
+ROLES = {
+    "shard": shard_role,
+    "ours": client_role(Ours),
+    "raw_server": raw_server_role,
+    "raw_client": raw_client_role,
 }

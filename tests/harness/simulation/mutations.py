@@ -98,7 +98,7 @@ def _play(patch: Path, folder: Path, first: int, seeds: int) -> Finding:
     done = subprocess.run(
         [sys.executable, *command, "--until-found", "--json"],
         cwd=folder,
-        env={**os.environ, "PYTHONPATH": f"{folder / 'scripts'}:{folder}"},
+        env={**os.environ, "PYTHONPATH": str(folder)},
         stdout=subprocess.PIPE,
         text=True,
         check=False,

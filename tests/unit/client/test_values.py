@@ -217,11 +217,13 @@ def test_shapes_that_a_stranger_made_up_are_refused(shapes: object) -> None:
         parse_table_spec("t", {"size": 5, "shapes": shapes})
 
 
+@pytest.mark.integration
 def test_bfloat16_is_a_number_like_others() -> None:
     types = pytest.importorskip("ml_dtypes", reason="NO ML_DTYPES: bfloat16 was not tried")
     assert there_and_back(np.array([1.5, -2], types.bfloat16)).tolist() == [1.5, -2.0]
 
 
+@pytest.mark.integration
 def test_tensors_of_pytorch_come_as_they_are() -> None:
     torch = pytest.importorskip("torch", reason="NO PYTORCH: its tensors were not tried")
     model = torch.nn.Linear(3, 2)

@@ -300,8 +300,8 @@ def test_a_cache_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
         mnist_module.download(tmp_path / "file" / "cache", ("http://127.0.0.1:1/",))
 
 
-def test_real_mnist_has_the_published_checksums(mnist_folder: Path) -> None:
-    data = load_dataset(DataConfig(source="mnist", path=mnist_folder))
+def test_real_mnist_has_the_published_checksums(data_dir: Path) -> None:
+    data = load_dataset(DataConfig(source="mnist", path=data_dir / "mnist"))
     assert (len(data.train_x), len(data.test_x)) == (60_000, 10_000)
     assert data.shape == (28, 28)
     labels = idx(data.test_y)

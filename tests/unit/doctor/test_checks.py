@@ -186,46 +186,46 @@ def test_where_pip_has_no_pocl_nothing_is_asked_for(
 # Names
 
 
-def test_packages_of_our_names_are_found(tmp_path: Path) -> None:
-    for name in ("a/kernels/__init__.py", "b/nodes.py", "c/paramserver/__init__.py"):
+def test_conflicting_packages_are_found(tmp_path: Path) -> None:
+    for name in ("a/nodes/__init__.py", "b/nodes.py", "c/paramserver/__init__.py"):
         touch(tmp_path / name)
     touch(tmp_path / "c/nodes/__init__.py")
-    places = [str(names.OURS), *(str(tmp_path / folder) for folder in "abcb")]
-    assert names.other_packages(places) == [
-        tmp_path / "a/kernels/__init__.py",
+    places = [str(names.INSTALL_ROOT), *(str(tmp_path / folder) for folder in "abcb")]
+    assert names.find_conflicts(places) == [
+        tmp_path / "a/nodes/__init__.py",
         tmp_path / "b/nodes.py",
         tmp_path / "c/paramserver/__init__.py",
     ]
 
 
-def test_the_package_that_brought_a_file_is_named(tmp_path: Path) -> None:
+def test_owning_distribution_is_named(tmp_path: Path) -> None:
     touch(tmp_path / "kernels/__init__.py")
     touch(tmp_path / "others-1.2.dist-info/METADATA")
     (tmp_path / "others-1.2.dist-info/METADATA").write_text("Name: others\nVersion: 1.2\n")
     (tmp_path / "others-1.2.dist-info/RECORD").write_text("kernels/__init__.py,,\n")
-    assert names.owner(tmp_path / "kernels/__init__.py") == " of the package others 1.2"
+    assert names.foreign_owner(tmp_path / "kernels/__init__.py") == "others 1.2"
     touch(tmp_path / "nodes/__init__.py")
-    assert names.owner(tmp_path / "nodes/__init__.py") == ""
+    assert names.foreign_owner(tmp_path / "nodes/__init__.py") is None
 
 
-def test_another_ones_node_is_said_and_is_no_fault(
+def test_foreign_node_command_is_only_a_note(
     findings: Findings, said: list[str], tools: Path
 ) -> None:
     other = tool(tools, "node", "echo JavaScript")
     names.examine_names(findings)
     text = " ".join(" ".join(said).split())
-    assert f"the command node is another's, {other}: type" in text
+    assert f"node on PATH is another program, {other}: run" in text
     assert "`python -m nodes` instead" in text
     assert findings.end() == 0
 
 
-def test_our_node_is_known(tools: Path, tmp_path: Path) -> None:
+def test_own_node_script_is_recognized(tools: Path, tmp_path: Path) -> None:
     second = tmp_path / "second"
     second.mkdir()
     ours, other = tool(tools, "node", "from paramserver.__main__ import node"), tool(second, "node")
     assert names.node_commands(f"{tools}:{second}:{tools}") == [ours, other]
-    assert names.is_ours(ours)
-    assert not names.is_ours(other)
+    assert names.is_our_script(ours)
+    assert not names.is_our_script(other)
 
 
 # Ports

@@ -9,7 +9,6 @@ import pytest
 from pydantic import ValidationError
 
 import nodes
-from benchmarks.suites.torch_network import gradient_of, network_of
 from nodes.data import Dataset, Schema
 from nodes.data.transforms.scaling import Transform
 from nodes.data.transforms.target import TargetScale
@@ -200,19 +199,16 @@ def test_every_device_computes_what_float64_does(
 
 
 @pytest.mark.parametrize("name", sorted(MODELS.keys() - {"bounded", "masked", "dropout"}))
+@pytest.mark.integration
 def test_gradients_are_pytorch_s(name: str, rng: np.random.Generator) -> None:
-    torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+    reference = pytest.importorskip("tests.harness.torch_reference")
     which = model(MODELS[name])
     x, y = minibatch(rng)
     weights = weights_of(which, rng)
     found = np.empty(which.size)
     exact_learner(which, ROWS).gradient(weights.astype(np.float64), x, y, found, PLACE)
-    network = network_of(torch, which, weights)
-    outputs = network(torch.from_numpy(x))
-    loss = torch.nn.functional.cross_entropy(outputs, torch.from_numpy(y).long(), reduction="sum")
-    loss.backward()
     learnt = slice(which.size - which.state)
-    wanted = gradient_of(torch, which, network)
+    wanted = reference.torch_gradient(which, weights, x, y)
     np.testing.assert_allclose(found[learnt], wanted[learnt], atol=1e-5 * np.abs(wanted).max())
 
 

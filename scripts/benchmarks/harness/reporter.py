@@ -1,4 +1,4 @@
-"""Prints rows: as a table for a person, as lines of JSON for a program."""
+"""Prints benchmark results as a table or as JSON Lines."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from benchmarks.harness.rows import Row, geomean
 from paramserver.base.wording import echo
+from scripts.benchmarks.harness.results import Row, geomean
 
 WIDTH = 100
-"""Columns of a table outside a terminal."""
+"""Table width in characters when the output is not a terminal."""
 
 
-class Sheet:
+class Reporter:
     """Collects the rows of a suite and prints them."""
 
     def __init__(self, stream: TextIO, *, as_json: bool) -> None:
@@ -32,46 +32,46 @@ class Sheet:
         )
 
     @contextlib.contextmanager
-    def open(self, name: str, times: str) -> Iterator[None]:
-        """Take a suite's rows while the context is open; the last row is their geometric mean.
+    def open(self, name: str, summary: str) -> Iterator[None]:
+        """Collect a suite's rows inside this context, and print their geometric mean on exit.
 
-        After an error or a signal, the rows so far are printed without a mean.
+        After an error or a signal, the rows collected so far are printed without the mean.
         """
         self._rows = []
-        self._tell(f"{name}: {times}", style="bold")
-        whole = False
+        self._print(f"{name}: {summary}", style="bold")
+        finished = False
         try:
             yield
-            whole = True
+            finished = True
         finally:
             self._clear()
-            mean = geomean(self._rows) if whole and self._rows else None
+            mean = geomean(self._rows) if finished and self._rows else None
             if self._as_json and mean is not None:
-                self._line(mean)
+                self._print_json(mean)
             elif self._rows and not self._as_json:
-                self._table(mean)
+                self._print_table(mean)
 
     def note(self, text: str) -> None:
-        """Print a note, such as what the suite runs on."""
-        self._tell(f"  {text}")
+        """Print an informational line, such as the device in use."""
+        self._print(f"  {text}")
 
-    def begin(self, case: str, number: int, count: int) -> None:
-        """Show in a terminal which case the suite is at.
+    def show_progress(self, case: str, number: int, count: int) -> None:
+        """Show the current case if stderr is a terminal.
 
-        The line changes only here: an animation would take time from the measurement.
+        There is no spinner, because animating it would disturb the timings.
         """
         if sys.stderr.isatty():
             sys.stderr.write(f"\r\x1b[K{number} of {count}: {case}")
             sys.stderr.flush()
 
     def add(self, row: Row) -> None:
-        """Take a case's row."""
+        """Add the result row of one case."""
         self._rows.append(row)
         if self._as_json:
             self._clear()
-            self._line(row)
+            self._print_json(row)
 
-    def _tell(self, text: str, style: str = "") -> None:
+    def _print(self, text: str, style: str = "") -> None:
         self._clear()
         if self._as_json:
             echo(f"bench: {text.strip()}")  # stdout is for rows
@@ -83,55 +83,55 @@ class Sheet:
             sys.stderr.write("\r\x1b[K")
             sys.stderr.flush()
 
-    def _line(self, row: Row) -> None:
+    def _print_json(self, row: Row) -> None:
         print(json.dumps(row.dump(), ensure_ascii=False), file=self._stream, flush=True)
 
-    def _table(self, mean: Row | None) -> None:
+    def _print_table(self, mean: Row | None) -> None:
         first = self._rows[0]
-        more = list(first.more)
-        several = first.against in more  # rivals, which have a column each
-        named = several or len({row.against for row in self._rows}) > 1
+        extra = list(first.extra)
+        multiple_baselines = first.against in extra  # one column each
+        show_against = multiple_baselines or len({row.against for row in self._rows}) > 1
         table = Table(box=None, pad_edge=False, header_style="dim")
         table.add_column("case")
-        titles = [name.replace("_", " ") for name in more]
-        other = "other" if named else first.against
-        for title in ("ours", *titles) if several else ("ours", other, *titles):
+        titles = [name.replace("_", " ") for name in extra]
+        other = "other" if show_against else first.against
+        for title in ("ours", *titles) if multiple_baselines else ("ours", other, *titles):
             table.add_column(title, justify="right")
         table.add_column("unit")
         for title in ("ratio", "spread"):
             table.add_column(title, justify="right")
-        if named:
+        if show_against:
             table.add_column("against")
         for row in self._rows:
-            others = [row.more[name] for name in more]
-            figures = (row.ours, *others) if several else (row.ours, row.other, *others)
+            others = [row.extra[name] for name in extra]
+            values = (row.ours, *others) if multiple_baselines else (row.ours, row.other, *others)
             table.add_row(
                 row.case,
-                *(_readable(figure) for figure in figures),
+                *(_format_number(value) for value in values),
                 row.unit,
                 f"{row.ratio:.2f}",
                 f"{row.spread:.0%}",
-                *([row.against] if named else []),
+                *([row.against] if show_against else []),
             )
         if mean is not None:
-            blank = [""] * (2 + len(more) - several)
+            blank = [""] * (2 + len(extra) - multiple_baselines)
             table.add_section()
-            kinds = mean.more["kinds"]
+            kinds = mean.extra["kinds"]
             for kind, ratio in kinds.items() if 1 < len(kinds) < len(self._rows) else ():
                 table.add_row(f"geomean of {kind}", *blank, "", f"{ratio:.2f}", "")
             spread = f"{mean.spread:.0%}"
             table.add_row("geomean", *blank, "", f"{mean.ratio:.2f}", spread, style="bold")
             if len(self._rows) > 1:
-                worst = f"worst: {mean.more['worst_case']}"
-                table.add_row(worst, *blank, "", f"{mean.more['worst']:.2f}")
+                worst = f"worst: {mean.extra['worst_case']}"
+                table.add_row(worst, *blank, "", f"{mean.extra['worst']:.2f}")
         self._console.print(table)
         if mean is None:
             self._console.print("(not finished)")
         self._console.print()
 
 
-def _readable(figure: float | None) -> str:
-    """Return a figure with four digits, and thousands apart."""
-    if figure is None:
+def _format_number(value: float | None) -> str:
+    """Format a number with four significant digits, or with thousands separators."""
+    if value is None:
         return ""
-    return f"{figure:,.0f}" if figure >= 1000 else f"{figure:.4g}"
+    return f"{value:,.0f}" if value >= 1000 else f"{value:.4g}"

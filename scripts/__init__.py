@@ -1,0 +1,1 @@
+"""Development scripts. The Python code here and in tests/ must not import each other."""

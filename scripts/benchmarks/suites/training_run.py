@@ -1,0 +1,183 @@
+"""Runs `node train mnist` locally for the end-to-end benchmarks; startup time is excluded."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from secrets import token_hex
+from typing import Any
+
+import numpy as np
+
+from paramserver.errors import NotReady
+from paramserver.training.events.event_log import EVENTS_FILE
+from scripts.benchmarks.harness.pinning import pinned_command
+from scripts.benchmarks.harness.results import Case, Prepared
+from scripts.benchmarks.harness.suite import Settings
+from scripts.benchmarks.suites.networks import LEARNING_RATE
+
+NETWORK = "784-512-512-10"
+FEATURES, CLASSES = 784, 10
+BATCH = 128
+PEERS = 2
+EPOCHS = 2
+ROWS = 60000
+QUICK_ROWS = 2560
+RUN_TIMEOUT = 300.0
+SHUTDOWN_TIMEOUT = 5.0
+
+Event = dict[str, Any]
+"""One line of a run's event log."""
+FaultInjector = Callable[[int, Path], Coroutine[Any, Any, None]]
+"""Injects faults into a run, given the launcher's PID and the run's output directory."""
+
+
+async def no_faults(_launcher: int, _output: Path) -> None:
+    """Inject no faults."""
+
+
+def prepare_data(directory: Path, *, quick: bool) -> tuple[dict[str, Any], str]:
+    """Return the ``data`` section of a recipe, and a description of the data set.
+
+    Uses MNIST if it is in ``$PARAMSERVER_DATA/mnist``. Otherwise writes synthetic data of the same
+    shape to ``directory``.
+    """
+    data_root = os.environ.get("PARAMSERVER_DATA")
+    if data_root and not quick and (mnist := Path(data_root).absolute() / "mnist").is_dir():
+        return {"source": "mnist", "path": str(mnist)}, f"MNIST from {mnist}"
+    rows = QUICK_ROWS if quick else ROWS
+    source = np.random.default_rng(1)
+    arrays = {}
+    for suffix, count in (("", rows), ("_test", 256)):
+        x = source.integers(0, 256, (count, FEATURES), np.uint8)
+        arrays[f"x{suffix}"] = x
+        # A learnable label: the index of the brightest band of the image.
+        sums = x[:, : FEATURES // 10 * 10].reshape(count, 10, -1).sum(axis=2)
+        arrays[f"y{suffix}"] = sums.argmax(axis=1)
+    path = directory / "synthetic.npz"
+    np.savez(path, allow_pickle=False, **arrays)
+    reason = "--quick" if quick else "$PARAMSERVER_DATA/mnist not found"
+    return {
+        "source": "npz",
+        "path": str(path),
+        "classes": CLASSES,
+        "pixels": True,
+    }, f"{rows:,} synthetic MNIST-shaped examples ({reason})"
+
+
+class TrainCommand:
+    """A `Contender` that runs `node train` once per round, with ``overrides`` as ``--set``."""
+
+    description = ""
+
+    def __init__(
+        self,
+        directory: Path,
+        settings: Settings,
+        cores: tuple[int, ...],
+        data: dict[str, Any],
+        **overrides: Any,
+    ) -> None:
+        self._directory = directory
+        self._cores = cores
+        self._name = token_hex(4)
+        self._runs = 0
+        self.seconds = 0.0
+        """Total training time over all rounds."""
+        self.checkpoints = 0
+        """Number of checkpoints written during training."""
+        values = {
+            **{f"data.{key}": value for key, value in data.items()},
+            "consistency": "bsp",
+            "cluster.peers": PEERS,
+            "train.batch_size": BATCH,
+            "train.epochs": 1 if settings.quick else EPOCHS,
+            "train.optimizer": "sgd",
+            "train.learning_rate": LEARNING_RATE,
+            "device.select": settings.device,
+            "device.cores": 1,
+            **overrides,
+        }
+        self._set_options = [
+            f"--set={key}={json.dumps(value) if isinstance(value, bool) else value}"
+            for key, value in values.items()
+        ]
+
+    async def prepare(self, case: Case) -> Prepared:
+        """Do nothing: every round starts a new process, whose startup is not timed."""
+        return Prepared()
+
+    async def measure(self) -> dict[str, float]:
+        """Train, and return the training seconds per example; raises like `train`."""
+        result, events = await self.train()
+        self.seconds += result["seconds"]
+        self.checkpoints += sum(
+            event["kind"] == "checkpoint" and event["error"] is None for event in events
+        )
+        return {"seconds": result["seconds"] / result["examples"]}
+
+    async def wait_idle(self) -> None:
+        """Do nothing: the command has already exited."""
+
+    async def train(
+        self, inject_faults: FaultInjector = no_faults
+    ) -> tuple[dict[str, Any], list[Event]]:
+        """Run the command while ``inject_faults`` runs; return its JSON result and its events.
+
+        Raises:
+            NotReady: The command failed or timed out.
+        """
+        self._runs += 1
+        output = self._directory / f"run-{self._name}-{self._runs}"
+        log = output.with_suffix(".log")
+        arguments = ["train", "mnist", "--json", f"--output={output}", *self._set_options]
+        with log.open("wb") as errors:
+            process = await asyncio.create_subprocess_exec(
+                *pinned_command(self._cores, "nodes", *arguments),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=errors,
+                start_new_session=True,
+            )
+        injector = asyncio.create_task(inject_faults(process.pid, output))
+        try:
+            async with asyncio.timeout(RUN_TIMEOUT):
+                out, _ = await process.communicate()
+        except TimeoutError:
+            raise NotReady(f"node train timed out after {RUN_TIMEOUT:g} s") from None
+        finally:
+            injector.cancel()
+            await terminate(process)
+        if process.returncode != 0:
+            raise NotReady(f"node train exited with code {process.returncode}: {log_tail(log)}")
+        return json.loads(out), read_events(output)
+
+
+def read_events(output: Path) -> list[Event]:
+    """Return the events logged so far in a run's output directory."""
+    try:
+        lines = (output / EVENTS_FILE).read_text().splitlines()
+    except FileNotFoundError:
+        return []
+    return [json.loads(line) for line in lines]
+
+
+def log_tail(log: Path) -> str:
+    """Return the last four lines of a log file, joined into one."""
+    return " | ".join(log.read_text(errors="replace").splitlines()[-4:])
+
+
+async def terminate(process: asyncio.subprocess.Process) -> None:
+    """Stop a process with SIGTERM, then SIGKILL; its children exit with it."""
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        if process.returncode is None:
+            process.send_signal(number)
+            try:
+                async with asyncio.timeout(SHUTDOWN_TIMEOUT):
+                    await process.wait()
+            except TimeoutError:
+                continue

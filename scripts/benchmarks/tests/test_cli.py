@@ -1,0 +1,127 @@
+"""End-to-end tests of ``scripts/bench``: output formats, errors and signals."""
+
+import json
+import math
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scripts.benchmarks.harness.tuning import thread_counts
+
+pytestmark = pytest.mark.usefixtures("no_orphans")
+
+BENCH = (sys.executable, "-m", "scripts.benchmarks")
+FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}
+SUITES = (
+    "gemm, conv, step, optimizers, wire, latency, scheduler, train, checkpoint, replication, "
+    "faults, start"
+)
+
+
+def bench(*arguments: str, status: int = 0) -> subprocess.CompletedProcess[str]:
+    result = subprocess.run([*BENCH, *arguments], capture_output=True, text=True, check=False)
+    assert result.returncode == status, result.stderr
+    return result
+
+
+def parse_rows(result: subprocess.CompletedProcess[str]) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in result.stdout.splitlines()]
+
+
+def test_json_rows_end_with_geometric_mean() -> None:
+    result = bench("optimizers", "--quick", "--json")
+    *cases, mean = parse_rows(result)
+    assert [row["case"] for row in cases] == ["sgd/64KiB", "momentum/64KiB", "adam/64KiB"]
+    extra = {"reference", "copy", "ours_info", "other_info", "other_threads"}
+    for row in cases:
+        assert row.keys() == FIELDS | extra
+        assert row["other_info"].startswith("numpy ")
+        assert row["other_threads"] == 1
+        assert (row["suite"], row["against"], row["unit"]) == ("optimizers", "numpy", "GB/s")
+        assert row["ratio"] == pytest.approx(row["ours"] / row["other"], rel=1e-3)
+    ratios = [row["ratio"] for row in cases]
+    assert (mean["suite"], mean["case"]) == ("optimizers", "geomean")
+    assert mean["ratio"] == pytest.approx(math.prod(ratios) ** (1 / 3), rel=1e-3)
+    assert (mean["worst"], mean["kinds"]["sgd"]) == (min(ratios), ratios[0])
+    assert "bench: optimizers: one optimizer update" in result.stderr
+    assert "bench: processor: " in result.stderr
+
+
+def test_table_is_aligned_and_fits_100_columns() -> None:
+    lines = bench("latency", "--quick").stdout.splitlines()
+    assert lines[0].startswith("latency: round-trip time of a 1 kB push and pull, ")
+    assert max(len(line) for line in lines) <= 100
+    header = next(line for line in lines if line.startswith("case"))
+    assert header.split() == ["case", "ours", "uvloop", "echo", "unit", "ratio", "spread"]
+    for case in ("push/1kB", "pull/1kB"):
+        row = next(line for line in lines if line.startswith(case))
+        _, ours, other, unit, ratio, _ = row.replace(",", "").split()
+        assert row.index(unit) == header.index("unit")
+        # These are times, so the ratio is inverted to keep larger better.
+        assert float(ratio) == pytest.approx(float(other) / float(ours), abs=0.006)
+    assert [line for line in lines if line.startswith("geomean ")]
+
+
+def test_unknown_suite_error_lists_suites() -> None:
+    result = bench("gemmm", "--json", status=2)
+    assert result.stdout == ""
+    assert result.stderr == f"bench: unknown suite 'gemmm': use {SUITES} or all\n"
+
+
+def test_usage_lists_suites() -> None:
+    names = {line.split()[0] for line in bench(status=2).stdout.splitlines()}
+    assert names >= {*SUITES.split(", "), "all"}
+
+
+def test_child_error_is_one_line_naming_the_process() -> None:
+    result = bench("optimizers", "--json", "--device", "abacus", status=3)
+    assert result.stdout == ""
+    last = result.stderr.splitlines()[-1]
+    assert last.startswith("bench: optimizers, process ours: device.select = 'abacus' ")
+    assert "Traceback" not in result.stderr
+
+
+@pytest.mark.long
+def test_missing_or_broken_frameworks_fall_back_to_numpy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
+    (tmp_path / "jax.py").write_text("raise OSError('libjax.so: no such file')\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    result = bench("step", "--quick", "--json", "--device=numpy")
+    assert "bench: PyTorch is not installed and is skipped; " in result.stderr
+    error = "step, process jax: cannot import jax: OSError: libjax.so: no such file"
+    assert f"bench: jax is skipped: {error}\n" in result.stderr
+    *rows, mean = parse_rows(result)
+    assert [row["case"] for row in rows] == ["64-64-10/batch32", "64-64-10/batch128"]
+    for row in rows:
+        assert row["against"] == "numpy"
+        assert row["other_info"].startswith("numpy ")
+        assert row["other_threads"] in thread_counts(len(os.sched_getaffinity(0)))
+    assert mean["against"] == "numpy"
+
+
+@pytest.mark.integration
+def test_framework_baselines_compute_the_same_convolutions() -> None:
+    pytest.importorskip("jaxlib")
+    *rows, _ = parse_rows(bench("conv", "--quick", "--json"))
+    assert all(row.keys() >= {"torch", "jax"} for row in rows)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_children_exit_with_the_parent(number: signal.Signals) -> None:
+    command = [*BENCH, "gemm", "--json", "--device=numpy"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr is not None
+            assert any("bench: baseline: " in line for line in process.stderr)
+            process.send_signal(number)
+            assert process.wait(10) == -number
+            assert "Traceback" not in process.stderr.read()
+        finally:
+            process.kill()

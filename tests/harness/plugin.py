@@ -1,0 +1,276 @@
+"""pytest plugin for all test suites: seeds, timeouts with stack dumps, and process leak checks."""
+
+import asyncio
+import faulthandler
+import gc
+import os
+import random
+import secrets
+import select
+import signal
+import sys
+import threading
+import time
+import traceback
+import zlib
+from collections.abc import Generator, Iterator
+from pathlib import Path
+from types import CoroutineType, FrameType
+from typing import Any
+
+import hypothesis
+import numpy as np
+import pytest
+
+# Seconds allowed for each phase of a test; override with `@pytest.mark.timeout(seconds)`.
+TIMEOUT = 120.0
+LONG_TIMEOUT = 900.0
+# A main thread stuck inside a C call cannot run signal handlers; exit after these extra seconds.
+HARD_TIMEOUT_MARGIN = 30.0
+MAX_WORKERS = 5
+# Inherited by every process that the tests start, so that reparented orphans can be found.
+SESSION_VARIABLE = "PARAMSERVER_TEST_SESSION"
+# These legitimately live as long as the test process.
+MULTIPROCESSING_HELPERS = ("multiprocessing.resource_tracker", "multiprocessing.forkserver")
+
+SEED = pytest.StashKey[int]()
+STDERR = pytest.StashKey[int]()
+
+# No Hypothesis deadline: it fails spuriously under load, and TIMEOUT already catches hangs.
+hypothesis.settings.register_profile("paramserver", deadline=None, print_blob=True)
+hypothesis.settings.load_profile("paramserver")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--seed", type=int, help="random seed of the test session")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    seed: int | None = config.getoption("--seed")
+    config.stash[SEED] = config.option.seed = secrets.randbits(32) if seed is None else seed
+    # Capturing is suspended here, so this duplicates the real stderr.
+    config.stash[STDERR] = os.dup(2)
+    os.environ[SESSION_VARIABLE] = f"{os.getpid()}-{secrets.token_hex(8)}"
+    # Disable kernel autotuning in the processes that the tests start.
+    os.environ["PARAMSERVER_DEVICE__TUNE"] = "false"
+
+
+def pytest_xdist_auto_num_workers() -> int:
+    """Return the worker count for ``-n auto``: cores plus one, because many tests mostly wait."""
+    return min(len(os.sched_getaffinity(0)) + 1, MAX_WORKERS)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark everything in tests/integration, and run slow suites first to balance the workers."""
+    for item in items:
+        if item.nodeid.startswith("tests/integration/"):
+            item.add_marker(pytest.mark.integration)
+    items.sort(key=lambda item: item.path.parent.name not in ("process", "web"))
+
+
+def pytest_unconfigure(config: pytest.Config) -> None:
+    os.close(config.stash[STDERR])
+
+
+def pytest_report_header(config: pytest.Config) -> str:
+    return f"seed: {config.stash[SEED]} (reproduce with --seed {config.stash[SEED]})"
+
+
+# Seeds
+
+
+@pytest.fixture
+def seed(request: pytest.FixtureRequest) -> int:
+    """A per-test seed, derived from the session seed and the test ID."""
+    name = request.node.nodeid.encode()
+    value = zlib.crc32(name, request.config.stash[SEED] & 0xFFFFFFFF)
+    # Shown with a failure.
+    print(f"seed {value}")
+    return value
+
+
+@pytest.fixture
+def rng(seed: int) -> np.random.Generator:
+    """A NumPy random generator, seeded with the `seed` fixture."""
+    return np.random.default_rng(seed)
+
+
+@pytest.fixture(autouse=True)
+def _seed_globals(request: pytest.FixtureRequest) -> None:
+    random.seed(request.config.stash[SEED])
+
+
+# Timeouts
+
+
+class PhaseTimeout(Exception):
+    """A test phase timed out; the message has the stack of every thread and asyncio task."""
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
+    return (yield from _run_with_timeout(item, "setup"))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    return (yield from _run_with_timeout(item, "call"))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object]:
+    return (yield from _run_with_timeout(item, "teardown"))
+
+
+def _run_with_timeout(item: pytest.Item, phase: str) -> Generator[None, object, object]:
+    """Run a test phase, and interrupt it with `PhaseTimeout` when its timeout expires."""
+    __tracebackhide__ = True
+    seconds = LONG_TIMEOUT if item.get_closest_marker("long") else TIMEOUT
+    if marker := item.get_closest_marker("timeout"):
+        seconds = float(marker.args[0])
+    report: list[str] = []
+
+    def interrupt(_number: int, frame: FrameType | None) -> None:
+        if not report:
+            report.append(
+                f"{item.nodeid}: {phase} took longer than {seconds:g} s\n{_format_stacks(frame)}"
+            )
+        raise PhaseTimeout(report[0])
+
+    before = signal.signal(signal.SIGALRM, interrupt)
+    # Repeat every second, because an event loop callback may swallow the exception.
+    signal.setitimer(signal.ITIMER_REAL, seconds, 1.0)
+    faulthandler.dump_traceback_later(
+        seconds + HARD_TIMEOUT_MARGIN, exit=True, file=item.config.stash[STDERR]
+    )
+    try:
+        result = yield
+    except BaseException as error:
+        # This error may be a side effect of a swallowed PhaseTimeout.
+        if report and not isinstance(error, PhaseTimeout | KeyboardInterrupt):
+            raise PhaseTimeout(report[0]) from error
+        raise
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        faulthandler.cancel_dump_traceback_later()
+        signal.signal(signal.SIGALRM, before)
+    if report:
+        raise PhaseTimeout(report[0])
+    return result
+
+
+def _format_stacks(interrupted: FrameType | None) -> str:
+    """Return the stacks of all threads, and of the unfinished tasks of all event loops."""
+    frames = sys._current_frames()
+    if interrupted is not None:
+        frames[threading.get_ident()] = interrupted
+    lines = []
+    for thread in threading.enumerate():
+        lines.append(f"\nthread {thread.name!r}\n")
+        if thread.ident in frames:
+            lines += traceback.format_stack(frames[thread.ident], limit=16)
+    for task in _unfinished_tasks():
+        lines.append(f"\ntask {task.get_name()!r}\n")
+        lines += _await_chain(task.get_coro())
+    return "".join(lines)
+
+
+def _unfinished_tasks() -> list[asyncio.Task[Any]]:
+    # `asyncio.all_tasks` covers only one loop; other threads may run their own.
+    return [task for task in gc.get_objects() if isinstance(task, asyncio.Task) and not task.done()]
+
+
+def _await_chain(coroutine: object) -> list[str]:
+    """Return the full await chain of a suspended coroutine; `Task.get_stack` has only its top."""
+    lines: list[str] = []
+    while isinstance(coroutine, CoroutineType):
+        if coroutine.cr_frame is not None:
+            lines += traceback.format_stack(coroutine.cr_frame, limit=1)
+        coroutine = coroutine.cr_await
+    if coroutine is not None:
+        lines.append(f"  awaits {coroutine!r}\n")
+    return lines
+
+
+# Processes
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _isolate_state_directory(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Use a temporary XDG_STATE_HOME, so that commands under test do not see the user's own runs."""
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_leaked_processes() -> Iterator[None]:
+    """Fail the session if any process that it started, directly or not, outlives it."""
+    yield
+    _fail_on_leaks(_session_pids())
+
+
+@pytest.fixture
+def no_orphans(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail the requesting test if a process started during the test outlives it."""
+    if "zookeeper" in request.fixturenames:
+        request.getfixturevalue("zookeeper")  # session-scoped, so not a leak
+    before = _session_pids()
+    yield
+    _fail_on_leaks(_session_pids() - before)
+
+
+def _session_pids() -> set[int]:
+    """Return the PIDs of all descendants of this session, identified by `SESSION_VARIABLE`."""
+    mark = f"{SESSION_VARIABLE}={os.environ[SESSION_VARIABLE]}".encode()
+    pids = set()
+    for entry in Path("/proc").glob("[0-9]*"):
+        pid = int(entry.name)
+        try:
+            if pid == os.getpid() or mark not in _environment(pid).split(b"\0"):
+                continue
+            if any(helper in _command(pid) for helper in MULTIPROCESSING_HELPERS):
+                continue
+        except OSError:
+            # Another user's process, or one that has just exited.
+            continue
+        pids.add(pid)
+    return pids
+
+
+def _environment(pid: int) -> bytes:
+    """Read a process's environment, retrying while it is briefly empty during exec."""
+    proc = Path(f"/proc/{pid}")
+    deadline = time.monotonic() + 0.02
+    while not (environment := (proc / "environ").read_bytes()) and time.monotonic() < deadline:
+        # Raises OSError for kernel threads and zombies, which have no executable.
+        os.readlink(proc / "exe")
+        os.sched_yield()
+    return environment
+
+
+def _command(pid: int) -> str:
+    return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+
+
+def _fail_on_leaks(pids: set[int]) -> None:
+    """Give the processes two seconds to exit; kill the remaining ones and fail, listing them."""
+    leaked = []
+    deadline = time.monotonic() + 2.0
+    for pid in sorted(pids):
+        try:
+            command = _command(pid)
+            # Use a pidfd, because the PID may be reused before the kill.
+            handle = os.pidfd_open(pid)
+        except OSError:
+            continue
+        try:
+            ended, _, _ = select.select([handle], [], [], max(0.0, deadline - time.monotonic()))
+            if not ended:
+                leaked.append(f"  {pid}: {command}")
+                signal.pidfd_send_signal(handle, signal.SIGKILL)
+        except ProcessLookupError:
+            continue
+        finally:
+            os.close(handle)
+    if leaked:
+        pytest.fail("leaked processes:\n" + "\n".join(leaked))

@@ -1,0 +1,85 @@
+"""A test oracle that computes a model's gradient with PyTorch's operators and autograd."""
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch.nn import functional
+
+from nodes.models import Model
+from nodes.models.graph import INPUT_VERTEX
+from nodes.models.layers import BatchNorm, Conv2d, Dense, Layer, Pool2d, merging, sequences
+from nodes.models.layers.elementwise import Activation, Affine, Gelu
+from nodes.models.layers.normalization import LayerNorm
+
+Floats = npt.NDArray[np.float32]
+
+
+def torch_gradient(model: Model, weights: Floats, x: Floats, y: npt.NDArray[np.int32]) -> Floats:
+    """Return the gradient [model.size] of the summed cross-entropy with respect to ``weights``."""
+    flat = torch.tensor(weights, requires_grad=True)
+    outputs = {INPUT_VERTEX: torch.from_numpy(x)}
+    for index, vertex in enumerate(model.vertices):
+        inputs = [outputs[s.vertex].reshape(len(x), *s.shape) for s in vertex.sources]
+        tensors = model.vertex_tensors[index]
+        params = [flat[t.offset : t.offset + t.size].reshape(t.shape) for t in tensors]
+        output, activation = _forward(vertex.layer, params, inputs), vertex.layer.activation
+        outputs[index] = (
+            output if activation == "identity" else getattr(functional, activation)(output)
+        )
+    logits = outputs[model.heads[0].source.vertex]
+    functional.cross_entropy(logits, torch.from_numpy(y).long(), reduction="sum").backward()
+    return np.asarray(flat.grad)
+
+
+def _forward(layer: Layer, params: list[torch.Tensor], inputs: list[torch.Tensor]) -> torch.Tensor:
+    """Return a layer's output in training mode, before its activation function."""
+    x = inputs[0]
+    match layer:
+        case Dense():
+            return x.reshape(len(x), *layer.outputs[:-1], layer.width) @ params[0] + params[1]
+        case Conv2d(window=window):
+            return functional.conv2d(x, *params, window.stride, window.padding, window.dilation)
+        case Pool2d(kind=kind, window=window):
+            sizes = (window.size, window.stride, window.padding)
+            if kind == "max":
+                return functional.max_pool2d(x, *sizes)
+            return functional.avg_pool2d(x, *sizes, count_include_pad=False)
+        case BatchNorm():
+            return functional.batch_norm(
+                x, None, None, *params[:2], training=True, eps=layer.epsilon
+            )
+        case LayerNorm():
+            return functional.layer_norm(x, x.shape[-1:], *params, layer.epsilon)
+        case sequences.PositionEmbedding():
+            return x + params[0]
+        case sequences.Lstm() if len(inputs) == 1:
+            lstm = torch.nn.LSTM(layer.features, layer.units, batch_first=True)
+            values = (params[0].T, params[1].T, params[2], torch.zeros_like(params[2]))
+            named = dict(zip(lstm.state_dict(), (v.contiguous() for v in values), strict=True))
+            return torch.func.functional_call(lstm, named, x)[0]
+        case sequences.Attention() if len(inputs) == 1:
+            q, k, v = x.view(len(x), layer.steps, 3, layer.heads, -1).permute(2, 0, 3, 1, 4)
+            attended = functional.scaled_dot_product_attention(q, k, v, is_causal=layer.causal)
+            return attended.transpose(1, 2).reshape(len(x), layer.steps, layer.units)
+        case Activation():
+            return x
+        case Gelu():
+            return functional.gelu(x)
+        case Affine():
+            return x * layer.scale + layer.shift
+        case merging.ElementwiseMerge(kind=kind):
+            stacked = torch.stack(inputs)
+            if kind == "max":
+                return stacked.max(0).values
+            return {"add": stacked.sum, "average": stacked.mean, "multiply": stacked.prod}[kind](0)
+        case merging.Concatenate():
+            return torch.cat(inputs, layer.axis + 1)
+        case merging.Slice():
+            return x.narrow(layer.axis + 1, layer.start, layer.stop - layer.start)
+        case merging.Transpose():
+            return x.transpose(1, 2)
+        case merging.UnitNorm():
+            return functional.normalize(x.reshape(len(x), -1)).reshape(x.shape)
+        case merging.Distance():
+            return torch.linalg.vector_norm((x - inputs[1]).reshape(len(x), -1), dim=1)[:, None]
+    raise NotImplementedError(f"the PyTorch reference does not implement layer {layer}")

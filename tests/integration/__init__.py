@@ -1,0 +1,9 @@
+"""Tests against heavy third-party packages; run them with ``scripts/test --integration``.
+
+Every test in this directory gets the ``integration`` marker. To cover another package:
+
+1. Add it to the ``integration`` extra in pyproject.toml and run ``scripts/pin``. Install system
+   packages with ``ensure_package`` in ``scripts/test``.
+2. Add a smoke test and a test that kills a process. Import the package inside the test, because the
+   default tier collects these modules too.
+"""
