@@ -144,7 +144,8 @@ def _outcome(place: Path, at_work: bool) -> Outcome:
         with open_file(place / EVENTS_FILE) as file:
             file.seek(max((place / EVENTS_FILE).stat().st_size - TAIL, 0))
             event = json.loads(file.read().rpartition(b"\n")[0].rpartition(b"\n")[2])
-        return Outcome(status=status, epochs=event["epoch"], loss=event["metrics"].get("loss"))
+        loss = event["metrics"].get("loss") if event.get("kind") != "validation" else None
+        return Outcome(status=status, epochs=event["epoch"], loss=loss)
     return Outcome(status=status)
 
 

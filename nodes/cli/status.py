@@ -12,14 +12,14 @@ from paramserver.cli.operate import operating, place_of
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.cli.tables import TableDocument, describe
 from paramserver.training.events.progress import (
-    State,
-    epoch,
+    format_activity,
+    format_epoch,
     format_metrics,
-    trains,
-    waiting,
-    workers,
+    format_workers,
+    is_training,
 )
 from paramserver.transport.tcp.sockets import is_local
+from paramserver.wire.messages.run_document import RunDocument
 
 if TYPE_CHECKING:
     from paramserver.coordination.coordinator import MemberInfo
@@ -106,15 +106,19 @@ def _page(peer: dict[str, Any], apart: bool) -> str:
     return f"{page} on its machine" if apart and is_local(peer["status"]) else page
 
 
-def _progress(state: State) -> str:
+def _progress(state: RunDocument) -> str:
     """Return how far a run is."""
-    if not trains(state):
-        return waiting(state) or str(state["status"])
-    parts = [epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
-    return ", ".join([*parts, f"{state['samples_per_second']:,.0f} examples/s", workers(state)])
+    if not is_training(state):
+        return format_activity(state) or str(state["status"])
+    parts = [format_epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
+    return ", ".join(
+        [*parts, f"{state['samples_per_second']:,.0f} examples/s", format_workers(state)]
+    )
 
 
-def _troubles(state: State) -> list[str]:
+def _troubles(state: RunDocument) -> list[str]:
     """Return a line for each worker that is late or lost."""
-    late = [f"  late {name}: {reason}" for name, reason in sorted(state["late"].items())]
-    return late + [f"  lost {name}: {reason}" for name, reason in sorted(state["dropped"].items())]
+    late = [f"  straggler {name}: {reason}" for name, reason in sorted(state["stragglers"].items())]
+    return late + [
+        f"  evicted {name}: {reason}" for name, reason in sorted(state["evicted"].items())
+    ]

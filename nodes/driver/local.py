@@ -20,9 +20,9 @@ from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver, StateListener
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive
-from paramserver.training.events.progress import State
 from paramserver.training.events.run_page import RunPage
 from paramserver.training.result import Result
+from paramserver.wire.messages.run_document import RunDocument
 
 DEFAULT_MAX_RESTARTS = 3
 """Restarts of a local run after lost slices, unless ``train.max_restarts`` is set."""
@@ -114,7 +114,7 @@ async def train_locally(
             )
             on_driver(driver)
 
-        def note(state: State) -> None:
+        def note(state: RunDocument) -> None:
             replacer.begin()
             listener(state)
 

@@ -16,7 +16,7 @@ from nodes.pretraining.config import PretrainConfig
 from paramserver.base.arrays import Floats
 from paramserver.base.wording import pluralize
 from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
-from paramserver.wire.messages.run_document import RunDocument
+from paramserver.wire.messages.run_document import RunDocument, epoch_ends
 
 ROWS = 64
 """The training rows that weights are tried on."""
@@ -63,7 +63,7 @@ def remedy_after_divergence(
     state: RunDocument, untrained: float | None, pretrain: PretrainConfig
 ) -> str:
     """Return the learning rate for a run that has diverged to go on with, as ``--set`` takes it."""
-    ends = [(end.get("pretraining"), end["metrics"].get("loss")) for end in state["epoch_ends"]]
+    ends = [(end.get("pretraining"), end["metrics"].get("loss")) for end in epoch_ends(state)]
     if state["pretraining"] is not None or exploded_since_pretraining(ends, untrained):
         return f"pretrain.learning_rate={min(pretrain.learning_rate) / 10:.3g}"
     return f"train.learning_rate={rate_after_divergence(state, untrained):.3g}"
@@ -76,7 +76,7 @@ def rate_after_divergence(state: RunDocument, untrained: float | None) -> float:
     """
     ends = [
         end
-        for end in state["epoch_ends"]
+        for end in epoch_ends(state)
         if end.get("pretraining") is None and not exploded(end["metrics"].get("loss"), untrained)
     ]
     last = float(state["learning_rate"])

@@ -31,8 +31,9 @@ from paramserver.errors import ConfigurationError, NotReady, ParamserverError, e
 from paramserver.launch.children import Children
 from paramserver.training.driver.directory import RunDirectory, owning_directory, run_directory
 from paramserver.training.driver.plan import Plan
-from paramserver.training.events.history import History, earlier_epochs
-from paramserver.training.events.progress import Progress, State
+from paramserver.training.events.history import History
+from paramserver.training.events.progress import Progress
+from paramserver.training.events.stream import EventStream
 from paramserver.training.result import RESULT_FILE, Result
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.errors import KernelError
@@ -227,36 +228,31 @@ class TrainingSession:
 
         self._task = asyncio.current_task()
         page = self._page = RunPage(result)
-        history = self._history()
+        history = History()
+        if (checkpoint := self._checkpoint) is not None:
+            history.load(run_directory("", checkpoint) / EVENTS_FILE, checkpoint.run["epochs_done"])
         with EventLog(self.folder / EVENTS_FILE) as events, progress, nonblocking_echo():
             if not self._again:  # else it is the earlier attempt's until this one begins
                 (self.folder / RESULT_FILE).unlink(missing_ok=True)
 
-            last: State | None = None
+            stream = EventStream(events, history, page, progress)
             remedy: tuple[str, ...] = ()
-
-            def note(state: State) -> None:
-                nonlocal last
-                last = state
-                events(state)
-                history(state)
-                page(state)
-                progress(state)
-
             try:
                 if self._peers is not None:
                     await train_locally(
-                        plan, result, self.folder, note, self._begin, page, self._peers
+                        plan, result, self.folder, stream, self._begin, page, self._peers
                     )
                 else:
                     await train_joined(
-                        plan, result, self.folder, note, self._begin, page, self._join
+                        plan, result, self.folder, stream, self._begin, page, self._join
                     )
                 if result.status == "failed":
-                    if last is not None and result.exit_code == ParamserverError.exit_code:
+                    if stream.run is not None and result.exit_code == ParamserverError.exit_code:
                         # It has diverged.
                         settings = plan.task.recipe.pretrain
-                        found = remedy_after_divergence(last, plan.task.untrained_loss, settings)
+                        found = remedy_after_divergence(
+                            stream.run, plan.task.untrained_loss, settings
+                        )
                         remedy = ("--set", found)
                     raise _failure(result)
             except asyncio.CancelledError:
@@ -272,15 +268,7 @@ class TrainingSession:
                 if result.status != "done":
                     result.resume = plan.resume_command(self.folder, *remedy)
                 result.history = history.columns()
-                events.end(result)
-                progress.end(result)
-
-    def _history(self) -> History:
-        """Return the run's history until now: the epochs that the checkpoint holds."""
-        if self._checkpoint is None:
-            return History()
-        done = self._checkpoint.run["epochs_done"]
-        return History(earlier_epochs(run_directory("", self._checkpoint), done))
+                stream.end(result)
 
     def stop(self, reason: str) -> None:
         """End the run in good order: the step under way is finished, and the model kept."""

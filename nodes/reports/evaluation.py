@@ -80,7 +80,7 @@ def evaluate_model(
             start = sum(one.rows for one in tallies) // schema.positions
             some = answers[start : start + len(outputs)]
             tallies.append(count(schema, outputs, some, len(answers)))
-            if line := rows_done.news(start + len(some), time.monotonic()):
+            if line := rows_done.update(start + len(some), time.monotonic()):
                 echo(line)
     tally = merge(tallies)
     return {

@@ -10,7 +10,6 @@ from html import escape
 
 from nodes.reports.metrics_text import summary
 from paramserver.base.wording import pluralize, redirect_echo
-from paramserver.training.events.progress import number
 from paramserver.training.result import Result
 
 WIDTH, HEIGHT = 480, 140
@@ -50,12 +49,12 @@ def _figures(result: Result) -> Iterator[tuple[str, str]]:
         ("mean absolute error", result.metrics.get("mae")),
     ):
         if value is not None:
-            yield name, number(value)
+            yield name, f"{value:.4f}"
     if result.validation is not None and result.validation["best"] is not None:
         best = result.validation["best"]
         yield (
             "best validation loss",
-            f"{number(best['metrics']['loss'])}, after epoch {best['epoch']}",
+            f"{best['metrics']['loss']:.4f}, after epoch {best['epoch']}",
         )
     if result.device is not None:
         yield "device", result.device
@@ -79,7 +78,7 @@ def _curves(result: Result) -> str:
     names = ", ".join(f'<span style="color:{CURVES[name]}">{name}</span>' for name in lines)
     return (
         f'<svg width="{WIDTH}" height="{HEIGHT}" viewBox="-4 -4 {WIDTH + 8} {HEIGHT + 8}">'
-        f"{drawn}</svg><div>{names} from {number(top)} to {number(bottom)}, "
+        f"{drawn}</svg><div>{names} from {top:.4f} to {bottom:.4f}, "
         f"epochs {epochs[0]} to {epochs[-1]}</div>"
     )
 

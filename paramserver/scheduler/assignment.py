@@ -20,6 +20,7 @@ from paramserver.scheduler.commands.instructions import Assign, PermitPull
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.state import Worker
 from paramserver.spec.run import Phase
+from paramserver.wire.messages.run_document import WorkerEventKind
 from paramserver.wire.messages.scheduler import Finished, InitWeights, Microbatches, Work
 
 
@@ -66,7 +67,6 @@ def record_completion(run: Run, worker: Worker, pushes: int, now: float) -> None
         took = now - worker.assigned_at
         if worker.late is not None and took <= _patience(run):
             worker.late = None
-            run.workers.journal.note(f"{worker.id.name} works again", now)
         run.workers.pace[worker.id.name], worker.assigned_at = took, now
         if pushes:
             worker.push_seconds = took / pushes
@@ -111,6 +111,17 @@ def stragglers(run: Run, now: float) -> dict[str, str]:
     }
 
 
+def record_stragglers(run: Run, now: float) -> None:
+    """Add a journal event for each worker that started or stopped straggling since the last tick."""
+    reasons = stragglers(run, now)
+    for who, worker in run.workers.active.items():
+        if worker.reported_straggling != (straggling := who.name in reasons):
+            worker.reported_straggling = straggling
+            kind: WorkerEventKind = "straggling" if straggling else "recovered"
+            run.workers.journal.record_worker(kind, who.name, now, reasons.get(who.name))
+            run.serial += 1
+
+
 def _choose(run: Run, worker: Worker) -> Work | None:
     if run.in_bsp and not run.finished and (again := run.step.replay_task_for(worker)) is not None:
         return again
@@ -148,7 +159,6 @@ def _take_back(run: Run, worker: Worker, why: str, now: float) -> None:
         run.drop(worker.id, why, now)
         return
     worker.late = why
-    run.workers.journal.note(f"{worker.id.name} is late, so others do its work: {why}", now)
     if run.maker == worker.id:
         run.maker = None
     run.step.take_from(worker.id)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from paramserver.base.wording import pluralize
-from paramserver.scheduler.state import EPOCH_ENDS_KEPT, MetricSums
+from paramserver.scheduler.state import MetricSums
 from paramserver.scheduler.statistics import Statistics
 from paramserver.spec.run import EarlyStoppingSpec
-from paramserver.wire.messages.run_document import JudgedValidation, Validation
+from paramserver.wire.messages.run_document import EpochEnd, Validation
 
 EXPLODED = 10.0
 """A loss over so many times the untrained one has exploded; a model that learns nothing stays near."""
@@ -19,7 +18,7 @@ EXPLODED = 10.0
 class EarlyStopping:
     """The results of a run's validations, and why training stops early.
 
-    ``best`` and ``last`` are None before the first; ``recent`` has the last few. ``reason`` is None
+    ``best`` and ``last`` are None before the first. ``reason`` is None
     while training goes on.
     """
 
@@ -27,7 +26,6 @@ class EarlyStopping:
         self._limits = limits
         self.best: Validation | None = None
         self.last: Validation | None = None
-        self.recent: deque[JudgedValidation] = deque(maxlen=EPOCH_ENDS_KEPT)
         self.reason: str | None = None
         self._since = 0
         self._before = self.snapshot()
@@ -56,7 +54,6 @@ class EarlyStopping:
             self.best, self._since = self.last, 0
         else:
             self._since += 1
-        self.recent.append({**self.last, "best": self.is_best})
         return self.verdict()
 
     def verdict(self) -> str | None:
@@ -124,7 +121,9 @@ def exploded_since_pretraining(
     return 0 < len(own) < len(all_) and all(exploded(loss, untrained) for loss in own)
 
 
-def divergence(statistics: Statistics, untrained: float | None, *, over: bool) -> str | None:
+def divergence(
+    statistics: Statistics, epochs: Iterable[EpochEnd], untrained: float | None, *, over: bool
+) -> str | None:
     """Return the error of a run that has diverged, None if it has not; ask after each epoch.
 
     Before training is ``over``, one bad epoch is no proof: after a rate that was too high at first, a
@@ -133,7 +132,7 @@ def divergence(statistics: Statistics, untrained: float | None, *, over: bool) -
     loss = statistics.loss
     if statistics.pretrained is not None or loss is None or not exploded(loss, untrained):
         return None
-    ends = [(end["pretraining"], end["metrics"].get("loss")) for end in statistics.epoch_ends]
+    ends = [(end["pretraining"], end["metrics"].get("loss")) for end in epochs]
     if not over:
         before = [loss for layer, loss in ends if layer is None][-2:-1]
         if not before or not exploded(before[0], untrained) or loss < (before[0] or 0.0):

@@ -126,8 +126,7 @@ def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested |
         case CheckpointDone():
             run.serial += 1
             run.checkpoints.note(event.number, event.directory, event.error)
-            if event.error is not None:
-                run.workers.journal.note(f"no checkpoint: {event.error}", now)
+            run.workers.journal.record_checkpoint(event.directory, event.error, now)
         case SetBatchSize():
             _set_batch_size(run, event.batch_size, now)
         case _:
@@ -149,6 +148,7 @@ def _tick(run: Run, now: float) -> None:
     if (error := run.workers.abandoned(now)) is not None:
         run.fail(error, TryAgain.exit_code, now)
     assignment.reassign(run, now)
+    assignment.record_stragglers(run, now)
 
 
 # Workers
@@ -294,4 +294,4 @@ def _set_batch_size(run: Run, size: int, now: float) -> None:
         )
     run.batch_size = size
     run.serial += 1
-    run.workers.journal.note(f"the minibatch is {size} from now on", now)
+    run.workers.journal.record_batch_size(size, now)

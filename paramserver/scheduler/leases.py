@@ -122,7 +122,7 @@ class Leases:
             if first.sums.examples < self._examples:
                 break
             del self._epochs[first.number]
-            statistics.count_epoch(first.sums, now)
+            statistics.count_epoch(first.sums, self._workers.journal, now)
         return lease
 
     def end(self, worker: Worker) -> None:

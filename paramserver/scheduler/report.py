@@ -13,9 +13,8 @@ from paramserver.scheduler.workers import LEFT
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.run_document import (
     CheckpointDocument,
-    EpochDocument,
+    JournalEvent,
     RunDocument,
-    Validation,
 )
 from paramserver.wire.messages.scheduler import BestWeights, Directive
 
@@ -32,11 +31,8 @@ class RunSummary(BaseModel):
     epochs: int
     total_epochs: int
     loss: float | None
-    epoch_ends: list[EpochDocument]
-    validations: list[Validation]
+    events: list[JournalEvent]
     workers: dict[str, object]
-    late: dict[str, str]
-    dropped: dict[str, str]
 
 
 def direct(run: Run, now: float) -> Directive:
@@ -86,7 +82,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "total_examples": run.spec.examples * run.spec.epochs,
         "repeated_examples": statistics.repeated_examples,
         "learning_rate": statistics.learning_rate,
-        "epoch_ends": list(statistics.epoch_ends),
+        "elapsed": now - run.workers.journal.started,
         "seconds": spent,
         "longest_pause": statistics.longest_pause,
         "samples_per_second": _rate(statistics.examples, spent),
@@ -106,7 +102,6 @@ def describe(run: Run, now: float) -> RunDocument:
             "last": run.early_stopping.last,
             "best": run.early_stopping.best,
         },
-        "validations": list(run.early_stopping.recent),
         "stopped_because": run.stopped_because,
         "waits_for": None if run.finished else run.workers.waits_for(now),
         "curves": {
@@ -128,10 +123,9 @@ def describe(run: Run, now: float) -> RunDocument:
             }
             for who, worker in run.workers.active.items()
         },
-        "late": stragglers(run, now),
-        "dropped": {name: why for name, why in dropped.items() if name not in here},
+        "stragglers": stragglers(run, now),
+        "evicted": {name: why for name, why in dropped.items() if name not in here},
         "left": [name for name, why in dropped.items() if name not in here and why == LEFT],
-        "back": {name: why for name, why in dropped.items() if name in here},
     }
 
 

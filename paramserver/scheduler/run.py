@@ -69,6 +69,8 @@ class Run:
         self.turned = False
         self.solver_ended = False
         self._stop_reason: str | None = None
+        message = f"{'restoring' if spec.resumed else 'initializing'} the weights"
+        self.workers.journal.record_phase(self.phase, message, now)
 
     def __repr__(self) -> str:
         return (
@@ -116,7 +118,7 @@ class Run:
     def initialized(self, now: float) -> None:
         """Begin to train: the initial weights are made."""
         if self.phase is Phase.INITIALIZE:
-            self.workers.journal.note("training began", now)
+            self.workers.journal.record_phase(Phase.TRAIN, "training started", now)
             self.statistics.start(now)
             self._train_on(now)
 
@@ -202,7 +204,8 @@ class Run:
 
     def _diverged(self, now: float, *, over: bool) -> bool:
         """Fail the run if it has diverged; see `divergence`."""
-        error = divergence(self.statistics, self.spec.untrained_loss, over=over)
+        epochs = self.workers.journal.epochs
+        error = divergence(self.statistics, epochs, self.spec.untrained_loss, over=over)
         if error is not None:
             self.fail(error, ParamserverError.exit_code, now)
         return error is not None
@@ -232,6 +235,9 @@ class Run:
         # A solver's last trial may be far worse than its best weights.
         elif self.spec.uses_solver or not self._diverged(now, over=True):
             if self.spec.test_examples:
+                self.workers.journal.record_phase(
+                    Phase.EVALUATE, "evaluating on the test data", now
+                )
                 self._evaluate("test", now)
             else:
                 self._finish("done", now)
@@ -273,6 +279,17 @@ class Run:
         epochs = self.statistics.epochs_done
         self.statistics.count_validation(found)
         reason = self.early_stopping.record(epochs, self.statistics.steps, found)
+        journal = self.workers.journal
+        journal.validations.append(
+            {
+                **journal.stamp(now),
+                "kind": "validation",
+                "epoch": epochs,
+                "step": self.statistics.steps,
+                "metrics": found.means(),
+                "best": self.early_stopping.is_best,
+            }
+        )
         if reason is not None and epochs < self.spec.epochs and not self.solver_ended:
             self.early_stopping.reason = reason
         if self.early_stopping.is_best:
@@ -300,6 +317,7 @@ class Run:
             self.statistics.ended = now
         self.phase = Phase.FINISHED
         self.status = status
+        self.workers.journal.record_phase(self.phase, f"run {status}", now)
         for worker in self.workers.active.values():
             self.leases.end(worker)
         self.turn()
@@ -365,7 +383,10 @@ class Run:
         """Train on from a restored snapshot, after ``seconds`` of training."""
         self.phase = Phase.TRAIN
         self.statistics.start(now, spent=seconds)
-        self.workers.go_on(seconds, now)
+        self.workers.go_on(seconds)
+        self.workers.journal.record_phase(
+            self.phase, f"training resumed after {seconds:.0f} s", now
+        )
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         left = self.statistics.epochs_done > self.early_stopping.validated
         if left and not self.spec.uses_solver and self.evaluations.validates(self.statistics):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -11,11 +10,8 @@ from typing import Any
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.spec.run import MAX_METRICS
-from paramserver.wire.messages.run_document import CurveDocument, EventDocument, Metrics
+from paramserver.wire.messages.run_document import CurveDocument, Metrics
 from paramserver.wire.messages.scheduler import Microbatches
-
-EPOCH_ENDS_KEPT = 64
-"""Epochs, and validations, that a run's status lists: its driver reads them several times a second."""
 
 
 @dataclass(slots=True)
@@ -67,7 +63,6 @@ class MetricSums:
 
 
 MAX_POINTS = 128
-MAX_EVENTS = 64
 
 
 @dataclass(slots=True)
@@ -136,25 +131,6 @@ class Curve:
         return loaded
 
 
-class Journal:
-    """The latest events of a run, for people: at most `MAX_EVENTS`, each with its time."""
-
-    def __init__(self, began: float) -> None:
-        self._began = began
-        self._events: deque[EventDocument] = deque(maxlen=MAX_EVENTS)
-
-    def __repr__(self) -> str:
-        return f"<Journal of {len(self._events)} events>"
-
-    def note(self, text: str, now: float) -> None:
-        """Add an event."""
-        self._events.append({"at": now - self._began, "text": text})
-
-    def dump(self) -> list[EventDocument]:
-        """Return the events, the latest last; ``at`` is in seconds since the attempt began."""
-        return list(self._events)
-
-
 @dataclass(slots=True)
 class Lease:
     """A range of examples lent to one incarnation, recorded up to ``done``.
@@ -199,6 +175,7 @@ class Worker:
     push_seconds: float | None = None
     transient_error: str | None = None
     late: str | None = None
+    reported_straggling: bool = False
 
     trained: float = 0.0
     kind: str = ""

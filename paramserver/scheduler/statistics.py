@@ -5,13 +5,12 @@ Times are seconds of a monotonic clock given by the caller as ``now``.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 
 from paramserver.base.histogram import Histogram
-from paramserver.scheduler.state import EPOCH_ENDS_KEPT, Curve, MetricSums
+from paramserver.scheduler.journal import Journal
+from paramserver.scheduler.state import Curve, MetricSums
 from paramserver.spec.run import PretrainedLayer, RunSpec
-from paramserver.wire.messages.run_document import EpochDocument
 
 RECENT_EXAMPLES = 4096
 """Examples after which `Statistics.recent` begins anew."""
@@ -34,7 +33,6 @@ class Statistics:
         self.repeated_examples = 0
         self.epochs_done = 0
         self.last_epoch = MetricSums()
-        self.epoch_ends: deque[EpochDocument] = deque(maxlen=EPOCH_ENDS_KEPT)
         self.recent = MetricSums()
         self.training = Curve()
         self.validation = Curve()
@@ -118,15 +116,18 @@ class Statistics:
         """Count a validation."""
         self.validation.add(result, self.examples, self.learning_rate)
 
-    def count_epoch(self, epoch: MetricSums, now: float) -> None:
+    def count_epoch(self, epoch: MetricSums, journal: Journal, now: float) -> None:
         """Count an epoch that is done."""
         layer = self.pretrained
         self.epochs_done += 1
         self.last_epoch = epoch
-        self.epoch_ends.append(
+        journal.epochs.append(
             {
+                **journal.stamp(now),
+                "kind": "epoch",
                 "epoch": self.epochs_done,
-                "steps": self.steps,
+                "total_epochs": self._spec.epochs,
+                "step": self.steps,
                 "examples": self.examples,
                 "metrics": epoch.means(),
                 "learning_rate": self.learning_rate,

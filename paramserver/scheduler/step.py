@@ -262,7 +262,7 @@ class BspStep:
             self._move_to(microbatches.span.stop)
             is_over = self.position == 0
         if is_over:
-            statistics.count_epoch(self.epoch_sums, now)
+            statistics.count_epoch(self.epoch_sums, self._workers.journal, now)
             self.epoch_sums = MetricSums()
 
     def _move_to(self, position: int) -> None:

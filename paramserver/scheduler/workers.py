@@ -14,7 +14,8 @@ from paramserver.base.timing import (
     MIN_DISCONNECT_GRACE,
 )
 from paramserver.errors import Banned, Evicted
-from paramserver.scheduler.state import Journal, Worker
+from paramserver.scheduler.journal import Journal
+from paramserver.scheduler.state import Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.spec.run import RunSpec
 
@@ -97,12 +98,12 @@ class Workers:
             who, device, joined=now, heard=now, step=step, kind=kind, trained=trained
         )
         self._named[who.name] = who
-        self.journal.note(f"{who.name} joined", now)
+        rejoined = any(other.name == who.name for other in self.dropped)
+        self.journal.record_worker("recovered" if rejoined else "joined", who.name, now)
         return worker
 
-    def go_on(self, trained: float, now: float) -> None:
+    def go_on(self, trained: float) -> None:
         """Let all workers begin after ``trained`` seconds of training: those of earlier attempts."""
-        self.journal.note(f"training goes on, after {trained:.0f} s of it before", now)
         for worker in self.active.values():
             worker.trained = trained
 
@@ -112,8 +113,10 @@ class Workers:
         if worker is not None:
             self.dropped[who] = reason
             del self._named[who.name]
-            text = "left" if reason == LEFT else f"was lost: {reason}"
-            self.journal.note(f"{who.name} {text}", now)
+            if reason == LEFT:
+                self.journal.record_worker("left", who.name, now)
+            else:
+                self.journal.record_worker("evicted", who.name, now, reason)
             if bar:
                 self._barred.add(who)
             if len(self.dropped) > MAX_EVICTION_RECORDS:

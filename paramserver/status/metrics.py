@@ -238,8 +238,12 @@ def _run(run: dict[str, object]) -> Iterator[Metric]:
     workers = _map(run.get("workers"))
     for family, help_text, count in (
         ("paramserver_run_workers", "Active workers.", len(workers)),
-        ("paramserver_run_workers_late", "Workers late.", len(_map(run.get("late")))),
-        ("paramserver_run_workers_dropped", "Workers dropped.", len(_map(run.get("dropped")))),
+        (
+            "paramserver_run_workers_straggling",
+            "Straggling workers.",
+            len(_map(run.get("stragglers"))),
+        ),
+        ("paramserver_run_workers_evicted", "Evicted workers.", len(_map(run.get("evicted")))),
     ):
         gauge = GaugeMetricFamily(family, help_text, labels=["run"])
         gauge.add_metric([name], float(count))

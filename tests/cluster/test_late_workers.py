@@ -65,7 +65,9 @@ async def test_the_others_do_the_work_of_a_worker_that_gets_no_answer_from_a_sha
         monkeypatch.setattr(network, "connect", dial)
 
         def note(state: dict[str, Any]) -> None:
-            named.update({**state["late"], **state["dropped"], **state["back"]})
+            for event in state["events"]:
+                if event["kind"] in ("straggling", "evicted"):
+                    named[event["worker"]] = event["reason"]
 
         spec = plan.spec(workers=2, min_workers=2, min_shards=2)
         try:

@@ -13,6 +13,7 @@ from paramserver.errors import TryAgain
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
 from paramserver.training.events.run_page import RunPage
+from paramserver.training.events.stream import EventStream
 from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
 from tests.harness.computes import worker_role
@@ -34,7 +35,9 @@ async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:
             return run
 
         async with page.on(host):
-            task = asyncio.create_task(running.train(plan, spec, tmp_path, page, follow))
+            task = asyncio.create_task(
+                running.train(plan, spec, tmp_path, EventStream(page), follow)
+            )
             await until(lambda: shown().get("waits_for") == "2 workers, has 1")
             assert "phase" not in shown()
             second = Peer(
@@ -50,8 +53,8 @@ async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:
         assert (run["run"], run["status"], run["waits_for"]) == (plan.run, "done", None)
         assert run["curves"]["training"]["examples"][-1] == run["examples"]
         assert len(run["curves"]["validation"]["metrics"]["loss"]) == 2
-        assert {"peer-0 joined", "second joined", "training began"} <= {
-            event["text"] for event in run["events"]
+        assert {"peer-0 joined", "second joined", "training started"} <= {
+            event.get("message") for event in run["events"]
         }
         assert all(worker["samples_per_second"] > 0 for worker in run["workers"].values())
         with pytest.raises(TryAgain):

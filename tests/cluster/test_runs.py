@@ -108,7 +108,7 @@ async def test_a_worker_dropped_from_one_run_computes_in_the_next(tmp_path: Path
             states: list[dict[str, Any]] = []
             result, _ = await running.train(plan, spec, tmp_path, states.append)
             assert result.status == "done"
-            assert list(states[-1]["dropped"]) == ([] if number else ["peer-1"])
+            assert list(states[-1]["evicted"]) == ([] if number else ["peer-1"])
             poison[0] = False
         assert set(states[-1]["workers"]) == {"peer-0", "peer-1"}
 

@@ -123,8 +123,8 @@ async def test_a_nan_is_refused_its_worker_named_and_the_others_finish(
     assert result.status == "done"
     assert result.examples == 1438
     assert np.isfinite(weights).all()
-    assert list(states[-1]["dropped"]) == ["peer-1"]
-    assert "NaN or infinity" in states[-1]["dropped"]["peer-1"]
+    assert list(states[-1]["evicted"]) == ["peer-1"]
+    assert "NaN or infinity" in states[-1]["evicted"]["peer-1"]
     assert result.pushes["refused"] == (0 if honest else 1)
 
 

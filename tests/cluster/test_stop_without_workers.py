@@ -32,7 +32,7 @@ async def test_a_step_that_the_shards_have_and_no_worker_reported_is_saved(tmp_p
         def note(state: dict[str, Any]) -> None:
             if state["steps"]:  # from now on the worker is heard no more
                 handlers.update({Report: lose, Heartbeat: lose})
-            if state["dropped"]:
+            if state["evicted"]:
                 drivers[0].stop("enough")
 
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)

@@ -35,7 +35,7 @@ def test_a_peer_tells_what_happens_and_ends_with_its_cluster(tmp_path: Path) -> 
             worker.wait_until(lambda: "(3 peers)" in worker.said)
             other.wait_until(lambda: " DEBUG paramserver." in other.said)
             os.kill(other.process.pid, signal.SIGKILL)
-            worker.wait_until(lambda: "worker b is gone (2 peers)" in worker.said)
+            worker.wait_until(lambda: "worker b disconnected (2 peers)" in worker.said)
             os.kill(host.process.pid, signal.SIGKILL)
             assert worker.process.wait(20) == 75
             lines = worker.said.splitlines()
@@ -43,8 +43,8 @@ def test_a_peer_tells_what_happens_and_ends_with_its_cluster(tmp_path: Path) -> 
     told = [TIME.sub("", line, count=1) for line in lines[1:]]
     assert [line for line in told if line.startswith("in the") or "joined" in line]
     assert told[-3:] == [
-        "worker b is gone (2 peers)",
-        f"the coordinator at {address} is gone: waiting until it is back",
+        "worker b disconnected (2 peers)",
+        f"the coordinator at {address} is unreachable: waiting for it",
         f"node: the coordinator at {address} was gone for 3 s, and no run is under way: start its peer "
         "again, and then this one",
     ]

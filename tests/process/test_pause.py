@@ -88,7 +88,7 @@ def test_any_microbatch_may_freeze_for_any_time_while_sessions_end_at_a_zookeepe
 def test_a_run_without_workers_is_saved_when_it_is_told_to_end(tmp_path: Path) -> None:
     with PausedRun(tmp_path, "bsp", epochs=EPOCHS, timeout=TIMEOUT) as paused:
         paused.freeze("workers")
-        paused.wait_until(lambda: paused.said.count("lost worker-") == 2)
+        paused.wait_until(lambda: paused.said.count(" was evicted: ") == 2)
         asked = run("paramserver", "checkpoint", cwd=tmp_path)
         assert asked.returncode == 0, asked.stderr
         assert (Path(asked.stdout.strip()) / "manifest.json").exists()

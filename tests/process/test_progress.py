@@ -176,10 +176,10 @@ def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
         running.wait_until(lambda: "\nepoch 1/100000  step 45  loss " in running.said)
         # Frozen and not killed: the run would replace it within a moment.
         os.kill(running.children()["worker-1"], signal.SIGSTOP)
-        running.wait_until(lambda: "1 worker, lost worker-1" in running.said)
+        running.wait_until(lambda: "1 worker, evicted worker-1" in running.said)
         running.resize(80)
         running.wait_until(
-            lambda: re.search(r"\n  1 worker, lost worker-1", running.said) is not None
+            lambda: re.search(r"\n  1 worker, evicted worker-1", running.said) is not None
         )
         running.type("\x03")
         assert running.end() == -signal.SIGINT
@@ -190,7 +190,7 @@ def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
     lines = [line for line in lines if line not in told]
     assert max(map(len, lines)) <= 80
     start = lines.index("stopping in good order; once more to stop at once")
-    assert any(line.startswith("lost worker-1: ") for line in lines[:start])
+    assert any(line.startswith("worker-1 was evicted: ") for line in lines[:start])
     assert not any("━" in line or "examples/s" in line for line in lines[:start]), "a frame is left"
     frame = [" ".join(line.split()[:2]) for line in lines[start + 1 : start + 4]]
     assert frame[:2] == ["stopped in", f"loss {lines[start + 2].split()[1]}"]
@@ -204,7 +204,7 @@ def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
     events = [json.loads(line) for line in (tmp_path / "out/events.jsonl").read_text().splitlines()]
     epochs = [one["epoch"] for one in events if one["kind"] == "epoch"]
     assert epochs == list(range(1, len(epochs) + 1))
-    assert [one["name"] for one in events if one["kind"] == "lost"] == ["worker-1"]
+    assert [one["worker"] for one in events if one["kind"] == "evicted"] == ["worker-1"]
     assert (events[-1]["kind"], events[-1]["status"]) == ("end", "stopped")
 
 

@@ -36,7 +36,7 @@ def test_a_peer_that_is_killed_is_replaced(tmp_path: Path, undisturbed: str) -> 
         running.wait_until(lambda: "training on 3 workers" in running.said)
         victim = running.children()["peer-1"]
         os.kill(victim, signal.SIGKILL)
-        running.wait_until(lambda: "peer-1 is back" in running.said)
+        running.wait_until(lambda: "peer-1 recovered" in running.said)
         assert running.children()["peer-1"] != victim
         code, result = running.finish()
         said = running.said
@@ -55,7 +55,7 @@ def test_the_others_go_on_at_once_when_a_peer_is_killed(tmp_path: Path, victim: 
         running.wait_until(lambda: "training on 2 workers" in running.said)
         running.wait_until(lambda: "  step " in running.said)
         os.kill(running.children()[victim], signal.SIGKILL)
-        running.wait_until(lambda: "epoch " in running.said.partition(f"{victim} is back")[2])
+        running.wait_until(lambda: "epoch " in running.said.partition(f"{victim} recovered")[2])
         running.process.send_signal(signal.SIGINT)
         _, result = running.finish()
     assert result["replaced_peers"] == 1

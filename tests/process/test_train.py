@@ -94,7 +94,7 @@ def test_a_worker_that_dies_or_freezes_is_replaced_by_the_others(
     assert result["examples"] == 15 * 1438
     assert result["accuracy"] > 0.9
     assert result["longest_pause"] <= 5 + 1
-    assert "lost worker-1" in said
+    assert "worker-1 was evicted" in said
     if consistency == "bsp":
         assert result["repeated_examples"] == 0
         assert result["steps"] == 15 * 45

@@ -141,8 +141,8 @@ def document() -> dict[str, Any]:
                     "seconds_since_contact": 2.21,
                 },
             },
-            "late": {"peer-1": "it has brought no work for 10.1 s"},
-            "dropped": {"peer-10": "not heard of for 7.1 s", "peer-3": "told to leave"},
+            "stragglers": {"peer-1": "it has brought no work for 10.1 s"},
+            "evicted": {"peer-10": "not heard of for 7.1 s", "peer-3": "told to leave"},
             "left": ["peer-3"],
             "waits_for": None,
             "validation": {
@@ -169,9 +169,10 @@ def document() -> dict[str, Any]:
                 },
             },
             "events": [
-                {"at": 0.1, "text": "peer-0 joined"},
-                {"at": 0.8, "text": "training began"},
-                {"at": 75.2, "text": "peer-10 was lost: not heard of for 7.1 s"},
+                {"elapsed": 0.1, "message": "peer-0 joined"},
+                {"elapsed": 0.8, "message": "training started"},
+                {"elapsed": 2.0, "kind": "epoch"},
+                {"elapsed": 75.2, "message": "peer-10 was evicted: not heard of for 7.1 s"},
             ],
         },
     }

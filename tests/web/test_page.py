@@ -121,14 +121,20 @@ async def test_the_page_shows_the_run(visit: Visit) -> None:
     assert facts["Pushes"] == ["1,412, 3 duplicate, 0 refused"]
     assert await visit.rows("workers") == [
         ["peer-0", "PoCL, cpu-cascadelake", "90,368", "9,614", "working"],
-        ["peer-1", "NVIDIA H200", "90,112", "9,586", "late: it has brought no work for 10.1 s"],
-        ["peer-10", "–", "–", "–", "lost: not heard of for 7.1 s"],
+        [
+            "peer-1",
+            "NVIDIA H200",
+            "90,112",
+            "9,586",
+            "straggling: it has brought no work for 10.1 s",
+        ],
+        ["peer-10", "–", "–", "–", "evicted: not heard of for 7.1 s"],
         ["peer-3", "–", "–", "–", "left"],
     ]
     events = await visit.page.locator("#events li").all_inner_texts()
     assert [event.split("\n") for event in events] == [
-        ["1:15", "peer-10 was lost: not heard of for 7.1 s"],
-        ["0:00", "training began"],
+        ["1:15", "peer-10 was evicted: not heard of for 7.1 s"],
+        ["0:00", "training started"],
         ["0:00", "peer-0 joined"],
     ]
     assert await visit.rows("tables") == [
@@ -222,7 +228,7 @@ async def test_the_page_follows_the_peer(visit: Visit) -> None:
         "test_metrics": {"loss": 0.07, "accuracy": 0.9791},
     }
     del run["workers"]["peer-1"]
-    run["late"] = run["dropped"] = {}
+    run["stragglers"] = run["evicted"] = {}
     await visit.shows("#run-phase", "testing")
     assert (await visit.numbers())["Test accuracy"] == ["97.9 %", "loss 0.0700"]
     assert len(await visit.rows("workers")) == 1
@@ -284,7 +290,7 @@ async def test_hostile_text_is_shown_as_text(visit: Visit) -> None:
     await visit.shows("#place", f"Run on cluster {HOSTILE}, seen from {HOSTILE}")
     await visit.shows("#run-phase", "constructor")
     await visit.shows("#run-error", HOSTILE)
-    assert (await visit.rows("workers"))[2][0::4] == [f"{HOSTILE}peer-10", f"lost: {HOSTILE}"]
+    assert (await visit.rows("workers"))[2][0::4] == [f"{HOSTILE}peer-10", f"evicted: {HOSTILE}"]
     assert (await visit.rows("tables"))[0][0] == f"{HOSTILE}mnist-mlp/model"
     links = await visit.page.locator("main a").all()
     assert [await link.get_attribute("href") for link in links] == ["http://10.0.0.5:1/"]
@@ -312,7 +318,7 @@ async def test_hostile_text_is_shown_as_text(visit: Visit) -> None:
             "coordinator": {"leader": None, "term": None},
             "members": {"a": None, "b": {}},
             "map": {"tables": {"t": None}},
-            "run": {"run": "r", "phase": None, "workers": None, "dropped": None},
+            "run": {"run": "r", "phase": None, "workers": None, "evicted": None},
         },
     ],
 )

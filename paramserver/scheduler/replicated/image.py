@@ -17,6 +17,7 @@ from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
 from paramserver.scheduler.early_stopping import EarlyStopping
 from paramserver.scheduler.evaluation import Evaluation, Evaluations
+from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.leases import Leases
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.speculation import Speculation
@@ -26,7 +27,6 @@ from paramserver.scheduler.state import (
     Curve,
     CurvePoint,
     Epoch,
-    Journal,
     Lease,
     MetricSums,
     Worker,

@@ -387,20 +387,21 @@ class SchedulerService:
         ask = request.message
         self._check_run(ask.run)
         await self._followers.until(lambda: self.run.serial > ask.after, self._wait)
-        await self._settle()
         silent = self._now() > self._driver_deadline
-        return Response(RunStatus(self.run.serial, self.describe(), driver_silent=silent))
+        status = RunStatus(self.run.serial, self.describe(), driver_silent=silent)
+        await self._settle()  # after describing, so that no failover can take back a reported event
+        return Response(status)
 
     @handles(AwaitDirective)
     async def _drive(self, request: Request[AwaitDirective]) -> Response:
         ask = request.message
         self._check_run(ask.run)
         await self._followers.until(lambda: self.run.serial > ask.after, self._wait)
-        await self._settle()
-        directive = direct(self.run, self._chained.time(now := self._now()))
+        directive = direct(self.run, self._chained.time(self._now()))
+        await self._settle()  # after describing, so that no failover can take back a reported event
         # The driver does not poll while it transfers weights, which may take arbitrarily long.
         busy = directive.initializing or directive.save_best is not None
-        self._driver_deadline = math.inf if busy else now + self.spec.recovery_timeout
+        self._driver_deadline = math.inf if busy else self._now() + self.spec.recovery_timeout
         return Response(directive)
 
     @handles(AwaitSnapshot)

@@ -161,18 +161,18 @@ function renderCurves(run) {
 
 // A worker's state in words; those that are gone are listed below the others.
 function renderWorkers(run, status) {
-  const late = map(run.late);
+  const late = map(run.stragglers);
   const left = new Set(list(run.left));
   const here = entries(run.workers).map(([name, worker]) => {
     let state = run.phase !== "finished" ? "working" : run.status === "done" ? "done" : "ended";
-    if (Object.hasOwn(late, name)) state = `late: ${text(late[name])}`;
+    if (Object.hasOwn(late, name)) state = `straggling: ${text(late[name])}`;
     else if (run.phase !== "finished" && worker.seconds_since_contact > SILENT) state = `silent for ${duration(worker.seconds_since_contact)}`;
     return { name, worker, state };
   });
-  const gone = Object.entries(map(run.dropped)).map(([name, why]) => ({
+  const gone = Object.entries(map(run.evicted)).map(([name, why]) => ({
     name,
     worker: {},
-    state: left.has(name) ? "left" : `lost: ${text(why)}`,
+    state: left.has(name) ? "left" : `evicted: ${text(why)}`,
   }));
   table(
     "workers",
@@ -189,12 +189,12 @@ function renderWorkers(run, status) {
 }
 
 function renderEvents(run) {
-  const events = list(run.events).map(map).reverse();
+  const events = list(run.events).map(map).filter((event) => event.message).reverse();
   show(page("events-part"), events.length > 0);
   events.forEach((event, index) => {
     const entry = child(page("events"), index, "li");
-    write(child(entry, 0, "span"), clock(event.at));
-    write(child(entry, 1, "span"), text(event.text));
+    write(child(entry, 0, "span"), clock(event.elapsed));
+    write(child(entry, 1, "span"), text(event.message));
   });
   trim(page("events"), events.length);
 }

@@ -33,7 +33,7 @@ from paramserver.training.events.run_page import missing_peers
 from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, Task
 from paramserver.wire.messages.cluster import Probe
-from paramserver.wire.messages.run_document import RunDocument
+from paramserver.wire.messages.run_document import RunDocument, epoch_ends
 from paramserver.wire.messages.scheduler import AwaitDirective, FetchEvalStats, StopRun
 
 log = logging.getLogger(__name__)
@@ -172,7 +172,7 @@ class Driver:
         elif result.exit_code == ParamserverError.exit_code:  # training diverged
             fallback = saver.save_fallback(result)
             advice = f"kept {fallback}" if fallback else "no model was saved before that"
-            trained = any(end.get("pretraining") is None for end in state["epoch_ends"][:-1])
+            trained = any(end["pretraining"] is None for end in epoch_ends(state)[:-1])
             if not fallback and trained and not self._spec.validation_examples:
                 advice += ": set data.validation = 0.1 to keep the best model"
             result.error = f"{result.error}; {advice}"

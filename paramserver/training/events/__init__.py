@@ -1,1 +1,1 @@
-"""The typed event stream of a run, and its sinks."""
+"""The event stream of a run (`stream`), and the sinks that render it."""

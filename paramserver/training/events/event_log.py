@@ -1,23 +1,14 @@
-"""events.jsonl: what happened in a run, one JSON object a line, by step and time.
+"""The event log of a run, ``events.jsonl``: one JSON object per event.
 
-Every event has ``time`` (Unix seconds), ``kind``, ``attempt``, ``step``, ``epoch`` (epochs done),
-``examples``, ``loss`` and ``accuracy`` (training), ``learning_rate``, ``staleness`` (mean, in steps),
-``samples_per_second`` (training so far) and ``workers`` (a count). By kind:
+Every line has ``time`` (Unix seconds), ``kind``, and the status of the run when the driver received
+the event: ``attempt``, ``step``, ``epoch`` (completed epochs), ``examples``, ``metrics`` (training),
+``learning_rate``, ``staleness`` (mean, in steps), ``samples_per_second`` and ``workers`` (a count).
+An event's own fields are added, and take precedence:
 
-- ``progress``: once a second at most, while steps are made; loss and accuracy are the latest.
-- ``epoch``: an epoch is done; loss and accuracy are that epoch's. If a layer was pretrained in it,
-  ``pretraining`` is its name, the loss its reconstruction error, and ``pseudo_likelihood`` the mean
-  logarithm of that (null for units that are not binary).
-- ``validation``: the run was validated: ``validation_loss``, ``validation_accuracy``, and whether
-  that is its ``best`` so far.
-- ``phase``: ``phase`` began: initialize, train, validate, evaluate or finished.
-- ``lost``: the worker ``name`` was dropped, with the ``reason``.
-- ``late``: the worker ``name`` brings no work, with the ``reason``; others do its work.
-- ``back``: the worker ``name``, which was lost or late, works again.
-- ``checkpoint``: one was written into ``folder`` while the run goes on; if that failed, ``error`` says
-  why and ``folder`` is null.
-- ``end``: the run's end, with ``status``, ``error``, ``stopped_because``, ``test_loss``,
-  ``test_accuracy`` and ``seconds`` of training; loss and accuracy are the latest.
+- Journal events: see `paramserver.wire.messages.run_document.JournalEvent`.
+- ``gap``: ``missed``, the number of journal events that the driver was too slow to read.
+- ``progress``: no further fields; written at most once per second while steps complete.
+- ``end``: ``status``, ``error``, ``stopped_because``, ``test_metrics`` and ``seconds`` of training.
 """
 
 from __future__ import annotations
@@ -26,52 +17,48 @@ import contextlib
 import errno
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from paramserver.base.clock import Clock
 from paramserver.base.wording import echo
 from paramserver.status.document import encode_json
-from paramserver.training.events.progress import State, WorkerWatch
-from paramserver.training.result import Result
-from paramserver.wire.messages.run_document import EpochDocument, JudgedValidation
+from paramserver.training.events.stream import Event
 
 EVENTS_FILE = "events.jsonl"
-PERIOD = 1.0
+PROGRESS_INTERVAL = 1.0
+"""Minimum seconds between two ``progress`` lines."""
 
 
 class EventLog:
-    """Appends a run's events to a file, each line at once and whole.
+    """An event sink that appends to a JSON Lines file. Use it as a context manager.
 
-    An event that cannot be written is left out, with one warning: a full disk does not end a run.
-    ``clock`` gives Unix seconds. Use as a context manager.
+    Each line is written completely or not at all. A write error, such as a full disk, drops the
+    event and does not fail the run.
+
+    Args:
+        path: The file to append to.
+        warn: Called with a message for the first write error.
+        clock: Returns Unix seconds.
     """
 
     def __init__(
-        self,
-        path: Path,
-        warn: Callable[[str], None] = echo,
-        clock: Clock = time.time,
+        self, path: Path, warn: Callable[[str], None] = echo, clock: Clock = time.time
     ) -> None:
         self._path = path
         self._warn = warn
         self._clock = clock
         self._file: int | None = None
         self._warned = False
-        self._attempt: int | None = None
-        self._phase: str | None = None
-        self._epoch = 0
-        self._validated = 0
-        self._saved = 0
-        self._workers = WorkerWatch()
-        self._last = 0.0
-        self._latest = 0.0
-        self._step = 0
-        self._standing = _standing(None)
-        self._test_metrics: dict[str, float] = {}
+        self._run: Mapping[str, Any] = {}
+        self._pending: list[Mapping[str, Any]] = []
+        self._last_time = 0.0
+        self._progress_time = 0.0
+        self._progress_step = 0
 
     def __repr__(self) -> str:
-        return f"<EventLog {self._path}, step {self._step}>"
+        return f"<EventLog {self._path}>"
 
     def __enter__(self) -> EventLog:
         return self
@@ -81,137 +68,63 @@ class EventLog:
             os.close(self._file)
             self._file = None
 
-    def __call__(self, state: State) -> None:
-        """Write what is new in a run's state; see `paramserver.scheduler.report.describe`."""
+    def __call__(self, event: Event) -> None:
+        """Log an event. Journal events are written when their progress event brings the status."""
         now = self._clock()
-        if state["attempt"] != self._attempt:
-            self._attempt, self._phase = state["attempt"], None
-            self._epoch = self._step = self._saved = self._validated = 0
-            self._workers = WorkerWatch()
-        self._standing, self._test_metrics = _standing(state), state["test_metrics"]
-        for end in state["epoch_ends"]:
-            if end["epoch"] > self._epoch:
-                self._epoch = end["epoch"]
-                ago = state["seconds"] - end["seconds"]
-                self._write_epoch(end, min(max(now - ago, self._latest), now))
-        for validation in state["validations"]:
-            if validation["epoch"] > self._validated:
-                self._validated = validation["epoch"]
-                self._write_validation(validation, now)
-        for news in self._workers.news(state):
-            self._write(news.kind, now, name=news.name, reason=news.reason)
-        if state["checkpoint"]["number"] != self._saved:
-            known = state["checkpoint"]
-            self._saved, error = known["number"], known["error"]
-            folder = known["folder"] if error is None else None
-            self._write("checkpoint", now, folder=folder, error=error)
-        if state["phase"] != self._phase:
-            self._phase = state["phase"]
-            self._write("phase", now, phase=self._phase)
-        elif self._due(state, now):
-            self._last, self._step = now, state["steps"]
-            self._write("progress", now)
+        if event["kind"] == "progress":
+            self._run = run = event["run"]
+            for entry in self._pending:
+                age = run["elapsed"] - entry.get("elapsed", 0.0)
+                self._write(entry, min(max(now - age, self._last_time), now))
+            self._pending.clear()
+            recent = 0 <= now - self._progress_time < PROGRESS_INTERVAL  # the clock may jump back
+            if run["phase"] == "train" and run["steps"] != self._progress_step and not recent:
+                self._progress_time, self._progress_step = now, run["steps"]
+                self._write({"kind": "progress"}, now)
+        elif event["kind"] == "end":
+            names = ("status", "error", "stopped_because", "seconds")
+            end = {name: getattr(event["result"], name) for name in names}
+            self._write({"kind": "end", **end, "test_metrics": self._run.get("test_metrics")}, now)
+        else:
+            self._pending.append(event)
 
-    def end(self, result: Result) -> None:
-        """Write how the run ended."""
-        self._write(
-            "end",
-            self._clock(),
-            status=result.status,
-            error=result.error,
-            stopped_because=result.stopped_because,
-            test_metrics=self._test_metrics,
-            seconds=result.seconds,
-        )
-
-    def _write_validation(self, validation: JudgedValidation, now: float) -> None:
-        self._write(
-            "validation",
-            now,
-            step=validation["steps"],
-            epoch=validation["epoch"],
-            metrics=validation["metrics"],
-            best=validation["best"],
-        )
-
-    def _due(self, state: State, now: float) -> bool:
-        # The system's clock may be set back.
-        waited = not 0 <= now - self._last < PERIOD
-        return state["phase"] == "train" and state["steps"] > self._step and waited
-
-    def _write_epoch(self, end: EpochDocument, now: float) -> None:
-        self._write(
-            "epoch",
-            now,
-            step=end["steps"],
-            epoch=end["epoch"],
-            examples=end["examples"],
-            metrics=end["metrics"],
-            learning_rate=end["learning_rate"],
-            samples_per_second=end["examples"] / end["seconds"] if end["seconds"] > 0 else 0.0,
-            **_pretrained(end),
-        )
-
-    def _write(self, kind: str, now: float, **more: object) -> None:
-        self._latest = now
-        event = {"time": round(now, 3), "kind": kind, "attempt": self._attempt}
+    def _write(self, event: Mapping[str, Any], timestamp: float) -> None:
+        self._last_time, run = timestamp, self._run
+        line = {
+            "time": round(timestamp, 3),
+            "kind": event["kind"],
+            "attempt": run.get("attempt"),
+            "step": run.get("steps", 0),
+            "epoch": run.get("epochs", 0),
+            "examples": run.get("examples", 0),
+            "metrics": run.get("metrics", {}),
+            "learning_rate": run.get("learning_rate"),
+            "staleness": run["staleness"]["mean"] if run else 0.0,
+            "samples_per_second": run.get("samples_per_second", 0.0),
+            "workers": len(run.get("workers", ())),
+            **event,
+        }
         try:
-            self._append(encode_json({**event, **self._standing, **more}) + b"\n")
+            self._append(encode_json(line) + b"\n")
         except OSError as error:
             if not self._warned:
                 self._warned = True
-                self._warn(f"cannot write {self._path}: {error.strerror}: going on without")
+                self._warn(f"cannot write {self._path}: {error.strerror}; the run continues")
 
     def _append(self, line: bytes) -> None:
-        """Append a line whole or not at all.
-
-        Raises:
-            OSError: it could not be written.
-        """
+        """Append `line`; on a short write, truncate it away and raise OSError."""
         if self._file is None:
             self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o666)
-            line = _end_of_broken_line(self._file) + line
+            line = _missing_newline(self._file) + line
         size = os.fstat(self._file).st_size
         if os.write(self._file, line) < len(line):
             os.ftruncate(self._file, size)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def _pretrained(end: EpochDocument) -> dict[str, object]:
-    """Return what only epochs of pretraining say."""
-    if end.get("pretraining") is None:
-        return {}
-    return {"pretraining": end["pretraining"]}
-
-
-def _standing(state: State | None) -> dict[str, object]:
-    """Return the fields that every event has; before the first state they are zero or unknown."""
-    if state is None:
-        return {
-            "step": 0,
-            "epoch": 0,
-            "examples": 0,
-            "metrics": {},
-            "learning_rate": None,
-            "staleness": 0.0,
-            "samples_per_second": 0.0,
-            "workers": 0,
-        }
-    return {
-        "step": state["steps"],
-        "epoch": state["epochs"],
-        "examples": state["examples"],
-        "metrics": state["metrics"],
-        "learning_rate": state["learning_rate"],
-        "staleness": state["staleness"]["mean"],
-        "samples_per_second": state["samples_per_second"],
-        "workers": len(state["workers"]),
-    }
-
-
-def _end_of_broken_line(file: int) -> bytes:
-    """Return a line's end if the last line of a file, an earlier attempt's, was cut off."""
-    with contextlib.suppress(OSError):  # no file that could be read there
+def _missing_newline(file: int) -> bytes:
+    """Return a newline if an earlier attempt left the file's last line unterminated."""
+    with contextlib.suppress(OSError):  # not a readable regular file
         size = os.fstat(file).st_size
         if size and os.pread(file, 1, size - 1) != b"\n":
             return b"\n"

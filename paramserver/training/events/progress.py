@@ -1,23 +1,25 @@
-"""The progress of a run, and its parts as text."""
+"""The base class of progress displays, and the text formatting that they share."""
 
 from __future__ import annotations
 
 import os
 import sys
-from typing import NamedTuple
+import time
+from collections.abc import Callable
 
+from paramserver.base.clock import Clock
 from paramserver.base.wording import pluralize
-from paramserver.training.result import Result
-from paramserver.wire.messages.run_document import RunDocument
+from paramserver.training.events.stream import Event, with_validation
+from paramserver.wire.messages.run_document import EpochEnd, RunDocument
 
-State = RunDocument
-"""A run's state; see `paramserver.scheduler.report.describe`."""
+LINE_WIDTH = 80
+"""Optional fields are omitted from a line that would be wider than this many columns."""
 
 
 class Progress:
-    """Shows nothing of a run; its subclasses show it.
+    """An event sink that displays a run; this base class displays nothing.
 
-    Open it as a context manager for as long as the run is shown.
+    Keep it open as a context manager while the run is displayed.
     """
 
     def __enter__(self) -> Progress:
@@ -26,103 +28,118 @@ class Progress:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def __call__(self, state: State) -> None:
-        """Take a run's state; see `paramserver.scheduler.report.describe`."""
-
-    def end(self, result: Result) -> None:
-        """Take how the run ended."""
+    def __call__(self, event: Event) -> None:
+        """Display an event."""
 
     def close(self) -> None:
-        """Leave the terminal as it should be, whatever else is still open."""
+        """Restore the terminal. Safe to call while the context is still open."""
+
+
+class EventLines:
+    """An event sink that writes one line per epoch and per change in a worker's state.
+
+    An epoch's line waits for its validation. Epoch lines are rate-limited: older epochs are
+    skipped, but the final epoch is always written.
+
+    Args:
+        write: Called with each line.
+        interval: Minimum average seconds between two epoch lines.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(
+        self, write: Callable[[str], None], interval: float = 0.5, clock: Clock = time.monotonic
+    ) -> None:
+        self._write = write
+        self._interval = interval
+        self._clock = clock
+        self._pending: list[EpochEnd] = []
+        self._written_at: float | None = None
+
+    def __call__(self, event: Event) -> None:
+        """Write the lines that `event` makes due."""
+        pending = self._pending
+        match event["kind"]:
+            case "epoch":
+                pending.append(event)
+            case "validation":
+                pending[-1:] = [with_validation(epoch, event) for epoch in pending[-1:]]
+            case "left" | "evicted" | "straggling" | "recovered":
+                self._write(event["message"])
+            case "progress" if pending:
+                validating = event["run"]["phase"] == "validate"
+                self._write_epochs(
+                    keep=int(validating and "val_loss" not in pending[-1]["metrics"])
+                )
+            case "phase" | "end":
+                self.flush()
+
+    def flush(self) -> None:
+        """Write the most recent pending epoch, even if that exceeds the rate limit."""
+        self._write_epochs(at_least=1)
+
+    def _write_epochs(self, *, keep: int = 0, at_least: int = 0) -> None:
+        """Write as many pending epochs as the rate limit allows, except for the last `keep`."""
+        now, ready = self._clock(), len(self._pending) - keep
+        budget = 1 if self._written_at is None else int((now - self._written_at) / self._interval)
+        if count := min(max(budget, at_least), ready):
+            for epoch in self._pending[ready - count : ready]:
+                self._write(format_epoch_end(epoch))
+            self._pending, self._written_at = self._pending[ready:], now
 
 
 def in_foreground() -> bool:
-    """Return True if this process is in the terminal's foreground: a background job draws nothing."""
+    """Return True unless this process is a background job of its terminal."""
     try:
         return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
     except (OSError, ValueError):
-        return True  # not this session's terminal, so it has no jobs there
+        return True  # stderr is not the controlling terminal, so job control does not apply
 
 
 def in_terminal() -> bool:
-    """Return True if a person reads all that this process prints, and can end it by Ctrl-C."""
+    """Return True if stdout and stderr are terminals and this process is in the foreground."""
     streams = (sys.stdout, sys.stderr)
-    return all(one is not None and one.isatty() for one in streams) and in_foreground()
+    return all(stream is not None and stream.isatty() for stream in streams) and in_foreground()
 
 
-class WorkerNews(NamedTuple):
-    """A worker was "lost" or is "late", with the reason, or it is "back" and has none."""
-
-    kind: str
-    name: str
-    reason: str | None
-
-    def __str__(self) -> str:
-        if self.reason is None:
-            return f"{self.name} is {self.kind}"
-        return f"{self.kind} {self.name}: {self.reason}"
+def is_training(run: RunDocument) -> bool:
+    """Return True if the run is training, or validating between two epochs."""
+    return run["phase"] in ("train", "validate")
 
 
-class WorkerWatch:
-    """Remembers which workers were reported as lost, late or back."""
-
-    def __init__(self) -> None:
-        self._lost: dict[str, str] = {}
-        self._back: dict[str, str] = {}
-        self._late: set[str] = set()
-
-    def news(self, state: State) -> list[WorkerNews]:
-        """Return what became of workers since this was last asked."""
-        late, back = state["late"], state["back"]
-        lost = {**back, **state["dropped"]}
-        again = self._back.keys() & state["dropped"].keys()  # maybe for the same reason as before
-        found = [
-            WorkerNews("lost", name, reason)
-            for name, reason in lost.items()
-            if name in again or self._lost.get(name) != reason
-        ]
-        found += [WorkerNews("late", name, late[name]) for name in late.keys() - self._late]
-        returned = dict(back.items() - self._back.items()).keys() | (self._late - late.keys())
-        found += [WorkerNews("back", name, None) for name in returned - state["dropped"].keys()]
-        self._lost, self._back, self._late = lost, dict(back), set(late)
-        return sorted(found, key=lambda one: one.name)
-
-
-def trains(state: State) -> bool:
-    """Return True if a run is in its epochs: training, or validating between them."""
-    return state["phase"] in ("train", "validate")
-
-
-def waiting(state: State) -> str | None:
-    """Return the activity of a run that does not train now, None for one that trains."""
-    texts = {
-        "initialize": "making the initial weights"
-        if state["attempt"] == 1
-        else "setting the weights back",
+def format_activity(run: RunDocument) -> str | None:
+    """Return what a run is doing before or after training; None while it trains or if it failed."""
+    activities = {
+        "initialize": f"{'initializing' if run['attempt'] == 1 else 'restoring'} the weights",
         "evaluate": "evaluating on the test data",
-        "finished": "keeping the model" if state["status"] != "failed" else None,
+        "finished": "saving the model" if run["status"] != "failed" else None,
     }
-    return texts.get(state["phase"])
+    return activities.get(run["phase"])
 
 
-def number(value: float | None) -> str:
-    """Return a loss or an accuracy as text."""
-    return f"{value:.4f}" if value is not None else "none"
+def format_workers(run: RunDocument) -> str:
+    """Return the number of active workers, as in "2 workers"."""
+    return pluralize(len(run["workers"]), "worker")
 
 
-def workers(state: State) -> str:
-    """Return how many workers there are, as text."""
-    return pluralize(len(state["workers"]), "worker")
+def format_epoch(run: RunDocument) -> str:
+    """Return the current epoch, as in "epoch 3/30", and the layer being pretrained if any."""
+    total, layer = run["total_epochs"], run["pretraining"]
+    text = f"epoch {min(run['epochs'] + 1, total)}/{total}"
+    return text if layer is None else f"{text}, pretraining {layer}"
 
 
-def epoch(state: State) -> str:
-    """Return the epoch under way of all epochs, and which layer is pretrained in it, as text."""
-    wanted, layer = state["total_epochs"], state.get("pretraining")
-    found = f"epoch {min(state['epochs'] + 1, wanted)}/{wanted}"
-    return found if layer is None else f"{found}, pretraining {layer}"
+def format_metrics(source: RunDocument | EpochEnd) -> list[str]:
+    """Return each training metric of a run or an epoch as "name value", the loss first."""
+    labels = {"loss": "reconstruction error"} if source["pretraining"] is not None else {}
+    return [f"{labels.get(name, name)} {value:.4f}" for name, value in source["metrics"].items()]
 
 
-def format_metrics(state: State) -> list[str]:
-    """Return each current training metric of a run as "name value", the loss first."""
-    labels = {"loss": "reconstruction error"} if state["pretraining"] is not None else {}
-    return [f"{labels.get(name, name)} {value:.4f}" for name, value in state["metrics"].items()]
+def format_epoch_end(end: EpochEnd) -> str:
+    """Return the summary line of a finished epoch."""
+    head, tail = f"epoch {end['epoch']}/{end['total_epochs']}", f"{end['seconds']:,.1f} s"
+    metrics = format_metrics(end)
+    if end["pretraining"] is not None:
+        return f"{head}  pretraining {end['pretraining']}: {', '.join(metrics)}  {tail}"
+    line = "  ".join([head, f"step {end['step']:,}", *metrics, tail])
+    return line if len(line) <= LINE_WIDTH else "  ".join([head, *metrics, tail])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import time
 from collections.abc import Iterator
 
 from rich.console import Console, ConsoleOptions, ConsoleRenderable, RenderResult
@@ -17,20 +16,19 @@ from rich.table import Table
 from rich.text import Text
 
 from paramserver.base.wording import echo, redirect_echo
-from paramserver.status.epochs import EpochLines
 from paramserver.training.events.progress import (
+    EventLines,
     Progress,
-    State,
-    WorkerWatch,
-    epoch,
+    format_activity,
+    format_epoch,
     format_metrics,
+    format_workers,
     in_foreground,
-    number,
-    trains,
-    waiting,
-    workers,
+    is_training,
 )
+from paramserver.training.events.stream import Event
 from paramserver.training.result import Result
+from paramserver.wire.messages.run_document import RunDocument
 
 REFRESHES = 5
 """How often a second the display is drawn."""
@@ -48,7 +46,7 @@ WIPE_ROW = (
 COLOURS = {"done": "green", "stopped": "yellow", "failed": "red"}
 
 
-def drawable() -> bool:
+def can_draw() -> bool:
     """Return True if stderr is a terminal that can move its cursor, with no other display."""
     console = _Terminal()
     return console.is_terminal and console.is_interactive and not isinstance(sys.stderr, FileProxy)
@@ -61,8 +59,7 @@ class TerminalProgress(Progress):
         self._console = _Terminal()
         self._content = _Content()
         self._display = _Display(self._content, self._console)
-        self._workers = WorkerWatch()
-        self._epochs = EpochLines()
+        self._lines = EventLines(echo)
         self._said = redirect_echo(self._print)
 
     def __enter__(self) -> TerminalProgress:
@@ -80,19 +77,13 @@ class TerminalProgress(Progress):
         with contextlib.suppress(OSError):
             self._display.stop()
 
-    def __call__(self, state: State) -> None:
-        """Take a run's state; see `paramserver.scheduler.report.describe`. It is drawn in a moment."""
-        self._content.state = state
-        for news in self._workers.news(state):
-            echo(str(news))
-        for line in self._epochs.news(state, time.monotonic()):
-            echo(line)
-
-    def end(self, result: Result) -> None:
-        """Take how the run ended."""
-        for line in self._epochs.last():
-            echo(line)
-        self._content.result = result
+    def __call__(self, event: Event) -> None:
+        """Print the lines for `event`, and store the status for the next redraw."""
+        self._lines(event)
+        if event["kind"] == "progress":
+            self._content.state = event["run"]
+        elif event["kind"] == "end":
+            self._content.result = event["result"]
 
     def _print(self, text: str) -> None:
         self._display.print(Text(text))
@@ -143,7 +134,7 @@ class _Content:
     """The lines to draw. It knows the widths of the lines drawn last."""
 
     def __init__(self) -> None:
-        self.state: State | None = None
+        self.state: RunDocument | None = None
         self.result: Result | None = None
         self._widths: list[int] = []
 
@@ -202,11 +193,15 @@ class _Content:
         """Return the activity, or how the run ended."""
         state, result = self.state, self.result
         if result is not None:
-            where = f" in {epoch(state)}" if state is not None and result.status != "done" else ""
+            where = (
+                f" in {format_epoch(state)}"
+                if state is not None and result.status != "done"
+                else ""
+            )
             return Text(result.status + where, style=f"bold {COLOURS.get(result.status, 'red')}")
         if state is None:
             return Text("starting", style="bold")
-        return Text(waiting(state) or epoch(state), style="bold")
+        return Text(format_activity(state) or format_epoch(state), style="bold")
 
     def _measures(self) -> dict[str, str]:
         """Return how far a training run is, in the order of the line."""
@@ -219,20 +214,16 @@ class _Content:
         speed = state["samples_per_second"]
         if self.result is not None:
             found["time"] = _clock(self.result.seconds)
-        elif trains(state) and speed > 0:
+        elif is_training(state) and speed > 0:
             found["time"] = f"{_clock(max(all_ - state['examples'], 0) / speed)} left"
         return found
 
-    def _figures(self, state: State, width: int) -> Iterator[Text]:
+    def _figures(self, state: RunDocument, width: int) -> Iterator[Text]:
         """Return the lines with the figures: as many as they need, or one if all fit."""
         validated = state["validation"]["last"]
         fields = [
             *map(Text, format_metrics(state)),
-            *(
-                [Text(f"validation loss {number(validated['metrics']['loss'])}")]
-                if validated
-                else []
-            ),
+            *([Text(f"validation loss {validated['metrics']['loss']:.4f}")] if validated else []),
             Text(f"{state['samples_per_second']:,.0f} examples/s"),
             Text(f"staleness {state['staleness']['mean']:.1f}"),
             _peers(state),
@@ -258,11 +249,11 @@ def _rows(fields: list[Text], width: int) -> list[list[Text]]:
     return rows
 
 
-def _peers(state: State) -> Text:
-    text = Text(workers(state))
-    if state["dropped"]:
-        text.append(", lost ")
-        text.append(", ".join(state["dropped"]), style="yellow")
+def _peers(state: RunDocument) -> Text:
+    text = Text(format_workers(state))
+    if state["evicted"]:
+        text.append(", evicted ")
+        text.append(", ".join(state["evicted"]), style="yellow")
     return text
 
 

@@ -1,134 +1,122 @@
-"""Progress as lines, one an epoch, and the choice between lines, drawing and nothing."""
+"""Progress as plain lines, and the choice between lines, a progress bar and no output."""
 
 from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from enum import StrEnum
 
 from paramserver.base.clock import Clock
 from paramserver.base.wording import echo
-from paramserver.status.epochs import WIDTH, EpochLines
 from paramserver.training.events.progress import (
+    LINE_WIDTH,
+    EventLines,
     Progress,
-    State,
-    WorkerWatch,
-    epoch,
+    format_epoch,
     format_metrics,
+    format_workers,
     in_foreground,
-    trains,
-    waiting,
-    workers,
+    is_training,
 )
-from paramserver.training.result import Result
+from paramserver.training.events.stream import Event
+from paramserver.wire.messages.run_document import RunDocument
 
-PERIOD = 5.0
-"""Seconds without a line after which an epoch under way gets one."""
+STATUS_INTERVAL = 5.0
+"""Seconds without output after which a status line is printed."""
 
 
 class ProgressMode(StrEnum):
-    """How a run's progress is shown: auto is drawn in a terminal, lines elsewhere."""
+    """How to display progress: "auto" is a progress bar in a terminal and lines elsewhere."""
 
     AUTO = "auto"
     LINES = "lines"
     NONE = "none"
 
 
-def open_progress(show: ProgressMode) -> Progress:
-    """Return the progress that shows a run on this process's stderr."""
-    if show is ProgressMode.NONE:
+def open_progress(mode: ProgressMode) -> Progress:
+    """Return the progress display for `mode`, which writes to stderr."""
+    if mode is ProgressMode.NONE:
         return Progress()
-    if (
-        show is ProgressMode.AUTO
-        and sys.stderr is not None
-        and sys.stderr.isatty()
-        and in_foreground()
-    ):
-        from paramserver.training.events.progress_bar import (  # rich takes a while
-            TerminalProgress,
-            drawable,
-        )
+    if mode is ProgressMode.AUTO and sys.stderr and sys.stderr.isatty() and in_foreground():
+        from paramserver.training.events import progress_bar  # rich is slow to import
 
-        if drawable():
-            return TerminalProgress()
+        if progress_bar.can_draw():
+            return progress_bar.TerminalProgress()
     return ProgressLines()
 
 
 class ProgressLines(Progress):
-    """Prints a line for each epoch, for each other phase, and in a long epoch every few seconds."""
+    """Prints a line per epoch, phase and worker event, and a status line during long epochs.
 
-    def __init__(self, echo: Callable[[str], None] = echo, clock: Clock = time.monotonic) -> None:
-        self._say = echo
+    Args:
+        write: Called with each line.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(self, write: Callable[[str], None] = echo, clock: Clock = time.monotonic) -> None:
+        self._output = write
         self._clock = clock
-        self._last = clock()
-        self._phase: str | None = None
-        self._epochs = EpochLines()
-        self._most_workers = 0
-        self._workers = WorkerWatch()
+        self._written_at = clock()
+        self._lines = EventLines(self._write, clock=clock)
+        self._peak_workers = 0
 
-    def __call__(self, state: State) -> None:
-        """Take a run's state; see `paramserver.scheduler.report.describe`."""
-        for news in self._workers.news(state):
-            self._say(str(news))
-        now = self._clock()
-        lines = self._epochs.news(state, now)
-        if not trains(state):
-            if state["phase"] not in (self._phase, "finished"):
-                lines.append(waiting(state) or "")
-        elif state["steps"]:
-            if len(state["workers"]) > self._most_workers:
-                self._most_workers = len(state["workers"])
-                lines.insert(0, f"training on {workers(state)}")
-            elif not lines and now - self._last >= PERIOD:
-                lines = [_line(state)]
-        self._phase = state["phase"]
-        for line in lines:
-            self._last = now
-            self._say(line)
+    def __call__(self, event: Event) -> None:
+        """Print the lines that `event` makes due."""
+        run = event["run"] if event["kind"] == "progress" else None
+        if run is not None and is_training(run) and run["steps"]:
+            if len(run["workers"]) > self._peak_workers:
+                self._peak_workers = len(run["workers"])
+                self._write(f"training on {format_workers(run)}")
+            self._lines(event)
+            if self._clock() - self._written_at >= STATUS_INTERVAL:
+                self._write(_status_line(run))
+            return
+        self._lines(event)
+        if event["kind"] == "phase" and event["phase"] in ("initialize", "evaluate"):
+            self._write(event["message"])
 
-    def end(self, result: Result) -> None:
-        """Take how the run ended."""
-        for line in self._epochs.last():
-            self._say(line)
+    def _write(self, line: str) -> None:
+        self._written_at = self._clock()
+        self._output(line)
 
 
 class RowProgress:
-    """Says every `PERIOD` seconds how many of ``rows`` are done, from the time ``begun`` on."""
+    """Produces a progress line every `STATUS_INTERVAL` seconds for a pass over a dataset.
 
-    def __init__(self, rows: int, begun: float) -> None:
+    Args:
+        rows: Total number of rows.
+        started: Start time of the pass, in seconds.
+    """
+
+    def __init__(self, rows: int, started: float) -> None:
         self._rows = rows
-        self._begun = self._told = begun
+        self._started = self._written_at = started
 
-    def news(self, done: int, now: float) -> str | None:
-        """Return the line that is due now, a time in seconds; None if there is none."""
-        if now - self._told < PERIOD or done >= self._rows:
+    def update(self, done: int, now: float) -> str | None:
+        """Return the line to print when `done` rows are finished, or None if none is due."""
+        if now - self._written_at < STATUS_INTERVAL or done >= self._rows:
             return None
-        self._told = now
-        left = (now - self._begun) * (self._rows - done) / done
+        self._written_at = now
+        left = (now - self._started) * (self._rows - done) / done
         return f"{done:,} of {self._rows:,} rows done, about {left:,.0f} s left"
 
 
-def _line(state: State) -> str:
-    """Return how far an epoch under way is, in `WIDTH` columns."""
-    stale = f"stale {state['staleness']['mean']:.1f}" if state["consistency"] != "bsp" else ""
-    metrics = format_metrics(state)
+def _status_line(run: RunDocument) -> str:
+    """Return the progress of the current epoch, omitting fields to fit `LINE_WIDTH`."""
+    metrics = format_metrics(run)
     fields = {
-        "epoch": epoch(state),
-        "step": f"step {state['steps']:,}",
-        "loss": _joined(metrics[:1]),
-        "metrics": _joined(metrics[1:]),
-        "speed": f"{state['samples_per_second']:,.0f}/s",
-        "stale": stale,
-        "workers": workers(state),
+        "epoch": format_epoch(run),
+        "step": f"step {run['steps']:,}",
+        "loss": "  ".join(metrics[:1]),
+        "metrics": "  ".join(metrics[1:]),
+        "speed": f"{run['samples_per_second']:,.0f}/s",
+        "stale": f"stale {run['staleness']['mean']:.1f}" if run["consistency"] != "bsp" else "",
+        "workers": format_workers(run),
     }
-    for left_out in ("", "stale", "step", "metrics", "workers"):
-        fields.pop(left_out, None)
-        line = _joined(list(fields.values()))
-        if len(line) <= WIDTH:
+    for omitted in ("", "stale", "step", "metrics", "workers"):
+        fields.pop(omitted, None)
+        line = "  ".join(filter(None, fields.values()))
+        if len(line) <= LINE_WIDTH:
             break
     return line
-
-
-def _joined(fields: Sequence[str]) -> str:
-    return "  ".join(field for field in fields if field)

@@ -16,8 +16,9 @@ from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.peer.status_document import VERSION
 from paramserver.status.server import StatusServer
-from paramserver.training.events.progress import State
+from paramserver.training.events.stream import Event
 from paramserver.training.result import Result
+from paramserver.wire.messages.run_document import RunDocument
 
 
 class RunPage:
@@ -28,7 +29,7 @@ class RunPage:
 
     def __init__(self, result: Result) -> None:
         self._result = result
-        self._state: State | None = None
+        self._state: RunDocument | None = None
         self._end: dict[str, object] = {}
         self._config: PeerConfig | None = None
         self._port = 0
@@ -37,9 +38,10 @@ class RunPage:
     def __repr__(self) -> str:
         return f"<RunPage of {self._result.run} at port {self._port}>"
 
-    def __call__(self, state: State) -> None:
-        """Take a run's state; see `paramserver.scheduler.report.describe`."""
-        self._state = state
+    def __call__(self, event: Event) -> None:
+        """Store the run's status from a progress event; the status includes the journal."""
+        if event["kind"] == "progress":
+            self._state = event["run"]
 
     @contextlib.asynccontextmanager
     async def on(self, peer: Peer) -> AsyncIterator[None]:

@@ -1,9 +1,12 @@
-"""The document of a run for people: progress lines, status pages and results are made of it.
+"""The status document of a run, and the typed events of the journal that it carries.
 
-`paramserver.scheduler.report.describe` makes it. Times are in seconds.
+`paramserver.scheduler.report.describe` builds the document. Progress output, the status page and a
+run's result are rendered from it. All values are JSON-serializable, and times are in seconds.
 """
 
 from __future__ import annotations
+
+from typing import Literal
 
 from typing_extensions import TypedDict
 
@@ -11,32 +14,37 @@ Metrics = dict[str, float]
 """Means over examples by metric name: "loss" first, then the others in alphabetical order."""
 
 
-class Validation(TypedDict):
-    """What a validation found, after so many epochs and steps."""
+class JournalEntry(TypedDict):
+    """The fields that every event in the scheduler's journal has.
 
+    Attributes:
+        seq: Sequence number; consecutive within an attempt, starting at 1.
+        elapsed: Time of the event, in seconds since the attempt started.
+    """
+
+    seq: int
+    elapsed: float
+
+
+class EpochEnd(JournalEntry):
+    """An epoch finished.
+
+    Attributes:
+        epoch: Number of the epoch, starting at 1.
+        total_epochs: Number of epochs that the run is configured to train.
+        step: Steps since the start of the run.
+        examples: Examples trained since the start of the run.
+        metrics: Training metrics over the epoch's examples.
+        learning_rate: Learning rate of the next update.
+        seconds: Training time since the start of the run.
+        pretraining: Name of the layer pretrained in this epoch, or None. The loss of a
+            pretraining epoch is a reconstruction error.
+    """
+
+    kind: Literal["epoch"]
     epoch: int
-    steps: int
-    metrics: Metrics
-
-
-class JudgedValidation(Validation):
-    """A validation, and whether it was the best until then."""
-
-    best: bool
-
-
-class Validations(TypedDict):
-    """The last validation and the best, None before the first."""
-
-    last: Validation | None
-    best: Validation | None
-
-
-class EpochDocument(TypedDict):
-    """An epoch that is done; ``learning_rate`` is that of the next update."""
-
-    epoch: int
-    steps: int
+    total_epochs: int
+    step: int
     examples: int
     metrics: Metrics
     learning_rate: float
@@ -44,8 +52,82 @@ class EpochDocument(TypedDict):
     pretraining: str | None
 
 
+class ValidationEnd(JournalEntry):
+    """A validation finished after `epoch` epochs; `best` is True if it is the best so far."""
+
+    kind: Literal["validation"]
+    epoch: int
+    step: int
+    metrics: Metrics
+    best: bool
+
+
+WorkerEventKind = Literal["joined", "left", "evicted", "straggling", "recovered"]
+
+
+class WorkerEvent(JournalEntry):
+    """A worker's state changed. "recovered" means that it rejoined or stopped straggling."""
+
+    kind: WorkerEventKind
+    message: str
+    worker: str
+    reason: str | None
+
+
+class PhaseEvent(JournalEntry):
+    """The run entered a phase: "initialize", "train", "evaluate" or "finished"."""
+
+    kind: Literal["phase"]
+    message: str
+    phase: str
+
+
+class CheckpointEvent(JournalEntry):
+    """A checkpoint was written to `directory`, or failed with `error`."""
+
+    kind: Literal["checkpoint"]
+    message: str
+    directory: str | None
+    error: str | None
+
+
+class BatchSizeEvent(JournalEntry):
+    """An operator changed the batch size."""
+
+    kind: Literal["batch_size"]
+    message: str
+    batch_size: int
+
+
+Notice = WorkerEvent | PhaseEvent | CheckpointEvent | BatchSizeEvent
+"""The events that have a human-readable ``message``; the status page lists them."""
+JournalEvent = EpochEnd | ValidationEnd | Notice
+
+
+class Validation(TypedDict):
+    """The validation metrics of the weights after `epoch` epochs and `steps` steps."""
+
+    epoch: int
+    steps: int
+    metrics: Metrics
+
+
+class Validations(TypedDict):
+    """The most recent and the best validation; both are None before the first validation."""
+
+    last: Validation | None
+    best: Validation | None
+
+
 class StalenessDocument(TypedDict):
-    """Staleness in steps, with the count of each value; ``versions_mean`` is in updates."""
+    """Staleness statistics.
+
+    Attributes:
+        mean: Mean number of steps by which a worker was ahead of the slowest worker.
+        max: Maximum of that number.
+        versions_mean: Mean number of updates applied to a slice between a pull and its push.
+        steps: Histogram of the staleness in steps: counts by value.
+    """
 
     mean: float
     max: int
@@ -54,18 +136,11 @@ class StalenessDocument(TypedDict):
 
 
 class CurveDocument(TypedDict):
-    """The points of a curve, in columns."""
+    """A learning curve as columns of equal length; a metric is None where a point lacks it."""
 
     examples: list[int]
     metrics: dict[str, list[float | None]]
     learning_rate: list[float]
-
-
-class EventDocument(TypedDict):
-    """An event, ``at`` seconds after the attempt began."""
-
-    at: float
-    text: str
 
 
 class CheckpointDocument(TypedDict):
@@ -78,7 +153,7 @@ class CheckpointDocument(TypedDict):
 
 
 class WorkerDocument(TypedDict):
-    """An active worker."""
+    """An active worker. Devices of the same `kind` compute bit-identical results."""
 
     incarnation: int
     device: str
@@ -90,7 +165,29 @@ class WorkerDocument(TypedDict):
 
 
 class RunDocument(TypedDict):
-    """A run's state. ``late``, ``dropped`` and ``back`` have the reasons by the worker's name."""
+    """The status of a run.
+
+    Attributes:
+        status: "running", "done", "stopped" or "failed".
+        epochs: Completed epochs.
+        pretraining: Name of the layer being pretrained, or None.
+        step: The current BSP step.
+        final_step: The BSP step of the newest weights; None in SSP and ASP.
+        steps: Updates applied to the weights.
+        elapsed: Time since the attempt started.
+        seconds: Training time over all attempts, excluding validation.
+        longest_pause: Longest time between two steps.
+        loss: Training loss of the last epoch, or of recent examples during the first epoch.
+        metrics: Training metrics of recent examples, or of the last epoch once training has ended.
+        test_metrics: Metrics on the test data; empty until the final evaluation has finished.
+        pushes: Number of pushes by outcome.
+        waits_for: What the run is blocked on, or None.
+        curves: The "training" and "validation" curves.
+        events: The most recent events of this attempt, ordered by sequence number.
+        stragglers: Why each straggling worker is making no progress, by name.
+        evicted: Why each absent worker was removed from the run, by name.
+        left: The names in `evicted` of the workers that shut down gracefully.
+    """
 
     run: str
     attempt: int
@@ -109,7 +206,7 @@ class RunDocument(TypedDict):
     total_examples: int
     repeated_examples: int
     learning_rate: float
-    epoch_ends: list[EpochDocument]
+    elapsed: float
     seconds: float
     longest_pause: float
     samples_per_second: float
@@ -119,15 +216,18 @@ class RunDocument(TypedDict):
     staleness: StalenessDocument
     pushes: dict[str, int]
     validation: Validations
-    validations: list[JudgedValidation]
     stopped_because: str | None
     waits_for: str | None
     curves: dict[str, CurveDocument]
-    events: list[EventDocument]
+    events: list[JournalEvent]
     batch_size: int
     checkpoint: CheckpointDocument
     workers: dict[str, WorkerDocument]
-    late: dict[str, str]
-    dropped: dict[str, str]
+    stragglers: dict[str, str]
+    evicted: dict[str, str]
     left: list[str]
-    back: dict[str, str]
+
+
+def epoch_ends(run: RunDocument) -> list[EpochEnd]:
+    """Return the most recent epochs of a run's current attempt, oldest first."""
+    return [event for event in run["events"] if event["kind"] == "epoch"]

@@ -104,7 +104,9 @@ class Startup:
         if process.returncode != 0:
             raise NotReady(f"node train exited with code {process.returncode}: {log_tail(log)}")
         events = map(json.loads, (output / "events.jsonl").read_text().splitlines())
-        first: float = next(event["time"] for event in events if event["step"] >= 1)
+        first: float = next(
+            event["time"] for event in events if event["kind"] in ("progress", "epoch")
+        )
         return first - start
 
 

@@ -174,7 +174,7 @@ class Trial:
 
     def _note(self, state: Mapping[str, Any]) -> None:
         self.outcome.steps = state["steps"]
-        if state["dropped"]:
+        if state["evicted"]:
             self._wrong(f"workers were dropped: {state['dropped']}")
 
     async def _disturb(

@@ -22,7 +22,9 @@ def test_peers_and_progress_are_plain_words() -> None:
         peer("spare", "shard", copies=2),
         peer("third", "shard", slices=1, copies=2),
     ]
-    run = state(run="digits-1", total_epochs=3, late={"w": "its device hangs"}, consistency="bsp")
+    run = state(
+        run="digits-1", total_epochs=3, stragglers={"w": "its device hangs"}, consistency="bsp"
+    )
     assert _lines({"cluster": "lab", "peers": peers, "run": run}) == [
         "cluster lab: 6 peers",
         "  both      a:1       holds weights (3 slices), computes on its device  http://a:2/",
@@ -33,7 +35,7 @@ def test_peers_and_progress_are_plain_words() -> None:
         "  w         lab:7000  computes on abacus                                http://a:2/",
         "run digits-1: epoch 3/3, step 1,234, loss 0.1234, accuracy 0.9721, 9,872 examples/s, "
         "2 workers",
-        "  late w: its device hangs",
+        "  straggler w: its device hangs",
     ]
 
 
@@ -50,9 +52,9 @@ def test_a_page_on_loopback_is_for_its_own_machine() -> None:
 
 def test_a_run_that_does_not_train_says_what_it_does() -> None:
     for phase, says in [
-        ("initialize", "making the initial weights"),
+        ("initialize", "initializing the weights"),
         ("evaluate", "evaluating on the test data"),
-        ("finished", "keeping the model"),
+        ("finished", "saving the model"),
     ]:
         run = state(run="r", phase=phase)
         assert _lines({"cluster": "lab", "peers": [peer("a")], "run": run})[-1] == f"run r: {says}"

@@ -17,6 +17,7 @@ from nodes.errors import DataError
 from nodes.models import Model
 from nodes.models.config import ModelConfig
 from nodes.pretraining.config import PretrainConfig
+from tests.harness.run_states import epoch_end
 
 
 def rows(folder: Path, y: Any, **keys: Any) -> Dataset:
@@ -93,8 +94,8 @@ def test_the_untrained_loss_is_that_of_the_first_weights_or_of_a_constant(tmp_pa
 def test_a_run_that_diverged_goes_on_with_a_rate_that_trained_or_a_lower_one(
     ends: list[tuple[float, float]], last: float, next_rate: float
 ) -> None:
-    epochs = [{"metrics": {"loss": loss}, "learning_rate": rate} for loss, rate in ends]
-    state = {"epoch_ends": epochs, "learning_rate": last}
+    epochs = [epoch_end(1, metrics={"loss": loss}, learning_rate=rate) for loss, rate in ends]
+    state = {"events": epochs, "learning_rate": last}
     assert rate_after_divergence(state, 2.3) == pytest.approx(next_rate)
 
 
@@ -107,7 +108,11 @@ def test_a_run_whose_pretraining_diverged_goes_on_with_a_lower_rate_of_that() ->
             {"metrics": {"loss": loss}, "learning_rate": 0.5, "pretraining": None}
             for loss in losses
         ]
-        state = {"epoch_ends": ends, "learning_rate": 0.5, "pretraining": layer}
+        state = {
+            "events": [epoch_end(1, **end) for end in ends],
+            "learning_rate": 0.5,
+            "pretraining": layer,
+        }
         return remedy_after_divergence(state, 2.3, pretrain)
 
     assert remedy("layer 2 of 2") == "pretrain.learning_rate=0.3"

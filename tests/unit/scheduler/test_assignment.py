@@ -249,7 +249,7 @@ def validated_by_another() -> tuple[Run, Evaluate]:
 def test_a_validation_counts_once_though_two_workers_did_it() -> None:
     run, late = validated_by_another()
     handled(run, report(A, **done(late)), 11.0)
-    assert [found["epoch"] for found in run.early_stopping.recent] == [1]
+    assert [found["epoch"] for found in run.workers.journal.validations] == [1]
 
 
 def test_a_worker_that_was_late_with_a_validation_trains_on_examples_of_the_training() -> None:

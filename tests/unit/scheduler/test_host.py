@@ -9,19 +9,9 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.host import SchedulerHost
-from paramserver.status.epochs import EpochWatch
-from tests.harness.run_states import state
+from tests.harness.run_states import epoch_end, state
 
-EPOCH = {
-    "epoch": 1,
-    "steps": 9,
-    "metrics": {"loss": 0.5},
-    "examples": 9,
-    "learning_rate": 0.1,
-    "pretraining": None,
-    "seconds": 1.0,
-}
-TOLD = state(run="r", loss=0.5, error=None, stopped_because=None, epoch_ends=[EPOCH])
+TOLD = state(epoch_end(1), run="r", loss=0.5, error=None, stopped_because=None)
 
 
 def host_that_hears(answer: dict[str, Any]) -> SchedulerHost:
@@ -42,9 +32,9 @@ def host_that_hears(answer: dict[str, Any]) -> SchedulerHost:
 async def test_remote_run_document_is_read() -> None:
     found = await host_that_hears(TOLD).fetch_summary()
     assert found is not None
-    assert [one.epoch for one in EpochWatch().news(found)] == [1]
+    assert found["events"] == TOLD["events"]
 
 
-@pytest.mark.parametrize("strange", [{"phase": None}, {"late": 3}, {"epoch_ends": [{}]}])
+@pytest.mark.parametrize("strange", [{"phase": None}, {"workers": 3}, {"events": [{}]}])
 async def test_a_state_that_cannot_be_read_is_none(strange: dict[str, Any]) -> None:
     assert await host_that_hears({**TOLD, **strange}).fetch_summary() is None

@@ -254,11 +254,11 @@ class Cluster(RuleBasedStateMachine):
     def each_example_of_an_epoch_is_counted_once(self) -> None:
         if not hasattr(self, "run"):
             return
-        for end in self.run.statistics.epoch_ends:
+        for end in self.run.workers.journal.epochs:
             assert end["metrics"]["loss"] == loss(0, EXAMPLES) / EXAMPLES
-        for found in self.run.early_stopping.recent:
+        for found in self.run.workers.journal.validations:
             assert found["metrics"]["loss"] == loss(0, VALIDATION) / VALIDATION
-        validated = [found["epoch"] for found in self.run.early_stopping.recent]
+        validated = [found["epoch"] for found in self.run.workers.journal.validations]
         assert validated == list(range(1, len(validated) + 1)), "each epoch is validated once"
 
     def teardown(self) -> None:

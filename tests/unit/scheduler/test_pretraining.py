@@ -11,7 +11,7 @@ from paramserver.scheduler import snapshot
 from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import PretrainedLayer
-from paramserver.status.epochs import EpochLines
+from paramserver.training.events.progress import format_epoch_end
 from paramserver.wire.messages.scheduler import TrainRange
 from tests.harness.runs import A, B, done, handled, report, spec, started, work_for
 from tests.unit.scheduler.test_early_stopping import ME, play, run_of, tell
@@ -50,7 +50,7 @@ def test_pretraining_is_told_apart_from_training() -> None:
     assert seen["pretraining"] == LAYERS[0].name
     assert seen["metrics"] == {"loss": 500, "pseudo_likelihood": -90.5}
     assert list(seen["curves"]["training"]["metrics"]) == ["loss", "pseudo_likelihood"]
-    assert EpochLines().news(seen, 1.0) == [
+    assert [*map(format_epoch_end, run.workers.journal.epochs)] == [
         "epoch 1/5  pretraining layer 1 of 2 (rbm 8-4): reconstruction error 500.0000, "
         "pseudo_likelihood -90.5000  0.0 s"
     ]
@@ -58,13 +58,13 @@ def test_pretraining_is_told_apart_from_training() -> None:
 
     # Neither the losses of pretraining nor their curve are compared with those that follow.
     seen = json.loads(json.dumps(describe(run, 1.0)))
-    assert (seen["pretraining"], seen["loss"], seen["validations"]) == (None, None, [])
+    assert (seen["pretraining"], seen["loss"], seen["validation"]["last"]) == (None, None, None)
     assert seen["curves"]["training"]["examples"] == []
     again = Run(spec.model_copy(update={"resumed": True}), 0.0)
     snapshot.restore(again, json.loads(json.dumps(run.progress(1.0))), 6, 0.0)
     assert again.statistics.loss is None
     play_until(run, 5, 1.0)
-    assert [one["epoch"] for one in run.early_stopping.recent] == [4]
+    assert [one["epoch"] for one in run.workers.journal.validations] == [4]
     assert run.error is None
 
 
@@ -97,5 +97,5 @@ def test_epochs_count_in_their_order_though_a_slow_worker_keeps_an_earlier_one_o
     handled(run, report(A, **done(slow, loss=0.0)), 2.0)
     while isinstance(work := work_for(run, B, 3.0), TrainRange):
         handled(run, report(B, **done(work, loss=16.0 * work.epoch)), 3.0)
-    assert [end["metrics"]["loss"] for end in run.statistics.epoch_ends] == [0.0, 1.0, 2.0]
+    assert [end["metrics"]["loss"] for end in run.workers.journal.epochs] == [0.0, 1.0, 2.0]
     assert run.finished

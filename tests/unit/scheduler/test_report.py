@@ -24,12 +24,12 @@ def test_a_worker_that_left_is_told_from_one_that_was_lost() -> None:
     run.drop(PeerId("c", 1), "not heard of for 7.1 s", 3.0)
     state = describe(run, 3.0)
     assert state["left"] == ["b"]
-    assert list(state["dropped"]) == ["b", "c"]
+    assert list(state["evicted"]) == ["b", "c"]
     assert state["waits_for"] is None
-    assert [event["text"] for event in state["events"]][-3:] == [
+    assert [event["message"] for event in state["events"]][-3:] == [
         "c joined",
         "b left",
-        "c was lost: not heard of for 7.1 s",
+        "c was evicted: not heard of for 7.1 s",
     ]
     run.drop(A, "gone", 10.0)
     told = describe(run, 15.0)["waits_for"]
@@ -50,10 +50,17 @@ def test_the_status_has_the_whole_course_of_a_run() -> None:
     assert len(training["examples"]) == run.statistics.steps
     assert training["examples"][-1] == 300
     assert validation["examples"] == [100, 200, 300]
-    assert state["metrics"] == state["epoch_ends"][-1]["metrics"], "the last epoch's, once finished"
+    assert state["metrics"] == run.workers.journal.epochs[-1]["metrics"], (
+        "the last epoch's, once finished"
+    )
     speed = state["workers"]["a"]["samples_per_second"]
     assert speed == state["samples_per_second"] == 300 / state["seconds"]
-    assert [event["text"] for event in state["events"]] == ["a joined", "training began"]
+    assert [event["message"] for event in state["events"] if "message" in event] == [
+        "initializing the weights",
+        "a joined",
+        "training started",
+        "run done",
+    ]
 
 
 def test_a_run_trains_on_while_its_solver_makes_weights_and_keeps_its_minibatch() -> None:

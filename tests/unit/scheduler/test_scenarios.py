@@ -56,7 +56,7 @@ from tests.harness.runs import done, report, spec
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "75e19e71a798d7fe152c1158fcfbc9450a608ee09790d1ab8e5c068272561ed0"
+STATES = 9, "350b7996ad3e4590e8f52cdd562a6d18ba448368014e439af84dafde686fd37a"
 """The protocol, and the SHA-256 of the states that scenarios lead to: a new one changes it, too."""
 
 

@@ -25,7 +25,7 @@ from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.scheduler import Ack, Leave, Microbatches, Report
+from paramserver.wire.messages.scheduler import Ack, Leave, Microbatches, Report, WatchRun
 from tests.harness.runs import SUMS, A, B, report, spec, started
 from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
@@ -152,6 +152,24 @@ async def report_to_a_scheduler_without_its_successor() -> None:
 def test_a_worker_reports_again_what_a_failover_could_forget() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(report_to_a_scheduler_without_its_successor())
+
+
+async def watch_during_replication() -> None:
+    service = scheduler(spec(timeout=D), successor=B)
+    replicated = service._chained
+    service.handle(report(A))
+    watch = asyncio.create_task(channel_to(service).request(WatchRun("run", -1), timeout=D))
+    await elapse(0.1)
+    acknowledged = replicated.replica.next_batch(0.0)
+    service.handle(report(B))
+    replicated.replica.on_ack(acknowledged)
+    service.go_on()
+    assert (await watch).state["events"][-1]["message"] == "a joined"
+
+
+def test_status_has_only_committed_events() -> None:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(watch_during_replication())
 
 
 async def take_some_slices_from_a_primary() -> None:

@@ -1,4 +1,4 @@
-"""A run's curves and events: bounded, however long the run is."""
+"""A run's metric sums and curves: bounded, however long the run is."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.errors import BadMessage
-from paramserver.scheduler.state import MAX_EVENTS, MAX_POINTS, Curve, Journal, MetricSums
+from paramserver.scheduler.state import MAX_POINTS, Curve, MetricSums
 from paramserver.spec.run import MAX_METRICS
 from paramserver.wire.registry import decode, encode
 from tests.harness.runs import A, report
@@ -63,13 +63,3 @@ def test_a_curve_point_is_the_mean_over_its_examples() -> None:
     columns = curve.dump()
     assert columns["metrics"]["loss"] == [1.0] * (MAX_POINTS // 2) + [0.0]
     assert columns["metrics"]["accuracy"] == [0.5] * (MAX_POINTS // 2) + [1.0]
-
-
-def test_the_journal_keeps_the_latest_events_with_their_times() -> None:
-    journal = Journal(100.0)
-    for number in range(MAX_EVENTS + 5):
-        journal.note(f"event {number}", 100.0 + number)
-    events = journal.dump()
-    assert len(events) == MAX_EVENTS
-    assert events[0] == {"at": 5.0, "text": "event 5"}
-    assert events[-1]["text"] == f"event {MAX_EVENTS + 4}"

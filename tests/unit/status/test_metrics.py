@@ -160,8 +160,8 @@ def test_a_run() -> None:
     assert found["paramserver_run_training_seconds_total", attempt] == 4.0
     assert found["paramserver_run_examples_per_second", run] == 8.0
     assert found["paramserver_run_workers", run] == 1
-    assert found["paramserver_run_workers_late", run] == 0
-    assert found["paramserver_run_workers_dropped", run] == 1
+    assert found["paramserver_run_workers_straggling", run] == 0
+    assert found["paramserver_run_workers_evicted", run] == 1
     for outcome, count in (("applied", 2), ("duplicate", 1)):
         label = labelled(run="mnist", attempt="1", outcome=outcome)
         assert found["paramserver_run_pushes_total", label] == count

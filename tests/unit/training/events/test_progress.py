@@ -1,4 +1,4 @@
-"""What is shown of a run: lines of 80 columns, and frames that fit their terminal."""
+"""Progress output: lines of at most 80 columns, and a progress bar that fits its terminal."""
 
 from __future__ import annotations
 
@@ -19,73 +19,96 @@ from paramserver.training.events.progress_lines import (
     RowProgress,
     open_progress,
 )
+from paramserver.training.events.stream import EventStream
 from paramserver.training.result import Result
-from tests.harness.run_states import state
+from tests.harness.run_states import FakeClock, epoch_end, notice, state, validation_end
 
 
-def test_a_long_epoch_gets_lines_too() -> None:
-    lines: list[str] = []
-    clock = iter([0.0, 1.0, 6.5, 7.0, 12.0, 12.1])
-    progress = ProgressLines(lines.append, lambda: next(clock))
-    progress(state())  # too soon
-    progress(state())
-    progress(state(steps=1240))  # too soon
-    progress(state(consistency="bsp", dropped={"worker-1": "its connection ended"}))
-    progress(state(phase="evaluate"))
+def printer() -> tuple[EventStream, list[str], FakeClock]:
+    """Return a stream into `ProgressLines`, the lines that it prints, and its clock."""
+    lines, clock = list[str](), FakeClock()
+    return EventStream(ProgressLines(lines.append, clock)), lines, clock
+
+
+def test_long_epoch_prints_status_lines() -> None:
+    stream, lines, clock = printer()
+    journal = [notice("joined", "worker-1 joined"), notice("evicted", "worker-1 was evicted")]
+    for clock.now, run in (
+        (1.0, state()),
+        (6.5, state()),
+        (7.0, state(steps=1240)),  # too soon
+        (12.0, state(consistency="bsp")),
+        (12.1, state(*journal)),
+        (12.2, state(*journal, notice("phase", "evaluating", phase="evaluate"), phase="evaluate")),
+    ):
+        stream(run)
     assert lines == [
         "training on 2 workers",
         "epoch 3/30  step 1,234  loss 0.1234  accuracy 0.9721  9,872/s  2 workers",
-        "lost worker-1: its connection ended",
         "epoch 3/30  step 1,234  loss 0.1234  accuracy 0.9721  9,872/s  2 workers",
-        "evaluating on the test data",
+        "worker-1 was evicted",
+        "evaluating",
     ]
 
 
-def test_a_long_evaluation_says_how_far_it_is() -> None:
+def test_epoch_line_waits_for_its_validation() -> None:
+    stream, lines, _ = printer()
+    stream(state(epoch_end(1, 1.25), phase="validate"))
+    assert lines[1:] == []
+    for phase in ("validate", "train"):
+        stream(state(epoch_end(1, 1.25), validation_end(1), phase=phase))
+        assert lines[1:] == [
+            "epoch 1/30  loss 1.0000  accuracy 0.9000  val_loss 0.5000  val_accuracy 0.8000  1.2 s"
+        ]
+
+
+def test_epoch_line_has_only_the_reported_metrics() -> None:
+    stream, lines, _ = printer()
+    stream(state(epoch_end(1, 1.25, metrics={"loss": 1.0})))
+    assert lines[1:] == ["epoch 1/30  step 45  loss 1.0000  1.2 s"]
+
+
+@pytest.mark.parametrize("evaluates", [False, True])
+def test_short_epochs_are_rate_limited_but_the_last_is_printed(evaluates: bool) -> None:
+    stream, lines, clock = printer()
+    journal = [epoch_end(epoch, total_epochs=302) for epoch in range(1, 303)]
+    for poll in range(1, 31):  # ten polls per second, ten epochs each
+        clock.now = poll / 10
+        stream(state(*journal[: 10 * poll]))
+    if evaluates:
+        stream(state(*journal, notice("phase", "", phase="evaluate"), phase="evaluate"))
+    else:
+        stream(state(*journal))
+        stream.end(Result("x", "x"))
+    epochs = [line.split()[1] for line in lines if line.startswith("epoch")]
+    assert epochs == ["10/302", "60/302", "110/302", "160/302", "210/302", "260/302", "302/302"]
+
+
+def test_epochs_that_ended_during_an_outage_are_printed() -> None:
+    stream, lines, clock = printer()
+    stream(state(epoch_end(1)))
+    clock.now = 16.0
+    stream(state(*map(epoch_end, (1, 2, 3, 4))))
+    assert [line.split()[1] for line in lines[1:]] == ["1/30", "2/30", "3/30", "4/30"]
+
+
+def test_row_progress_estimates_the_remaining_time() -> None:
     progress = RowProgress(40_000, 100.0)
-    found = [progress.news(10_000 * quarter, 100.0 + 4.0 * quarter) for quarter in range(1, 5)]
-    assert found == [None, "20,000 of 40,000 rows done, about 8 s left", None, None]
-
-
-def test_what_becomes_of_a_worker_is_told_once() -> None:
-    lines: list[str] = []
-    progress = ProgressLines(lines.append, lambda: 0.0)
-    for changes in (
-        {"late": {"worker-1": "no work for 10.1 s"}},
-        {"late": {"worker-1": "no work for 12.9 s"}},
-        {},
-        {"dropped": {"worker-0": "not heard of for 7.0 s"}},
-        {"back": {"worker-0": "not heard of for 7.0 s"}},
-        {"back": {"worker-0": "not heard of for 7.0 s"}},
-        {"back": {"worker-0": "not heard of for 7.1 s"}},  # it was away between two looks
-        {"dropped": {"worker-0": "not heard of for 7.1 s"}},
-        {"dropped": {"worker-0": "not heard of for 7.1 s"}},
-    ):
-        progress(state(**changes))
-    assert [line for line in lines if not line.startswith(("epoch", "training"))] == [
-        "late worker-1: no work for 10.1 s",
-        "worker-1 is back",
-        "lost worker-0: not heard of for 7.0 s",
-        "worker-0 is back",
-        "lost worker-0: not heard of for 7.1 s",
-        "worker-0 is back",
-        "lost worker-0: not heard of for 7.1 s",
-    ]
+    lines = [progress.update(10_000 * quarter, 100.0 + 4.0 * quarter) for quarter in range(1, 5)]
+    assert lines == [None, "20,000 of 40,000 rows done, about 8 s left", None, None]
 
 
 @pytest.mark.parametrize("steps", [1, 10**6, 10**9])
-def test_a_line_leaves_out_what_does_not_fit(steps: int) -> None:
-    lines: list[str] = []
-    clock = iter([0.0, 0.0, 10.0])
-    progress = ProgressLines(lines.append, lambda: next(clock))
-    for _ in range(2):
-        progress(state(steps=steps, samples_per_second=1e7, epochs=10**6 - 1, total_epochs=10**6))
+def test_status_line_omits_fields_that_do_not_fit(steps: int) -> None:
+    stream, lines, clock = printer()
+    for clock.now in (0.0, 10.0):
+        stream(state(steps=steps, samples_per_second=1e7, epochs=10**6 - 1, total_epochs=10**6))
     assert len(lines[1]) <= 80
     assert lines[1].startswith("epoch 1000000/1000000  ")
     assert "loss 0.1234" in lines[1]
 
 
-def drawn(content: _Content, width: int) -> list[str]:
+def render(content: _Content, width: int) -> list[str]:
     console = Console(
         file=io.StringIO(),
         width=width,
@@ -97,29 +120,29 @@ def drawn(content: _Content, width: int) -> list[str]:
     return console.file.getvalue().splitlines()  # type: ignore[attr-defined, no-any-return]
 
 
-def test_what_is_drawn_fits_and_uses_the_width() -> None:
+def test_bar_fits_and_fills_the_width() -> None:
     content = _Content()
-    content.state = state(dropped={"worker-2": "gone"})
-    narrow, wide = drawn(content, 80), drawn(content, 120)
+    content.state = state(evicted={"worker-2": "gone"})
+    narrow, wide = render(content, 80), render(content, 120)
     assert narrow[0].startswith("  epoch 3/30  ━━")
     assert narrow[0].rstrip().endswith("  6%  step 1,234  0:56 left")
     assert narrow[1:] == [
         "  loss 0.1234  accuracy 0.9721  9,872 examples/s  staleness 1.3",
-        "  2 workers, lost worker-2",
+        "  2 workers, evicted worker-2",
     ]
     assert wide[1:] == [
         "  loss 0.1234  accuracy 0.9721  9,872 examples/s  staleness 1.3  rate 0.05  "
-        "2 workers, lost worker-2"
+        "2 workers, evicted worker-2"
     ]
     assert len(wide[0]) == len(narrow[0]) + 40
     for width in range(1, 130):
-        assert all(len(line) <= width for line in drawn(content, width)), width
+        assert all(len(line) <= width for line in render(content, width)), width
 
 
-def test_what_is_drawn_knows_how_many_rows_it_takes_in_a_narrower_terminal() -> None:
+def test_bar_counts_its_rows_after_a_resize() -> None:
     content = _Content()
     content.state = state()
-    lines = drawn(content, 120)
+    lines = render(content, 120)
     assert content.rows(None) == len(lines) == 2
     assert content.rows(120) == 2
     assert content.rows(60) == sum(-(-len(line) // 60) for line in lines) == 4
@@ -129,11 +152,11 @@ def test_what_is_drawn_knows_how_many_rows_it_takes_in_a_narrower_terminal() -> 
     ("status", "text"),
     [("done", "  done  ━"), ("stopped", "  stopped in epoch 3/30  ━"), ("failed", "  failed in")],
 )
-def test_the_last_drawing_says_how_it_ended(status: str, text: str) -> None:
+def test_final_frame_shows_the_status(status: str, text: str) -> None:
     content = _Content()
     content.state = state()
     content.result = Result("digits-1", "digits", status=status, seconds=3723.4)
-    first = drawn(content, 80)[0]
+    first = render(content, 80)[0]
     assert first.startswith(text)
     assert first.rstrip().endswith("step 1,234  1:02:03")
 
@@ -141,21 +164,21 @@ def test_the_last_drawing_says_how_it_ended(status: str, text: str) -> None:
 def test_bar_shows_every_metric() -> None:
     content = _Content()
     content.state = state(metrics={"loss": 0.25, "perplexity": 1.284})
-    assert "  loss 0.2500  perplexity 1.2840  " in drawn(content, 120)[1]
+    assert "  loss 0.2500  perplexity 1.2840  " in render(content, 120)[1]
 
 
 @contextlib.contextmanager
 def terminal(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Make stderr a terminal."""
-    ours, theirs = os.openpty()
-    with os.fdopen(theirs, "w") as stderr, monkeypatch.context() as patch:
+    master, slave = os.openpty()
+    with os.fdopen(slave, "w") as stderr, monkeypatch.context() as patch:
         patch.setattr(sys, "stderr", stderr)
         patch.setenv("TERM", "xterm")
         yield
-    os.close(ours)
+    os.close(master)
 
 
-def test_progress_is_drawn_in_terminals_that_can(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bar_needs_an_interactive_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     with terminal(monkeypatch):
         assert type(open_progress(ProgressMode.AUTO)) is TerminalProgress
         assert type(open_progress(ProgressMode.LINES)) is ProgressLines
@@ -168,7 +191,7 @@ def test_progress_is_drawn_in_terminals_that_can(monkeypatch: pytest.MonkeyPatch
     assert type(open_progress(ProgressMode.AUTO)) is ProgressLines
 
 
-def test_one_display_at_a_time_draws(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_one_bar_is_active(monkeypatch: pytest.MonkeyPatch) -> None:
     with terminal(monkeypatch):
         with open_progress(ProgressMode.AUTO) as first:
             assert type(first) is TerminalProgress
@@ -176,14 +199,14 @@ def test_one_display_at_a_time_draws(monkeypatch: pytest.MonkeyPatch) -> None:
         assert type(open_progress(ProgressMode.AUTO)) is TerminalProgress
 
 
-def test_what_is_said_can_be_led_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:
-    heard: list[str] = []
-    with redirect_echo(heard.append):
+def test_echo_can_be_redirected(capsys: pytest.CaptureFixture[str]) -> None:
+    captured: list[str] = []
+    with redirect_echo(captured.append):
         echo("one")
         with suppress_echo():
             echo("two")
         with suppress_echo(False):
             echo("three")
     echo("four")
-    assert heard == ["one", "three"]
+    assert captured == ["one", "three"]
     assert capsys.readouterr().err == "four\n"

@@ -1,0 +1,90 @@
+"""The journal of a run: a bounded, numbered log of typed events, for readers to follow.
+
+The journal is part of the replicated state, so sequence numbers continue across a scheduler
+failover. It is not saved in checkpoints: each attempt starts a new journal.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from paramserver.spec.run import Phase
+from paramserver.wire.messages.run_document import (
+    EpochEnd,
+    JournalEntry,
+    JournalEvent,
+    Notice,
+    ValidationEnd,
+    WorkerEventKind,
+)
+
+MAX_EVENTS = 64
+"""Events retained in each of the journal's three queues."""
+
+WORKER_MESSAGES = {"evicted": "was evicted", "straggling": "is straggling"}
+
+
+class Journal:
+    """The most recent events of one attempt of a run.
+
+    Epochs, validations and notices are bounded separately, so a series of short epochs does not
+    displace the record of an eviction.
+
+    Args:
+        now: Start time of the attempt, in seconds.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.started = now
+        self.last_seq = 0
+        self.epochs: deque[EpochEnd] = deque(maxlen=MAX_EVENTS)
+        self.validations: deque[ValidationEnd] = deque(maxlen=MAX_EVENTS)
+        self.notices: deque[Notice] = deque(maxlen=MAX_EVENTS)
+
+    def __repr__(self) -> str:
+        return f"<Journal at event {self.last_seq}>"
+
+    def stamp(self, now: float) -> JournalEntry:
+        """Allocate the next sequence number, for an event that the caller appends to a queue."""
+        self.last_seq += 1
+        return {"seq": self.last_seq, "elapsed": now - self.started}
+
+    def record_worker(
+        self, kind: WorkerEventKind, name: str, now: float, reason: str | None = None
+    ) -> None:
+        """Record a change in the state of worker `name`."""
+        message = f"{name} {WORKER_MESSAGES.get(kind, kind)}" + (f": {reason}" if reason else "")
+        self.notices.append(
+            {**self.stamp(now), "kind": kind, "message": message, "worker": name, "reason": reason}
+        )
+
+    def record_phase(self, phase: Phase, message: str, now: float) -> None:
+        """Record that the run entered `phase`."""
+        self.notices.append(
+            {**self.stamp(now), "kind": "phase", "message": message, "phase": phase.value}
+        )
+
+    def record_checkpoint(self, path: str | None, error: str | None, now: float) -> None:
+        """Record that a checkpoint was written to directory `path`, or failed with `error`."""
+        message = f"checkpoint saved to {path}" if error is None else f"checkpoint failed: {error}"
+        self.notices.append(
+            {
+                **self.stamp(now),
+                "kind": "checkpoint",
+                "message": message,
+                "directory": path,
+                "error": error,
+            }
+        )
+
+    def record_batch_size(self, size: int, now: float) -> None:
+        """Record that the batch size changed to `size`."""
+        message = f"batch size changed to {size}"
+        self.notices.append(
+            {**self.stamp(now), "kind": "batch_size", "message": message, "batch_size": size}
+        )
+
+    def dump(self) -> list[JournalEvent]:
+        """Return the retained events, ordered by sequence number."""
+        events: list[JournalEvent] = [*self.epochs, *self.validations, *self.notices]
+        return sorted(events, key=lambda event: event["seq"])

@@ -1,0 +1,68 @@
+"""The scheduler's journal: bounded, numbered, and written where the events happen."""
+
+from __future__ import annotations
+
+from pydantic import TypeAdapter
+
+from paramserver.base.identity import PeerId
+from paramserver.scheduler.commands.events import Tick
+from paramserver.scheduler.journal import MAX_EVENTS, Journal
+from paramserver.scheduler.report import describe
+from paramserver.scheduler.run import Run
+from paramserver.wire.messages.run_document import JournalEvent
+from paramserver.wire.messages.scheduler import CheckpointDone, SetBatchSize
+from tests.harness.runs import A, done, handled, report, spec, started, work_for
+
+
+def messages(run: Run) -> list[str]:
+    return [event["message"] for event in run.workers.journal.notices]
+
+
+def test_journal_keeps_the_most_recent_events() -> None:
+    journal = Journal(100.0)
+    for number in range(MAX_EVENTS + 5):
+        journal.record_worker("joined", f"w{number}", 100.0 + number)
+    events = journal.dump()
+    assert [event["seq"] for event in events] == list(range(6, MAX_EVENTS + 6))
+    assert (events[0]["elapsed"], events[0]["message"]) == (5.0, "w5 joined")
+
+
+def test_short_epochs_do_not_displace_notices() -> None:
+    run = Run(spec(examples=16, epochs=2 * MAX_EVENTS, validation_examples=4), 0.0)
+    started(run, A)
+    handled(run, CheckpointDone("run", 1, "here", None), 0.0)
+    handled(run, CheckpointDone("run", 2, None, "disk full"), 0.0)
+    handled(run, SetBatchSize("run", 8), 0.0)
+    while not run.finished:
+        handled(run, report(A, **done(work_for(run, A, 0.0))), 0.0)
+        if run.evaluations.to_keep is not None:
+            run.kept(run.evaluations.to_keep, 0.0)
+    assert messages(run)[3:] == [
+        "checkpoint saved to here",
+        "checkpoint failed: disk full",
+        "batch size changed to 8",
+        "evaluating on the test data",
+        "run done",
+    ]
+    events = TypeAdapter(list[JournalEvent]).validate_python(describe(run, 0.0)["events"])
+    assert [event["kind"] for event in events[-4:]] == ["epoch", "validation", "phase", "phase"]
+    assert len(events) == 2 * MAX_EVENTS + 8
+
+
+def test_worker_state_changes_are_recorded_once() -> None:
+    run = Run(spec(timeout=10.0), 0.0)
+    started(run, A)
+    work = work_for(run, A, 0.0)
+    for now in (5.0, 11.0, 12.0):
+        handled(run, report(A, transient_error="shard unreachable"), now)
+        handled(run, Tick(), now)
+    handled(run, report(A, **done(work)), 13.0)
+    handled(run, Tick(), 13.0)
+    run.drop(A, "no heartbeat", 14.0)
+    handled(run, report(PeerId("a", 2)), 15.0)
+    assert messages(run)[3:] == [
+        "a is straggling: shard unreachable",
+        "a recovered",
+        "a was evicted: no heartbeat",
+        "a recovered",
+    ]
