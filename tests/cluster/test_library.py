@@ -156,7 +156,7 @@ def test_a_creation_that_fails_leaves_nothing_behind(
         raise Rejected("this peer has no memory")
 
     with monkeypatch.context() as patch:
-        patch.setattr("paramserver.shard.snapshots.reserve", full)
+        patch.setattr("paramserver.shard.snapshots.allocate", full)
         with pytest.raises(Rejected, match="no memory"):
             client.create_table("t", MODEL)
     assert client.tables() == {}
