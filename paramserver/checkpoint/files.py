@@ -34,9 +34,10 @@ from safetensors.numpy import save_file
 
 from paramserver.base.arrays import Floats
 from paramserver.base.files import open_file, regular_file_size
+from paramserver.base.histogram import Count
 from paramserver.client.capture import TableState
 from paramserver.errors import BadCheckpoint, NotReady
-from paramserver.scheduler.snapshot import Count, RunState
+from paramserver.scheduler.progress import Progress
 from paramserver.spec.run import MAX_ATTEMPTS, RunSpec
 from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import FrozenModel, TableSpec
@@ -62,7 +63,7 @@ class _Manifest(FrozenModel):
     step: Count
     written: float
     spec: RunSpec
-    run: RunState
+    run: Progress
     versions: list[tuple[Count, Count]]
     files: dict[str, _File]
 
@@ -74,7 +75,7 @@ class _Manifest(FrozenModel):
         if len(self.versions) != slices:
             raise ValueError(f"it has {len(self.versions)} slices, not {slices}")
         consistency = self.spec.table.consistency
-        if (consistency, self.spec.examples) != (self.run.consistency, self.run.examples_an_epoch):
+        if (consistency, self.spec.examples) != (self.run.consistency, self.run.examples_per_epoch):
             raise ValueError("the run's state is of another run")
         steps = {step for _, step in self.versions}
         if self.step != self.run.updates or (consistency == "bsp" and steps != {self.step}):
@@ -220,7 +221,7 @@ def load(folder: Path) -> Checkpoint:
         manifest.spec,
         manifest.step,
         manifest.written,
-        manifest.run.model_dump(),
+        manifest.run.to_dict(),
         np.array(manifest.versions, np.int64),
     )
 

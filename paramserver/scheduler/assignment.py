@@ -1,13 +1,14 @@
-"""What a worker does next, and what becomes of work that does not come.
+"""Task assignment and straggler mitigation.
 
-A worker may live, as its heartbeats show, and yet bring nothing: its way to a shard is broken, or its
-device hangs. If another worker waits for that work, it is lent to others and its holder is named. In
-bsp and in evaluations two workers may do the same work: the first result counts. In ssp and asp the
-holder is dropped, because no other may push its minibatches before the shards refuse it.
+A worker can send heartbeats yet make no progress, for example because a shard is unreachable from
+it or its device hangs. If another worker is idle meanwhile, the first worker is reported as a
+straggler and its task is reassigned. In BSP and in evaluation both workers may run the task, and
+the first result wins. In SSP and ASP the straggler is evicted, because its minibatches may be
+pushed again only after the shards have fenced it off.
 
-A slow device and large work are no fault. A worker may take `STRAGGLER_FACTOR` as long as the slowest one
-took for the work that it brought last, and the run's timeout at least. A worker for which no other
-waits, such as one that works alone, is never late.
+A slow device or a large task is not a fault. The task timeout is `STRAGGLER_FACTOR` times the
+longest recent task of any worker, and at least the run's timeout. A worker that keeps no other
+worker waiting, such as the only worker, is never a straggler.
 """
 
 from __future__ import annotations
@@ -24,85 +25,85 @@ from paramserver.wire.messages.run_document import WorkerEventKind
 from paramserver.wire.messages.scheduler import Finished, InitWeights, Microbatches, Work
 
 
-def lend(run: Run, workers: Iterable[PeerId], now: float) -> None:
-    """Assign work to those of these idle workers for which there is some."""
-    without = []
-    for who in workers:
-        worker = run.workers.active[who]
-        if (work := _choose(run, worker)) is not None:
-            _assign(run, worker, work, now)
+def assign_tasks(run: Run, idle: Iterable[PeerId], now: float) -> None:
+    """Assign a task to each of the `idle` workers for which one is available."""
+    unassigned = []
+    for peer in idle:
+        worker = run.workers.active[peer]
+        if (task := _next_task(run, worker)) is not None:
+            _assign(run, worker, task, now)
         else:
-            without.append(worker)
-    trains = run.phase is Phase.TRAIN and run.in_bsp
-    for worker in without:
-        copy = run.step.backup_task_for(worker, now) if trains else None
-        if copy is not None:
-            _assign(run, worker, copy, now)
+            unassigned.append(worker)
+    training = run.phase is Phase.TRAIN and run.in_bsp
+    for worker in unassigned:
+        backup = run.step.backup_task_for(worker, run.workers, now) if training else None
+        if backup is not None:
+            _assign(run, worker, backup, now)
         else:
-            worker.assigned_at = worker.in_hand = None
+            worker.assigned_at = worker.task = None
 
 
-def _assign(run: Run, worker: Worker, work: Work, now: float) -> None:
+def _assign(run: Run, worker: Worker, task: Work, now: float) -> None:
     del run.idle[worker.id]
     if worker.assigned_at is None:
         worker.assigned_at = now
-    worker.in_hand = work if isinstance(work, Microbatches) else None
-    run.instructions.append(Assign(worker.id, work))
+    worker.task = task if isinstance(task, Microbatches) else None
+    run.instructions.append(Assign(worker.id, task))
 
 
-def permit_pull(run: Run, who: PeerId, step: int, now: float) -> None:
-    """Let a worker pull for an iteration of ssp."""
-    worker = run.workers.active.get(who)
-    if worker is not None and worker.assigned_at is None and who not in run.idle:
+def permit_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
+    """Allow an SSP worker to pull for `step`, and record the staleness of that pull."""
+    worker, bound = run.workers.active.get(peer), run.leases.bound
+    if worker is not None and worker.assigned_at is None and peer not in run.idle:
         worker.assigned_at = now
-    run.instructions.append(PermitPull(who, run.leases.admit(step), run.leases.bound.chain_version))
+    min_step = step if bound.min_step is None else bound.min_step
+    run.statistics.staleness.add(max(step - min_step, 0))
+    run.instructions.append(PermitPull(peer, min_step, bound.chain_version))
 
 
 def record_completion(run: Run, worker: Worker, pushes: int, now: float) -> None:
-    """Note that a worker has brought work, maybe so many ``pushes`` of training.
+    """Update a worker's speed estimates after it reported results covering `pushes` pushes.
 
-    One that was late is trusted again if it was quick.
+    A straggler that finished within the task timeout becomes a regular worker again.
     """
     if worker.assigned_at is not None:
-        took = now - worker.assigned_at
-        if worker.late is not None and took <= _patience(run):
-            worker.late = None
-        run.workers.pace[worker.id.name], worker.assigned_at = took, now
+        elapsed = now - worker.assigned_at
+        if worker.straggling is not None and elapsed <= _task_timeout(run):
+            worker.straggling = None
+        run.workers.task_seconds[worker.id.name], worker.assigned_at = elapsed, now
         if pushes:
-            worker.push_seconds = took / pushes
+            worker.push_seconds = elapsed / pushes
 
 
 def reassign(run: Run, now: float) -> dict[PeerId, str]:
-    """Lend the work of late workers to those that wait for some; return who is late, and why."""
+    """Reassign overdue tasks if any worker is waiting; return the new stragglers with reasons."""
     if run.in_bsp and run.idle:
         run.step.invalidate_estimates()
-        run.turned = True  # they may do what others are slow at by now
-    workers = [worker for worker in run.workers.active.values() if worker.late is None]
+        run.needs_scheduling = True  # a backup task may have become worthwhile
+    workers = [worker for worker in run.workers.active.values() if worker.straggling is None]
     if run.finished or all(worker.assigned_at is not None for worker in workers):
         return {}
-    patience, found = _patience(run), {}
+    timeout, reasons = _task_timeout(run), {}
     for worker in workers:
-        silent = now - worker.assigned_at if worker.assigned_at is not None else 0.0
-        if silent > (patience if worker.transient_error is None else run.spec.timeout):
-            why = f"it has brought no work for {silent:.1f} s"
-            found[worker.id] = why = (
-                f"{why}: {worker.transient_error}" if worker.transient_error else why
-            )
-            # It may only be slow: the next time it gets longer, so that it finishes some day.
-            run.workers.pace[worker.id.name] = silent
-            _take_back(run, worker, why, now)
-    return found
+        elapsed = now - worker.assigned_at if worker.assigned_at is not None else 0.0
+        error = worker.transient_error
+        if elapsed > (timeout if error is None else run.spec.timeout):
+            reasons[worker.id] = f"no progress for {elapsed:.1f} s{f': {error}' if error else ''}"
+            # The worker may just be slow: allow more time next time, so it eventually finishes.
+            run.workers.task_seconds[worker.id.name] = elapsed
+            _mark_straggler(run, worker, reasons[worker.id], now)
+    return reasons
 
 
 def stragglers(run: Run, now: float) -> dict[str, str]:
-    """Return the workers that bring nothing, by name, with the reason.
+    """Return the reason why each stalled worker makes no progress, by worker name.
 
-    These are the late ones, and those that have been unable to work for longer than the run's timeout.
+    This includes workers that have kept failing for longer than the run's timeout.
     """
     return {
-        who.name: worker.late or worker.transient_error or ""
-        for who, worker in run.workers.active.items()
-        if worker.late is not None
+        peer.name: worker.straggling or worker.transient_error or ""
+        for peer, worker in run.workers.active.items()
+        if worker.straggling is not None
         or (
             worker.transient_error is not None
             and worker.assigned_at is not None
@@ -112,56 +113,54 @@ def stragglers(run: Run, now: float) -> dict[str, str]:
 
 
 def record_stragglers(run: Run, now: float) -> None:
-    """Add a journal event for each worker that started or stopped straggling since the last tick."""
+    """Log each worker that started or stopped straggling since the last tick in the journal."""
     reasons = stragglers(run, now)
-    for who, worker in run.workers.active.items():
-        if worker.reported_straggling != (straggling := who.name in reasons):
+    for peer, worker in run.workers.active.items():
+        if worker.reported_straggling != (straggling := peer.name in reasons):
             worker.reported_straggling = straggling
             kind: WorkerEventKind = "straggling" if straggling else "recovered"
-            run.workers.journal.record_worker(kind, who.name, now, reasons.get(who.name))
+            run.journal.record_worker(kind, peer.name, now, reasons.get(peer.name))
             run.serial += 1
 
 
-def _choose(run: Run, worker: Worker) -> Work | None:
-    if run.in_bsp and not run.finished and (again := run.step.replay_task_for(worker)) is not None:
-        return again
+def _next_task(run: Run, worker: Worker) -> Work | None:
+    workers = run.workers
+    if run.in_bsp and not run.finished and (replay := run.step.replay_task_for(worker, workers)):
+        return replay
     if run.phase is Phase.TRAIN:
         if run.in_bsp:
-            return run.step.work_for(worker)
-        worker.late = None  # no other does its work now, so it is judged anew
-        return run.leases.work_for(worker, run.stride, lend=run.stopped_because is None)
+            return run.step.task_for(worker, workers)
+        worker.straggling = None  # no other worker duplicates its task now, so start afresh
+        count, stopping = len(workers.active), run.stopped_because is not None
+        return run.leases.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
     if run.finished:
         return Finished(run.status, run.error)
-    if run.phase is Phase.SOLVE or not run.workers.is_eligible(worker):
+    if run.phase is Phase.SOLVE or not workers.is_eligible(worker):
         return None
-    if run.phase is Phase.INITIALIZE:
-        return _initial_work(run, worker)
-    return run.evaluations.work_for(worker, run.final_step)
-
-
-def _initial_work(run: Run, worker: Worker) -> InitWeights | None:
-    """Have one worker make the initial weights; if the run is resumed, its driver brings them."""
-    if run.spec.resumed or run.maker not in (None, worker.id):
+    if run.phase is not Phase.INITIALIZE:
+        return run.evaluations.task_for(worker, run.final_step, run.leases)
+    # One worker initializes the weights, unless the driver restores them.
+    if run.spec.resumed or run.initializer not in (None, worker.id):
         return None
-    run.maker = worker.id
+    run.initializer = worker.id
     return InitWeights(run.spec.seed)
 
 
-def _patience(run: Run) -> float:
-    """Return the seconds that a worker may take for its work."""
-    workers = run.workers
-    slowest = max((workers.pace.get(who.name, 0.0) for who in workers.reliable()), default=0.0)
+def _task_timeout(run: Run) -> float:
+    """Return the seconds that a task may take before its worker counts as a straggler."""
+    seconds = run.workers.task_seconds
+    slowest = max((seconds.get(peer.name, 0.0) for peer in run.workers.eligible()), default=0.0)
     return max(run.spec.timeout, STRAGGLER_FACTOR * slowest)
 
 
-def _take_back(run: Run, worker: Worker, why: str, now: float) -> None:
+def _mark_straggler(run: Run, worker: Worker, reason: str, now: float) -> None:
     if run.phase is Phase.TRAIN and not run.in_bsp:
-        run.drop(worker.id, why, now)
+        run.evict(worker.id, reason, now)
         return
-    worker.late = why
-    if run.maker == worker.id:
-        run.maker = None
-    run.step.take_from(worker.id)
+    worker.straggling = reason
+    if run.initializer == worker.id:
+        run.initializer = None
+    run.step.reclaim(worker.id, run.workers)
     if worker.lease is not None and worker.lease.evaluate:
-        run.evaluations.give_back(worker.lease)
-    run.turn()
+        run.evaluations.requeue(worker.lease)
+    run.reschedule()

@@ -1,112 +1,116 @@
-"""What ends a run before its epochs are over: validation, the time spent, or a loss that explodes."""
+"""Stopping criteria: validation without improvement, a time limit, and divergence."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 
+from typing_extensions import TypedDict
+
+from paramserver.base.histogram import Count
 from paramserver.base.wording import pluralize
-from paramserver.scheduler.state import MetricSums
+from paramserver.scheduler.serialization import Spec
+from paramserver.scheduler.state import MetricSums, NamedMetrics
 from paramserver.scheduler.statistics import Statistics
-from paramserver.spec.run import EarlyStoppingSpec
 from paramserver.wire.messages.run_document import EpochEnd, Validation
 
-EXPLODED = 10.0
-"""A loss over so many times the untrained one has exploded; a model that learns nothing stays near."""
+DIVERGENCE_FACTOR = 10.0
+"""A training loss has exploded if it exceeds the untrained model's loss by this factor."""
 
 
+class _BoundedValidation(TypedDict):
+    """A `Validation` with the limits that are enforced when it is read from disk or a peer."""
+
+    epoch: Count
+    steps: Count
+    metrics: NamedMetrics
+
+
+@dataclass(frozen=True, slots=True)
+class ValidationHistory:
+    """The best and the latest validation, and the number of validations since the best."""
+
+    best: _BoundedValidation | None = None
+    last: _BoundedValidation | None = None
+    since_best: Count = 0
+
+
+@dataclass
 class EarlyStopping:
-    """The results of a run's validations, and why training stops early.
+    """Tracks validation results and decides when training stops early.
 
-    ``best`` and ``last`` are None before the first. ``reason`` is None
-    while training goes on.
+    Attributes:
+        spec: The run's spec, whose `early_stopping` section has the criteria.
+        history: State after the latest validation.
+        previous: State before the latest validation.
+        reason: Why training stops early; None while it continues.
     """
 
-    def __init__(self, limits: EarlyStoppingSpec) -> None:
-        self._limits = limits
-        self.best: Validation | None = None
-        self.last: Validation | None = None
-        self.reason: str | None = None
-        self._since = 0
-        self._before = self.snapshot()
-
-    def __repr__(self) -> str:
-        return f"<EarlyStopping: best {self.best}, {self._since} validations since>"
+    spec: Spec = field(repr=False)
+    history: ValidationHistory = field(default_factory=ValidationHistory)
+    previous: ValidationHistory = field(default_factory=ValidationHistory)
+    reason: str | None = None
 
     @property
-    def validated(self) -> int:
-        """The number of epochs before the last validation."""
-        return int(self.last["epoch"]) if self.last is not None else 0
+    def validated_epochs(self) -> int:
+        """The epoch after which the latest validation ran; 0 if there was none."""
+        return self.history.last["epoch"] if self.history.last is not None else 0
 
     @property
     def is_best(self) -> bool:
-        """True if the last validation was the best."""
-        return self.last is not None and self.last == self.best
+        """True if the latest validation is the best so far."""
+        return self.history.last is not None and self.history.last == self.history.best
 
     def record(self, epoch: int, steps: int, sums: MetricSums) -> str | None:
-        """Record a validation after so many epochs; return why training should stop, None: go on.
+        """Record the validation after `epoch`; return the reason to stop, or None to continue.
 
-        An improvement is one by more than ``min_delta``.
+        Only an improvement by more than `min_delta` resets the patience counter.
         """
-        self._before = self.snapshot()
-        self.last = {"epoch": epoch, "steps": steps, "metrics": sums.means()}
-        if self._improves(self.last):
-            self.best, self._since = self.last, 0
+        last: Validation = {"epoch": epoch, "steps": steps, "metrics": sums.means()}
+        previous = self.previous = self.history
+        if self._improves(last):
+            self.history = ValidationHistory(last, last)
         else:
-            self._since += 1
-        return self.verdict()
+            self.history = ValidationHistory(previous.best, last, previous.since_best + 1)
+        return self.check_patience()
 
-    def verdict(self) -> str | None:
-        """Return why training should stop after the validations so far, None: go on."""
-        patience = self._limits.patience
-        if patience is None or self._since < patience or self.best is None:
+    def check_patience(self) -> str | None:
+        """Return the reason to stop if the patience is exhausted, else None."""
+        limits, best, since = self.spec.early_stopping, self.history.best, self.history.since_best
+        if limits.patience is None or since < limits.patience or best is None:
             return None
-        times = pluralize(self._since, "validation")
         return (
-            f"early stopping: validation {self._limits.metric} not better by more than "
-            f"{self._limits.min_delta:g} in {times}, since epoch {self.best['epoch']}"
+            f"early stopping: validation {limits.metric} has not improved by more than "
+            f"{limits.min_delta:g} in {pluralize(since, 'validation')}, since epoch {best['epoch']}"
         )
 
     def check_time_limit(self, seconds: float) -> None:
         """Stop training that has taken its ``seconds``."""
-        limit = self._limits.max_seconds
+        limit = self.spec.early_stopping.max_seconds
         if limit is not None and self.reason is None and seconds >= limit:
             self.reason = f"early stopping: {limit:g} s of training are over"
 
     def missing_metric(self, sums: MetricSums) -> str | None:
         """Return an error message if a validation lacks the monitored metric, else None."""
-        metrics = sums.means()
-        if self._limits.metric in metrics:
+        metrics, name = sums.means(), self.spec.early_stopping.metric
+        if name in metrics:
             return None
         return (
-            f"early_stopping.metric: validation reported no finite {self._limits.metric!r}: "
+            f"early_stopping.metric: validation reported no finite {name!r}: "
             f"choose one of {', '.join(metrics)}"
         )
 
     def _improves(self, validation: Validation) -> bool:
-        name = self._limits.metric
-        if self.best is None or name not in self.best["metrics"]:  # a resume changed the metric
+        limits, best = self.spec.early_stopping, self.history.best
+        if best is None or limits.metric not in best["metrics"]:  # a resume changed the metric
             return True
-        gain = validation["metrics"][name] - self.best["metrics"][name]
-        return (gain if self._limits.maximizes else -gain) > self._limits.min_delta
-
-    def snapshot(self) -> dict[str, object]:
-        """Return the results as JSON-able values, for `restore`."""
-        return {"best": self.best, "last": self.last, "since": self._since}
-
-    def snapshot_before_last(self) -> dict[str, object]:
-        """Return the results before the last validation: it is repeated after `restore`."""
-        return self._before
-
-    def restore(self, values: Mapping[str, Any]) -> None:
-        """Take over the results that `snapshot` returned."""
-        self.best, self.last, self._since = values["best"], values["last"], values["since"]
-        self._before = self.snapshot()
+        gain = validation["metrics"][limits.metric] - best["metrics"][limits.metric]
+        return (gain if limits.maximizes else -gain) > limits.min_delta
 
 
 def exploded(loss: float | None, untrained: float | None) -> bool:
     """Return True if a training loss has exploded, as NaN has; False without an ``untrained`` loss."""
-    return loss is not None and untrained is not None and not loss <= EXPLODED * untrained
+    return loss is not None and untrained is not None and not loss <= DIVERGENCE_FACTOR * untrained
 
 
 def exploded_since_pretraining(
@@ -116,13 +120,13 @@ def exploded_since_pretraining(
 
     ``ends`` has for each epoch the layer that was pretrained in it, if one was, and the loss.
     """
-    all_ = list(ends)
-    own = [loss for layer, loss in all_ if layer is None]
-    return 0 < len(own) < len(all_) and all(exploded(loss, untrained) for loss in own)
+    epochs = list(ends)
+    losses = [loss for layer, loss in epochs if layer is None]
+    return 0 < len(losses) < len(epochs) and all(exploded(loss, untrained) for loss in losses)
 
 
 def divergence(
-    statistics: Statistics, epochs: Iterable[EpochEnd], untrained: float | None, *, over: bool
+    statistics: Statistics, epochs: Iterable[EpochEnd], untrained: float | None, *, final: bool
 ) -> str | None:
     """Return the error of a run that has diverged, None if it has not; ask after each epoch.
 
@@ -133,7 +137,7 @@ def divergence(
     if statistics.pretrained is not None or loss is None or not exploded(loss, untrained):
         return None
     ends = [(end["pretraining"], end["metrics"].get("loss")) for end in epochs]
-    if not over:
+    if not final:
         before = [loss for layer, loss in ends if layer is None][-2:-1]
         if not before or not exploded(before[0], untrained) or loss < (before[0] or 0.0):
             return None

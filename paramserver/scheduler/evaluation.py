@@ -1,170 +1,146 @@
-"""Evaluation on the cluster: passes over a split, in ranges that are lent to workers.
+"""Distributed evaluation: a pass over a split is divided into ranges that are leased to workers.
 
-The ranges of a split depend on its number of examples alone, and their results are added up in the
-order of the ranges. So the sum is the same bits, in whatever order the results come from the workers.
+The ranges depend only on the size of the split, and their results are summed in range order. The
+total is therefore bit-identical regardless of the order in which workers report.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass, field
 from typing import Literal
 
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
 from paramserver.scheduler.leases import Leases
 from paramserver.scheduler.state import Lease, MetricSums, Worker
-from paramserver.scheduler.statistics import Statistics
-from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.scheduler import Evaluate
 
 Split = Literal["test", "validation"]
 
-RANGE = 1000
-"""Examples of one range."""
-MAX_MEASURED = 64 << 20
-"""Bytes of what workers measured in one pass; beyond it nothing is kept."""
+EVAL_RANGE_SIZE = 1000
+"""Number of examples in one evaluation range."""
+MAX_EVAL_STATS_BYTES = 64 << 20
+"""Limit on the evaluation statistics of one pass. If it is exceeded, all of them are discarded."""
 
 
+@dataclass
 class Evaluation:
-    """One pass over a split. The weights are pulled once in each pass, by its ``number``.
+    """One evaluation pass over a split.
 
-    ``measured`` has what a worker measured beside its tally, by the beginning of the range.
+    Attributes:
+        number: Pass ID. A worker pulls the weights once per pass.
+        split: The split being evaluated.
+        remaining: Number of examples without a result.
+        unassigned: Ranges that no worker holds.
+        results: Metrics by range start.
+        stats: Opaque evaluation statistics by range start, such as confusion counts.
+        stats_bytes: Total size of the statistics received.
     """
 
-    def __init__(self, number: int, split: Split, examples: int) -> None:
-        self.number = number
-        self.split = split
-        self._examples = examples
-        self._left = examples
-        self._free = deque(
-            Span(start, min(start + RANGE, examples)) for start in range(0, examples, RANGE)
-        )
-        self._results: dict[int, MetricSums] = {}
-        self.measured: dict[int, bytes] = {}
-        self._room = MAX_MEASURED
+    number: int
+    split: Split
+    remaining: int
+    unassigned: deque[Span]
+    results: dict[int, MetricSums] = field(default_factory=dict)
+    stats: dict[int, bytes] = field(default_factory=dict, repr=False)
+    stats_bytes: int = 0
 
-    def __repr__(self) -> str:
-        return f"<Evaluation {self.number} of {self._examples} {self.split} examples>"
+    @classmethod
+    def create(cls, number: int, split: Split, examples: int) -> Evaluation:
+        """Create pass `number` over a split of `examples` examples."""
+        starts = range(0, examples, EVAL_RANGE_SIZE)
+        spans = deque(Span(start, min(start + EVAL_RANGE_SIZE, examples)) for start in starts)
+        return cls(number, split, examples, spans)
 
-    def lend(self) -> Span | None:
-        """Return a range that no worker has, None if there is none."""
-        while self._free:
-            span = self._free.popleft()
-            if span.start not in self._results:  # a late worker may have done it after all
+    def next_range(self) -> Span | None:
+        """Remove and return an unassigned range, or None if there is none."""
+        while self.unassigned:
+            span = self.unassigned.popleft()
+            if span.start not in self.results:  # a straggler may have finished it after all
                 return span
         return None
 
-    def give_back(self, span: Span) -> None:
-        """Take a range back from a worker that is late or was dropped."""
-        if span not in self._free:
-            self._free.appendleft(span)
+    def requeue(self, span: Span) -> None:
+        """Make the range of a straggler or an evicted worker available again."""
+        if span not in self.unassigned:
+            self.unassigned.appendleft(span)
 
-    def record(self, span: Span, sums: MetricSums, measured: bytes) -> bool:
-        """Record the result of a range; False if it is a repeat: two workers may have done it."""
-        if span.start in self._results:
+    def record(self, span: Span, sums: MetricSums, stats: bytes) -> bool:
+        """Record the result of a range; return False if another worker already reported it."""
+        if span.start in self.results:
             return False
-        self._results[span.start] = sums
-        self._left -= len(span)
-        self._room -= len(measured)
-        if self._room >= 0:
-            self.measured[span.start] = measured
-        else:
-            self.measured.clear()
+        self.results[span.start] = sums
+        self.remaining -= len(span)
+        self.stats_bytes += len(stats)
+        self.stats[span.start] = stats
+        if self.stats_bytes > MAX_EVAL_STATS_BYTES:
+            self.stats.clear()
         return True
 
-    @property
-    def done(self) -> bool:
-        """True if every range has its result."""
-        return not self._left
-
     def total(self) -> MetricSums:
-        """Return the sum over all ranges, in their order."""
+        """Return the metrics summed over all ranges, in range order."""
         total = MetricSums()
-        total.add(*(self._results[start] for start in sorted(self._results)))
+        total.add(*(self.results[start] for start in sorted(self.results)))
         return total
 
 
+@dataclass
 class Evaluations:
-    """A run's passes: the one under way, and whether the driver has yet to keep its weights.
+    """The evaluation state of a run.
 
-    ``to_keep`` is the number of the pass whose weights are the best so far, until they are kept.
+    Attributes:
+        passes: Number of passes started.
+        current: The pass in progress. The test pass remains here after it finishes.
+        started_at: Start time of the current pass.
+        pending_best: ID of the pass whose weights are the best so far, until the driver saves them.
+        pending_since: Time at which `pending_best` was set.
+        incoming_stats: Lease number and evaluation statistics for the report that follows.
     """
 
-    def __init__(self, spec: RunSpec, leases: Leases, now: float) -> None:
-        self._spec = spec
-        self._leases = leases
-        self._passes = 0
-        self.current: Evaluation | None = None
-        self.began = now
-        self.to_keep: int | None = None
-        self._measured = 0, b""
-        self._keeping_since = now
+    passes: int = 0
+    current: Evaluation | None = None
+    started_at: float = 0.0
+    pending_best: int | None = None
+    pending_since: float = 0.0
+    incoming_stats: tuple[int, bytes] = field(default=(0, b""), repr=False)
 
-    def __repr__(self) -> str:
-        return f"<Evaluations: {self._passes} passes, {self.current!r} under way>"
+    def start(self, split: Split, examples: int, now: float) -> None:
+        """Start a pass over a split of `examples` examples."""
+        self.passes += 1
+        self.started_at = now
+        self.current = Evaluation.create(self.passes, split, examples)
 
-    def validates(self, statistics: Statistics) -> bool:
-        """Return True if the epoch that ended is validated: the whole model trained in it."""
-        trained = statistics.epochs_done > self._spec.pretraining_epochs
-        return trained and bool(self._spec.validation_examples)
-
-    def begin(self, split: Split, now: float) -> None:
-        """Begin a pass over a split."""
-        validates = split == "validation"
-        examples = self._spec.validation_examples if validates else self._spec.test_examples
-        self._passes += 1
-        self.began = now
-        self.current = Evaluation(self._passes, split, examples)
-
-    def work_for(self, worker: Worker, step: int | None) -> Evaluate | None:
-        """Return a range of the pass under way with the weights of ``step``, None if all are lent."""
+    def task_for(self, worker: Worker, step: int | None, leases: Leases) -> Evaluate | None:
+        """Return a range to evaluate with the weights of `step`, or None if all are assigned."""
         current, lease = self.current, worker.lease
         assert current is not None
         if lease is None or not lease.evaluate or lease.epoch != current.number:
-            span = current.lend()
+            span = current.next_range()
             if span is None:
                 return None
-            lease = worker.lease = self._leases.grant(current.number, span, evaluate=True)
+            lease = worker.lease = leases.grant(current.number, span, evaluate=True)
         start, stop = lease.span.start, lease.span.stop
         return Evaluate(lease.number, start, stop, step, current.split, current.number)
 
-    def take(self, lease: int, measured: bytes) -> None:
-        """Take what a worker measured on a lease, which it reports next."""
-        self._measured = lease, measured
-
     def record(self, worker: Worker, number: int, sums: MetricSums) -> bool:
-        """Record the result of a worker's range; False if it is none of the pass under way.
+        """Record the result of lease `number`; return False if it is stale or a duplicate.
 
         Raises:
-            BadMessage: it has another number of examples than the range.
+            BadMessage: The number of examples does not match the lease.
         """
         lease, current = worker.lease, self.current
         if lease is None or lease.number != number or not lease.evaluate:
             return False
         if sums.examples != len(lease.span):
-            raise BadMessage(f"{sums.examples} examples evaluated of {lease}")
+            raise BadMessage(f"{sums.examples} evaluated examples do not match {lease}")
         worker.lease = None
         if current is None or current.number != lease.epoch:
             return False
-        measured = self._measured[1] if self._measured[0] == number else b""
-        return current.record(lease.span, sums, measured)
+        stats_lease, stats = self.incoming_stats
+        return current.record(lease.span, sums, stats if stats_lease == number else b"")
 
-    def give_back(self, lease: Lease) -> None:
-        """Take back the range of a worker that was dropped, if it is one of the pass under way."""
+    def requeue(self, lease: Lease) -> None:
+        """Make a lease's range available again if it belongs to the current pass."""
         if self.current is not None and self.current.number == lease.epoch:
-            self.current.give_back(lease.span)
-
-    def keep(self, now: float) -> None:
-        """Wait until the driver has kept the weights of the pass under way."""
-        assert self.current is not None
-        self.to_keep = self.current.number
-        self._keeping_since = now
-
-    def overdue(self, now: float) -> bool:
-        """Return True if the driver has not kept the weights within the run's timeout."""
-        return self.to_keep is not None and now - self._keeping_since > self._spec.timeout
-
-    def end(self) -> None:
-        """End the pass under way."""
-        self.to_keep = None
-        self.current = None
+            self.current.requeue(lease.span)

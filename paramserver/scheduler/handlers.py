@@ -6,7 +6,7 @@ from typing import assert_never
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import NotReady, ParamserverError, Rejected, TryAgain, UserError
-from paramserver.scheduler import assignment, snapshot
+from paramserver.scheduler import assignment
 from paramserver.scheduler.commands.events import (
     Departed,
     Disconnected,
@@ -27,7 +27,7 @@ from paramserver.scheduler.commands.instructions import (
 )
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.state import MetricSums, Worker
-from paramserver.scheduler.workers import LEFT
+from paramserver.scheduler.workers import GRACEFUL_EXIT
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.scheduler import (
     Ack,
@@ -51,16 +51,17 @@ from paramserver.wire.messages.scheduler import (
 def handle(run: Run, event: Event, now: float) -> list[Instruction]:
     """Handle an event; return what the scheduler has to do, in this order."""
     run.commands += 1
+    run.time = now
     serial = run.serial
     try:
-        answer = _dispatch(run, event, now)
-        if answer is not None:
-            run.instructions.append(Respond(answer))
+        reply = _dispatch(run, event, now)
+        if reply is not None:
+            run.instructions.append(Respond(reply))
     except ParamserverError as error:
         run.instructions.append(Reject(error))
-    if run.turned:
-        run.turned = False
-        assignment.lend(run, tuple(run.idle), now)
+    if run.needs_scheduling:
+        run.needs_scheduling = False
+        assignment.assign_tasks(run, tuple(run.idle), now)
         if run.snapshot_step is not None and run.halted:
             run.instructions.append(SnapshotDue())
     for who, step in run.leases.bound.release():
@@ -81,36 +82,38 @@ def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested |
         case Report():
             return _report(run, event, now)
         case RequestPull():
-            _admit(run, PeerId(event.worker, event.incarnation), event.step, now)
+            _request_pull(run, PeerId(event.worker, event.incarnation), event.step, now)
         case Heartbeat(preparing=str(activity)):
             run.workers.record_preparing(PeerId(event.worker, event.incarnation), activity, now)
         case Heartbeat():
-            run.workers.hear(PeerId(event.worker, event.incarnation), now)
+            run.workers.record_heartbeat(PeerId(event.worker, event.incarnation), now)
         case Tick():
             _tick(run, now)
         case RequestExpired():
             who = PeerId(event.worker, event.incarnation)
             if event.pulls:
-                run.leases.bound.forget(who)
+                run.leases.bound.waiting.pop(who, None)
             else:
                 run.idle.pop(who, None)
         case Disconnected():
             run.workers.connection_lost(PeerId(event.worker, event.incarnation), now)
         case Departed():
-            run.workers.departed(PeerId(event.worker, event.incarnation))
+            run.workers.suspect(PeerId(event.worker, event.incarnation))
         case Leave():
-            run.drop(PeerId(event.worker, event.incarnation), LEFT, now)
+            run.evict(PeerId(event.worker, event.incarnation), GRACEFUL_EXIT, now)
         case EvictionConfirmed():
             run.confirm_eviction(PeerId(event.worker, event.incarnation), event.highest)
         case EvalStatsReceived():
-            run.evaluations.take(event.lease, event.counts)
+            run.evaluations.incoming_stats = event.lease, event.stats
         case PrimaryLost():
             run.step.primary_lost(event.chain_version)
-            run.turn()
+            run.reschedule()
         case BestModelSaved():
-            run.kept(event.pass_id, now)
+            run.best_model_saved(event.pass_id, now)
         case SolverStepDone():
-            run.solved(event.step, now, next_minibatch=event.next_minibatch, over=event.finished)
+            run.solver_step_done(
+                event.step, now, next_minibatch=event.next_minibatch, last=event.finished
+            )
         case StopRun():
             run.stop(event.reason, now)
         case Stalled():
@@ -119,14 +122,14 @@ def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested |
             return _take_snapshot(run, event, now)
         case ResumeRun():
             if run.phase is Phase.INITIALIZE:
-                snapshot.restore(run, event.state, event.updates, now)
+                run.restore(event.state, event.updates, now)
         case RequestCheckpoint():
             run.serial += 1
-            return CheckpointRequested(run.checkpoints.ask())
+            return CheckpointRequested(run.checkpoints.request())
         case CheckpointDone():
             run.serial += 1
-            run.checkpoints.note(event.number, event.directory, event.error)
-            run.workers.journal.record_checkpoint(event.directory, event.error, now)
+            run.checkpoints.record(event.number, event.directory, event.error)
+            run.journal.record_checkpoint(event.directory, event.error, now)
         case SetBatchSize():
             _set_batch_size(run, event.batch_size, now)
         case _:
@@ -141,11 +144,12 @@ def _tick(run: Run, now: float) -> None:
     """
     if run.finished:
         return
-    if run.evaluations.overdue(now):
-        run.end_validation(now)  # the driver is silent: better no best model than no end
-    for who, why in run.workers.silent(now):
-        run.drop(who, why, now)
-    if (error := run.workers.abandoned(now)) is not None:
+    evaluations = run.evaluations
+    if evaluations.pending_best is not None and now - evaluations.pending_since > run.spec.timeout:
+        run.end_validation(now)  # the driver is unresponsive: skip the best model rather than hang
+    for who, reason in run.workers.timed_out(now):
+        run.evict(who, reason, now)
+    if (error := run.workers.no_workers_error(now)) is not None:
         run.fail(error, TryAgain.exit_code, now)
     assignment.reassign(run, now)
     assignment.record_stragglers(run, now)
@@ -166,16 +170,16 @@ def _report(run: Run, report: Report, now: float) -> Ack | None:
     if worker is None:
         workers.raise_if_evicted(who)
         worker = _join(run, who, report, now)
-    worker.hear(now)
-    if report.number > worker.reports:
-        worker.reports = report.number
+    worker.mark_alive(now)
+    if report.number > worker.last_report:
+        worker.last_report = report.number
         _record(run, worker, report, now)
     if not report.wants_work:
         return Ack(lease_revoked=bool(report.ranges) and worker.lease is None)
     workers.raise_if_evicted(who)
     run.idle[who] = None
-    if not run.turned:  # else all idle workers get work once the event is handled
-        assignment.lend(run, (who,), now)
+    if not run.needs_scheduling:  # else all idle workers get work once the event is handled
+        assignment.assign_tasks(run, (who,), now)
     return None
 
 
@@ -185,19 +189,20 @@ def _join(run: Run, who: PeerId, report: Report, now: float) -> Worker:
     Raises:
         Evicted: it has other data than the run's.
     """
-    if (other := run.workers.earlier(who)) is not None:
-        run.drop(other, f"replaced by the later incarnation {who}", now, bar=True)
+    if (other := run.workers.previous_incarnation(who)) is not None:
+        run.evict(other, f"replaced by the later incarnation {who}", now, ban=True)
     run.serial += 1
     if report.kind:
         run.kinds.add(report.kind)
-    step, spent = run.step.number if run.in_bsp else run.leases.bound.floor, run.seconds(now)
-    worker = run.workers.add(who, report.device, report.kind, now, step=step, trained=spent)
+    step = run.step.number if run.in_bsp else run.leases.bound.floor
+    worker = Worker(who, report.device, report.kind, now, now, run.seconds(now), step)
+    run.workers.add(worker)
     if run.spec.data_fingerprint not in ("", report.data) and report.fatal_error is None:
         reason = (
             f"it has other data than the run's (fingerprint {report.data}, not "
             f"{run.spec.data_fingerprint}): give every worker the same data"
         )
-        _unable(run, who, reason, now)
+        _evict_failed(run, who, reason, now)
         run.workers.raise_if_evicted(who)
     return worker
 
@@ -205,49 +210,51 @@ def _join(run: Run, who: PeerId, report: Report, now: float) -> Worker:
 def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     """Record what is new in a worker's report."""
     if report.initialized or report.microbatches or report.ranges or report.evaluated:
-        pushes = len(report.microbatches) or sum(-(-one[2] // run.stride) for one in report.ranges)
+        pushes = len(report.microbatches) or sum(
+            -(-done[2] // run.stride) for done in report.ranges
+        )
         assignment.record_completion(run, worker, pushes, now)
     worker.transient_error = report.transient_error
     run.statistics.count_report(report.pushes, report.versions, report.repeated)
     worker.pushes += report.repeated > 0  # it was given up, and had a number as the others
     if report.initialized:
-        run.initialized(now)
+        run.start_training(now)
     for step, microbatch, examples, sums in report.microbatches:
-        if report.chain_version >= run.step.kept_since:
+        if report.chain_version >= run.step.failover_version:
             run.microbatch_done(worker, step, microbatch, MetricSums(examples, sums), now)
     if report.ranges:
         run.leases.bound.chain_version = max(run.leases.bound.chain_version, report.chain_version)
-    for lease, reached, examples, sums in report.ranges:
-        run.range_done(worker, lease, reached, MetricSums(examples, sums), now)
+    for lease, position, examples, sums in report.ranges:
+        run.range_done(worker, lease, position, MetricSums(examples, sums), now)
     for lease, examples, sums in report.evaluated:
         run.range_evaluated(worker, lease, MetricSums(examples, sums), now)
     if report.non_finite_error is not None:
         error = run.workers.record_non_finite(worker, report.non_finite_error, run.statistics, now)
-        run.drop(worker.id, f"quarantined: {report.non_finite_error}", now, bar=True)
+        run.evict(worker.id, f"quarantined: {report.non_finite_error}", now, ban=True)
         if error is not None:
             run.fail(error, ParamserverError.exit_code, now)
     if report.fatal_error is not None:
-        _unable(run, worker.id, report.fatal_error, now)
+        _evict_failed(run, worker.id, report.fatal_error, now)
 
 
-def _unable(run: Run, who: PeerId, reason: str, now: float) -> None:
+def _evict_failed(run: Run, who: PeerId, reason: str, now: float) -> None:
     """Drop a worker that cannot work; the run fails if too few are left that can."""
-    run.drop(who, reason, now, bar=True)
+    run.evict(who, reason, now, ban=True)
     if (error := run.workers.record_fatal_error(who, reason)) is not None:
         run.fail(error, UserError.exit_code, now)
 
 
-def _admit(run: Run, who: PeerId, step: int, now: float) -> None:
+def _request_pull(run: Run, who: PeerId, step: int, now: float) -> None:
     """Let a worker pull for an iteration of ssp, or wait until it may.
 
     Raises:
         Evicted: this incarnation was dropped.
     """
-    run.workers.hear(who, now)
+    run.workers.record_heartbeat(who, now)
     if run.leases.bound.admits(step):
         assignment.permit_pull(run, who, step, now)
         return
-    run.leases.bound.wait(who, step)
+    run.leases.bound.waiting[who] = step
     worker = run.workers.active.get(who)
     if worker is not None and step <= worker.step:  # else it asks ahead, and has work to bring
         worker.assigned_at = None
@@ -256,7 +263,7 @@ def _admit(run: Run, who: PeerId, step: int, now: float) -> None:
 # The driver and operators
 
 
-def _take_snapshot(run: Run, ask: TakeSnapshot, now: float) -> SnapshotAt:
+def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
     """Return the run's state, or in bsp the step at whose beginning it will be taken.
 
     Raises:
@@ -265,8 +272,8 @@ def _take_snapshot(run: Run, ask: TakeSnapshot, now: float) -> SnapshotAt:
     if run.phase is Phase.INITIALIZE:
         raise NotReady(f"run {run.spec.name} has not begun to train")
     if run.phase is Phase.TRAIN and run.final_step is not None and run.workers.active:
-        return SnapshotAt(step=run.request_snapshot(ask.ahead), state=None)
-    if ask.closed is not None and ask.closed == run.final_step:
+        return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
+    if request.closed is not None and request.closed == run.final_step:
         run.close_step(now)
     state = run.progress(now)
     return SnapshotAt(
@@ -294,4 +301,4 @@ def _set_batch_size(run: Run, size: int, now: float) -> None:
         )
     run.batch_size = size
     run.serial += 1
-    run.workers.journal.record_batch_size(size, now)
+    run.journal.record_batch_size(size, now)

@@ -7,6 +7,11 @@ failover. It is not saved in checkpoints: each attempt starts a new journal.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Annotated, TypeVar
+
+from pydantic import AfterValidator
 
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.run_document import (
@@ -18,31 +23,38 @@ from paramserver.wire.messages.run_document import (
     WorkerEventKind,
 )
 
+T = TypeVar("T")
+
 MAX_EVENTS = 64
 """Events retained in each of the journal's three queues."""
 
 WORKER_MESSAGES = {"evicted": "was evicted", "straggling": "is straggling"}
 
 
+def _bounded(events: Iterable[T] = ()) -> deque[T]:
+    return deque(events, MAX_EVENTS)
+
+
+Recent = Annotated[deque[T], AfterValidator(_bounded)]
+
+
+@dataclass
 class Journal:
     """The most recent events of one attempt of a run.
 
     Epochs, validations and notices are bounded separately, so a series of short epochs does not
     displace the record of an eviction.
 
-    Args:
-        now: Start time of the attempt, in seconds.
+    Attributes:
+        started: Start time of the attempt, in seconds.
+        last_seq: Sequence number of the latest event.
     """
 
-    def __init__(self, now: float) -> None:
-        self.started = now
-        self.last_seq = 0
-        self.epochs: deque[EpochEnd] = deque(maxlen=MAX_EVENTS)
-        self.validations: deque[ValidationEnd] = deque(maxlen=MAX_EVENTS)
-        self.notices: deque[Notice] = deque(maxlen=MAX_EVENTS)
-
-    def __repr__(self) -> str:
-        return f"<Journal at event {self.last_seq}>"
+    started: float
+    last_seq: int = 0
+    epochs: Recent[EpochEnd] = field(default_factory=_bounded)
+    validations: Recent[ValidationEnd] = field(default_factory=_bounded)
+    notices: Recent[Notice] = field(default_factory=_bounded)
 
     def stamp(self, now: float) -> JournalEntry:
         """Allocate the next sequence number, for an event that the caller appends to a queue."""

@@ -1,189 +1,223 @@
-"""Training in ssp and asp: leases of an epoch's permutation.
+"""SSP and ASP training: leases on ranges of an epoch's permutation.
 
-A lease is a range of positions, lent to one incarnation of a worker. Progress renews it, and only
-the eviction of the incarnation takes it back. What is left of it is lent again once every primary
-refuses the incarnation, so each position is done once.
+A lease belongs to one incarnation of a worker. Progress renews it, and only eviction revokes it.
+The unfinished part is reassigned once every primary has fenced off that incarnation, so each
+example is counted exactly once.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Mapping
-from typing import Any
+from collections import Counter, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 
-from paramserver.base.identity import PeerId
+from paramserver.base.histogram import Count
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
+from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.staleness import StalenessBound
-from paramserver.scheduler.state import Epoch, Lease, MetricSums, Worker
+from paramserver.scheduler.state import Lease, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
-from paramserver.scheduler.workers import Workers
-from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.scheduler import TrainRange
 
 MAX_LEASE_PUSHES = 32
 TARGET_LEASE_SECONDS = 1.0
-"""A lease has so many pushes at most, and takes about so long: others wait for it."""
+"""Intended duration of a lease. Leases are short because other workers may have to wait for one."""
 
 
-class Leases:
-    """What is lent of a run's epochs, what came back undone, and the numbers of all leases.
+@dataclass(slots=True)
+class Epoch:
+    """An SSP or ASP epoch in progress.
 
-    ``bound`` knows the steps of the workers that have a lease of an epoch.
+    Attributes:
+        assigned: Positions below this one have been leased at least once.
+        sums: Metrics of the examples that are done.
     """
 
-    def __init__(self, spec: RunSpec, workers: Workers, statistics: Statistics) -> None:
-        self._examples, self._epochs_wanted = spec.examples, spec.epochs
-        self._validates = spec.validation_examples > 0
-        self._in_asp = spec.table.consistency == "asp"
-        self._workers = workers
-        self._statistics = statistics
-        self.bound = StalenessBound(spec.staleness)
-        self._granted = 0
-        self._epochs: dict[int, Epoch] = {}
-        self._next = 0
-        self._returned: deque[tuple[int, Span]] = deque()
-        self._withheld: dict[PeerId, tuple[Lease, int]] = {}
+    assigned: Count = 0
+    sums: MetricSums = field(default_factory=MetricSums)
 
-    def __repr__(self) -> str:
-        return f"<Leases: epoch {self._next}, {len(self._returned)} ranges came back>"
 
-    def grant(self, epoch: int, span: Span, *, evaluate: bool = False) -> Lease:
-        """Make a lease with a number of its own."""
-        self._granted += 1
-        return Lease(self._granted, epoch, span, span.start, evaluate)
+@dataclass
+class EpochQueue:
+    """The examples of an SSP or ASP run that remain to be leased.
 
-    def work_for(self, worker: Worker, stride: int, *, lend: bool) -> TrainRange | None:
-        """Return what is left of a worker's lease, or of a new one if ``lend`` allows it."""
-        lease = worker.lease
-        if lease is None or lease.evaluate:  # an evaluation that others did, and that is over
-            found = self._next_range(worker, stride) if lend else None
-            if found is None:
-                return None
-            lease = worker.lease = self.grant(*found)
-            min_step = self.bound.min_step
-            if min_step is not None and min_step > worker.step:
-                worker.step = min_step
-            self.bound.enter(worker.step)
-        return TrainRange(
-            lease.number, lease.epoch, lease.done, lease.span.stop, stride, worker.step
-        )
+    Attributes:
+        next_epoch: First epoch that has not been leased completely.
+        epochs: Epochs in progress, by number.
+        requeued: Unfinished (epoch, range) pairs from leases that ended early.
+    """
 
-    def _next_range(self, worker: Worker, stride: int) -> tuple[int, Span] | None:
-        """Return (epoch, range) for a worker, None if there is none now.
+    next_epoch: Count = 0
+    epochs: dict[Count, Epoch] = field(default_factory=dict)
+    requeued: deque[tuple[Count, Span]] = field(default_factory=deque)
 
-        What came back goes out first. A range is a worker's share of the epoch, in whole strides: one
-        until its pace is known. A run that validates lends nothing of an epoch before the epochs before
-        it are done, because validation uses the weights at the end of an epoch. Nor does a run in which
-        another layer learns from then on.
-        """
-        if self._returned:
-            return self._returned.popleft()
-        ahead = self._statistics.epochs_done < self._next and (
-            self._validates or self._statistics.starts_new_stage(self._next)
-        )
-        if self._next >= self._epochs_wanted or ahead:
-            return None
-        current = self._epochs.get(self._next)
-        if current is None:
-            current = self._epochs[self._next] = Epoch(self._next)
-        share = self._examples // (8 * len(self._workers.active) * stride)
-        soon = int(TARGET_LEASE_SECONDS / worker.push_seconds) if worker.push_seconds else 1
-        start, pushes = current.lent, max(min(share, soon, MAX_LEASE_PUSHES), 1)
-        current.lent = min(start + pushes * stride, self._examples)
-        if current.lent == self._examples:
-            self._next += 1  # before it can be done, and forgotten: each epoch is lent once
-        return current.number, Span(start, current.lent)
+    def check(self, examples: int, epochs_done: int) -> None:
+        """Verify that every leased example is either done or requeued, as in a checkpoint.
 
-    def record(
-        self, worker: Worker, number: int, reached: int, sums: MetricSums, now: float
-    ) -> Lease | None:
-        """Record how far a worker has come in its lease; None if the report is a repeat.
+        Args:
+            examples: Examples per epoch.
+            epochs_done: Number of completed epochs.
 
         Raises:
-            BadMessage: the progress does not fit the lease.
+            ValueError: The queue is inconsistent, so the run would never finish.
         """
-        lease, statistics = worker.lease, self._statistics
-        if lease is None or lease.number != number or reached <= lease.done:
+        requeued = Counter[int]()
+        for number, span in self.requeued:
+            if not 0 <= span.start < span.stop <= examples:
+                raise ValueError(f"range {span.start} to {span.stop} is empty or outside the epoch")
+            requeued[number] += len(span)
+        for number, epoch in self.epochs.items():
+            past = number < self.next_epoch
+            valid = epoch.assigned == examples if past else epoch.assigned < examples
+            accounted = epoch.sums.examples + requeued.pop(number, 0)
+            if number > self.next_epoch or not valid or epoch.assigned != accounted:
+                raise ValueError(f"the example counts of epoch {number} are inconsistent")
+        unfinished = sum(number < self.next_epoch for number in self.epochs)
+        if requeued or epochs_done != self.next_epoch - unfinished:
+            raise ValueError("the completed epochs do not match the assigned epochs")
+
+
+@dataclass
+class Leases:
+    """Grants and revokes the leases of a run.
+
+    Attributes:
+        spec: The run's spec.
+        bound: Steps of the workers that hold a training lease.
+        granted: Number of leases granted so far, for training and evaluation.
+        queue: Examples that remain to be leased.
+        withheld: Leases of evicted workers that are not fenced off yet, each with the number of
+            pushes that the worker reported.
+    """
+
+    spec: Spec = field(repr=False)
+    bound: StalenessBound
+    granted: int = 0
+    queue: EpochQueue = field(default_factory=EpochQueue)
+    withheld: dict[Peer, tuple[Lease, int]] = field(default_factory=dict)
+
+    def grant(self, epoch: int, span: Span, *, evaluate: bool = False) -> Lease:
+        """Create a lease with a unique number."""
+        self.granted += 1
+        return Lease(self.granted, epoch, span, span.start, evaluate)
+
+    def task_for(
+        self, worker: Worker, stride: int, workers: int, statistics: Statistics, *, stopping: bool
+    ) -> TrainRange | None:
+        """Return the rest of a worker's lease, granting a new lease if it has none.
+
+        Args:
+            worker: The idle worker.
+            stride: Examples per push.
+            workers: Number of active workers.
+            statistics: The run's statistics.
+            stopping: If True, no new lease is granted.
+
+        Returns:
+            The range to train on, or None if nothing can be leased now.
+        """
+        lease = worker.lease
+        if lease is None or lease.evaluate:  # a stale evaluation lease that another worker finished
+            work = None if stopping else self._next_range(worker, stride, workers, statistics)
+            if work is None:
+                return None
+            lease = worker.lease = self.grant(*work)
+            worker.step = max(worker.step, self.bound.min_step or 0)
+            self.bound.enter(worker.step)
+        stop = lease.span.stop
+        return TrainRange(lease.number, lease.epoch, lease.position, stop, stride, worker.step)
+
+    def _next_range(
+        self, worker: Worker, stride: int, workers: int, statistics: Statistics
+    ) -> tuple[int, Span] | None:
+        """Return the next (epoch, range) for a worker, or None if there is none now.
+
+        Requeued ranges go first. A new range is a whole number of pushes, and a single push until
+        the worker's speed is known. Epochs must not overlap if the run validates, which needs the
+        weights at the end of an epoch, or if the next epoch starts a new pretraining stage.
+        """
+        queue, examples, number = self.queue, self.spec.examples, self.queue.next_epoch
+        if queue.requeued:
+            return queue.requeued.popleft()
+        blocked = statistics.epochs_done < number and (
+            self.spec.validation_examples > 0 or statistics.starts_new_stage(number)
+        )
+        if number >= self.spec.epochs or blocked:
             return None
-        if reached > lease.span.stop or reached - lease.done != sums.examples:
-            raise BadMessage(f"progress to {reached} does not fit the lease {lease}")
-        lease.done = reached
+        epoch = queue.epochs.get(number) or queue.epochs.setdefault(number, Epoch())
+        by_share = examples // (8 * workers * stride)
+        by_time = int(TARGET_LEASE_SECONDS / worker.push_seconds) if worker.push_seconds else 1
+        start, pushes = epoch.assigned, max(min(by_share, by_time, MAX_LEASE_PUSHES), 1)
+        epoch.assigned = min(start + pushes * stride, examples)
+        if epoch.assigned == examples:
+            queue.next_epoch += 1  # before the epoch can finish and be deleted, so it runs once
+        return number, Span(start, epoch.assigned)
+
+    def record(
+        self,
+        worker: Worker,
+        number: int,
+        position: int,
+        sums: MetricSums,
+        statistics: Statistics,
+        now: float,
+    ) -> Lease | None:
+        """Record that a worker advanced lease `number` to `position` with one push.
+
+        Returns:
+            The lease, or None if the report is a duplicate or the lease has ended.
+
+        Raises:
+            BadMessage: The position or the number of examples does not match the lease.
+        """
+        lease = worker.lease
+        if lease is None or lease.number != number or position <= lease.position:
+            return None
+        if position > lease.span.stop or position - lease.position != sums.examples:
+            raise BadMessage(f"reported position {position} does not match {lease}")
+        lease.position = position
         worker.pushes += 1
         self.bound.advance(worker.step)
         worker.step += 1
         worker.examples += sums.examples
         statistics.count_step(sums, sums.examples, now)
-        if self._in_asp:
+        if self.spec.table.consistency == "asp":
             statistics.staleness.add(worker.step - (self.bound.min_step or 0))
-        self._epochs[lease.epoch].sums.add(sums)
-        while self._epochs:  # in their order: a slow worker may keep an earlier one open
-            first = self._epochs[min(self._epochs)]
-            if first.sums.examples < self._examples:
-                break
-            del self._epochs[first.number]
-            statistics.count_epoch(first.sums, self._workers.journal, now)
+        self.queue.epochs[lease.epoch].sums.add(sums)
         return lease
 
-    def end(self, worker: Worker) -> None:
-        """End a worker's lease, if it has one; what is left of an epoch is lent again."""
+    def pop_finished_epochs(self) -> list[MetricSums]:
+        """Remove completed epochs and return their metrics; an epoch waits for all earlier ones."""
+        epochs, finished = self.queue.epochs, []
+        while epochs and epochs[min(epochs)].sums.examples >= self.spec.examples:
+            finished.append(epochs.pop(min(epochs)).sums)
+        return finished
+
+    def release(self, worker: Worker) -> None:
+        """End a worker's lease, if any, and requeue its unfinished training examples."""
         lease, worker.lease = worker.lease, None
         if lease is not None and not lease.evaluate:
             self.bound.leave(worker.step)
-            self.give_back(lease)
+            self.requeue(lease)
 
-    def give_back(self, lease: Lease) -> None:
-        """Take back what is left of a lease."""
-        if lease.done < lease.span.stop:
-            self._returned.append((lease.epoch, Span(lease.done, lease.span.stop)))
-
-    def admit(self, step: int) -> int:
-        """Count that a worker pulls for ``step``; return the least active step."""
-        min_step = self.bound.min_step
-        self._statistics.staleness.add(max(step - min_step, 0) if min_step is not None else 0)
-        return min_step if min_step is not None else step
-
-    # Leases of workers that were dropped
+    def requeue(self, lease: Lease) -> None:
+        """Make the unfinished part of a training lease available again."""
+        if lease.remaining:
+            self.queue.requeued.append((lease.epoch, lease.remaining))
 
     def withhold(self, worker: Worker) -> None:
-        """Keep a dropped worker's lease until every primary refuses its incarnation."""
+        """Hold back an evicted worker's lease until every primary has fenced off the worker."""
         lease, worker.lease = worker.lease, None
         if lease is not None:
-            self._withheld[worker.id] = (lease, worker.pushes)
+            self.withheld[worker.id] = (lease, worker.pushes)
             if not lease.evaluate:
                 self.bound.leave(worker.step)
 
-    @property
-    def withheld(self) -> list[PeerId]:
-        """The dropped workers whose leases are kept."""
-        return list(self._withheld)
-
-    def pop_withheld(self, who: PeerId) -> tuple[Lease, int] | None:
-        """Return the kept lease of a dropped worker with the number of its recorded pushes."""
-        return self._withheld.pop(who, None)
-
-    # Snapshots
-
-    def snapshot(self) -> dict[str, object]:
-        """Return the progress as JSON-able values, for `restore`; what is lent counts as undone."""
-        lent = [worker.lease for worker in self._workers.active.values()]
-        lent += [lease for lease, _ in self._withheld.values()]
-        undone = [(epoch, span.start, span.stop) for epoch, span in self._returned]
-        undone += [
-            (lease.epoch, lease.done, lease.span.stop)
-            for lease in lent
-            if lease is not None and not lease.evaluate and lease.done < lease.span.stop
-        ]
-        epochs = [(one.number, one.lent, one.sums.save()) for one in self._epochs.values()]
-        return {"next": self._next, "undone": sorted(undone), "epochs": epochs}
-
-    def restore(self, values: Mapping[str, Any]) -> None:
-        """Take over the progress that `snapshot` returned."""
-        self._epochs = {
-            number: Epoch(number, lent, MetricSums(*sums))
-            for number, lent, sums in values["epochs"]
-        }
-        self._next = values["next"]
-        self._returned = deque(
-            (epoch, Span(start, stop)) for epoch, start, stop in values["undone"]
-        )
+    def checkpoint_queue(self, workers: Iterable[Worker]) -> EpochQueue:
+        """Return the queue as if all leases ended now. The result shares its epochs with `self`."""
+        leases = [worker.lease for worker in workers if worker.lease is not None]
+        leases += [lease for lease, _ in self.withheld.values()]
+        ranges = [(x.epoch, x.remaining) for x in leases if not x.evaluate and x.remaining]
+        ranges = sorted([*self.queue.requeued, *ranges], key=lambda pair: (pair[0], pair[1].start))
+        return replace(self.queue, requeued=deque(ranges))

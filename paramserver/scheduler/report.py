@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from paramserver.scheduler.assignment import stragglers
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.workers import LEFT
+from paramserver.scheduler.workers import GRACEFUL_EXIT
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.run_document import (
     CheckpointDocument,
@@ -37,7 +37,11 @@ class RunSummary(BaseModel):
 
 def direct(run: Run, now: float) -> Directive:
     """Return what the run's driver has to do."""
-    keep, last, known = run.evaluations.to_keep, run.early_stopping.last, run.checkpoints
+    keep, last, known = (
+        run.evaluations.pending_best,
+        run.early_stopping.history.last,
+        run.checkpoints,
+    )
     return Directive(
         serial=run.serial,
         attempt=run.spec.attempt,
@@ -63,7 +67,7 @@ def describe(run: Run, now: float) -> RunDocument:
     spent = run.seconds(now)
     trains = _phase(run) in (Phase.TRAIN, Phase.VALIDATE) or not statistics.last_epoch.examples
     here = {who.name for who in run.workers.active}
-    dropped = {who.name: why for who, why in run.workers.dropped.items()}
+    dropped = {who.name: why for who, why in run.workers.evicted.items()}
     return {
         "run": run.spec.name,
         "attempt": run.spec.attempt,
@@ -82,7 +86,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "total_examples": run.spec.examples * run.spec.epochs,
         "repeated_examples": statistics.repeated_examples,
         "learning_rate": statistics.learning_rate,
-        "elapsed": now - run.workers.journal.started,
+        "elapsed": now - run.journal.started,
         "seconds": spent,
         "longest_pause": statistics.longest_pause,
         "samples_per_second": _rate(statistics.examples, spent),
@@ -99,8 +103,8 @@ def describe(run: Run, now: float) -> RunDocument:
         },
         "pushes": dict(zip(("applied", "duplicate", "refused"), statistics.pushes, strict=True)),
         "validation": {
-            "last": run.early_stopping.last,
-            "best": run.early_stopping.best,
+            "last": run.early_stopping.history.last,
+            "best": run.early_stopping.history.best,
         },
         "stopped_because": run.stopped_because,
         "waits_for": None if run.finished else run.workers.waits_for(now),
@@ -108,24 +112,26 @@ def describe(run: Run, now: float) -> RunDocument:
             "training": statistics.training.dump(),
             "validation": statistics.validation.dump(),
         },
-        "events": run.workers.journal.dump(),
+        "events": run.journal.dump(),
         "batch_size": run.batch_size,
         "checkpoint": cast(CheckpointDocument, asdict(run.checkpoints)),
         "workers": {
             who.name: {
                 "incarnation": who.incarnation,
                 "device": worker.device,
-                "kind": worker.kind,
+                "kind": worker.device_kind,
                 "step": worker.step,
                 "examples": worker.examples,
-                "samples_per_second": _rate(worker.examples, spent - worker.trained),
-                "seconds_since_contact": now - worker.heard,
+                "samples_per_second": _rate(worker.examples, spent - worker.seconds_at_join),
+                "seconds_since_contact": now - worker.last_seen,
             }
             for who, worker in run.workers.active.items()
         },
         "stragglers": stragglers(run, now),
         "evicted": {name: why for name, why in dropped.items() if name not in here},
-        "left": [name for name, why in dropped.items() if name not in here and why == LEFT],
+        "left": [
+            name for name, why in dropped.items() if name not in here and why == GRACEFUL_EXIT
+        ],
     }
 
 

@@ -1,76 +1,118 @@
-"""A run's state machine: its phases, what each worker does next, and when the run ends.
+"""The state of a training run and its phase transitions.
 
-The scheduler, not the cluster's leader, lends work: `paramserver.scheduler.assignment` chooses it.
-`paramserver.scheduler.step` assigns the microbatches of a step (bsp), `paramserver.scheduler.leases` lends
-ranges of an epoch (ssp, asp), and `paramserver.scheduler.evaluation` lends ranges of a split. A microbatch
-that a lost worker left undone is assigned to another; the identity of its push is (step, microbatch), so a
-repeat does no harm.
+`paramserver.scheduler.handlers` applies events to this state, and
+`paramserver.scheduler.assignment` chooses each worker's next task. A lost worker's microbatches are
+reassigned; pushes are identified by (step, microbatch), so duplicates are harmless.
 
-Times are seconds of a monotonic clock given by the caller as ``now``.
+The scheduler never reads a clock: callers pass monotonic time in seconds as `now`.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Annotated, Any
+
+from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError, UserError
-from paramserver.scheduler.commands.instructions import (
-    EvictWorker,
-    Instruction,
-    SnapshotDue,
-)
+from paramserver.scheduler.commands.instructions import EvictWorker, Instruction, SnapshotDue
 from paramserver.scheduler.early_stopping import EarlyStopping, divergence
 from paramserver.scheduler.evaluation import Evaluations, Split
+from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.leases import Leases
+from paramserver.scheduler.progress import FORMAT, Progress
+from paramserver.scheduler.serialization import Peer, Spec
+from paramserver.scheduler.staleness import StalenessBound
 from paramserver.scheduler.state import Checkpoints, MetricSums, Worker
-from paramserver.scheduler.statistics import Statistics
+from paramserver.scheduler.statistics import Statistics, Totals
 from paramserver.scheduler.step import BspStep
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.wire.messages.scheduler import SnapshotAt
 
-FORMAT = 4
+_CONFIG = ConfigDict(
+    extra="forbid", ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"
+)
 
 
+@with_config(_CONFIG)
+@dataclass(init=False)
 class Run:
-    """The state machine of one run: `handle` takes events, and returns instructions.
+    """The complete state of one training run, as a deterministic state machine without I/O.
 
-    ``commands`` counts the events, ``serial`` the changes that people see. ``idle`` has the workers
-    that wait for work, in the order in which they asked; ``turned`` is True if there may be some for
-    them. ``maker`` makes the initial weights. ``kinds`` are those of the devices that have worked on
-    the run, in all of its attempts. ``solver_ended`` is True if its solver has used all of its passes,
-    or can find no lower point.
+    A joining replica receives all of it as a snapshot; a checkpoint stores only `progress`.
+
+    Attributes:
+        spec: The run's spec.
+        batch_size: Current minibatch size, which an operator can change.
+        kinds: Kinds of device that have worked on the run, over all attempts.
+        workers: Membership and failure detection.
+        statistics: Counters, metrics and training time.
+        step: Training progress in BSP.
+        leases: Training progress in SSP and ASP.
+        evaluations: Validation and test passes.
+        early_stopping: Validation history and stopping criteria.
+        checkpoints: Latest requested and latest written checkpoint.
+        idle: Workers that wait for a task, in request order.
+        instructions: Output of the event being handled; not serialized.
+        phase: Current phase.
+        status: "running", "done", "stopped" or "failed".
+        error: Why the run failed.
+        exit_code: Exit code for the driver.
+        serial: Incremented on every user-visible change.
+        commands: Number of events handled.
+        time: Time of the last event.
+        initializer: The worker that creates the initial weights.
+        needs_scheduling: Whether a task may have become available for an idle worker.
+        solver_ended: Whether the solver has converged or used up its passes.
+        stop_reason: Why the user stopped the run.
+        snapshot_step: BSP step at whose start `snapshot` is to be captured.
+        snapshot: The `progress` captured for the last checkpoint request in BSP.
     """
 
+    spec: Spec
+    batch_size: int
+    kinds: set[str]
+    workers: Workers
+    statistics: Statistics
+    step: BspStep
+    leases: Leases
+    evaluations: Evaluations
+    early_stopping: EarlyStopping
+    checkpoints: Checkpoints
+    idle: dict[Peer, None]
+    instructions: Annotated[
+        list[Instruction], PlainValidator(lambda _: []), PlainSerializer(lambda _: None)
+    ]
+    phase: Phase = Phase.INITIALIZE
+    status: str = "running"
+    error: str | None = None
+    exit_code: int = 0
+    serial: int = 0
+    commands: int = 0
+    time: float = 0.0
+    initializer: Peer | None = None
+    needs_scheduling: bool = False
+    solver_ended: bool = False
+    stop_reason: str | None = None
+    snapshot_step: int | None = None
+    snapshot: dict[str, Any] | None = None
+
     def __init__(self, spec: RunSpec, now: float) -> None:
-        self.spec = spec
-        self.in_bsp = spec.table.consistency == "bsp"
-        self.phase = Phase.INITIALIZE
-        self.status = "running"
-        self.error: str | None = None
-        self.exit_code = 0
-        self.serial = 0
-        self.batch_size = spec.batch_size
-        self.kinds: set[str] = set()
-        self.workers = Workers(spec, now)
-        self.statistics = Statistics(spec, now)
-        self.step = BspStep(spec, self.workers, self.statistics)
-        self.leases = Leases(spec, self.workers, self.statistics)
-        self.evaluations = Evaluations(spec, self.leases, now)
-        self.early_stopping = EarlyStopping(spec.early_stopping)
+        self.spec, self.batch_size = spec, spec.batch_size
+        self.kinds, self.idle, self.instructions = set(), {}, []
+        self.workers = Workers(spec, Journal(now), now)
+        self.statistics = Statistics(spec=spec, last_step_at=now)
+        self.step = BspStep(spec)
+        self.leases = Leases(spec, StalenessBound(spec.staleness))
+        self.evaluations = Evaluations()
+        self.early_stopping = EarlyStopping(spec)
         self.checkpoints = Checkpoints()
-        self.snapshot: dict[str, object] | None = None
-        self.snapshot_step: int | None = None
-        self.commands = 0
-        self.instructions: list[Instruction] = []
-        self.idle: dict[PeerId, None] = {}
-        self.maker: PeerId | None = None
-        self.turned = False
-        self.solver_ended = False
-        self._stop_reason: str | None = None
         message = f"{'restoring' if spec.resumed else 'initializing'} the weights"
-        self.workers.journal.record_phase(self.phase, message, now)
+        self.journal.record_phase(self.phase, message, now)
 
     def __repr__(self) -> str:
         return (
@@ -79,65 +121,82 @@ class Run:
         )
 
     @property
+    def journal(self) -> Journal:
+        """The user-visible events of this attempt."""
+        return self.workers.journal
+
+    @property
+    def in_bsp(self) -> bool:
+        """True if the run's consistency model is BSP."""
+        return self.spec.table.consistency == "bsp"
+
+    @property
     def finished(self) -> bool:
         """True if the run has ended."""
         return self.phase is Phase.FINISHED
 
     @property
     def stopped_because(self) -> str | None:
-        """The reason why the run ends before its epochs are over, None if it does not."""
-        return self._stop_reason if self._stop_reason is not None else self.early_stopping.reason
+        """Why the run ends before its last epoch, or None if it does not."""
+        return self.stop_reason if self.stop_reason is not None else self.early_stopping.reason
 
     @property
     def stride(self) -> int:
-        """The positions of an epoch that one step (bsp) or one push (ssp, asp) covers."""
+        """Number of examples per step (BSP) or per push (SSP, ASP)."""
         return self.batch_size * self.spec.local_steps
 
     @property
     def final_step(self) -> int | None:
-        """The step whose weights are the newest in bsp; None in ssp and asp: those of now are."""
+        """The BSP step that has the newest weights; None in SSP and ASP."""
         return self.step.number if self.in_bsp else None
 
     @property
     def halted(self) -> bool:
-        """True if no step closes now."""
+        """True if no step can complete: the run is not training or has no workers."""
         return self.phase is not Phase.TRAIN or not self.workers.active
 
-    def seconds(self, now: float) -> float:
-        """Return the seconds spent in training so far, without the validation under way."""
-        validates = self.phase is Phase.VALIDATE
-        return self.statistics.seconds(self.evaluations.began if validates else now)
+    @property
+    def _should_validate(self) -> bool:
+        """True if there is a validation set and the last epoch trained the whole model."""
+        past_pretraining = self.statistics.epochs_done > self.spec.pretraining_epochs
+        return past_pretraining and self.spec.validation_examples > 0
 
-    def turn(self) -> None:
-        """Note a turn in the run: idle workers may get work by it."""
+    def seconds(self, now: float) -> float:
+        """Return the training time so far in seconds, excluding validation."""
+        validating = self.phase is Phase.VALIDATE
+        return self.statistics.seconds(self.evaluations.started_at if validating else now)
+
+    def reschedule(self) -> None:
+        """Record a user-visible change that may make tasks available to idle workers."""
         self.serial += 1
-        self.turned = True
+        self.needs_scheduling = True
 
     # Training
 
-    def initialized(self, now: float) -> None:
-        """Begin to train: the initial weights are made."""
+    def start_training(self, now: float) -> None:
+        """Start training once the initial weights are on the shards."""
         if self.phase is Phase.INITIALIZE:
-            self.workers.journal.record_phase(Phase.TRAIN, "training started", now)
+            self.journal.record_phase(Phase.TRAIN, "training started", now)
             self.statistics.start(now)
-            self._train_on(now)
+            self._continue_training(now)
 
     def microbatch_done(
         self, worker: Worker, step: int, microbatch: int, sums: MetricSums, now: float
     ) -> None:
-        """Record a microbatch of a step (bsp); the last one closes the step."""
+        """Record the result of a BSP microbatch, and close the step if it is complete."""
         if self.phase is not Phase.TRAIN:
             self.step.record_replayed(step, microbatch, sums)
-        elif self.step.record(worker, step, microbatch, sums):
+        elif self.step.record(worker, step, microbatch, sums, self.statistics):
             self.close_step(now)
 
     def close_step(self, now: float) -> None:
-        """Count the open step (bsp), which the shards have closed, and train on unless the run ended.
+        """Close the BSP step that the shards have applied, and continue unless the run has ended.
 
-        If a worker pushed the last microbatch and was dropped before it reported, its result is not counted.
+        If a worker pushed the last microbatch but was evicted before reporting it, the metrics of
+        that microbatch are not counted.
         """
         epochs = self.statistics.epochs_done
-        self.step.close(now)
+        self.step.close(self.statistics, self.journal, now)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.serial += 1
         if self.step.number == self.snapshot_step:
@@ -147,80 +206,84 @@ class Run:
             return
         if self.spec.uses_solver:
             self.phase = Phase.SOLVE
-            self.turn()
+            self.reschedule()
         else:
-            self._go_on(self.statistics.epochs_done > epochs, now)
+            self._after_update(self.statistics.epochs_done > epochs, now)
 
-    def solved(self, step: int, now: float, *, next_minibatch: bool, over: bool) -> None:
-        """Train on with the weights that the driver's solver has made for a step, or end training.
+    def solver_step_done(self, step: int, now: float, *, next_minibatch: bool, last: bool) -> None:
+        """Continue with the weights that the driver's solver set for `step`, or end training.
 
-        A run that stops goes on until its driver has brought the best weights. What the solver made of
-        a minibatch is validated.
+        A stopping run continues until the driver has restored the best weights and passes `last`.
+        The weights are validated whenever the solver is done with a minibatch.
         """
         if self.phase is not Phase.SOLVE or step != self.step.number:
             return
         if next_minibatch:
             self.step.advance_minibatch()
-        self.solver_ended = over and self.stopped_because is None
-        ends = over and self._stop_reason is None
-        if (next_minibatch or ends) and self.spec.validation_examples:
+        self.solver_ended = last and self.stopped_because is None
+        completed = last and self.stop_reason is None
+        if (next_minibatch or completed) and self.spec.validation_examples:
             self._evaluate("validation", now)
-        elif over:
+        elif last:
             self._end_training(now)
         else:
             self.phase = Phase.TRAIN
-            self.step.open(self.stride)
-            self.turn()
+            self.step.open(self.stride, self.workers)
+            self.reschedule()
 
     def range_done(
-        self, worker: Worker, number: int, reached: int, sums: MetricSums, now: float
+        self, worker: Worker, number: int, position: int, sums: MetricSums, now: float
     ) -> None:
-        """Record a worker's progress in its lease (ssp, asp)."""
-        epochs = self.statistics.epochs_done
-        lease = self.leases.record(worker, number, reached, sums, now)
+        """Record that an SSP or ASP worker advanced lease `number` to `position`."""
+        lease = self.leases.record(worker, number, position, sums, self.statistics, now)
         if lease is None:
             return
+        epochs = self.leases.pop_finished_epochs()
+        for epoch_sums in epochs:
+            self.statistics.count_epoch(epoch_sums, self.journal, now)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.serial += 1
-        epoch_over, stops = self.statistics.epochs_done > epochs, self.stopped_because is not None
-        if stops or lease.done >= lease.span.stop:
-            self.leases.end(worker)
-        if stops or epoch_over:
-            self._go_on(epoch_over, now)
+        stopping = self.stopped_because is not None
+        if stopping or lease.position >= lease.span.stop:
+            self.leases.release(worker)
+        if stopping or epochs:
+            self._after_update(bool(epochs), now)
 
-    def _go_on(self, epoch_over: bool, now: float) -> None:
-        """Go on after a step: after the last one of an epoch, judge and validate the run."""
-        if epoch_over:
-            self.turned = True
-            if self._diverged(now, over=False):
+    def _after_update(self, epoch_done: bool, now: float) -> None:
+        """Continue after an update; at the end of an epoch, check for divergence and validate."""
+        if epoch_done:
+            self.needs_scheduling = True
+            if self._fail_if_diverged(now, final=False):
                 return
-            if self._stop_reason is None and self.evaluations.validates(self.statistics):
+            if self.stop_reason is None and self._should_validate:
                 self._evaluate("validation", now)
                 return
         if self.in_bsp:
-            self._train_on(now)
+            self._continue_training(now)
         else:
-            self._end_if_all_is_done(now)
+            self._end_if_drained(now)
 
-    def _diverged(self, now: float, *, over: bool) -> bool:
-        """Fail the run if it has diverged; see `divergence`."""
-        epochs = self.workers.journal.epochs
-        error = divergence(self.statistics, epochs, self.spec.untrained_loss, over=over)
+    def _fail_if_diverged(self, now: float, *, final: bool) -> bool:
+        """Fail the run and return True if it has diverged; see `divergence`."""
+        error = divergence(
+            self.statistics, self.journal.epochs, self.spec.untrained_loss, final=final
+        )
         if error is not None:
             self.fail(error, ParamserverError.exit_code, now)
         return error is not None
 
-    def _train_on(self, now: float) -> None:
-        """Train on, or end training if its epochs are over or the run stops."""
+    def _continue_training(self, now: float) -> None:
+        """Enter the training phase, or end training if the run is complete or stopping."""
         self.phase = Phase.TRAIN
-        epochs_over = self.statistics.epochs_done >= self.spec.epochs and not self.spec.uses_solver
-        if epochs_over or self.solver_ended or self.stopped_because is not None:
+        complete = self.statistics.epochs_done >= self.spec.epochs and not self.spec.uses_solver
+        if complete or self.solver_ended or self.stopped_because is not None:
             self._end_training(now)
         elif self.in_bsp:
-            self.step.open(self.stride)
-        self.turn()
+            self.step.open(self.stride, self.workers)
+        self.reschedule()
 
-    def _end_if_all_is_done(self, now: float) -> None:
+    def _end_if_drained(self, now: float) -> None:
+        """End SSP or ASP training after the last epoch, or after the last lease when stopping."""
         if self.phase is not Phase.TRAIN or self.in_bsp:
             return
         stopped = self.stopped_because is not None and self.leases.bound.min_step is None
@@ -230,14 +293,12 @@ class Run:
     def _end_training(self, now: float) -> None:
         self.statistics.ended = now
         self.serial += 1
-        if self._stop_reason is not None:
+        if self.stop_reason is not None:
             self._finish("stopped", now)
-        # A solver's last trial may be far worse than its best weights.
-        elif self.spec.uses_solver or not self._diverged(now, over=True):
+        # A solver's last trial point may be far worse than its best weights.
+        elif self.spec.uses_solver or not self._fail_if_diverged(now, final=True):
             if self.spec.test_examples:
-                self.workers.journal.record_phase(
-                    Phase.EVALUATE, "evaluating on the test data", now
-                )
+                self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
                 self._evaluate("test", now)
             else:
                 self._finish("done", now)
@@ -245,201 +306,218 @@ class Run:
     # Evaluation
 
     def _evaluate(self, split: Split, now: float) -> None:
-        """Begin a pass over a split."""
-        self.phase = Phase.VALIDATE if split == "validation" else Phase.EVALUATE
-        self.evaluations.begin(split, now)
-        self.turn()
+        """Start an evaluation pass over a split."""
+        validating = split == "validation"
+        self.phase = Phase.VALIDATE if validating else Phase.EVALUATE
+        examples = self.spec.validation_examples if validating else self.spec.test_examples
+        self.evaluations.start(split, examples, now)
+        self.reschedule()
 
     def range_evaluated(self, worker: Worker, number: int, sums: MetricSums, now: float) -> None:
-        """Record the result of a range of the pass under way; the last one ends the pass."""
+        """Record the result of evaluation lease `number`, and end the pass if it is complete."""
         if not self.evaluations.record(worker, number, sums):
             return
         self.serial += 1
         evaluation = self.evaluations.current
         assert evaluation is not None
-        if not evaluation.done:
+        if evaluation.remaining:
             return
-        found, epochs = evaluation.total(), self.statistics.epochs_done
-        if not math.isfinite(found.loss):
-            what = f"the {evaluation.split} loss after epoch {epochs} is {found.loss}"
+        total, epochs = evaluation.total(), self.statistics.epochs_done
+        if not math.isfinite(total.loss):
+            what = f"the {evaluation.split} loss after epoch {epochs} is {total.loss}"
             section = "pretrain" if 0 < epochs <= self.spec.pretraining_epochs else "train"
             error = f"training diverged: {what}: lower {section}.learning_rate"
             self.fail(error, ParamserverError.exit_code, now)
         elif evaluation.split == "validation":
-            self._validated(found, now)
+            self._record_validation(evaluation.number, total, now)
         else:
-            self.statistics.test = found
-            self._finish("stopped" if self._stop_reason is not None else "done", now)
+            self.statistics.test = total
+            self._finish("stopped" if self.stop_reason is not None else "done", now)
 
-    def _validated(self, found: MetricSums, now: float) -> None:
-        """Record a validation. Its weights are kept by the driver if they are the best so far."""
-        if (error := self.early_stopping.missing_metric(found)) is not None:
+    def _record_validation(self, pass_id: int, total: MetricSums, now: float) -> None:
+        """Record a validation; if it is the best so far, wait for the driver to save the model."""
+        if (error := self.early_stopping.missing_metric(total)) is not None:
             self.fail(error, UserError.exit_code, now)
             return
         epochs = self.statistics.epochs_done
-        self.statistics.count_validation(found)
-        reason = self.early_stopping.record(epochs, self.statistics.steps, found)
-        journal = self.workers.journal
-        journal.validations.append(
+        self.statistics.count_validation(total)
+        reason = self.early_stopping.record(epochs, self.statistics.steps, total)
+        self.journal.validations.append(
             {
-                **journal.stamp(now),
+                **self.journal.stamp(now),
                 "kind": "validation",
                 "epoch": epochs,
                 "step": self.statistics.steps,
-                "metrics": found.means(),
+                "metrics": total.means(),
                 "best": self.early_stopping.is_best,
             }
         )
         if reason is not None and epochs < self.spec.epochs and not self.solver_ended:
             self.early_stopping.reason = reason
         if self.early_stopping.is_best:
-            self.evaluations.keep(now)
+            self.evaluations.pending_best, self.evaluations.pending_since = pass_id, now
         else:
             self.end_validation(now)
 
-    def kept(self, number: int, now: float) -> None:
-        """Train on: the driver has kept the weights that pass ``number`` found best."""
-        if self.phase is Phase.VALIDATE and self.evaluations.to_keep == number:
+    def best_model_saved(self, pass_id: int, now: float) -> None:
+        """Resume training after the driver saved the weights of validation pass `pass_id`."""
+        if self.phase is Phase.VALIDATE and self.evaluations.pending_best == pass_id:
             self.end_validation(now)
 
     def end_validation(self, now: float) -> None:
-        """Train on, and leave the time of the validation out of the training time."""
-        self.evaluations.end()
-        self.statistics.leave_out(self.evaluations.began, now)
-        self._train_on(now)
+        """Resume training, and exclude the validation's duration from the training time."""
+        self.evaluations.pending_best = self.evaluations.current = None
+        self.statistics.exclude_time(self.evaluations.started_at, now)
+        self._continue_training(now)
 
-    # The end
+    # Termination
 
     def _finish(self, status: str, now: float) -> None:
         if self.finished:
             return
         if self.statistics.started is not None and self.statistics.ended is None:
             self.statistics.ended = now
-        self.phase = Phase.FINISHED
-        self.status = status
-        self.workers.journal.record_phase(self.phase, f"run {status}", now)
+        self.phase, self.status = Phase.FINISHED, status
+        self.journal.record_phase(self.phase, f"run {status}", now)
         for worker in self.workers.active.values():
-            self.leases.end(worker)
-        self.turn()
+            self.leases.release(worker)
+        self.reschedule()
 
     def fail(self, error: str, exit_code: int, now: float) -> None:
-        """End the run as failed."""
+        """End the run with an error, unless it has already ended."""
         if not self.finished:
-            self.error = error
-            self.exit_code = exit_code
+            self.error, self.exit_code = error, exit_code
             self._finish("failed", now)
 
     def stop(self, reason: str, now: float) -> None:
-        """End the run in good order: nothing more is lent, and work under way is finished."""
-        if self.finished or self._stop_reason is not None:
+        """Stop the run gracefully: assign no new work and let work in progress finish."""
+        if self.finished or self.stop_reason is not None:
             return
-        self._stop_reason = reason
+        self.stop_reason = reason
         self.serial += 1
         if self.phase is Phase.INITIALIZE or not self.workers.active:
             self._finish("stopped", now)
-        self._end_if_all_is_done(now)
+        self._end_if_drained(now)
 
-    # Snapshots, checkpoints and changes under way
+    # Checkpoints
 
-    def progress(self, now: float) -> dict[str, object]:
-        """Return the state that a later attempt of the run goes on from, as JSON-able values."""
-        statistics, stopping = self.statistics, self.early_stopping
-        # If the best weights are not kept yet, the next attempt repeats the validation that found them.
-        kept = self.evaluations.to_keep is None
-        return {
-            "format": FORMAT,
-            "consistency": self.spec.table.consistency,
-            "examples_an_epoch": self.spec.examples,
-            "batch_size": self.batch_size,
-            "step": self.step.number,
-            "epoch": self.step.epoch,
-            "position": self.step.position,
-            "epochs_done": statistics.epochs_done,
-            "steps": statistics.steps,
-            "examples": statistics.examples,
-            "repeated_examples": statistics.repeated_examples,
-            "pushes": list(statistics.pushes),
-            "versions": list(statistics.versions),
-            "staleness": statistics.staleness.save(),
-            "last_epoch": statistics.last_epoch.save(),
-            "epoch_sums": self.step.epoch_sums.save(),
-            "leases": self.leases.snapshot(),
-            "early_stopping": stopping.snapshot() if kept else stopping.snapshot_before_last(),
-            "total_epochs": self.spec.epochs,
-            "solver_ended": self.solver_ended,
-            "seconds": self.seconds(now),
-            "longest_pause": statistics.longest_pause,
-            "kinds": sorted(self.kinds),
-            "curves": [statistics.training.save(), statistics.validation.save()],
-        }
+    def progress(self, now: float) -> dict[str, Any]:
+        """Return the durable part of the state as JSON-compatible values; see `Progress`."""
+        stopping = self.early_stopping
+        # Until the best model is saved, a resumed run must repeat the validation that found it.
+        history = stopping.history if self.evaluations.pending_best is None else stopping.previous
+        return Progress(
+            **_totals(self.statistics),
+            format=FORMAT,
+            consistency=self.spec.table.consistency,
+            examples_per_epoch=self.spec.examples,
+            total_epochs=self.spec.epochs,
+            batch_size=self.batch_size,
+            step=self.step.number,
+            epoch=self.step.epoch,
+            position=self.step.position,
+            epoch_sums=self.step.epoch_sums,
+            queue=self.leases.checkpoint_queue(self.workers.active.values()),
+            early_stopping=history,
+            solver_ended=self.solver_ended,
+            seconds=self.seconds(now),
+            kinds=sorted(self.kinds),
+        ).to_dict()
 
-    def request_snapshot(self, ahead: int) -> int:
-        """Take a snapshot of a bsp run ``ahead`` steps from now; return that step."""
-        self.snapshot = None
-        self.snapshot_step = self.step.number + ahead
-        return self.snapshot_step
+    def restore(self, state: Mapping[str, object], updates: int, now: float) -> None:
+        """Resume a new attempt from a checkpoint.
 
-    def resume(self, seconds: float, now: float) -> None:
-        """Train on from a restored snapshot, after ``seconds`` of training."""
-        self.phase = Phase.TRAIN
-        self.statistics.start(now, spent=seconds)
-        self.workers.go_on(seconds)
-        self.workers.journal.record_phase(
-            self.phase, f"training resumed after {seconds:.0f} s", now
-        )
-        self.early_stopping.check_time_limit(self.statistics.seconds(now))
-        left = self.statistics.epochs_done > self.early_stopping.validated
-        if left and not self.spec.uses_solver and self.evaluations.validates(self.statistics):
+        Args:
+            state: Untrusted output of `progress`.
+            updates: Number of updates in the restored weights. In SSP and ASP they may include
+                pushes that `state` does not count; those examples are trained again and counted as
+                repeated.
+            now: Current time in seconds.
+
+        Raises:
+            BadCheckpoint: The state is corrupt, has another format, or belongs to a different run.
+        """
+        saved = Progress.from_dict(state, self.spec)
+        statistics, step, stopping = self.statistics, self.step, self.early_stopping
+        vars(statistics).update(_totals(saved))
+        step.number, step.epoch, step.position = saved.step, saved.epoch, saved.position
+        step.epoch_sums, self.leases.queue = saved.epoch_sums, saved.queue
+        self.batch_size = saved.batch_size
+        self.kinds.update(saved.kinds)
+        stopping.history = stopping.previous = saved.early_stopping
+        if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
+            stopping.reason, self.solver_ended = stopping.check_patience(), saved.solver_ended
+        uncounted = 0 if self.in_bsp else (updates - saved.steps) * self.stride
+        statistics.repeated_examples = max(saved.repeated_examples, uncounted)
+        if self.spec.resumed:  # the user may change the batch size between attempts
+            self.batch_size = self.spec.batch_size
+        statistics.start(now, elapsed=saved.seconds)
+        for worker in self.workers.active.values():
+            worker.seconds_at_join = saved.seconds  # its throughput excludes earlier attempts
+        self.journal.record_phase(Phase.TRAIN, f"training resumed after {saved.seconds:.0f} s", now)
+        stopping.check_time_limit(statistics.seconds(now))
+        unvalidated = saved.epochs_done > stopping.validated_epochs
+        if unvalidated and not self.spec.uses_solver and self._should_validate:
             self._evaluate("validation", now)
         else:
-            self._train_on(now)
+            self._continue_training(now)
+
+    def request_snapshot(self, ahead: int) -> int:
+        """Schedule a BSP snapshot `ahead` steps from now, and return that step."""
+        self.snapshot, self.snapshot_step = None, self.step.number + ahead
+        return self.snapshot_step
 
     def snapshot_at(self, step: int) -> SnapshotAt | None:
-        """Return the snapshot as of a step, or that there will be none; None: it has not come yet."""
+        """Return the reply to a request for the snapshot at `step`, or None to keep waiting."""
         if self.snapshot is not None and self.snapshot["step"] == step:
             return SnapshotAt(step=step, state=self.snapshot)
-        if self.halted or self.step.number >= step:  # a later request may have taken its place
+        if self.halted or self.step.number >= step:  # a later request may have replaced this one
             return SnapshotAt(step=step, state=None, unavailable=True)
         return None
 
-    # Workers that leave, die or go wrong
+    # Eviction
 
-    def drop(self, who: PeerId, reason: str, now: float, *, bar: bool = False) -> None:
-        """Evict an incarnation; its lease is lent again after `confirm_eviction`.
+    def evict(self, peer: PeerId, reason: str, now: float, *, ban: bool = False) -> None:
+        """Evict a worker. Its lease is reassigned only after `confirm_eviction`.
 
-        The worker may join anew as another incarnation, unless ``bar`` tells it to stay away.
+        The worker may rejoin as a new incarnation, unless `ban` tells it to exit.
         """
-        worker = self.workers.remove(who, reason, now, bar=bar)
+        worker = self.workers.remove(peer, reason, now, ban=ban)
         if worker is None:
             return
-        self.turn()
-        self.instructions.append(EvictWorker(who, self.workers.refusal(who)))
-        self.idle.pop(who, None)
-        self.leases.bound.forget(who)
+        self.reschedule()
+        self.instructions.append(EvictWorker(peer, self.workers.eviction_error(peer)))
+        self.idle.pop(peer, None)
+        self.leases.bound.waiting.pop(peer, None)
         self.leases.withhold(worker)
-        self.step.take_from(who)
-        if self.maker == who:
-            self.maker = None
-        if self._stop_reason is not None and not self.workers.active:
+        self.step.reclaim(peer, self.workers)
+        if self.initializer == peer:
+            self.initializer = None
+        if self.stop_reason is not None and not self.workers.active:
             self._finish("stopped", now)
         elif self.stopped_because is not None:
-            self._end_if_all_is_done(now)
+            self._end_if_drained(now)
 
-    def confirm_eviction(self, who: PeerId, highest: int) -> None:
-        """Lend a dropped worker's lease again: every primary refuses its incarnation now.
+    def confirm_eviction(self, peer: PeerId, highest: int) -> None:
+        """Requeue an evicted worker's lease, now that every primary has fenced off the worker.
 
-        ``highest`` is the highest push sequence that any primary took of it. A push beyond what was
-        reported was in flight: its minibatch will be trained again, and is counted as repeated.
+        Args:
+            peer: The evicted worker.
+            highest: Highest push sequence number that any primary accepted from it, or -1. If that
+                push was never reported, its minibatch is trained again and counted as repeated.
         """
-        kept = self.leases.pop_withheld(who)
-        if kept is None:
+        if peer not in self.leases.withheld:
             return
-        lease, pushes = kept
-        left = lease.span.stop - lease.done
+        lease, pushes = self.leases.withheld.pop(peer)
         if lease.evaluate:
-            self.evaluations.give_back(lease)
-        elif left:
+            self.evaluations.requeue(lease)
+        else:
             if highest >= pushes:
-                self.statistics.repeated_examples += min(self.stride, left)
-            self.leases.give_back(lease)
-        self.turn()
+                self.statistics.repeated_examples += min(self.stride, len(lease.remaining))
+            self.leases.requeue(lease)
+        self.reschedule()
+
+
+def _totals(source: Totals) -> dict[str, Any]:
+    """Return the fields that `Statistics` and `Progress` have in common."""
+    return {field.name: getattr(source, field.name) for field in fields(Totals)}

@@ -1,83 +1,61 @@
-"""Speculative execution: an idle worker also computes a microbatch that another one is slow at.
+"""Speculative execution: an idle worker duplicates a microbatch that another worker is slow on.
 
-The first result of a microbatch counts. So one slow machine holds up a solver's passes little (Dean et al.
+The first result wins, so one slow machine barely delays a solver's pass over the data (Dean et al.
 2012, Sandblaster; Dean and Ghemawat 2004, backup tasks).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.state import Worker
 
-WORTHWHILE = 1.5
-"""A microbatch is computed twice if it comes so many times later than an idle worker would bring it."""
+MIN_SPEEDUP = 1.5
+"""A microbatch is duplicated if an idle worker is expected to finish it this many times sooner."""
 
 
-class Speculation:
-    """When the microbatches of a step will come, and which of them an idle worker should compute too.
+def estimate_finish_times(
+    pending: Mapping[int, PeerId], step: int, workers: Collection[Worker], now: float
+) -> list[tuple[float, int]]:
+    """Estimate when each unfinished microbatch of `step` will be reported.
 
-    `look` estimates it for all microbatches at once, and `choose` gives each of them once until the next look.
+    Args:
+        pending: The worker assigned to each unfinished microbatch.
+        step: The open BSP step.
+        workers: All active workers.
+        now: Current time in seconds.
+
+    Returns:
+        Sorted (finish time, microbatch) pairs. Workers compute their microbatches in order, so the
+        last pair is the best candidate for a backup task.
     """
-
-    def __init__(self) -> None:
-        self._ends: list[tuple[float, int]] | None = None
-
-    def __repr__(self) -> str:
-        return f"<Speculation on {len(self._ends or ())} microbatches>"
-
-    @property
-    def looked(self) -> bool:
-        """False if `look` is due."""
-        return self._ends is not None
-
-    def forget(self) -> None:
-        """Forget the estimates: time has passed, or the workers have changed."""
-        self._ends = None
-
-    def look(
-        self, undone: Mapping[int, PeerId], step: int, workers: Collection[Worker], now: float
-    ) -> None:
-        """Estimate when the microbatches come that are not done; each is assigned to the worker given."""
-        busy = {one.id: one.in_hand for one in workers if one.in_hand is not None}
-        # A busy worker that has yet to begin with this step may take for ever; the others begin now.
-        ends = {microbatch: math.inf if who in busy else now for microbatch, who in undone.items()}
-        known = [one.push_seconds for one in workers if one.push_seconds is not None]
-        usual = min(known, default=0.0)
-        for one in workers:
-            if one.in_hand is None or one.in_hand.step != step:
-                continue
-            comes = _end(one, len(one.in_hand.microbatches), usual, now)
-            ends |= {
-                microbatch: min(ends[microbatch], comes)
-                for microbatch, _, _ in one.in_hand.microbatches
-                if microbatch in ends
-            }
-        self._ends = sorted((end, microbatch) for microbatch, end in ends.items())
-
-    def choose(self, undone: Callable[[int], bool], worker: Worker, now: float) -> int | None:
-        """Return the microbatch that comes last, None if it comes before an idle worker would have it.
-
-        Workers do their microbatches in order, so of those that come together it is the last one. A late
-        worker gets one in any case, so that it can show that it works again.
-        """
-        ends = self._ends or []
-        while ends and not undone(ends[-1][1]):
-            ends.pop()
-        if not ends:
-            return None
-        own = WORTHWHILE * (worker.push_seconds or 0.0)
-        return ends.pop()[1] if worker.late is not None or ends[-1][0] - now > own else None
+    busy = {worker.id for worker in workers if worker.task is not None}
+    # A busy worker that has not started this step may take forever; the others start now.
+    ends = {index: math.inf if peer in busy else now for index, peer in pending.items()}
+    fastest = min((w.push_seconds for w in workers if w.push_seconds is not None), default=0.0)
+    for worker in workers:
+        if worker.task is not None and worker.task.step == step:
+            end = _finish_time(worker, len(worker.task.microbatches), fastest, now)
+            ends |= {i: min(ends[i], end) for i, _, _ in worker.task.microbatches if i in ends}
+    return sorted((end, index) for index, end in ends.items())
 
 
-def _end(worker: Worker, microbatches: int, usual: float, now: float) -> float:
-    """Return when a worker will bring the microbatches that it has in hand.
+def should_duplicate(remaining: float, worker: Worker) -> bool:
+    """Return True if idle `worker` should duplicate a microbatch due in `remaining` seconds.
 
-    It is taken to need as long for each as the last time, or as is ``usual``. One that is over its time
-    is taken to need as long again as it is over.
+    A straggler always does, so that it can prove that it has recovered.
     """
-    since = now if worker.assigned_at is None else worker.assigned_at
-    end = since + microbatches * (usual if worker.push_seconds is None else worker.push_seconds)
+    return worker.straggling is not None or remaining > MIN_SPEEDUP * (worker.push_seconds or 0.0)
+
+
+def _finish_time(worker: Worker, microbatches: int, default: float, now: float) -> float:
+    """Estimate when a worker will report its current task.
+
+    Each microbatch is assumed to take as long as the worker's previous ones, or `default` seconds
+    if there were none. A worker that is overdue by t seconds is assumed to need t more.
+    """
+    start = now if worker.assigned_at is None else worker.assigned_at
+    end = start + microbatches * (default if worker.push_seconds is None else worker.push_seconds)
     return now + abs(end - now)

@@ -1,74 +1,71 @@
-"""The bound of ssp: how far a worker may be ahead of the slowest one before it has to wait."""
+"""The SSP staleness bound: how far a worker may run ahead of the slowest worker."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 
 from paramserver.base.identity import PeerId
+from paramserver.scheduler.serialization import Peer
 
 
+@dataclass
 class StalenessBound:
-    """The steps of the workers that have a lease, and the workers that wait for the slowest of them.
+    """Tracks the steps of workers that hold a lease, and blocks pulls that run too far ahead.
 
-    A worker at ``step`` may pull once every active worker is at ``step − staleness`` or beyond (Ho et
-    al. 2013, "More Effective Distributed ML via a Stale Synchronous Parallel Parameter Server").
-    ``floor`` is the least active step, or the last one before all leases ended: newcomers begin there.
+    A worker may pull for `step` once every lease holder has reached `step - staleness` (Ho et al.
+    2013, "More Effective Distributed ML via a Stale Synchronous Parallel Parameter Server").
 
-    ``chain_version`` is the newest chain version under which a push was applied that counts here. A primary that
-    was deposed before may lack the push, so no worker may pull by an older map.
+    Attributes:
+        staleness: The bound, in steps.
+        floor: Step at which a joining worker starts: `min_step`, or its last value if no worker
+            holds a lease.
+        chain_version: Newest chain version under which a counted push was applied. A primary that
+            was deposed earlier may lack that push, so no worker may pull with an older cluster map.
+        steps: Sorted steps of the lease holders.
+        waiting: Blocked workers, with the step that each wants to pull for.
+        checked_at: Value of `min_step` when `release` last scanned the blocked workers.
     """
 
-    def __init__(self, staleness: int) -> None:
-        self._staleness = staleness
-        self.floor = 0
-        self.chain_version = 0
-        self._active: list[int] = []
-        self._waiting: dict[PeerId, int] = {}
-        self._looked_at: int | None = None
-
-    def __repr__(self) -> str:
-        return f"<StalenessBound: {len(self._active)} active, {len(self._waiting)} waiting>"
+    staleness: int
+    floor: int = 0
+    chain_version: int = 0
+    steps: list[int] = field(default_factory=list)
+    waiting: dict[Peer, int] = field(default_factory=dict)
+    checked_at: int | None = None
 
     @property
     def min_step(self) -> int | None:
-        """The least active step, None if no worker has a lease."""
-        return self._active[0] if self._active else None
+        """Step of the slowest lease holder, or None if no worker holds a lease."""
+        return self.steps[0] if self.steps else None
 
     def enter(self, step: int) -> None:
-        """Note that a worker at ``step`` got a lease."""
-        insort(self._active, step)
-        self.floor = self._active[0]
+        """Record that a worker at `step` acquired a lease."""
+        insort(self.steps, step)
+        self.floor = self.steps[0]
 
     def leave(self, step: int) -> None:
-        """Note that a worker at ``step`` has no lease any more."""
-        del self._active[bisect_left(self._active, step)]
-        if self._active:
-            self.floor = self._active[0]
+        """Record that a worker at `step` released its lease."""
+        del self.steps[bisect_left(self.steps, step)]
+        if self.steps:
+            self.floor = self.steps[0]
 
     def advance(self, step: int) -> None:
-        """Note that a worker with a lease went on from ``step`` to the next one."""
-        self._active[bisect_right(self._active, step) - 1] += 1
-        self.floor = self._active[0]
+        """Record that a lease holder advanced from `step` to `step + 1`."""
+        self.steps[bisect_right(self.steps, step) - 1] += 1
+        self.floor = self.steps[0]
 
     def admits(self, step: int) -> bool:
-        """Return True if a worker may pull for ``step``."""
-        return not self._active or self._active[0] >= step - self._staleness
-
-    def wait(self, who: PeerId, step: int) -> None:
-        """Let a worker wait until it may pull for ``step``."""
-        self._waiting[who] = step
-
-    def forget(self, who: PeerId) -> None:
-        """Let a worker wait no longer."""
-        self._waiting.pop(who, None)
+        """Return True if a pull for `step` is within the staleness bound."""
+        return not self.steps or self.steps[0] >= step - self.staleness
 
     def release(self) -> Iterable[tuple[PeerId, int]]:
-        """Return the workers that may pull now, each with its step; they wait no longer."""
-        if not self._waiting or self.min_step == self._looked_at:
+        """Unblock the workers that are now within the bound, and return them with their steps."""
+        if not self.waiting or self.min_step == self.checked_at:
             return ()
-        self._looked_at = self.min_step
-        free = [(who, step) for who, step in self._waiting.items() if self.admits(step)]
-        for who, _ in free:
-            del self._waiting[who]
-        return free
+        self.checked_at = self.min_step
+        released = [(peer, step) for peer, step in self.waiting.items() if self.admits(step)]
+        for peer, _ in released:
+            del self.waiting[peer]
+        return released

@@ -1,17 +1,33 @@
-"""The records of a run's state: tallies, curves, events, leases, workers, epochs and checkpoints."""
+"""Records that make up a run's state: metrics, curves, leases, workers and checkpoints."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Annotated
 
-from paramserver.base.identity import PeerId
+from pydantic import Field, PlainSerializer
+
+from paramserver.base.histogram import Count
 from paramserver.base.spans import Span
-from paramserver.spec.run import MAX_METRICS
+from paramserver.scheduler.serialization import Peer
+from paramserver.spec.run import MAX_METRICS, MetricName
 from paramserver.wire.messages.run_document import CurveDocument, Metrics
 from paramserver.wire.messages.scheduler import Microbatches
+
+
+def _finite(metrics: Metrics) -> Metrics:
+    """Return the loss, then the other metrics in name order, without those that are not finite."""
+    others = {name: metrics[name] for name in sorted(metrics) if math.isfinite(metrics[name])}
+    return {"loss": metrics.get("loss", 0.0), **others}
+
+
+NamedMetrics = Annotated[
+    dict[MetricName, float],
+    Field(max_length=MAX_METRICS),
+    PlainSerializer(lambda metrics, info: _finite(metrics) if info.context else metrics, Metrics),
+]
+"""Values by metric name. Checkpoints omit non-finite values, which standard JSON cannot store."""
 
 
 @dataclass(slots=True)
@@ -23,8 +39,8 @@ class MetricSums:
         by_name: Sum of each metric. A result that lacks a name contributes 0 to its sum.
     """
 
-    examples: int = 0
-    by_name: dict[str, float] = field(default_factory=dict)
+    examples: Count = 0
+    by_name: NamedMetrics = field(default_factory=dict)
 
     def add(self, *results: MetricSums) -> None:
         """Add `results` in the given order; names beyond the first `MAX_METRICS` are ignored."""
@@ -48,18 +64,9 @@ class MetricSums:
         return self.loss / self.examples if self.examples else None
 
     def means(self) -> Metrics:
-        """Return the mean of each metric that `save` keeps; empty without examples."""
-        examples, totals = self.save()
-        return {name: total / examples for name, total in totals.items()} if examples else {}
-
-    def save(self) -> tuple[int, dict[str, float]]:
-        """Return the constructor's arguments: the loss first, then the other metrics by name.
-
-        Other metrics that are NaN or infinite are omitted, because JSON cannot store them.
-        """
-        totals = self.by_name
-        others = {name: totals[name] for name in sorted(totals) if math.isfinite(totals[name])}
-        return self.examples, {"loss": self.loss, **others}
+        """Return the mean loss and the means of other finite metrics; empty without examples."""
+        totals = _finite(self.by_name) if self.examples else {}
+        return {name: total / self.examples for name, total in totals.items()}
 
 
 MAX_POINTS = 128
@@ -67,43 +74,44 @@ MAX_POINTS = 128
 
 @dataclass(slots=True)
 class CurvePoint:
-    """The sum of successive results, and where the last of them stands in the run."""
+    """Metrics of consecutive results, with the example count and learning rate at the last one."""
 
-    examples: int
+    examples: Count
     learning_rate: float
     sums: MetricSums
 
 
+@dataclass
 class Curve:
-    """How a run's results changed, in at most `MAX_POINTS` points.
+    """A learning curve, downsampled to at most `MAX_POINTS` points.
 
-    A point covers ``every`` results in a row. When all are full, each two neighbors become one, and
-    from then on a point covers twice as many. So a curve never grows, and holds every result once.
+    When the curve is full, adjacent points are merged in pairs, so every result stays included.
+
+    Attributes:
+        points: The points, oldest first.
+        every: Number of results per point.
+        in_last: Number of results in the last point so far.
     """
 
-    def __init__(self) -> None:
-        self.points: list[CurvePoint] = []
-        self.every = 1
-        self._covered = 0
-
-    def __repr__(self) -> str:
-        return f"<Curve of {len(self.points)} points, {self.every} results each>"
+    points: Annotated[list[CurvePoint], Field(max_length=MAX_POINTS)] = field(default_factory=list)
+    every: Annotated[Count, Field(gt=0)] = 1
+    in_last: Count = 0
 
     def add(self, result: MetricSums, examples: int, learning_rate: float) -> None:
         """Add a result that the run had after so many examples."""
-        if self._covered == self.every or not self.points:
+        if self.in_last == self.every or not self.points:
             if len(self.points) == MAX_POINTS:
                 self._halve()
             self.points.append(CurvePoint(examples, learning_rate, MetricSums()))
-            self._covered = 0
+            self.in_last = 0
         last = self.points[-1]
         last.examples, last.learning_rate = examples, learning_rate
         last.sums.add(result)
-        self._covered += 1
+        self.in_last += 1
 
     def _halve(self) -> None:
-        for one, other in zip(self.points[::2], self.points[1::2], strict=True):
-            other.sums.add(one.sums)
+        for first, second in zip(self.points[::2], self.points[1::2], strict=True):
+            second.sums.add(first.sums)
         self.points = self.points[1::2]
         self.every *= 2
 
@@ -117,82 +125,81 @@ class Curve:
             "metrics": {name: [metrics.get(name) for metrics in means] for name in names},
         }
 
-    def save(self) -> list[object]:
-        """Return the whole curve as JSON-able values, for `load`."""
-        points = [(one.examples, one.learning_rate, *one.sums.save()) for one in self.points]
-        return [self.every, self._covered, points]
-
-    @classmethod
-    def load(cls, values: Sequence[Any]) -> Curve:
-        """Return the curve whose values `save` returned."""
-        loaded = cls()
-        loaded.every, loaded._covered, points = values
-        loaded.points = [CurvePoint(at, rate, MetricSums(*sums)) for at, rate, *sums in points]
-        return loaded
-
 
 @dataclass(slots=True)
 class Lease:
-    """A range of examples lent to one incarnation, recorded up to ``done``.
+    """A range of examples assigned to one incarnation of a worker.
 
-    In a lease to ``evaluate``, ``epoch`` is the number of the pass.
+    Attributes:
+        number: Unique lease number.
+        epoch: The epoch of a training lease, or the pass ID of an evaluation lease.
+        span: The leased positions.
+        position: Positions below this one have been reported.
+        evaluate: Whether this is an evaluation lease.
     """
 
     number: int
     epoch: int
     span: Span
-    done: int
+    position: int
     evaluate: bool = False
+
+    @property
+    def remaining(self) -> Span:
+        """The positions that have not been reported yet."""
+        return Span(self.position, self.span.stop)
 
 
 @dataclass(slots=True)
 class Worker:
-    """An active worker as the scheduler sees it.
+    """The scheduler's record of an active worker. Times are in seconds.
 
-    ``heard`` is the time of its last word, ``disconnected`` the time at which its connection ended.
-    ``departed`` is True if its peer lost its slices to others: it may be dead.
-    ``pushes`` counts the pushes of ssp and asp that it told of, whether they were applied or given up.
-    ``trained`` is the run's training time, in seconds, when the worker joined.
-    ``assigned_at`` is the time at which it got work, or last brought some; None: it waits for work, or
-    for other workers. ``transient_error`` says in its own words why it could not finish, ``late`` why others do
-    its work too. ``in_hand`` has the microbatches that it computes now. ``push_seconds`` is the time that each
-    push of its last work took.
+    Attributes:
+        id: Name and incarnation.
+        device: Name of its compute device.
+        device_kind: Devices of the same kind produce bit-identical results.
+        joined_at: Time at which it joined.
+        last_seen: Time of its last message.
+        seconds_at_join: The run's training time when it joined.
+        step: Its step as counted by the scheduler.
+        disconnected_at: Time at which its connection closed, unless it has been seen since.
+        suspected: Whether its slices have failed over, which suggests that it is dead.
+        last_report: Number of its last report, for deduplication.
+        pushes: SSP or ASP pushes that it reported, whether applied or abandoned.
+        examples: Examples that it has trained on.
+        lease: Its current lease.
+        assigned_at: Time at which it last got a task or reported progress; None while it waits for
+            a task or for other workers.
+        task: The BSP microbatches that it is computing.
+        push_seconds: Time per push in its last task.
+        transient_error: Why its last attempt at a task failed.
+        straggling: Why it counts as a straggler; None if it does not.
+        reported_straggling: Whether the journal last reported it as a straggler.
     """
 
-    id: PeerId
+    id: Peer
     device: str
-    joined: float
-    heard: float
-    disconnected: float | None = None
-    departed: bool = False
-    reports: int = 0
-    step: int = 0
+    device_kind: str
+    joined_at: float
+    last_seen: float
+    seconds_at_join: float
+    step: int
+    disconnected_at: float | None = None
+    suspected: bool = False
+    last_report: int = 0
     pushes: int = 0
     examples: int = 0
     lease: Lease | None = None
     assigned_at: float | None = None
-    in_hand: Microbatches | None = None
+    task: Microbatches | None = None
     push_seconds: float | None = None
     transient_error: str | None = None
-    late: str | None = None
+    straggling: str | None = None
     reported_straggling: bool = False
 
-    trained: float = 0.0
-    kind: str = ""
-    """What its device has in common with those that compute the same bits."""
-
-    def hear(self, now: float) -> None:
-        """Note that it is alive."""
-        self.heard, self.disconnected, self.departed = now, None, False
-
-
-@dataclass(slots=True)
-class Epoch:
-    """An epoch under way in ssp or asp: positions up to ``lent`` are lent, ``sums`` is done."""
-
-    number: int
-    lent: int = 0
-    sums: MetricSums = field(default_factory=MetricSums)
+    def mark_alive(self, now: float) -> None:
+        """Record a message from the worker, which clears any suspicion."""
+        self.last_seen, self.disconnected_at, self.suspected = now, None, False
 
 
 @dataclass(slots=True)
@@ -204,12 +211,12 @@ class Checkpoints:
     folder: str | None = None
     error: str | None = None
 
-    def ask(self) -> int:
+    def request(self) -> int:
         """Ask for a checkpoint; return the number it will have at least."""
         self.asked = self.number + 1
         return self.asked
 
-    def note(self, number: int, folder: str | None, error: str | None) -> None:
+    def record(self, number: int, folder: str | None, error: str | None) -> None:
         """Note a checkpoint that was made, or why it was not."""
         self.number, self.error = number, error
         self.folder = folder if folder is not None else self.folder

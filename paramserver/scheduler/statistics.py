@@ -1,66 +1,89 @@
-"""The statistics of a run: steps, examples, losses, staleness and time.
-
-Times are seconds of a monotonic clock given by the caller as ``now``.
-"""
+"""The statistics of a run: steps, examples, metrics, staleness and training time."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Annotated
 
-from paramserver.base.histogram import Histogram
+from pydantic import Field
+
+from paramserver.base.histogram import Count, Histogram
 from paramserver.scheduler.journal import Journal
+from paramserver.scheduler.serialization import Spec
 from paramserver.scheduler.state import Curve, MetricSums
-from paramserver.spec.run import PretrainedLayer, RunSpec
+from paramserver.spec.run import PretrainedLayer
 
 RECENT_EXAMPLES = 4096
-"""Examples after which `Statistics.recent` begins anew."""
+"""Number of examples after which `Statistics.recent` is reset."""
 
 
-class Statistics:
-    """A run's counts, from its first step to its end.
+@dataclass(kw_only=True)
+class Totals:
+    """The statistics that accumulate over all attempts of a run and are stored in checkpoints.
 
-    ``pushes`` counts pushes that were applied, duplicate and refused. ``versions`` holds the sum of
-    the version staleness, and the number of slices that it is over. ``recent`` is over the last few
-    thousand examples. ``optimizer`` says the learning rate. ``training`` and ``validation`` are curves
-    over the whole run, or since the layers began to learn together, or one of them alone.
+    Attributes:
+        steps: Weight updates: steps in BSP, pushes in SSP and ASP.
+        examples: Examples trained on, each counted once per epoch.
+        repeated_examples: Examples whose gradient may have been applied twice (SSP, ASP).
+        epochs_done: Completed epochs.
+        last_epoch: Metrics of the last completed epoch.
+        training: Training curve of the current pretraining stage or of the whole model.
+        validation: Validation curve.
+        staleness: Distribution of staleness in steps.
+        versions: Sum of staleness in updates, and the number of slices that the sum covers.
+        pushes: Numbers of applied, duplicate and rejected pushes.
+        longest_pause: Longest interval between two updates, in seconds.
     """
 
-    def __init__(self, spec: RunSpec, now: float) -> None:
-        self._spec = spec
-        self._optimizer = spec.optimizer
-        self.steps = 0
-        self.examples = 0
-        self.repeated_examples = 0
-        self.epochs_done = 0
-        self.last_epoch = MetricSums()
-        self.recent = MetricSums()
-        self.training = Curve()
-        self.validation = Curve()
-        self.test = MetricSums()
-        self.staleness = Histogram()
-        self.versions = [0, 0]
-        self.pushes = [0, 0, 0]
-        self.started: float | None = None
-        self.ended: float | None = None
-        self.longest_pause = 0.0
-        self._last_step = now
+    steps: Count = 0
+    examples: Count = 0
+    repeated_examples: Count = 0
+    epochs_done: Count = 0
+    last_epoch: MetricSums = field(default_factory=MetricSums)
+    training: Curve = field(default_factory=Curve)
+    validation: Curve = field(default_factory=Curve)
+    staleness: Histogram = field(default_factory=Histogram)
+    versions: tuple[Count, Count] = (0, 0)
+    pushes: Annotated[list[Count], Field(min_length=3, max_length=3)] = field(
+        default_factory=[0, 0, 0].copy
+    )
+    longest_pause: Annotated[float, Field(ge=0)] = 0.0
 
-    def __repr__(self) -> str:
-        return f"<Statistics: {self.steps} steps, {self.examples} examples>"
 
-    def start(self, now: float, *, spent: float = 0.0) -> None:
+@dataclass(kw_only=True)
+class Statistics(Totals):
+    """A run's `Totals`, plus the statistics that restart with each attempt.
+
+    Attributes:
+        spec: The run's spec.
+        last_step_at: Time of the last update.
+        recent: Metrics of the last few thousand examples.
+        test: Metrics on the test set.
+        started: Start time of training, shifted so that `seconds` counts training time only.
+        ended: End time of training.
+    """
+
+    spec: Spec = field(repr=False)
+    last_step_at: float
+    recent: MetricSums = field(default_factory=MetricSums)
+    test: MetricSums = field(default_factory=MetricSums)
+    started: float | None = None
+    ended: float | None = None
+
+    def start(self, now: float, *, elapsed: float = 0.0) -> None:
         """Begin to count time, after ``spent`` seconds of training in earlier attempts."""
-        self.started, self._last_step = now - spent, now
+        self.started, self.last_step_at = now - elapsed, now
 
-    def leave_out(self, since: float, now: float) -> None:
+    def exclude_time(self, since: float, now: float) -> None:
         """Leave the time ``since`` a moment out of the training time."""
         if self.started is not None:
             self.started += now - since
-        self._last_step = now
+        self.last_step_at = now
 
     def count_stall(self, seconds: float) -> None:
         """Count time in which the scheduler itself stood still: a pause, but no time of training."""
-        self._last_step -= seconds
+        self.last_step_at -= seconds
 
     def seconds(self, now: float) -> float:
         """Return the seconds spent in training so far."""
@@ -76,28 +99,25 @@ class Statistics:
     @property
     def learning_rate(self) -> float:
         """The learning rate of the next server update."""
-        return self._optimizer.rate_at(self.steps)
+        return self.spec.optimizer.rate_at(self.steps)
 
     @property
     def pretrained(self) -> PretrainedLayer | None:
         """The layer that learns alone in the epoch under way; None: the whole model trains."""
-        return self._spec.pretraining_layer_at(self.epochs_done)
+        return self.spec.pretraining_layer_at(self.epochs_done)
 
     def starts_new_stage(self, epoch: int) -> bool:
         """Return True if another layer learns from an epoch on, or the whole model."""
-        return self._spec.pretraining_layer_at(epoch) is not self._spec.pretraining_layer_at(
-            epoch - 1
-        )
+        layer_at = self.spec.pretraining_layer_at
+        return layer_at(epoch) is not layer_at(epoch - 1)
 
     def count_report(self, pushes: Sequence[int], versions: Sequence[int], repeated: int) -> None:
         """Add the counts of a worker's report."""
-        applied, duplicate, refused = pushes
+        applied, duplicate, rejected = pushes
         self.pushes[0] += applied
         self.pushes[1] += duplicate
-        self.pushes[2] += refused
-        staleness, slices = versions
-        self.versions[0] += staleness
-        self.versions[1] += slices
+        self.pushes[2] += rejected
+        self.versions = self.versions[0] + versions[0], self.versions[1] + versions[1]
         self.repeated_examples += repeated
 
     def count_step(self, result: MetricSums, examples: int, now: float) -> None:
@@ -108,9 +128,9 @@ class Statistics:
             self.recent = MetricSums()
         self.recent.add(result)
         self.steps += 1
-        if now - self._last_step > self.longest_pause:
-            self.longest_pause = now - self._last_step
-        self._last_step = now
+        if now - self.last_step_at > self.longest_pause:
+            self.longest_pause = now - self.last_step_at
+        self.last_step_at = now
 
     def count_validation(self, result: MetricSums) -> None:
         """Count a validation."""
@@ -126,7 +146,7 @@ class Statistics:
                 **journal.stamp(now),
                 "kind": "epoch",
                 "epoch": self.epochs_done,
-                "total_epochs": self._spec.epochs,
+                "total_epochs": self.spec.epochs,
                 "step": self.steps,
                 "examples": self.examples,
                 "metrics": epoch.means(),
@@ -136,5 +156,5 @@ class Statistics:
             }
         )
         if layer is not None and self.pretrained is not layer:
-            # Another loss begins, which must not be mixed with this one.
+            # The next stage has a different loss, which must not be averaged with this one.
             self.last_epoch, self.recent, self.training = MetricSums(), MetricSums(), Curve()

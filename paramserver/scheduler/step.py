@@ -1,291 +1,279 @@
-"""Training in bsp: the step, the microbatches of its minibatch, and the workers that compute them."""
+"""BSP training: splits each step's minibatch into microbatches and assigns them to workers."""
 
 from __future__ import annotations
 
 from bisect import insort
-from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 from heapq import heapify, heapreplace
 
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage
-from paramserver.scheduler.speculation import Speculation
+from paramserver.scheduler.journal import Journal
+from paramserver.scheduler.serialization import Peer, Spec
+from paramserver.scheduler.speculation import estimate_finish_times, should_duplicate
 from paramserver.scheduler.state import MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.scheduler.workers import Workers
-from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.scheduler import Microbatches, MicrobatchSpan
 
 
-class StepMicrobatches:
-    """A step's minibatch, split into microbatches that are assigned to workers.
+@dataclass
+class Minibatch:
+    """The minibatch of one BSP step, split into microbatches that are assigned to workers.
 
-    The same microbatches go to the same workers in the same order, so the assignments of one step are the
-    next one's while the workers stay. ``free`` has the microbatches that no worker has, in their order.
+    Assignment is deterministic, so each worker gets the same microbatch indices at every step as
+    long as the set of workers is unchanged.
+
+    Attributes:
+        step: Step number.
+        epoch: Epoch that the minibatch belongs to.
+        span: Positions of the minibatch in the epoch's permutation.
+        local_steps: Local optimizer steps per microbatch.
+        edges: Boundaries of the microbatches within `span`.
+        results: Result of each microbatch; None until it is reported.
+        missing: Number of microbatches without a result.
+        unassigned: Sorted indices of the microbatches that have no worker.
+        assigned: Sorted microbatch indices by worker.
+        finish_times: Cached result of `estimate_finish_times`; None if stale.
     """
 
-    def __init__(self, number: int, epoch: int, span: Span, microbatches: int, steps: int) -> None:
-        self.number = number
-        self.epoch = epoch
-        self.span = span
-        self.steps = steps
-        self._edges = span.edges(microbatches)
-        self._results: list[MetricSums | None] = [None] * microbatches
-        self._missing = microbatches
-        self.free = list(range(microbatches))
-        self._held: defaultdict[PeerId, list[int]] = defaultdict(list)
-        self.speculation = Speculation()
+    step: int
+    epoch: int
+    span: Span
+    local_steps: int
+    edges: list[int]
+    results: list[MetricSums | None] = field(default_factory=list)
+    missing: int = 0
+    unassigned: list[int] = field(default_factory=list)
+    assigned: dict[Peer, list[int]] = field(default_factory=dict)
+    finish_times: list[tuple[float, int]] | None = None
 
-    def __repr__(self) -> str:
-        microbatches = len(self._results)
-        return f"<StepMicrobatches of {self.span}: {microbatches - self._missing} of {microbatches} done>"
+    def reset(self) -> None:
+        """Mark every microbatch as unfinished; existing assignments are kept."""
+        count = self.missing = len(self.edges) - 1
+        self.results = [None] * count
+        self.unassigned = sorted({*range(count)}.difference(*self.assigned.values()))
 
-    def assign(self, workers: Iterable[PeerId]) -> None:
-        """Give every free microbatch to one of the workers, evenly.
+    def assign(self, workers: Workers) -> None:
+        """Distribute the unassigned microbatches evenly over the eligible workers.
 
-        If there are fewer microbatches than workers, the first workers get them.
+        If there are fewer microbatches than workers, the workers that joined first get them.
         """
-        active = list(workers)
-        if not active:
+        if not self.unassigned or not (peers := workers.eligible()):
             return
-        free, self.free = self._undone(self.free), []
-        if len(free) == len(self._results):
-            count = len(active)
-            share = max(len(free), count)
-            for microbatch in free:
-                self._held[active[microbatch * count // share]].append(microbatch)
+        indices, self.unassigned = self._pending(self.unassigned), []
+        if len(indices) == len(self.results):
+            count = len(peers)
+            slots = max(len(indices), count)
+            for index in indices:
+                self.assigned.setdefault(peers[index * count // slots], []).append(index)
             return
-        loads = [(len(self._undone(self._held[who])), who) for who in active]
+        loads = [(len(self._pending(self.assigned.get(peer, ()))), peer) for peer in peers]
         heapify(loads)
-        for microbatch in free:
-            load, who = loads[0]
-            heapreplace(loads, (load + 1, who))
-            insort(self._held[who], microbatch)
+        for index in indices:
+            load, peer = loads[0]
+            heapreplace(loads, (load + 1, peer))
+            insort(self.assigned.setdefault(peer, []), index)
 
-    def take_from(self, worker: PeerId) -> None:
-        """Take back the microbatches that a worker has not done."""
-        self.free = sorted(self.free + self._undone(self._held.pop(worker, [])))
+    def reclaim(self, peer: PeerId) -> None:
+        """Unassign a worker's unfinished microbatches."""
+        self.unassigned = sorted(self.unassigned + self._pending(self.assigned.pop(peer, ())))
 
-    def _undone(self, microbatches: Iterable[int]) -> list[int]:
-        return [microbatch for microbatch in microbatches if self._results[microbatch] is None]
+    def _pending(self, indices: Iterable[int]) -> list[int]:
+        return [index for index in indices if self.results[index] is None]
 
-    def repeat(self) -> None:
-        """Have all microbatches done again: by the workers that had them, or by others if these are gone."""
-        held = {microbatch for microbatches in self._held.values() for microbatch in microbatches}
-        self.free = sorted({*range(len(self._results))} - held)
-        self._results = [None] * len(self._results)
-        self._missing = len(self._results)
+    def task_for(self, peer: PeerId) -> Microbatches | None:
+        """Return a worker's unfinished microbatches, or None if it has none."""
+        indices = self._pending(self.assigned.get(peer, ()))
+        return self._task(indices) if indices else None
 
-    def work_for(self, worker: PeerId) -> Microbatches | None:
-        """Return a worker's microbatches that are not done, None if there are none."""
-        found = [self._described(microbatch) for microbatch in self._undone(self._held[worker])]
-        return self._work(found) if found else None
+    def backup_task_for(self, worker: Worker, workers: Workers, now: float) -> Microbatches | None:
+        """Return a microbatch for an idle worker to duplicate, or None if that would not help.
 
-    def backup_task_for(
-        self, worker: Worker, workers: Collection[Worker], now: float
-    ) -> Microbatches | None:
-        """Return a microbatch that an idle worker should do too, None if that would not help."""
-        if not self.speculation.looked:
-            held = {
-                microbatch: who
-                for who, microbatches in self._held.items()
-                for microbatch in self._undone(microbatches)
-            }
-            self.speculation.look(held, self.number, workers, now)
-        microbatch = self.speculation.choose(lambda one: self._results[one] is None, worker, now)
-        if microbatch is None:
-            return None
-        return self._work([self._described(microbatch)])
+        Each microbatch is handed out at most once until the finish times are estimated again.
+        """
+        ends = self.finish_times
+        if ends is None:
+            pending = {i: peer for peer, own in self.assigned.items() for i in self._pending(own)}
+            ends = estimate_finish_times(pending, self.step, workers.active.values(), now)
+            self.finish_times = ends
+        while ends and self.results[ends[-1][1]] is not None:
+            ends.pop()
+        if ends and should_duplicate(ends[-1][0] - now, worker):
+            return self._task([ends.pop()[1]])
+        return None
 
-    def _work(self, microbatches: list[MicrobatchSpan]) -> Microbatches:
-        return Microbatches(self.number, self.epoch, microbatches, len(self.span), self.steps)
+    def _task(self, indices: list[int]) -> Microbatches:
+        spans = [MicrobatchSpan(i, self.edges[i], self.edges[i + 1]) for i in indices]
+        return Microbatches(self.step, self.epoch, spans, len(self.span), self.local_steps)
 
-    def _described(self, microbatch: int) -> MicrobatchSpan:
-        return MicrobatchSpan(microbatch, self._edges[microbatch], self._edges[microbatch + 1])
-
-    def record(self, microbatch: int, sums: MetricSums) -> bool:
-        """Record a microbatch's result; False if it is a repeat.
+    def record(self, index: int, sums: MetricSums) -> bool:
+        """Record the result of a microbatch; return False if it is a duplicate.
 
         Raises:
-            BadMessage: it is no microbatch of this step.
+            BadMessage: This step has no microbatch with that index and size.
         """
-        known = 0 <= microbatch < len(self._results)
-        if known and self._results[microbatch] is not None:
+        exists = 0 <= index < len(self.results)
+        if exists and self.results[index] is not None:
             return False
-        if not known or sums.examples != self._edges[microbatch + 1] - self._edges[microbatch]:
+        if not exists or sums.examples != self.edges[index + 1] - self.edges[index]:
             raise BadMessage(
-                f"microbatch {microbatch} with {sums.examples} examples is not lent: {self!r}"
+                f"step {self.step} has no microbatch {index} with {sums.examples} examples"
             )
-        self._results[microbatch] = sums
-        self._missing -= 1
+        self.results[index] = sums
+        self.missing -= 1
         return True
 
-    @property
-    def closed(self) -> bool:
-        """True if every microbatch is done."""
-        return not self._missing
 
-    def results(self) -> list[MetricSums]:
-        """Return the results of the microbatches that are done, in microbatch order."""
-        return [one for one in self._results if one is not None]
-
-
+@dataclass
 class BspStep:
-    """Progress of a bsp run: the number of its step, and the position in its epoch.
+    """Progress of a BSP run: the current step and its position in the epoch.
 
-    ``position`` counts the epoch's examples of closed steps, and ``epoch_sums`` sums over them.
-    ``last_sums`` is that of the step that closed last.
+    Until a step has all its microbatches, they exist only on each slice's primary, so they are
+    recomputed after a failover. The previous step is replayed as well, unless a report for the open
+    step has proved that every slice finished it.
 
-    Until a step has all its microbatches, only the slice's primary holds them. If it dies, they are computed
-    again. So are those of the step before, unless a report for the open step has proved that every
-    slice finished it. Microbatches pushed before chain version ``kept_since`` but reported only now are not
-    counted: they may be lost.
+    Attributes:
+        spec: The run's spec.
+        number: The open step, or the next step if none is open.
+        failover_version: Chain version after the last failover. Microbatches that were pushed under
+            an older version may be lost, so late reports of them are ignored.
+        epoch: Current epoch.
+        position: Examples of this epoch that closed steps have covered.
+        epoch_sums: Metrics of those examples.
+        last_sums: Metrics of the last closed step.
+        current: Minibatch of the open step.
+        previous: Minibatch of the last closed step, while it may still need a replay.
+        replaying: Workers whose last task was a replay of the previous step.
     """
 
-    def __init__(self, spec: RunSpec, workers: Workers, statistics: Statistics) -> None:
-        self._spec = spec
-        self._workers = workers
-        self._statistics = statistics
-        self.number = 0
-        self.kept_since = 0
-        self.epoch = 0
-        self.position = 0
-        self.epoch_sums = MetricSums()
-        self.last_sums = MetricSums()
-        self._microbatches: StepMicrobatches | None = None
-        self._before: StepMicrobatches | None = None
-        self._repeating: set[PeerId] = set()
+    spec: Spec = field(repr=False)
+    number: int = 0
+    failover_version: int = 0
+    epoch: int = 0
+    position: int = 0
+    epoch_sums: MetricSums = field(default_factory=MetricSums)
+    last_sums: MetricSums = field(default_factory=MetricSums)
+    current: Minibatch | None = None
+    previous: Minibatch | None = None
+    replaying: set[Peer] = field(default_factory=set)
 
-    def __repr__(self) -> str:
-        return f"<BspStep {self.number}, epoch {self.epoch} at {self.position}: {self._microbatches!r}>"
+    def open(self, stride: int, workers: Workers) -> None:
+        """Open the next step, which covers `stride` examples or the rest of the epoch."""
+        span = Span(self.position, min(self.position + stride, self.spec.examples))
+        local_steps = -(-len(span) * self.spec.local_steps // stride)
+        edges = span.edges(self.spec.table.microbatches)
+        self.current = Minibatch(self.number, self.epoch, span, local_steps, edges)
+        self.current.reset()
+        self.current.assign(workers)
 
-    def open(self, stride: int) -> None:
-        """Open the next step: it covers ``stride`` positions, or all that is left of the epoch."""
-        stop = min(self.position + stride, self._spec.examples)
-        microbatches = self._spec.table.microbatches
-        steps = -(-(stop - self.position) * self._spec.local_steps // stride)
-        self._microbatches = StepMicrobatches(
-            self.number, self.epoch, Span(self.position, stop), microbatches, steps
-        )
-        self._assign()
+    def task_for(self, worker: Worker, workers: Workers) -> Microbatches | None:
+        """Return a worker's unfinished microbatches of the open step, or None if it has none."""
+        assert self.current is not None
+        self.current.assign(workers)
+        return self.current.task_for(worker.id)
 
-    def _assign(self) -> None:
-        """Assign the free microbatches to workers that bring their work."""
-        if self._microbatches is not None:
-            self._microbatches.assign(self._workers.reliable())
+    def backup_task_for(self, worker: Worker, workers: Workers, now: float) -> Microbatches | None:
+        """Return another worker's microbatch for an idle worker to duplicate, or None.
 
-    def work_for(self, worker: Worker) -> Microbatches | None:
-        """Return the microbatches that a worker has yet to do, None if there are none."""
-        assert self._microbatches is not None
-        if self._microbatches.free:
-            self._assign()
-        return self._microbatches.work_for(worker.id)
-
-    def backup_task_for(self, worker: Worker, now: float) -> Microbatches | None:
-        """Return a microbatch for a worker without any of its own, which another one does too; or None.
-
-        It helps a solver, whose passes take long. A late worker gets one in any run.
+        Backup tasks are used in solver runs, whose steps are long, and for stragglers in any run.
         """
-        if self._microbatches is None or (worker.late is None and not self._spec.uses_solver):
+        if self.current is None or (worker.straggling is None and not self.spec.uses_solver):
             return None
-        return self._microbatches.backup_task_for(worker, self._workers.active.values(), now)
+        return self.current.backup_task_for(worker, workers, now)
 
     def invalidate_estimates(self) -> None:
-        """Estimate anew when microbatches will come."""
-        if self._microbatches is not None:
-            self._microbatches.speculation.forget()
+        """Discard the estimated finish times of the microbatches, because time has passed."""
+        if self.current is not None:
+            self.current.finish_times = None
 
-    def replay_task_for(self, worker: Worker) -> Microbatches | None:
-        """Return microbatches of the step before that a worker has to do again, None if there are none.
+    def replay_task_for(self, worker: Worker, workers: Workers) -> Microbatches | None:
+        """Return the microbatches of the previous step that a worker must recompute, or None.
 
-        It gets them every other time only, since its weights may be gone where they were not lost.
+        Replays alternate with regular tasks: if no slice lost the previous step, its weights are
+        no longer available and the replay can never succeed.
         """
-        if self._before is None or worker.id in self._repeating:
-            self._repeating.discard(worker.id)
+        if self.previous is None or worker.id in self.replaying:
+            self.replaying.discard(worker.id)
             return None
-        self._before.assign(self._workers.reliable() if self._before.free else ())
-        found = self._before.work_for(worker.id)
-        if found is not None:
-            self._repeating.add(worker.id)
-        return found
+        self.previous.assign(workers)
+        task = self.previous.task_for(worker.id)
+        if task is not None:
+            self.replaying.add(worker.id)
+        return task
 
     def primary_lost(self, chain_version: int) -> None:
-        """Have the microbatches done again that may have died with a primary before this chain version."""
-        self.kept_since = chain_version
-        for microbatches in (self._before, self._microbatches):
-            if microbatches is not None:
-                microbatches.repeat()
+        """Recompute the microbatches that the failover to `chain_version` may have lost."""
+        self.failover_version = chain_version
+        for minibatch in filter(None, (self.previous, self.current)):
+            minibatch.reset()
 
-    def record(self, worker: Worker, step: int, microbatch: int, sums: MetricSums) -> bool:
-        """Record a microbatch that a worker has done; True if it was the last one of the open step.
+    def record(
+        self, worker: Worker, step: int, index: int, sums: MetricSums, statistics: Statistics
+    ) -> bool:
+        """Record the result of a microbatch; return True if it completes the open step.
 
-        A repeat, and a microbatch of a step that is closed, are passed over.
+        Duplicates and results for closed steps are not counted.
 
         Raises:
-            BadMessage: it is no microbatch of the open step.
+            BadMessage: The open step has no microbatch with that index and size.
         """
-        self.record_replayed(step, microbatch, sums)
+        self.record_replayed(step, index, sums)
         if step != self.number:
             return False
-        assert self._microbatches is not None
-        self._before = None
-        if not self._microbatches.record(microbatch, sums):
+        assert self.current is not None
+        self.previous = None
+        if not self.current.record(index, sums):
             return False
-        self._statistics.pushes[0] += 1  # the shards' answers may come after the run's end
+        statistics.pushes[0] += 1  # counted here: the shards' acks may arrive after the run ends
         worker.examples += sums.examples
         worker.step = step + 1
-        return self._microbatches.closed
+        return not self.current.missing
 
-    def record_replayed(self, step: int, microbatch: int, sums: MetricSums) -> None:
-        """Record a microbatch of the step before, which had to be done again; others are passed over."""
-        if self._before is not None and step == self._before.number:
-            self._before.record(microbatch, sums)
+    def record_replayed(self, step: int, index: int, sums: MetricSums) -> None:
+        """Record a recomputed microbatch of the previous step; other steps are ignored."""
+        if self.previous is not None and step == self.previous.step:
+            self.previous.record(index, sums)
 
-    def close(self, now: float) -> None:
-        """Count the open step, whose microbatches are in the weights, and go on to the next number."""
-        microbatches, statistics = self._microbatches, self._statistics
-        assert microbatches is not None
-        results, total = microbatches.results(), MetricSums()
-        total.add(*results)
-        self.last_sums = total
+    def close(self, statistics: Statistics, journal: Journal, now: float) -> None:
+        """Count the open step, which the shards have applied, and advance the step number."""
+        minibatch = self.current
+        assert minibatch is not None
+        results = [sums for sums in minibatch.results if sums is not None]
+        self.last_sums = MetricSums()
+        self.last_sums.add(*results)
         self.epoch_sums.add(*results)
-        statistics.count_step(total, len(microbatches.span), now)
+        statistics.count_step(self.last_sums, len(minibatch.span), now)
         statistics.staleness.add(0)
         self.number += 1
-        self._before, self._microbatches = microbatches, None
-        if (
-            self._spec.uses_solver
-        ):  # it stays with the minibatch, and some are smaller by an example
-            is_over = statistics.steps % -(-self._spec.examples // self._spec.batch_size) == 0
+        self.previous, self.current = minibatch, None
+        if self.spec.uses_solver:
+            # A solver reuses minibatches, whose sizes may differ by one, so count steps instead.
+            epoch_done = statistics.steps % -(-self.spec.examples // self.spec.batch_size) == 0
         else:
-            self._move_to(microbatches.span.stop)
-            is_over = self.position == 0
-        if is_over:
-            statistics.count_epoch(self.epoch_sums, self._workers.journal, now)
+            self.advance_minibatch()
+            epoch_done = self.position == 0
+        if epoch_done:
+            statistics.count_epoch(self.epoch_sums, journal, now)
             self.epoch_sums = MetricSums()
 
-    def _move_to(self, position: int) -> None:
-        """Go on in the epoch, or begin the next one at its end."""
-        self.position = position
-        if self.position >= self._spec.examples:
-            self.position = 0
-            self.epoch += 1
-
     def advance_minibatch(self) -> None:
-        """Go on to the next minibatch: a solver stays with one for several steps."""
-        if self._before is not None:
-            self._move_to(self._before.span.stop)
+        """Move past the last closed step's minibatch, wrapping around to the next epoch."""
+        if self.previous is not None:
+            self.position = self.previous.span.stop
+            if self.position >= self.spec.examples:
+                self.position = 0
+                self.epoch += 1
 
-    def found(self, step: int) -> tuple[int, float] | None:
-        """Return examples and loss of the step that closed last; None if it is another."""
-        if step != self.number - 1:
-            return None
-        return self.last_sums.examples, self.last_sums.loss
+    def loss_of(self, step: int) -> tuple[int, float] | None:
+        """Return (examples, loss sum) of `step` if it is the last closed step, else None."""
+        return (self.last_sums.examples, self.last_sums.loss) if step == self.number - 1 else None
 
-    def take_from(self, worker: PeerId) -> None:
-        """Assign what a worker has not done to the others."""
-        for microbatches in (self._before, self._microbatches):
-            if microbatches is not None:
-                microbatches.take_from(worker)
-        self._assign()
+    def reclaim(self, peer: PeerId, workers: Workers) -> None:
+        """Reassign a worker's unfinished microbatches to the other workers."""
+        for minibatch in filter(None, (self.previous, self.current)):
+            minibatch.reclaim(peer)
+        if self.current is not None:
+            self.current.assign(workers)

@@ -1,11 +1,9 @@
-"""The workers of a run: which are active, which were dropped and why, and which are silent.
-
-Times are seconds of a monotonic clock given by the caller as ``now``.
-"""
+"""Worker membership of a run: joins, heartbeats, failure detection and evictions."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 
 from paramserver.base.identity import PeerId, stable_name
 from paramserver.base.timing import (
@@ -15,212 +13,201 @@ from paramserver.base.timing import (
 )
 from paramserver.errors import Banned, Evicted
 from paramserver.scheduler.journal import Journal
+from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.state import Worker
 from paramserver.scheduler.statistics import Statistics
-from paramserver.spec.run import RunSpec
 
 DIVERGENCE_WINDOW = 100
-"""Results that are not finite, of two workers within so many steps, end the run."""
+"""The run has diverged if two workers report non-finite results within this many steps."""
 MAX_EVICTION_RECORDS = 1024
-"""Incarnations that were dropped and are remembered: the oldest are long gone."""
+"""Number of evicted incarnations to remember; older ones have long since exited."""
+GRACEFUL_EXIT = "graceful shutdown"
+"""The eviction reason recorded for a worker that left voluntarily."""
 
 
-LEFT = "told to leave"
-"""The reason that stands for a worker which left in good order."""
-
-
+@dataclass
 class Workers:
-    """Workers by incarnation: the ``active`` ones, and why the others were ``dropped``.
+    """The active and evicted workers of a run, keyed by incarnation.
 
-    ``pace`` has the seconds that each worker took for the work that it brought last, by name.
-    ``journal`` tells people who came and went, and other events of the run.
+    Attributes:
+        spec: The run's spec.
+        journal: User-visible log of joins, evictions and other events of the run.
+        empty_since: Time at which the run started or last lost its only worker.
+        active: Active workers, in join order.
+        by_name: The active incarnation of each worker name.
+        evicted: Eviction reasons, oldest first.
+        banned: Evicted workers that were at fault and must not rejoin automatically.
+        task_seconds: Duration of each worker's last task, by name.
+        fatal_errors: Why each failed worker cannot work on this run.
+        non_finite: (step, time, stable worker name, message) of each NaN or infinite result.
     """
 
-    def __init__(self, spec: RunSpec, now: float) -> None:
-        self._spec = spec
-        self.journal = Journal(now)
-        self.active: dict[PeerId, Worker] = {}
-        self._named: dict[str, PeerId] = {}
-        self.dropped: dict[PeerId, str] = {}
-        self._barred: set[PeerId] = set()
-        self.pace: dict[str, float] = {}
-        self._unable: dict[PeerId, str] = {}
-        self._strikes: list[tuple[int, float, str, str]] = []
-        self._alone_since = now
-
-    def __repr__(self) -> str:
-        return f"<Workers: {len(self.active)} active, {len(self.dropped)} dropped>"
+    spec: Spec = field(repr=False)
+    journal: Journal
+    empty_since: float
+    active: dict[Peer, Worker] = field(default_factory=dict)
+    by_name: dict[str, Peer] = field(default_factory=dict)
+    evicted: dict[Peer, str] = field(default_factory=dict)
+    banned: set[Peer] = field(default_factory=set)
+    task_seconds: dict[str, float] = field(default_factory=dict)
+    fatal_errors: dict[Peer, str] = field(default_factory=dict)
+    non_finite: list[tuple[int, float, str, str]] = field(default_factory=list)
 
     # Joining and leaving
 
-    def raise_if_evicted(self, who: PeerId) -> None:
-        """Raise `refusal` if this incarnation was dropped."""
-        if who in self.dropped:
-            raise self.refusal(who)
+    def raise_if_evicted(self, peer: PeerId) -> None:
+        """Raise `Evicted` if this incarnation was evicted."""
+        if peer in self.evicted:
+            raise self.eviction_error(peer)
 
-    def refusal(self, who: PeerId) -> Evicted:
-        """Return the error for an incarnation that was dropped; Barred if that was its own fault."""
-        text = f"{who.name} was dropped from run {self._spec.name} ({self.dropped[who]})"
-        if who in self._barred:
-            return Banned(f"{text}: start it again to join anew")
-        return Evicted(text)
+    def eviction_error(self, peer: PeerId) -> Evicted:
+        """Return the error to send to an evicted worker: `Banned` if the worker was at fault."""
+        text = f"{peer.name} was evicted from run {self.spec.name} ({self.evicted[peer]})"
+        return Banned(f"{text}: restart it to rejoin") if peer in self.banned else Evicted(text)
 
-    def hear(self, who: PeerId, now: float) -> None:
-        """Note that a worker is alive.
+    def record_heartbeat(self, peer: PeerId, now: float) -> None:
+        """Record that a worker is alive.
 
         Raises:
-            Evicted: this incarnation was dropped.
+            Evicted: This incarnation was evicted.
         """
-        self.raise_if_evicted(who)
-        if who in self.active:
-            self.active[who].hear(now)
+        self.raise_if_evicted(peer)
+        if peer in self.active:
+            self.active[peer].mark_alive(now)
 
-    def record_preparing(self, who: PeerId, activity: str, now: float) -> None:
+    def record_preparing(self, peer: PeerId, activity: str, now: float) -> None:
         """Record a heartbeat of a worker that has yet to join; the run keeps waiting for it."""
-        self._alone_since = now
+        self.empty_since = now
 
-    def earlier(self, who: PeerId) -> PeerId | None:
-        """Return the active incarnation that a worker replaces by joining, None if there is none.
+    def previous_incarnation(self, peer: PeerId) -> PeerId | None:
+        """Return the active incarnation that a joining worker replaces, if any.
 
         Raises:
-            Barred: a later incarnation is active already.
+            Banned: A newer incarnation is already active.
         """
-        other = self._named.get(who.name)
-        if other is not None and other.incarnation > who.incarnation:
-            raise Banned(f"{who} was replaced by the later incarnation {other}")
+        other = self.by_name.get(peer.name)
+        if other is not None and other.incarnation > peer.incarnation:
+            raise Banned(f"{peer} was replaced by the later incarnation {other}")
         return other
 
-    def add(
-        self, who: PeerId, device: str, kind: str, now: float, *, step: int, trained: float
-    ) -> Worker:
-        """Add a worker that begins at ``step``, after ``trained`` seconds of training."""
-        worker = self.active[who] = Worker(
-            who, device, joined=now, heard=now, step=step, kind=kind, trained=trained
-        )
-        self._named[who.name] = who
-        rejoined = any(other.name == who.name for other in self.dropped)
-        self.journal.record_worker("recovered" if rejoined else "joined", who.name, now)
-        return worker
+    def add(self, worker: Worker) -> None:
+        """Register a worker that has joined."""
+        self.active[worker.id] = worker
+        self.by_name[worker.id.name] = worker.id
+        name = worker.id.name
+        rejoined = any(other.name == name for other in self.evicted)
+        self.journal.record_worker("recovered" if rejoined else "joined", name, worker.joined_at)
 
-    def go_on(self, trained: float) -> None:
-        """Let all workers begin after ``trained`` seconds of training: those of earlier attempts."""
-        for worker in self.active.values():
-            worker.trained = trained
-
-    def remove(self, who: PeerId, reason: str, now: float, *, bar: bool) -> Worker | None:
-        """Drop an incarnation and return it, None if it was not active; see `Run.drop`."""
-        worker = self.active.pop(who, None)
+    def remove(self, peer: PeerId, reason: str, now: float, *, ban: bool) -> Worker | None:
+        """Mark a worker as evicted and return it, or None if it was not active; see `Run.evict`."""
+        worker = self.active.pop(peer, None)
         if worker is not None:
-            self.dropped[who] = reason
-            del self._named[who.name]
-            if reason == LEFT:
-                self.journal.record_worker("left", who.name, now)
+            self.evicted[peer] = reason
+            del self.by_name[peer.name]
+            if reason == GRACEFUL_EXIT:
+                self.journal.record_worker("left", peer.name, now)
             else:
-                self.journal.record_worker("evicted", who.name, now, reason)
-            if bar:
-                self._barred.add(who)
-            if len(self.dropped) > MAX_EVICTION_RECORDS:
-                oldest = next(iter(self.dropped))
-                del self.dropped[oldest]
-                self._barred.discard(oldest)
+                self.journal.record_worker("evicted", peer.name, now, reason)
+            if ban:
+                self.banned.add(peer)
+            if len(self.evicted) > MAX_EVICTION_RECORDS:
+                oldest = next(iter(self.evicted))
+                del self.evicted[oldest]
+                self.banned.discard(oldest)
             if not self.active:
-                self._alone_since = now
+                self.empty_since = now
         return worker
 
     def is_eligible(self, worker: Worker) -> bool:
-        """Return True if a worker is not late, or if every other is late too."""
-        return worker.late is None or all(one.late is not None for one in self.active.values())
+        """Return True if a worker may get regular tasks: it is not a straggler, or all are."""
+        return worker.straggling is None or all(w.straggling for w in self.active.values())
 
-    def reliable(self) -> list[PeerId]:
-        """Return the active workers that are not late; all of them if every one is."""
-        found = [who for who, worker in self.active.items() if worker.late is None]
-        return found or list(self.active)
+    def eligible(self) -> list[PeerId]:
+        """Return the active workers that are not stragglers, or all of them if all are."""
+        healthy = [peer for peer, worker in self.active.items() if worker.straggling is None]
+        return healthy or list(self.active)
 
-    # Silence
+    # Failure detection
 
-    def connection_lost(self, who: PeerId, now: float) -> None:
-        """Note that a worker's connection ended. It is silent unless it is heard of soon."""
-        worker = self.active.get(who)
-        if worker is not None:
-            worker.disconnected = now
+    def connection_lost(self, peer: PeerId, now: float) -> None:
+        """Record that a worker's connection closed; it is evicted unless it reconnects soon."""
+        if peer in self.active:
+            self.active[peer].disconnected_at = now
 
-    def departed(self, who: PeerId) -> None:
-        """Note that a worker's peer lost its slices to others: less silence proves its death."""
-        if who in self.active:
-            self.active[who].departed = True
+    def suspect(self, peer: PeerId) -> None:
+        """Shorten the heartbeat timeout of a worker whose slices have failed over."""
+        if peer in self.active:
+            self.active[peer].suspected = True
 
     @property
-    def silence(self) -> float:
-        """The seconds of silence after which a worker is dropped."""
-        return HEARTBEAT_TIMEOUT_FRACTION * self._spec.timeout
+    def heartbeat_timeout(self) -> float:
+        """Seconds without any message after which a worker is evicted."""
+        return HEARTBEAT_TIMEOUT_FRACTION * self.spec.timeout
 
-    def silent(self, now: float) -> Iterable[tuple[PeerId, str]]:
-        """Yield the workers that were silent for too long, with the reason to drop them."""
-        grace = max(
-            MIN_DISCONNECT_GRACE, DISCONNECT_GRACE_HEARTBEATS * self._spec.heartbeat_interval
-        )
-        for who, worker in list(self.active.items()):
-            ended, departed = worker.disconnected, worker.departed
-            if ended is not None and now - ended > (0 if departed else grace):
-                since = now - ended
-                yield who, f"its connection ended {since:.1f} s ago, and it was not heard of since"
-            elif now - worker.heard > (grace if departed else self.silence):
-                yield who, f"not heard of for {now - worker.heard:.1f} s"
+    def timed_out(self, now: float) -> Iterable[tuple[PeerId, str]]:
+        """Yield the workers that are presumed dead, each with the eviction reason."""
+        interval = self.spec.heartbeat_interval
+        grace = max(MIN_DISCONNECT_GRACE, DISCONNECT_GRACE_HEARTBEATS * interval)
+        for peer, worker in list(self.active.items()):
+            closed, suspected = worker.disconnected_at, worker.suspected
+            if closed is not None and now - closed > (0 if suspected else grace):
+                yield peer, f"connection closed {now - closed:.1f} s ago, no heartbeat since"
+            elif now - worker.last_seen > (grace if suspected else self.heartbeat_timeout):
+                yield peer, f"no heartbeat for {now - worker.last_seen:.1f} s"
 
     def waits_for(self, now: float) -> str | None:
-        """Return what a run without workers waits for; None if it has some."""
+        """Return the "waiting for" status text of a run without workers, else None."""
         if self.active:
             return None
-        left = max(self._spec.recovery_timeout - (now - self._alone_since), 0.0)
-        return f"a worker: there is none now, and the run ends without one in {left:.0f} s"
+        left = max(self.spec.recovery_timeout - (now - self.empty_since), 0.0)
+        return f"a worker: the run fails if none joins within {left:.0f} s"
 
     # Failures that end the run
 
-    def abandoned(self, now: float) -> str | None:
-        """Return an error if the run has had no worker for ``recovery_timeout`` seconds."""
-        if self.active or now - self._alone_since <= self._spec.recovery_timeout:
+    def no_workers_error(self, now: float) -> str | None:
+        """Return an error message if the run has had no worker for `recovery_timeout` seconds."""
+        if self.active or now - self.empty_since <= self.spec.recovery_timeout:
             return None
-        last = {who.name: why for who, why in self.dropped.items()}
-        gone = "; ".join(f"{name}: {why}" for name, why in last.items())
+        latest = {peer.name: reason for peer, reason in self.evicted.items()}
+        reasons = "; ".join(f"{name}: {reason}" for name, reason in latest.items())
         return (
-            f"no worker for {self._spec.recovery_timeout:g} s ({gone or 'none ever joined'}): "
+            f"no worker for {self.spec.recovery_timeout:g} s ({reasons or 'none ever joined'}): "
             "start one with `paramserver worker`, or raise cluster.recovery_timeout"
         )
 
-    def record_fatal_error(self, who: PeerId, reason: str) -> str | None:
-        """Note that a dropped worker cannot work; return an error if none is left that can.
+    def record_fatal_error(self, peer: PeerId, reason: str) -> str | None:
+        """Record why an evicted worker cannot work; return an error message if the run must fail.
 
-        Other workers may still be loading their data. So the run fails only once as many workers as it
-        began with have said that they cannot work.
+        Other workers may still be loading their data, so the run fails only after as many workers
+        as it started with have reported a fatal error.
         """
-        self._unable[who] = reason
-        enough = max(self._spec.workers, self._spec.min_workers)
-        # A worker that was started again is the same one.
-        if self.active or len({one.name for one in self._unable}) < enough:
+        self.fatal_errors[peer] = reason
+        names = {other.name for other in self.fatal_errors}  # a restarted worker counts once
+        if self.active or len(names) < max(self.spec.workers, self.spec.min_workers):
             return None
-        reasons = "; ".join(f"{who.name}: {why}" for who, why in self._unable.items())
+        reasons = "; ".join(f"{other.name}: {why}" for other, why in self.fatal_errors.items())
         return f"no worker can work on this run: {reasons}"
 
     def record_non_finite(
         self, worker: Worker, reason: str, statistics: Statistics, now: float
     ) -> str | None:
-        """Note that a worker's result was not finite; return an error if that means divergence.
+        """Record a NaN or infinite result; return an error message if training has diverged.
 
-        It does if another worker had one in the last steps, or if there is no other. One that was
-        started again after its first is no other: its device may be at fault.
+        Training has diverged if another worker recently had such a result, or if this is the only
+        worker. A restart of the same worker does not count as another: its device may be faulty.
         """
         step, section = statistics.steps, "train" if statistics.pretrained is None else "pretrain"
-        name, told = stable_name(worker.id.name), f"{worker.id.name}: {reason}"
+        name, message = stable_name(worker.id.name), f"{worker.id.name}: {reason}"
         others = [
-            why
-            for at, when, other, why in self._strikes
-            if step - at <= DIVERGENCE_WINDOW and (other != name or worker.joined < when)
+            text
+            for at_step, at_time, other, text in self.non_finite
+            if step - at_step <= DIVERGENCE_WINDOW and (other != name or worker.joined_at < at_time)
         ]
-        self._strikes.append((step, now, name, told))
-        alone = self._spec.min_workers == 1 and all(known == worker.id for known in self.active)
+        self.non_finite.append((step, now, name, message))
+        alone = self.spec.min_workers == 1 and all(peer == worker.id for peer in self.active)
         if not others and not alone:
             return None
         return (
-            f"training diverged at step {step}: {'; '.join([*others, told])}: lower "
-            f"{section}.learning_rate, or look for values out of range in the data"
+            f"training diverged at step {step}: {'; '.join([*others, message])}: lower "
+            f"{section}.learning_rate, or check the data for out-of-range values"
         )

@@ -76,5 +76,5 @@ async def test_the_others_do_the_work_of_a_worker_that_gets_no_answer_from_a_sha
             await way.close()
     assert (result.status, result.examples) == ("done", 2 * 1438)
     assert list(named) == ["worker-3"]
-    assert "brought no work" in named["worker-3"]
+    assert "no progress" in named["worker-3"]
     assert result.longest_pause < 5.0

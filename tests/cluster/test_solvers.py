@@ -314,7 +314,7 @@ async def test_a_solver_stops_when_validation_gets_no_better(tmp_path: Path) -> 
     )
     result, _ = await train(recipe, tmp_path, shards=2, workers=2)
     assert result.status == "done"
-    assert "not better" in str(result.stopped_because)
+    assert "has not improved" in str(result.stopped_because)
     assert result.validation is not None
     assert result.epochs < 100
     assert (tmp_path / BEST_FILE).exists()

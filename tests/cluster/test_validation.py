@@ -25,7 +25,7 @@ async def test_a_run_stops_when_validation_gets_no_better(tmp_path: Path, consis
     )
     result, _ = await train(recipe, tmp_path, shards=1, workers=2)
     assert (result.status, result.error) == ("done", None)
-    assert "early stopping: validation accuracy not better" in str(result.stopped_because)
+    assert "early stopping: validation accuracy has not improved" in str(result.stopped_because)
     assert result.validation is not None
     best, last = result.validation["best"], result.validation["last"]
     assert last["epoch"] == result.epochs == best["epoch"] + 2 < 200

@@ -73,7 +73,7 @@ class EvalStatsReceived:
     """What a worker counted on the test examples of a lease; its report comes next."""
 
     lease: int
-    counts: bytes
+    stats: bytes
 
 
 @message(182)

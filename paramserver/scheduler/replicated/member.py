@@ -101,7 +101,7 @@ class RunReplica:
         wait = LONG_POLL_FRACTION * spec.timeout
         await self.changes.until(lambda: replica.position.chain_version >= ask.chain_version, wait)
         brought = unpack(request.body, max_size=len(request.body))
-        image = brought if ask.prev_index is None else None
+        image = brought if ask.prev_index is None else b""
         changes = () if ask.prev_index is None else tuple(map(Command.decode, brought))
         turn = self.chained.take(
             Batch(ask.chain_version, 0, ask.prev_index, ask.last_index, changes), image

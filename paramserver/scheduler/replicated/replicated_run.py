@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from paramserver.cluster.chain import Batch, Position, Replica, ReplicaRole
-from paramserver.errors import BadMessage
+from paramserver.errors import BadMessage, InvalidDocument
 from paramserver.scheduler.commands.events import Event
 from paramserver.scheduler.commands.history import Command
 from paramserver.scheduler.commands.instructions import Instruction
 from paramserver.scheduler.handlers import handle
-from paramserver.scheduler.replicated import image
 from paramserver.scheduler.run import Run
+from paramserver.scheduler.serialization import dumps, loads
 from paramserver.spec.run import RunSpec
 
 
@@ -44,7 +44,6 @@ class ReplicatedRun:
         self.replica = Replica[Command](position)
         self._pass_on = pass_on
         self._began = now
-        self._last = 0.0
         self._waiting: deque[Handled] = deque()
 
     def __repr__(self) -> str:
@@ -58,14 +57,14 @@ class ReplicatedRun:
         if role is not ReplicaRole.PRIMARY:
             self._waiting.clear()
         elif before is not role:
-            self._began = now - self._last
+            self._began = now - self.run.time
         self._pass_on()
 
     # The primary
 
     def time(self, now: float) -> float:
         """Return the run's time."""
-        return max(now - self._began, self._last)
+        return max(now - self._began, self.run.time)
 
     def handle(self, event: Event, now: float) -> int:
         """Have the run handle an event, as a command; return its number. See `settled`.
@@ -75,7 +74,7 @@ class ReplicatedRun:
         """
         command = Command(self.replica.last_index + 1, self.time(now), event)
         self.replica.append(command)
-        self._waiting.append(Handled(command.number, self._follow(command)))
+        self._waiting.append(Handled(command.number, handle(self.run, command.event, command.at)))
         if self.replica.position.successor is not None:
             self._pass_on()
         return command.number
@@ -87,11 +86,11 @@ class ReplicatedRun:
 
     # To the member behind, and from the one before
 
-    def image(self) -> list[object]:
-        """Return the state after the last command, for a batch that needs nothing before it."""
-        return [self._last, *image.save(self.run)]
+    def image(self) -> bytes:
+        """Return a snapshot of the whole state after the last command, for a joining replica."""
+        return dumps(self.run)
 
-    def take(self, batch: Batch[Command], brought: list[Any] | None = None) -> int:
+    def take(self, batch: Batch[Command], brought: bytes = b"") -> int:
         """Take a batch of the member before, with the image that it ``brought``.
 
         Return the turn after which all members behind hold it: see `Replica.is_acked`. Nothing is
@@ -101,22 +100,19 @@ class ReplicatedRun:
             BadMessage: the image is missing or damaged, or of another release.
             ParamserverError: see `paramserver.cluster.chain.Replica.receive`.
         """
-        made = None
+        run = self.run
         if batch.prev_index is None:
-            if not brought or not isinstance(brought[0], float):
-                raise BadMessage(f"a batch for run {self.spec.name} lacks its image")
-            made = image.load(self.spec, brought[1:])
+            try:
+                run = loads(Run, brought, self.spec)
+            except InvalidDocument as error:
+                raise BadMessage(f"invalid snapshot of run {self.spec.name}: {error}") from error
         new = self.replica.receive(batch)
-        if new is not None and made is not None and brought is not None:
-            self.run, self._last = made, brought[0]
+        if new is not None:
+            self.run = run
         for command in new or ():
             # The primary's log has an error in the run itself, and the state after it is the same.
             with suppress(Exception):
-                self._follow(command)
+                handle(self.run, command.event, command.at)
         turn = self.replica.request_ack()
         self._pass_on()
         return turn
-
-    def _follow(self, command: Command) -> list[Instruction]:
-        self._last = command.at
-        return handle(self.run, command.event, command.at)

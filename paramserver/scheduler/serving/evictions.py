@@ -53,7 +53,7 @@ class Evictions:
         """Evict the workers that are dropped, until cancelled."""
         while True:
             self._dropped.clear()
-            for who in self._chained.run.leases.withheld:
+            for who in list(self._chained.run.leases.withheld):
                 await self._evict(who)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(

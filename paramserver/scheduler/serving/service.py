@@ -421,7 +421,7 @@ class SchedulerService:
         )
         await self._settle()
         over = self.run.finished
-        examples, loss = self.run.step.found(step) or (0 if over else None, 0.0)
+        examples, loss = self.run.step.loss_of(step) or (0 if over else None, 0.0)
         return Response(StepLoss(examples, loss, over or self.run.stopped_because is not None))
 
     @handles(FetchEvalStats)
@@ -429,7 +429,7 @@ class SchedulerService:
         ask = request.message
         self._check_run(ask.run)
         current = self.run.evaluations.current
-        found = current.measured.get(ask.start, b"") if current is not None else b""
+        found = current.stats.get(ask.start, b"") if current is not None else b""
         chunk = found[max(ask.offset, 0) :][:MAX_CHUNK_BYTES]
         return Response(EvalStatsChunk(size=len(found), chunk=chunk))
 

@@ -25,7 +25,7 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.peer.peer import Peer
-from paramserver.scheduler.evaluation import RANGE
+from paramserver.scheduler.evaluation import EVAL_RANGE_SIZE
 from paramserver.spec.run import RunSpec
 from paramserver.training.driver.plan import Plan, Resume
 from paramserver.training.driver.saver import RunSaver
@@ -197,7 +197,7 @@ class Driver:
         if result.test_loss is None:
             return
         try:
-            starts = range(0, self._spec.test_examples, RANGE)
+            starts = range(0, self._spec.test_examples, EVAL_RANGE_SIZE)
             payloads = [await self._fetch_test_payload(start) for start in starts]
             result.metrics |= self.plan.task.test_report(payloads)
         except (ParamserverError, ArithmeticError) as error:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from dataclasses import field
 from typing import Annotated, NamedTuple
 
-from pydantic import SkipValidation
+from pydantic import Field, SkipValidation
 
 from paramserver.spec.run import Sums
 from paramserver.wire.messages.run_document import RunDocument, Validation
 from paramserver.wire.registry import RequestMessage, message
+
+Increment = Annotated[int, Field(ge=0, le=1 << 40)]
+"""A count that a worker reports, bounded so that the run's totals stay valid."""
 
 
 @message(98)
@@ -123,16 +126,16 @@ class RangeEvaluated(NamedTuple):
 class PushCounts(NamedTuple):
     """Logical pushes by their outcome."""
 
-    applied: int = 0
-    duplicate: int = 0
-    refused: int = 0
+    applied: Increment = 0
+    duplicate: Increment = 0
+    refused: Increment = 0
 
 
 class VersionStaleness(NamedTuple):
     """The sum of version staleness over this number of slices."""
 
-    total: int = 0
-    slices: int = 0
+    total: Increment = 0
+    slices: Increment = 0
 
 
 @message(96)
@@ -164,7 +167,7 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
     evaluated: list[RangeEvaluated] = field(default_factory=list)
     pushes: PushCounts = PushCounts()
     versions: VersionStaleness = VersionStaleness()
-    repeated: int = 0
+    repeated: Increment = 0
     non_finite_error: str | None = None
     fatal_error: str | None = None
     transient_error: str | None = None

@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 import pytest
 import xxhash
-from pydantic import ValidationError
 from safetensors.numpy import save_file
 
 from paramserver.checkpoint.files import (
@@ -28,8 +27,8 @@ from paramserver.checkpoint.files import (
 )
 from paramserver.client.capture import TableState
 from paramserver.errors import BadCheckpoint, NotReady
+from paramserver.scheduler.progress import Progress
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.snapshot import RunState
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
 from tests.harness.process import ROOT
@@ -146,7 +145,7 @@ def nested(depth: int) -> Any:
 
 FORGED = [
     *((key, GONE) for key in ("step", "written", "spec", "run", "versions", "files")),
-    *((f"run.{key}", GONE) for key in ("step", "consistency", "leases", "early_stopping")),
+    *((f"run.{key}", GONE) for key in ("step", "consistency", "queue", "early_stopping")),
     *(
         ("versions", value)
         for value in ([], [[2**70, 0]], [["1", 1]] * 5, [[1, -1]] * 5, [[1, 1]] * 5)
@@ -175,7 +174,7 @@ FORGED = [
     ("run.format", 99),
     ("run.kinds", [{}]),
     ("run.pushes", [1]),
-    ("run.epoch_sums", [1, {"loss": None}]),
+    ("run.epoch_sums", {"examples": 1, "by_name": {"loss": None}}),
     (
         "run.early_stopping.best",
         {"epoch": "../../x", "steps": 1, "metrics": {"loss": 1.0, "accuracy": 1.0}},
@@ -214,22 +213,24 @@ def test_a_forged_manifest_is_one_line_and_the_checkpoint_before_it_is_taken(
 @pytest.mark.parametrize(
     "change",
     [
-        {"undone": [[0, 5, 5]]},
-        {"undone": [[0, 50, 101]]},
-        {"undone": [[1, 0, 10]]},
-        {"undone": []},
-        {"epochs": [[0, 101, [91, {"loss": 1.0}]]]},
-        {"next": 1},
-        {"epochs": [], "undone": [], "next": 3},
+        {"requeued": [[0, {"start": 5, "stop": 5}]]},
+        {"requeued": [[0, {"start": 50, "stop": 101}]]},
+        {"requeued": [[0, {"start": -5, "stop": 5}]]},
+        {"requeued": [[1, {"start": 0, "stop": 10}]]},
+        {"requeued": []},
+        {"epochs": {"0": {"assigned": 101, "sums": {"examples": 91}}}},
+        {"next_epoch": 1},
+        {"epochs": {}, "requeued": [], "next_epoch": 3},
     ],
 )
 def test_leases_that_would_never_end_are_refused(change: dict[str, Any]) -> None:
     spec = SPEC.model_copy(update={"table": SPEC.table.model_copy(update={"consistency": "asp"})})
     state = Run(spec, 0.0).progress(0.0)
-    state["leases"] = {"next": 0, "undone": [[0, 10, 20]], "epochs": [[0, 20, [10, {"loss": 1.0}]]]}
-    RunState.model_validate(state)
-    with pytest.raises(ValidationError):
-        RunState.model_validate({**state, "leases": {**state["leases"], **change}})
+    state["queue"]["requeued"] = [[0, {"start": 10, "stop": 20}]]
+    state["queue"]["epochs"] = {"0": {"assigned": 20, "sums": {"examples": 10}}}
+    Progress.from_dict(state, spec)
+    with pytest.raises(BadCheckpoint, match="Value error"):
+        Progress.from_dict({**state, "queue": {**state["queue"], **change}}, spec)
 
 
 def refused(folder: Path, manifest: dict[str, Any]) -> str:

@@ -37,8 +37,8 @@ def test_microbatches_that_do_not_come_are_done_by_a_worker_that_waits() -> None
     assert microbatches_of(run, B, 0.0) == [2, 3]
     bring(run, A, 1.0)
     assert reassign(run, D) == {}
-    assert reassign(run, D + 0.1) == {B: "it has brought no work for 10.1 s"}
-    assert stragglers(run, D + 0.1) == {"b": "it has brought no work for 10.1 s"}
+    assert reassign(run, D + 0.1) == {B: "no progress for 10.1 s"}
+    assert stragglers(run, D + 0.1) == {"b": "no progress for 10.1 s"}
     assert reassign(run, D + 0.2) == {}, "it is told once"
     assert B in run.workers.active, "a microbatch may be done twice, so nobody is dropped"
     assert microbatches_of(run, A, D + 0.2) == [2, 3]
@@ -107,7 +107,7 @@ def test_a_worker_that_says_why_it_cannot_work_is_named_with_its_words() -> None
     work_for(run, B, 6.0)
     assert stragglers(run, 6.0) == {}, "it tries again"
     (why,) = reassign(run, 10.5).values()
-    assert why == "it has brought no work for 10.5 s: no answer from shard-1"
+    assert why == "no progress for 10.5 s: no answer from shard-1"
 
 
 def test_a_worker_that_is_alone_is_never_late_and_neither_is_anyone_while_all_work() -> None:
@@ -150,8 +150,8 @@ def test_a_lease_is_taken_back_only_if_another_worker_waits_for_it() -> None:
     bring(run, A, 20.0)
     assert work_for(run, A, 20.0) is None
     assert set(reassign(run, 20.0)) == {B}
-    assert "no answer from shard-1" in run.workers.dropped[B]
-    assert run.leases.withheld == [B]
+    assert "no answer from shard-1" in run.workers.evicted[B]
+    assert list(run.leases.withheld) == [B]
     run.confirm_eviction(B, -1)
     assert isinstance(work_for(run, A, 20.0), TrainRange)
 
@@ -207,7 +207,7 @@ def test_steps_longer_than_the_timeout_come_to_their_end_though_another_worker_w
         now += 0.5
         assert now < 100.0
         for name, who in alive.items():
-            if who in run.workers.dropped:  # it joins anew, as workers do
+            if who in run.workers.evicted:  # it joins anew, as workers do
                 incarnation += 1
                 alive[name] = who = PeerId(name, incarnation)
                 handled(run, report(who), now)
@@ -254,8 +254,8 @@ def test_a_validation_counts_once_though_two_workers_did_it() -> None:
 
 def test_a_worker_that_was_late_with_a_validation_trains_on_examples_of_the_training() -> None:
     run, _ = validated_by_another()
-    assert run.evaluations.to_keep is not None
-    run.kept(run.evaluations.to_keep, 11.0)
+    assert run.evaluations.pending_best is not None
+    run.best_model_saved(run.evaluations.pending_best, 11.0)
     work = work_for(run, A, 11.0)
     assert isinstance(work, TrainRange)
     assert (work.epoch, work.start, work.stop) == (1, 0, 16)

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.scheduler import snapshot
-from paramserver.scheduler.early_stopping import EarlyStopping
+from paramserver.scheduler.early_stopping import EarlyStopping, ValidationHistory
 from paramserver.scheduler.run import Run
+from paramserver.scheduler.serialization import dumps, loads
 from paramserver.scheduler.state import MetricSums
 from paramserver.spec.run import EarlyStoppingSpec, Phase, RunSpec
 from paramserver.spec.table import TableSpec
@@ -22,14 +22,13 @@ ME = PeerId("me", 1)
 
 
 def validated(limits: EarlyStoppingSpec, losses: list[float]) -> tuple[EarlyStopping, str | None]:
-    stopping, why = EarlyStopping(limits), None
+    spec = run_of().spec.model_copy(update={"early_stopping": limits})
+    stopping, why = EarlyStopping(spec), None
     for epoch, loss in enumerate(losses, 1):
         why = stopping.record(
             epoch, epoch * 10, MetricSums(10, {"loss": loss * 10, "accuracy": 5, "bleu": loss})
         )
-        again = EarlyStopping(limits)
-        again.restore(json.loads(json.dumps(stopping.snapshot())))
-        stopping = again
+        stopping = EarlyStopping(spec, loads(ValidationHistory, dumps(stopping.history), spec))
         if why is not None:
             break
     return stopping, why
@@ -38,8 +37,8 @@ def validated(limits: EarlyStoppingSpec, losses: list[float]) -> tuple[EarlyStop
 def test_patience_counts_epochs_without_an_improvement_beyond_the_threshold() -> None:
     limits = EarlyStoppingSpec(patience=2, min_delta=0.1)
     stopping, why = validated(limits, [1.0, 0.95, 0.8, 0.75, 0.72, 0.1])
-    assert stopping.best is not None
-    assert (stopping.best["epoch"], stopping.validated) == (3, 5)
+    assert stopping.history.best is not None
+    assert (stopping.history.best["epoch"], stopping.validated_epochs) == (3, 5)
     assert why is not None
     assert "in 2 validations, since epoch 3" in why
     assert validated(EarlyStoppingSpec(), [1.0, 2.0, 3.0])[1] is None
@@ -50,8 +49,8 @@ def test_patience_counts_epochs_without_an_improvement_beyond_the_threshold() ->
 @pytest.mark.parametrize(("mode", "best"), [("min", 2), ("max", 3)])
 def test_custom_metric_needs_a_mode(mode: Any, best: int) -> None:
     stopping, _ = validated(EarlyStoppingSpec(metric="bleu", mode=mode), [2.0, 1.0, 3.0])
-    assert stopping.best is not None
-    assert stopping.best["epoch"] == best
+    assert stopping.history.best is not None
+    assert stopping.history.best["epoch"] == best
     with pytest.raises(ValueError, match=r"set early_stopping\.mode"):
         EarlyStoppingSpec(metric="bleu")
 
@@ -113,13 +112,13 @@ def test_training_stops_when_validation_gets_no_better_and_is_still_tested() -> 
     while not run.finished:
         now += 1.0
         play(run, max(1.0 - run.statistics.epochs_done * 0.2, 0.4), now)
-        if run.evaluations.to_keep is not None:
+        if run.evaluations.pending_best is not None:
             assert run.phase is Phase.VALIDATE
             assert work_for(run, ME, now) is None, "no worker trains before the best is kept"
-            run.kept(run.evaluations.to_keep, now)
+            run.best_model_saved(run.evaluations.pending_best, now)
     assert (run.status, run.statistics.epochs_done, run.statistics.test.examples) == ("done", 6, 3)
-    assert run.early_stopping.best is not None
-    assert run.early_stopping.best["epoch"] == 3
+    assert run.early_stopping.history.best is not None
+    assert run.early_stopping.history.best["epoch"] == 3
     assert "early stopping" in str(run.stopped_because)
     assert run.statistics.seconds(now) == 2 * 6  # a second a step, validations aside
 
@@ -130,8 +129,8 @@ def test_training_stops_when_its_time_is_over() -> None:
     while not run.finished:
         now += 1.0
         play(run, 1.0, now)
-        if run.evaluations.to_keep is not None:
-            run.kept(run.evaluations.to_keep, now)
+        if run.evaluations.pending_best is not None:
+            run.best_model_saved(run.evaluations.pending_best, now)
     assert run.status == "done"
     assert run.stopped_because == "early stopping: 7 s of training are over"
     assert 7 <= run.statistics.seconds(now) <= 9
@@ -156,12 +155,12 @@ def test_a_validation_or_test_loss_that_is_not_finite_fails_the_run(
 
 def test_a_driver_that_keeps_nothing_holds_the_run_for_a_timeout_only() -> None:
     run = run_of()
-    while run.evaluations.to_keep is None:
+    while run.evaluations.pending_best is None:
         play(run, 1.0, 0.0)
-    run.workers.hear(ME, 9.0)
+    run.workers.record_heartbeat(ME, 9.0)
     dropped(run, 9.9)
     assert run.phase is Phase.VALIDATE
-    run.workers.hear(ME, 10.1)
+    run.workers.record_heartbeat(ME, 10.1)
     dropped(run, 10.1)
     assert run.phase is Phase.TRAIN
 
@@ -170,44 +169,44 @@ def test_a_run_that_stopped_early_has_stopped_in_its_next_attempt_too() -> None:
     run = run_of(patience=3)
     while not run.finished:
         play(run, 1.0, 0.0)
-        if run.evaluations.to_keep is not None:
-            run.kept(run.evaluations.to_keep, 0.0)
+        if run.evaluations.pending_best is not None:
+            run.best_model_saved(run.evaluations.pending_best, 0.0)
     state = json.loads(json.dumps(run.progress(0.0)))
     again = Run(run.spec, 0.0)
-    snapshot.restore(again, state, state["steps"], 0.0)
+    again.restore(state, state["steps"], 0.0)
     assert again.phase is Phase.EVALUATE, "there is nothing to train"
     longer = Run(run.spec.model_copy(update={"epochs": 60}), 0.0)
-    snapshot.restore(longer, state, state["steps"], 0.0)
+    longer.restore(state, state["steps"], 0.0)
     assert longer.phase is Phase.TRAIN, "more epochs were asked for"
     shorter = Run(run.spec.model_copy(update={"epochs": 40}), 0.0)
-    snapshot.restore(shorter, state, state["steps"], 0.0)
+    shorter.restore(state, state["steps"], 0.0)
     assert shorter.phase is Phase.EVALUATE, "fewer epochs were asked for"
     patient = run.spec.model_copy(update={"early_stopping": EarlyStoppingSpec(patience=9)})
     going_on = Run(patient, 0.0)
-    snapshot.restore(going_on, state, state["steps"], 0.0)
+    going_on.restore(state, state["steps"], 0.0)
     assert going_on.phase is Phase.TRAIN, "there is more patience"
     state["seconds"] = 5.0
     timed = run.spec.model_copy(update={"early_stopping": EarlyStoppingSpec(max_seconds=5.0)})
     late = Run(timed, 0.0)
-    snapshot.restore(late, state, state["steps"], 0.0)
+    late.restore(state, state["steps"], 0.0)
     assert late.phase is Phase.EVALUATE, "not one step more"
     assert late.stopped_because == "early stopping: 5 s of training are over"
 
 
 def test_best_weights_that_were_not_kept_yet_are_found_again_by_the_next_attempt() -> None:
     run = run_of(patience=3)
-    while run.evaluations.to_keep is None:
+    while run.evaluations.pending_best is None:
         play(run, 1.0, 0.0)
     again = Run(run.spec, 0.0)
     state = json.loads(json.dumps(run.progress(100.0)))
     assert state["seconds"] == 0.0, "a validation's time is not training's"
-    snapshot.restore(again, state, run.statistics.steps, 0.0)
+    again.restore(state, run.statistics.steps, 0.0)
     assert again.phase is Phase.VALIDATE
     tell(again, 0.0)
-    while again.evaluations.to_keep is None:
+    while again.evaluations.pending_best is None:
         play(again, 1.0, 0.0)
-    assert again.early_stopping.snapshot() == run.early_stopping.snapshot()
-    again.kept(again.evaluations.to_keep, 0.0)
+    assert again.early_stopping.history == run.early_stopping.history
+    again.best_model_saved(again.evaluations.pending_best, 0.0)
     assert again.phase is Phase.TRAIN
 
 

@@ -12,19 +12,19 @@ def test_the_sum_is_the_same_bits_in_whatever_order_ranges_come() -> None:
     totals = set()
     for seed in range(20):
         chance = random.Random(seed)
-        evaluation = Evaluation(1, "test", 7500)
-        lent = [span for span in iter(evaluation.lend, None) if span is not None]
+        evaluation = Evaluation.create(1, "test", 7500)
+        lent = [span for span in iter(evaluation.next_range, None) if span is not None]
         assert [len(span) for span in lent] == [1000] * 7 + [500]
         again = lent.pop()
-        evaluation.give_back(again)
-        assert evaluation.lend() == again
+        evaluation.requeue(again)
+        assert evaluation.next_range() == again
         lent.append(again)
         chance.shuffle(lent)
         for span in lent:
-            assert not evaluation.done
+            assert evaluation.remaining
             evaluation.record(
                 span, MetricSums(len(span), {"loss": 0.1 * span.start + 1e-9, "accuracy": 1}), b""
             )
-        assert evaluation.done
+        assert not evaluation.remaining
         totals.add(tuple(evaluation.total().by_name.values()))
     assert len(totals) == 1

@@ -35,8 +35,8 @@ def test_short_epochs_do_not_displace_notices() -> None:
     handled(run, SetBatchSize("run", 8), 0.0)
     while not run.finished:
         handled(run, report(A, **done(work_for(run, A, 0.0))), 0.0)
-        if run.evaluations.to_keep is not None:
-            run.kept(run.evaluations.to_keep, 0.0)
+        if run.evaluations.pending_best is not None:
+            run.best_model_saved(run.evaluations.pending_best, 0.0)
     assert messages(run)[3:] == [
         "checkpoint saved to here",
         "checkpoint failed: disk full",
@@ -58,7 +58,7 @@ def test_worker_state_changes_are_recorded_once() -> None:
         handled(run, Tick(), now)
     handled(run, report(A, **done(work)), 13.0)
     handled(run, Tick(), 13.0)
-    run.drop(A, "no heartbeat", 14.0)
+    run.evict(A, "no heartbeat", 14.0)
     handled(run, report(PeerId("a", 2)), 15.0)
     assert messages(run)[3:] == [
         "a is straggling: shard unreachable",

@@ -26,10 +26,9 @@ from paramserver.scheduler.commands.instructions import (
     Respond,
 )
 from paramserver.scheduler.handlers import handle
-from paramserver.scheduler.replicated import image
 from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
-from paramserver.wire.codec import pack, unpack
+from paramserver.scheduler.serialization import dumps, loads
 from paramserver.wire.messages.scheduler import (
     Ack,
     BestModelSaved,
@@ -222,13 +221,13 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(highest=st.sampled_from([-1, 10**6]))
     def confirm_evictions(self, highest: int) -> None:
-        for who in self.run.leases.withheld:
+        for who in list(self.run.leases.withheld):
             self.handle(EvictionConfirmed(*who, highest))
 
     @rule()
     def keep(self) -> None:
         """The driver keeps the weights that it is asked to keep."""
-        if (number := self.run.evaluations.to_keep) is not None:
+        if (number := self.run.evaluations.pending_best) is not None:
             self.handle(BestModelSaved("run", number))
 
     @rule(ahead=st.integers(1, 3))
@@ -300,7 +299,8 @@ class Cluster(RuleBasedStateMachine):
         for command, instructions in self.history:
             number, at, event = Command.decode(command.encode())
             if number % 7 == 0:
-                again = image.load(self.spec, unpack(pack(image.save(again))))
+                before, again = again, loads(Run, dumps(again), self.spec)
+                assert again == before
             assert number == again.commands + 1
             assert told(handle(again, event, at)) == told(instructions)
         assert again.progress(self.now) == self.run.progress(self.now)

@@ -97,7 +97,7 @@ async def test_commands_go_down_the_chain_however_large_they_are() -> None:
         assert not [*first.chained.settled()]
         await until_settled(first)
         assert [one.number for one in first.chained.settled()] == [1, 2]
-        assert all(one.chained.image() == first.chained.image() for one in others)
+        assert all(one.chained.run == first.chained.run for one in others)
 
 
 async def test_a_newcomer_handles_each_command_once() -> None:
@@ -111,7 +111,7 @@ async def test_a_newcomer_handles_each_command_once() -> None:
         assert await first.changes.until(
             lambda: replica.successor_caught_up and replica.last_index == 2, 5.0
         )
-        assert second.chained.image() == first.chained.image()
+        assert second.chained.run == first.chained.run
 
 
 async def test_a_member_that_does_not_answer_is_passed_over_once_it_has_left_the_chain() -> None:

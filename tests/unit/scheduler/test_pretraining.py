@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from paramserver.scheduler import snapshot
 from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import PretrainedLayer
@@ -35,8 +34,8 @@ def play_until(run: Run, epochs: int, loss: float, **sums: float) -> None:
                 for p, a, b in microbatches
             ]
             tell(run, 0.0, microbatches=told)
-        if run.evaluations.to_keep is not None:
-            run.kept(run.evaluations.to_keep, 0.0)
+        if run.evaluations.pending_best is not None:
+            run.best_model_saved(run.evaluations.pending_best, 0.0)
 
 
 def test_pretraining_is_told_apart_from_training() -> None:
@@ -61,7 +60,7 @@ def test_pretraining_is_told_apart_from_training() -> None:
     assert (seen["pretraining"], seen["loss"], seen["validation"]["last"]) == (None, None, None)
     assert seen["curves"]["training"]["examples"] == []
     again = Run(spec.model_copy(update={"resumed": True}), 0.0)
-    snapshot.restore(again, json.loads(json.dumps(run.progress(1.0))), 6, 0.0)
+    again.restore(json.loads(json.dumps(run.progress(1.0))), 6, 0.0)
     assert again.statistics.loss is None
     play_until(run, 5, 1.0)
     assert [one["epoch"] for one in run.workers.journal.validations] == [4]

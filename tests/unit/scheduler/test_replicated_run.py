@@ -36,7 +36,7 @@ def said(member: ReplicatedRun) -> list[Instruction]:
 def pass_on(sender: ReplicatedRun, receiver: ReplicatedRun) -> None:
     batch = sender.replica.next_batch(0.0)
     assert batch is not None
-    receiver.take(batch, sender.image() if batch.prev_index is None else None)
+    receiver.take(batch, sender.image() if batch.prev_index is None else b"")
     sender.replica.on_ack(batch)
 
 
@@ -97,7 +97,7 @@ def test_a_failover_counts_as_silence_of_no_worker() -> None:
     assert second.time(500.0) == 3.0
     second.handle(Tick(), 501.0)
     assert [*second.run.workers.active] == [A, B]
-    second.handle(Tick(), 501.0 + second.run.workers.silence)
+    second.handle(Tick(), 501.0 + second.run.workers.heartbeat_timeout)
     assert not second.run.workers.active
 
 
@@ -107,7 +107,7 @@ def test_a_newcomer_goes_on_from_an_image() -> None:
     assert said(first), "the run does not wait for a newcomer that has no image yet"
     batch = first.replica.next_batch(0.0)
     assert batch is not None
-    for brought in (None, [0.0, 99], [0.0, 1, {}]):
+    for brought in (b"", b"[]", b"{}", first.image()[:-1]):
         with pytest.raises(BadMessage):
             newcomer.take(batch, brought)
     first.replica.on_failure(batch)
@@ -115,7 +115,7 @@ def test_a_newcomer_goes_on_from_an_image() -> None:
     first.handle(Tick(), 1002.0)
     pass_on(first, newcomer)
     assert newcomer.replica.last_index == newcomer.run.commands == 4
-    assert newcomer.image() == first.image()
+    assert newcomer.run == first.run
 
 
 def test_a_deposed_scheduler_says_nothing_more() -> None:

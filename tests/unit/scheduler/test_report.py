@@ -8,7 +8,7 @@ from paramserver.base.identity import PeerId
 from paramserver.errors import Rejected
 from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.workers import LEFT
+from paramserver.scheduler.workers import GRACEFUL_EXIT
 from paramserver.spec.run import Phase
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import SetBatchSize
@@ -20,8 +20,8 @@ def test_a_worker_that_left_is_told_from_one_that_was_lost() -> None:
     run = Run(spec(recovery_timeout=60.0), 0.0)
     started(run, A, B)
     handled(run, report(PeerId("c", 1)), 1.0)
-    run.drop(B, LEFT, 2.0)
-    run.drop(PeerId("c", 1), "not heard of for 7.1 s", 3.0)
+    run.evict(B, GRACEFUL_EXIT, 2.0)
+    run.evict(PeerId("c", 1), "no heartbeat for 7.1 s", 3.0)
     state = describe(run, 3.0)
     assert state["left"] == ["b"]
     assert list(state["evicted"]) == ["b", "c"]
@@ -29,11 +29,11 @@ def test_a_worker_that_left_is_told_from_one_that_was_lost() -> None:
     assert [event["message"] for event in state["events"]][-3:] == [
         "c joined",
         "b left",
-        "c was evicted: not heard of for 7.1 s",
+        "c was evicted: no heartbeat for 7.1 s",
     ]
-    run.drop(A, "gone", 10.0)
+    run.evict(A, "gone", 10.0)
     told = describe(run, 15.0)["waits_for"]
-    assert told == "a worker: there is none now, and the run ends without one in 55 s"
+    assert told == "a worker: the run fails if none joins within 55 s"
 
 
 def test_the_status_has_the_whole_course_of_a_run() -> None:
@@ -43,8 +43,8 @@ def test_the_status_has_the_whole_course_of_a_run() -> None:
     while not run.finished:
         now += 1.0
         bring(run, A, now)
-        if run.evaluations.to_keep is not None:
-            run.kept(run.evaluations.to_keep, now)
+        if run.evaluations.pending_best is not None:
+            run.best_model_saved(run.evaluations.pending_best, now)
     state = describe(run, now + 100.0)
     training, validation = state["curves"]["training"], state["curves"]["validation"]
     assert len(training["examples"]) == run.statistics.steps

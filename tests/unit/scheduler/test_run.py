@@ -12,15 +12,10 @@ from hypothesis import strategies as st
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted
-from paramserver.scheduler import snapshot
 from paramserver.scheduler.commands.events import PrimaryLost
 from paramserver.scheduler.commands.instructions import PermitPull
 from paramserver.scheduler.handlers import handle
 from paramserver.scheduler.run import Run
-from paramserver.scheduler.snapshot import RunState
-from paramserver.scheduler.statistics import Statistics
-from paramserver.scheduler.step import BspStep
-from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.scheduler import (
     Finished,
@@ -52,7 +47,7 @@ def test_one_worker_makes_the_weights_and_another_does_when_it_dies() -> None:
     assert work_for(run, A, 0.0) == InitWeights(0)
     assert work_for(run, B, 0.0) is None
     assert work_for(run, A, 0.0) == InitWeights(0), "a reply lost is given again"
-    run.drop(A, "gone", 0.0)
+    run.evict(A, "gone", 0.0)
     assert work_for(run, B, 0.0) == InitWeights(0)
 
 
@@ -68,7 +63,7 @@ def test_microbatches_of_a_step_are_shared_and_a_lost_workers_are_done_by_others
     handled(run, report(A, microbatches=[(0, 0, 4, SUMS), (0, 1, 4, SUMS)]), 0.0)
     assert work_for(run, A, 0.0) is None
     handled(run, report(B, microbatches=[(0, 2, 4, SUMS)]), 0.0)
-    run.drop(B, "gone", 0.0)
+    run.evict(B, "gone", 0.0)
     assert work_for(run, A, 0.0) == Microbatches(
         step=0, epoch=0, microbatches=[(3, 12, 16)], examples=16
     )
@@ -118,8 +113,8 @@ def test_a_lease_is_lent_again_only_when_every_primary_refuses_its_worker() -> N
     started(run, A, B)
     mine = work_for(run, A, 0.0)
     assert mine == TrainRange(lease=1, epoch=0, start=0, stop=16, batch_size=16, step=0)
-    run.drop(A, "gone", 0.0)
-    assert run.leases.withheld == [A]
+    run.evict(A, "gone", 0.0)
+    assert list(run.leases.withheld) == [A]
     other = work_for(run, B, 0.0)
     assert isinstance(other, TrainRange)
     assert other.start == 16
@@ -135,7 +130,7 @@ def test_a_push_that_no_primary_took_is_not_counted_as_repeated() -> None:
     run = Run(spec("asp", microbatches=1), 0.0)
     started(run, A, B)
     work_for(run, A, 0.0)
-    run.drop(A, "gone", 0.0)
+    run.evict(A, "gone", 0.0)
     run.confirm_eviction(A, -1)
     assert run.statistics.repeated_examples == 0
 
@@ -149,7 +144,7 @@ def test_ssp_admits_within_the_bound_and_does_not_wait_for_workers_without_a_lea
     assert isinstance(slow, TrainRange)
     assert admitted(run, A, 2, 0.0) == 0
     assert admitted(run, A, 3, 0.0) is None
-    run.drop(B, "gone", 0.0)
+    run.evict(B, "gone", 0.0)
     assert admitted(run, A, 2, 0.0) == 0
     assert admitted(run, A, 3, 0.0) is None, "its own iterations count too"
     handled(run, report(A, ranges=[(fast.lease, 16, 16, SUMS)]), 0.0)
@@ -160,20 +155,20 @@ def test_ssp_admits_within_the_bound_and_does_not_wait_for_workers_without_a_lea
 def test_a_silent_worker_is_dropped_before_the_timeout_and_a_disconnected_one_sooner() -> None:
     run = Run(spec(timeout=10.0), 0.0)
     started(run, A, B)
-    run.workers.hear(A, 5.0)
+    run.workers.record_heartbeat(A, 5.0)
     assert dropped(run, 8.0) == []
     assert dropped(run, 8.1) == [B]
     run.workers.connection_lost(A, 8.1)
     assert dropped(run, 9.9) == [], "its next heartbeat may be due"
     assert dropped(run, 10.0) == [A]
-    assert run.workers.dropped[A].startswith("its connection ended 1.9 s ago")
+    assert run.workers.evicted[A].startswith("connection closed 1.9 s ago")
 
 
 def test_a_worker_heard_of_after_its_connection_broke_is_kept() -> None:
     run = Run(spec(timeout=60.0), 0.0)
     started(run, A)
     run.workers.connection_lost(A, 1.0)
-    run.workers.hear(A, 8.0)
+    run.workers.record_heartbeat(A, 8.0)
     assert dropped(run, 20.0) == []
 
 
@@ -192,7 +187,7 @@ def test_a_poisoned_worker_is_quarantined_and_two_in_short_order_mean_divergence
     started(run, A, B, PeerId("c", 1))
     handled(run, report(A, non_finite_error="NaN"), 0.0)
     assert not run.finished
-    assert run.workers.dropped[A] == "quarantined: NaN"
+    assert run.workers.evicted[A] == "quarantined: NaN"
     handled(run, report(B, non_finite_error="NaN"), 0.0)
     assert run.finished
     assert "diverged" in str(run.error)
@@ -289,17 +284,16 @@ def test_every_example_is_counted_once_whichever_workers_die(
         if run.phase is Phase.TRAIN and chance.random() < 0.05:
             state = run.progress(0.0) if consistency != "bsp" else run.snapshot
             if state is not None:  # all dies, and the next attempt begins from the last snapshot
-                RunState.model_validate_json(json.dumps(state), strict=True)
                 run = Run(run.spec, 0.0)
-                snapshot.restore(run, json.loads(json.dumps(state)), state["steps"], 0.0)
+                run.restore(json.loads(json.dumps(state)), state["steps"], 0.0)
                 alive, held = [], {}
                 continue
-        if run.evaluations.to_keep is not None and chance.random() < 0.5:
-            run.kept(run.evaluations.to_keep, 0.0)
+        if run.evaluations.pending_best is not None and chance.random() < 0.5:
+            run.best_model_saved(run.evaluations.pending_best, 0.0)
         if len(alive) > 1 and chance.random() < 0.03:
             gone = alive.pop(chance.randrange(len(alive)))
-            run.drop(gone, "killed", 0.0)
-        for who in run.leases.withheld:
+            run.evict(gone, "killed", 0.0)
+        for who in list(run.leases.withheld):
             if chance.random() < 0.5:
                 run.confirm_eviction(who, chance.choice([-1, 10**6]))
         who = chance.choice(alive)
@@ -320,9 +314,12 @@ def test_every_example_is_counted_once_whichever_workers_die(
     assert run.finished, f"seed {seed}: {run!r}"
     assert run.statistics.examples == 200
     if validation:
-        assert run.early_stopping.validated == 2
-        assert run.early_stopping.last is not None
-        assert run.early_stopping.last["metrics"]["accuracy"] == -(-validation // 1000) / validation
+        assert run.early_stopping.validated_epochs == 2
+        assert run.early_stopping.history.last is not None
+        assert (
+            run.early_stopping.history.last["metrics"]["accuracy"]
+            == -(-validation // 1000) / validation
+        )
     if consistency != "bsp":
         assert trained == {(epoch, position) for epoch in (0, 1) for position in range(100)}
     assert run.statistics.test.examples == 30
@@ -344,7 +341,7 @@ def test_a_run_that_failed_while_it_stopped_stays_failed_when_its_workers_leave(
     started(run, A)
     run.stop("Ctrl-C", 0.0)
     run.fail("no shard is left", 1, 0.0)
-    run.drop(A, "gone", 0.0)
+    run.evict(A, "gone", 0.0)
     assert (run.status, run.error) == ("failed", "no shard is left")
 
 
@@ -374,10 +371,9 @@ def test_ssp_admits_to_chains_that_have_all_pushes_which_count() -> None:
 
 
 def test_an_epoch_ends_by_its_positions_also_without_results() -> None:
-    made = spec()  # 100 examples in minibatches of 16
-    statistics = Statistics(made, 0.0)
-    step = BspStep(made, Workers(made, 0.0), statistics)
+    run = Run(spec(), 0.0)  # 100 examples in minibatches of 16
+    step, statistics = run.step, run.statistics
     for _ in range(7):
-        step.open(16)
-        step.close(1.0)
+        step.open(16, run.workers)
+        step.close(statistics, run.journal, 1.0)
     assert (statistics.epochs_done, step.epoch, step.position) == (1, 1, 0)

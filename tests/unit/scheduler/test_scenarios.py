@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import json
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -33,8 +35,8 @@ from paramserver.scheduler.commands.instructions import (
     Respond,
 )
 from paramserver.scheduler.handlers import handle
-from paramserver.scheduler.replicated import image
 from paramserver.scheduler.run import Run
+from paramserver.scheduler.serialization import dumps
 from paramserver.wire.frames import PROTOCOL
 from paramserver.wire.messages.scheduler import (
     BestModelSaved,
@@ -56,7 +58,7 @@ from tests.harness.runs import done, report, spec
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "350b7996ad3e4590e8f52cdd562a6d18ba448368014e439af84dafde686fd37a"
+STATES = 9, "32fc39bfddeb2e8aa651a415d6746c86853cd50541b1d5975d64745b9c0294b7"
 """The protocol, and the SHA-256 of the states that scenarios lead to: a new one changes it, too."""
 
 
@@ -92,7 +94,7 @@ def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
         case ["a", "shard", "is", "lost"]:
             return PrimaryLost(0)
         case ["the", "driver", "keeps", "the", "weights"]:
-            return BestModelSaved("run", run.evaluations.to_keep or 0)
+            return BestModelSaved("run", run.evaluations.pending_best or 0)
         case ["the", "solver", *words]:
             over, next_minibatch = words == ["ends", "the", "run"], words == ["moves", "on"]
             return SolverStepDone("run", run.step.number, next_minibatch, over)
@@ -170,15 +172,13 @@ def test_members_that_speak_one_protocol_come_to_the_same_state(
     monkeypatch.setattr(runs, "NUMBERS", itertools.count(1))
     digest = hashlib.sha256()
     for path in SCENARIOS:
-        digest.update(repr(ordered(image.save(play(path.read_text())[1]))).encode())
+        state = json.loads(dumps(play(path.read_text())[1]), object_hook=sort_sets)
+        digest.update(repr(state).encode())
     assert (PROTOCOL, digest.hexdigest()) == STATES
 
 
-def ordered(plain: object) -> object:
-    """Return plain values of an image, with those of sets in one order."""
-    if not isinstance(plain, list | dict):
-        return plain
-    if isinstance(plain, dict):
-        return [(name, ordered(value)) for name, value in plain.items()]
-    found = [ordered(value) for value in plain]
-    return sorted(found, key=repr) if plain[:1] == ["set"] else found
+def sort_sets(fields: dict[str, Any]) -> dict[str, Any]:
+    """Sort the fields that are sets, whose serialized order depends on the hash seed."""
+    return fields | {
+        key: sorted(fields[key]) for key in {"kinds", "banned", "replaying"} & {*fields}
+    }

@@ -132,7 +132,7 @@ async def answer_workers_that_wait() -> None:
     waiting = ask(A, microbatches=[(1, microbatch, 4, SUMS) for microbatch in (0, 1)])
     await elapse(0.1)
     await channel.request(Leave("run", *A), timeout=D, attempt=1)
-    with pytest.raises(Evicted, match="told to leave"):
+    with pytest.raises(Evicted, match="graceful shutdown"):
         await waiting
 
 
@@ -191,7 +191,7 @@ async def take_some_slices_from_a_primary() -> None:
     assert serving == {a, b}, "one slice has no other copy than that of `a`"
     service.follow(another_is_silent)
     chain_version = another_is_silent.tables[run.table_name].chain_version
-    assert service.run.step.kept_since == chain_version, (
+    assert service.run.step.failover_version == chain_version, (
         "`a` may have had microbatches of its other slices"
     )
 

@@ -8,6 +8,7 @@ from statistics import median
 
 import pytest
 
+from nodes.driver.task import SOLVER_MICROBATCHES_PER_WORKER
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LIVENESS_CHECKS_PER_TIMEOUT
 from paramserver.scheduler.commands.events import Event, Tick
@@ -15,7 +16,6 @@ from paramserver.scheduler.commands.instructions import Assign
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import Phase
 from paramserver.spec.table import TableSpec
-from paramserver.training.driver.plan import MICROBATCHES_OF_PASS
 from paramserver.wire.messages.scheduler import Heartbeat, Microbatches, SolverStepDone
 from tests.harness.runs import done, handled, report, spec
 
@@ -62,7 +62,10 @@ def test_a_worker_that_is_ten_times_slower_costs_a_pass_a_quarter_of_its_time_at
     seconds = [10.0 + number / 100 for number in range(workers - 1)]
     alone = 10.0 / len(seconds)
     seconds.insert(place % workers, 100.0)
-    assert median(passes(*seconds, microbatches=MICROBATCHES_OF_PASS * workers)) < 1.26 * alone
+    assert (
+        median(passes(*seconds, microbatches=SOLVER_MICROBATCHES_PER_WORKER * workers))
+        < 1.26 * alone
+    )
 
 
 def test_a_worker_that_is_a_little_slower_is_waited_for() -> None:

@@ -24,7 +24,7 @@ def test_a_worker_is_admitted_within_the_bound_of_every_active_one(
 def test_a_worker_that_waits_goes_on_once_the_slowest_is_near_enough() -> None:
     bound = StalenessBound(2)
     bound.enter(0)
-    bound.wait(ME, 4)
+    bound.waiting[ME] = 4
     for step in (0, 1):
         assert list(bound.release()) == []
         bound.leave(step)

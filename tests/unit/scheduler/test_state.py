@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 
 import pytest
@@ -10,10 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.errors import BadMessage
+from paramserver.scheduler.serialization import dumps, loads
 from paramserver.scheduler.state import MAX_POINTS, Curve, MetricSums
 from paramserver.spec.run import MAX_METRICS
 from paramserver.wire.registry import decode, encode
-from tests.harness.runs import A, report
+from tests.harness.runs import A, report, spec
 
 
 @given(st.integers(0, 20 * MAX_POINTS), st.integers(0, 20 * MAX_POINTS))
@@ -22,7 +22,7 @@ def test_a_curve_holds_every_result_in_few_points(results: int, saved_at: int) -
     for number in range(1, results + 1):
         curve.add(MetricSums(10, {"loss": float(number)}), 10 * number, 0.5)
         if number == saved_at:
-            curve = Curve.load(json.loads(json.dumps(curve.save())))
+            curve = loads(Curve, dumps(curve), spec())
     points = curve.points
     assert len(points) <= MAX_POINTS
     assert len(points) >= min(results, MAX_POINTS // 2)

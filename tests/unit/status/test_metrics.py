@@ -61,7 +61,7 @@ def run_snapshot() -> dict[str, Any]:
     for who in (one, two):
         handle(table, Report("mnist", who.name, who.incarnation, "numpy", "", True, 1), 0.0)
     handle(table, Report("mnist", one.name, 1, "numpy", "", True, 2, initialized=True), 0.0)
-    table.drop(two, "left", 1.0)
+    table.evict(two, "left", 1.0)
     handle(
         table,
         Report(
