@@ -1,1 +1,1 @@
-"""Numerics on OpenCL devices, each operation with a numpy reference beside it."""
+"""OpenCL compute kernels for neural networks, each with a NumPy reference implementation."""

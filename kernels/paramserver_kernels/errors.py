@@ -1,29 +1,30 @@
-"""Errors of the numerics package.
+"""Exceptions raised by the kernels package.
 
 KernelError
-├── NotFinite        an update whose result is not finite
-├── HostOutOfMemory         an update for which the host has no memory
-└── DeviceError      no device, an unknown selection, a failed build, a lost context
-    └── NoWritableDirectory     no folder can be written for kernels and findings
+├── NotFinite                an optimizer update produced NaN or infinity
+├── HostOutOfMemory          the host cannot allocate memory for an optimizer update
+└── DeviceError              no device, invalid selection, failed build or lost context
+    └── NoWritableDirectory  no writable directory for the kernel cache
 """
 
 
 class KernelError(Exception):
-    """Base of every error this package raises on purpose."""
+    """Base class of this package's exceptions; raised directly for invalid shapes and arguments."""
 
 
 class NotFinite(KernelError):
-    """An update would make a number that is not finite; it was undone."""
+    """An optimizer update produced NaN or infinity and was rolled back."""
 
 
 class HostOutOfMemory(KernelError):
-    """The host has no memory to keep state while it is updated; nothing was touched."""
+    """The host has no memory to back up the optimizer state; nothing was modified."""
 
 
 class DeviceError(KernelError):
-    """A device cannot be found, chosen or used; the text names it and says what to do.
+    """A device cannot be found, selected or used; the message names it and suggests a fix.
 
-    ``reason`` is the driver's message in one line, or "".
+    Attributes:
+        reason: The driver's error message in one line, or "".
     """
 
     def __init__(self, text: str, reason: str = "") -> None:
@@ -32,4 +33,4 @@ class DeviceError(KernelError):
 
 
 class NoWritableDirectory(DeviceError):
-    """No folder can be written; the text names one and says what to do."""
+    """Neither the user's cache directory nor the fallback under TMPDIR is writable."""

@@ -1,4 +1,4 @@
-"""Open an engine on a chosen device, or a device for the server's optimizers."""
+"""Entry points that select a device and open an engine or an optimizer backend on it."""
 
 from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.device.selection import select_device
@@ -37,21 +37,24 @@ def open_engine(
     autotune: bool = False,
     on_progress: ProgressCallback = lambda _: None,
 ) -> Engine:
-    """Choose a device, build and warm its products, and return its engine.
+    """Select a device, compile and warm up its GEMM kernels, and return an engine for it.
 
-    With a cold kernel cache this takes seconds, so call it off the event-loop thread. The first use
-    of an operation builds its kernel and is slow too.
+    This takes seconds with a cold kernel cache, so do not call it on the event loop. Other kernels
+    are compiled on first use.
 
     Args:
-        select: the device.select of a configuration; see `select_device`.
-        memory: the limit of its arrays: bytes, or up to 1 a share of the device's memory.
-        target: the CPU that PoCL compiles for; see `paramserver_kernels.device.target_cpu.start`.
-        search: if True, the first use of a device without shipped figures takes up to 10 s more to
-            find the fastest tilings of its products. They are kept on disk; results are the same.
-        tell: called with a line about each step that takes longer than two seconds.
+        select: The `device.select` setting; see `select_device`.
+        memory: Limit on device allocations: bytes, or a fraction of device memory if at most 1.
+        target: The CPU that PoCL compiles for; see `paramserver_kernels.device.target_cpu.start`.
+        autotune: Spend up to 10 s autotuning GEMM on the first use of a CPU device that is not
+            pretuned. The configuration is cached on disk and does not affect numerical results.
+        on_progress: Called with a message about each step that takes more than two seconds.
+
+    Returns:
+        An OpenCL engine, or the NumPy engine if NumPy was selected.
 
     Raises:
-        DeviceError: there is no such device, it fails, or numpy is to be bounded.
+        DeviceError: No matching device works, or `memory` is set for the NumPy engine.
     """
     info = select_device(select, target, on_progress)
     if info.type == "numpy":
@@ -59,7 +62,7 @@ def open_engine(
 
         if memory is not None:
             raise DeviceError(
-                "device.memory bounds OpenCL devices, and numpy computes here: leave it out"
+                "device.memory applies only to OpenCL devices, but numpy is selected: unset it"
             )
         return NumpyEngine(info)
     from paramserver_kernels.opencl.engine import OpenCLEngine
@@ -68,13 +71,20 @@ def open_engine(
 
 
 def open_optimizer_device(select: str = "auto", target: str | None = None) -> OptimizerBackend:
-    """Choose a device, and return it open for optimizers beside the server's shards.
+    """Select a device and open it for running the shards' optimizers.
 
-    Only an optimizer's kernel is built, when it is first used. Only a CPU device is opened, because
-    shards lie in the host's memory; for any other device the numpy engine is returned.
+    Shards live in host memory, so only CPU devices are used. An optimizer's kernel is compiled on
+    first use.
+
+    Args:
+        select: The `device.select` setting; see `select_device`.
+        target: The CPU that PoCL compiles for; see `paramserver_kernels.device.target_cpu.start`.
+
+    Returns:
+        The selected device if it is a CPU device, otherwise the NumPy engine.
 
     Raises:
-        DeviceError: see `select_device`.
+        DeviceError: No matching device works.
     """
     info = select_device(select, target)
     if info.type == "cpu":

@@ -1,4 +1,4 @@
-"""Measure each kernel family shortly, for `paramserver doctor`: under 5 s with warm kernels."""
+"""Microbenchmarks of each kernel family for `paramserver doctor`; under 5 s with a warm cache."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -11,48 +11,62 @@ from paramserver_kernels.engine.interface import Array, Engine, GemmLayout
 from paramserver_kernels.ops import losses, reductions
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
-SECONDS = 0.06
-"""Time for one case: three rounds, of which the best counts."""
+CASE_DURATION = 0.06
+"""Seconds spent timing one case, split into three rounds of which the fastest is reported."""
 
-PRODUCTS: tuple[tuple[int, int, int], ...] = ((128, 512, 784), (128, 512, 512), (512, 512, 512))
-"""(M, N, K) of the measured products."""
+MATMUL_SHAPES: tuple[tuple[int, int, int], ...] = (
+    (128, 512, 784),
+    (128, 512, 512),
+    (512, 512, 512),
+)
+"""(M, N, K) of the benchmarked matrix multiplications."""
 
 
 @dataclass(frozen=True)
 class Measurement:
-    """One figure of one kernel family."""
+    """The result of one microbenchmark.
+
+    Attributes:
+        family: Kernel family, e.g. "matmul".
+        case: The variant and shape that was timed.
+        value: Throughput or latency, in `unit`.
+        unit: "GFLOP/s", "GB/s" or "µs".
+    """
 
     family: str
     case: str
     value: float
     unit: str
-    """"GFLOP/s", "GB/s" or "µs"."""
 
     def __str__(self) -> str:
         return f"{self.family} {self.case}: {self.value:.3g} {self.unit}"
 
 
 def measure(engine: Engine) -> Iterator[Measurement]:
-    """Yield the figures of every family on a device: launches, products, sums, losses, optimizers.
+    """Benchmark kernel launches, matmuls, reductions, copies, losses and optimizers.
 
-    GB/s count each byte that a case must read or write once.
+    Args:
+        engine: The engine to benchmark.
+
+    Yields:
+        One result per case. GB/s counts each byte that a case must read or write once.
     """
     yield from _launches(engine)
-    yield from _products(engine)
+    yield from _matmuls(engine)
     yield from _elementwise(engine)
     yield from _losses(engine)
     yield from _optimizers(engine)
 
 
-def _seconds(engine: Engine, run: Callable[[], None]) -> float:
-    """Return the mean time of a run in the best round of pipelined runs with one wait at the end."""
+def _time_per_call(engine: Engine, run: Callable[[], None]) -> float:
+    """Return seconds per call in the fastest of three rounds, synchronizing once per round."""
     run()
     engine.wait()
     start = time.perf_counter()
     run()
     engine.wait()
-    once = max(time.perf_counter() - start, 1e-6)
-    count = max(1, min(1000, int(SECONDS / 3 / once)))
+    single = max(time.perf_counter() - start, 1e-6)
+    count = max(1, min(1000, int(CASE_DURATION / 3 / single)))
     best = float("inf")
     for _ in range(3):
         start = time.perf_counter()
@@ -63,7 +77,7 @@ def _seconds(engine: Engine, run: Callable[[], None]) -> float:
     return best
 
 
-def _filled(engine: Engine, shape: tuple[int, ...], seed: int) -> Array:
+def _random_array(engine: Engine, shape: tuple[int, ...], seed: int) -> Array:
     array = engine.empty(shape)
     engine.upload(array, np.random.default_rng(seed).random(shape, np.float32))
     engine.wait()
@@ -71,25 +85,25 @@ def _filled(engine: Engine, shape: tuple[int, ...], seed: int) -> Array:
 
 
 def _launches(engine: Engine) -> Iterator[Measurement]:
-    one, out = _filled(engine, (1, 1), 1), engine.empty((1,))
+    scalar, out = _random_array(engine, (1, 1), 1), engine.empty((1,))
 
     def run() -> None:
-        reductions.column_sum(engine, one, out)
+        reductions.column_sum(engine, scalar, out)
 
     def run_and_wait() -> None:
         run()
         engine.wait()
 
-    yield Measurement("launch", "pipelined", _seconds(engine, run) * 1e6, "µs")
-    yield Measurement("launch", "with a wait", _seconds(engine, run_and_wait) * 1e6, "µs")
+    yield Measurement("launch", "pipelined", _time_per_call(engine, run) * 1e6, "µs")
+    yield Measurement("launch", "with a wait", _time_per_call(engine, run_and_wait) * 1e6, "µs")
 
 
-def _products(engine: Engine) -> Iterator[Measurement]:
-    forms: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
-    for layout in forms:
-        for m, n, k in PRODUCTS:
-            a = _filled(engine, (k, m) if layout == "tn" else (m, k), 1)
-            b = _filled(engine, (n, k) if layout == "nt" else (k, n), 2)
+def _matmuls(engine: Engine) -> Iterator[Measurement]:
+    layouts: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
+    for layout in layouts:
+        for m, n, k in MATMUL_SHAPES:
+            a = _random_array(engine, (k, m) if layout == "tn" else (m, k), 1)
+            b = _random_array(engine, (n, k) if layout == "nt" else (k, n), 2)
             out = engine.empty((m, n))
 
             def run(
@@ -97,13 +111,13 @@ def _products(engine: Engine) -> Iterator[Measurement]:
             ) -> None:
                 engine.matmul(a, b, out, layout=layout)
 
-            rate = 2e-9 * m * n * k / _seconds(engine, run)
+            rate = 2e-9 * m * n * k / _time_per_call(engine, run)
             yield Measurement("matmul", f"{layout}/{m}x{n}x{k}", rate, "GFLOP/s")
 
 
 def _elementwise(engine: Engine) -> Iterator[Measurement]:
     rows, columns = 1024, 1024
-    a, out = _filled(engine, (rows, columns), 1), engine.empty((columns,))
+    a, out = _random_array(engine, (rows, columns), 1), engine.empty((columns,))
     host = np.zeros((rows, columns), np.float32)
     gigabytes = rows * columns * 4e-9
     cases: dict[str, Callable[[], None]] = {
@@ -112,24 +126,29 @@ def _elementwise(engine: Engine) -> Iterator[Measurement]:
         "download": lambda: engine.download(a, host),
     }
     for case, run in cases.items():
-        yield Measurement("elementwise", case, gigabytes / _seconds(engine, run), "GB/s")
+        yield Measurement("elementwise", case, gigabytes / _time_per_call(engine, run), "GB/s")
 
 
 def _losses(engine: Engine) -> Iterator[Measurement]:
     rows, columns = 4096, 10
-    given, wanted = _filled(engine, (rows, columns), 1), _filled(engine, (rows, columns), 2)
-    delta, stats = engine.empty((rows, columns)), engine.empty((2,))
+    output, targets = (
+        _random_array(engine, (rows, columns), 1),
+        _random_array(engine, (rows, columns), 2),
+    )
+    grad_output, stats = engine.empty((rows, columns)), engine.empty((2,))
     labels = engine.empty((rows,), np.int32)
     engine.upload(labels, np.arange(rows, dtype=np.int32) % columns)
     matrix = rows * columns * 4e-9
     work = losses.workspace(engine, rows)
     cases = (
         (losses.softmax_cross_entropy, labels, 2 * matrix),
-        (losses.mean_squared_error, wanted, 3 * matrix),
+        (losses.mean_squared_error, targets, 3 * matrix),
     )
-    for loss, target, moved in cases:
-        run = partial(loss, engine, given, target, delta, stats, work)
-        yield Measurement("loss", loss.__name__, moved / _seconds(engine, run), "GB/s")
+    for loss, target, gigabytes_moved in cases:
+        run = partial(loss, engine, output, target, grad_output, stats, work)
+        yield Measurement(
+            "loss", loss.__name__, gigabytes_moved / _time_per_call(engine, run), "GB/s"
+        )
 
 
 def _optimizers(engine: Engine) -> Iterator[Measurement]:
@@ -139,6 +158,6 @@ def _optimizers(engine: Engine) -> Iterator[Measurement]:
         arrays = np.zeros((2 + state_count(name), size), np.float32)
         weights, gradient, *state = arrays
         update = Update(weights, weights, tuple(state), gradient, 1.0, 0.001, 1, bounded=True)
-        took = _seconds(engine, lambda r=runner, u=update: r.apply([u]))  # type: ignore[misc]
-        moved = (3 + 2 * len(state)) * size * 4e-9
-        yield Measurement("optimizer", f"{name}/{size}", moved / took, "GB/s")
+        seconds = _time_per_call(engine, lambda r=runner, u=update: r.apply([u]))  # type: ignore[misc]
+        gigabytes_moved = (3 + 2 * len(state)) * size * 4e-9
+        yield Measurement("optimizer", f"{name}/{size}", gigabytes_moved / seconds, "GB/s")

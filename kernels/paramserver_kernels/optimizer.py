@@ -1,4 +1,4 @@
-"""Apply optimizers to the server's shards, whose arrays lie in host memory."""
+"""Apply optimizer updates to a shard's arrays in host memory."""
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
@@ -31,81 +31,97 @@ __all__ = [
 
 _FLOAT32 = np.dtype(np.float32)
 
-REFERENCE_BELOW = (98304, 40960, 20480)
-"""Elements below which numpy is faster than a launch and a wait, for optimizers with 0, 1 and 2 state
-arrays (`scripts/bench optimizers` prints both sides). Each update in a call is a launch: it adds as many."""
+REFERENCE_THRESHOLDS = (98304, 40960, 20480)
+"""Element counts below which NumPy beats a kernel launch, for optimizers with 0, 1 and 2 state
+arrays.
 
-MODERATE = 1000.0
-"""The largest scale, rate, weight decay and L1 called moderate; see `OptimizerRunner.apply`."""
-MODERATE_EPSILON = 1e-10
-MODERATE_BETA1 = 1 - 1e-6
-FEW = 16
-"""Updates of small ranges of which one is measured, and the first after the state was zero."""
+Each update in a call costs one more launch, so it raises the threshold by the same amount.
+`scripts/bench optimizers` measures both paths.
+"""
+
+MAX_SAFE_FACTOR = 1000.0
+"""Largest scale, learning rate, weight decay and L1 that cannot overflow; see
+`OptimizerRunner.apply`.
+"""
+MIN_SAFE_EPSILON = 1e-10
+MAX_SAFE_BETA1 = 1 - 1e-6
+BOUND_CHECK_INTERVAL = 16
+"""The NumPy path rechecks that results are bounded on the first update and then at this interval."""
 
 
 class OptimizerRunner:
-    """Apply one optimizer to host arrays: one fused pass for each update, one wait for each call.
+    """Apply an optimizer to host arrays, with one fused pass per update and one sync per call.
 
-    On a CPU device the kernel works in the host's memory. Small calls run the numpy reference, if and
-    only if a self-test found it bit-equal to the kernel on this device, so the size of a call changes
-    no bit. On a GPU and with the numpy engine the reference computes every update: the weights lie on
-    the host, and a copy over the bus costs more than the optimizer. Like its engine, a runner belongs
-    to one thread at a time.
+    On a CPU device the kernel runs directly on host memory. Small calls use the NumPy reference
+    instead, but only if a self-test found it bit-identical to the kernel on this device, so results
+    never depend on the size of a call. GPUs and the NumPy engine always use the reference, because
+    copying the weights to a GPU costs more than the update. Not thread-safe.
+
+    Args:
+        engine: An engine, or the backend returned by `open_optimizer_device`.
+        spec: The optimizer and its hyperparameters.
+
+    Attributes:
+        reference_matches_kernel: True if the reference is bit-identical to the kernel on this
+            device, or if no kernel is used.
     """
 
     def __init__(self, engine: OptimizerBackend, spec: OptimizerSpec) -> None:
-        """Prepare an optimizer on an engine, or on the host that `open_optimizer_device` returned."""
         self.spec = spec
         self._engine = engine
         self._reference = ReferenceOptimizer(spec)
         self._states = state_count(spec.name)
-        self._decays = spec.weight_decay != 0
-        self._moderate = (
-            max(spec.weight_decay, spec.l1) <= MODERATE
-            and spec.epsilon >= MODERATE_EPSILON
-            and spec.beta1 <= MODERATE_BETA1
+        self._has_weight_decay = spec.weight_decay != 0
+        self._safe_constants = (
+            max(spec.weight_decay, spec.l1) <= MAX_SAFE_FACTOR
+            and spec.epsilon >= MIN_SAFE_EPSILON
+            and spec.beta1 <= MAX_SAFE_BETA1
             and max(spec.momentum, spec.beta2, spec.decay) <= 1
         )
         self._kernel: OptimizerKernel | None = None
         self.reference_matches_kernel = True
-        """True if the reference is bit-equal to the kernel on this device, or no kernel is used."""
         if engine.info.type == "cpu":
             # Imported here, so that hosts without pyopencl can run the reference.
             from paramserver_kernels.opencl import engine as opencl
             from paramserver_kernels.opencl import optimizer as optimizer_kernel
 
             if not isinstance(engine, opencl.OpenCLEngine | optimizer_kernel.OptimizerDevice):
-                raise KernelError(f"{engine!r} is not open on an OpenCL device")
+                raise KernelError(f"{engine!r} is not an OpenCL backend")
             self._kernel = optimizer_kernel.OptimizerKernel(engine.device, spec)
             self.reference_matches_kernel = self._self_test(self._kernel)
 
     def uses_reference(self, total: int, count: int = 1) -> bool:
-        """Return True if numpy, and no device, applies ``count`` updates of ``total`` elements."""
+        """Return True if NumPy rather than the kernel applies `count` updates of `total` elements."""
         return self._kernel is None or (
-            total < REFERENCE_BELOW[self._states] * (1 + count) and self.reference_matches_kernel
+            total < REFERENCE_THRESHOLDS[self._states] * (1 + count)
+            and self.reference_matches_kernel
         )
 
     def apply(self, updates: Sequence[Update]) -> bool:
-        """Apply updates, all or none, and return when that is done; they must not overlap each other.
+        """Apply updates atomically (all or none) and block until they are done.
 
-        Return True if the next updates of these weights and state may be called bounded, as far as it
-        depends on them; that makes them faster.
+        State is updated in place, so it is backed up first in case a result is not finite. The backup
+        takes a fifth of the time and is skipped when overflow is impossible: bounded values are below
+        2^36, so with safe hyperparameters a gradient including weight decay and L1 is below 2^47, its
+        square below 2^94, and a step below gradient * rate / epsilon / (1 - beta1) = 2^111.
 
-        State is changed in place, so a copy must be kept for the case that a result is not finite. It
-        would cost a fifth of the time, and is left out where that case cannot be: bounded numbers are
-        below 2^36, so with moderate constants a gradient with its decay and L1 is below 2^47, its
-        square below 2^94, and a step below gradient * rate / epsilon / (1 - beta1), which is 2^111.
+        Args:
+            updates: The updates; their arrays must not overlap those of another update.
+
+        Returns:
+            True if the new weights and state are bounded. If its gradient is bounded too, the next
+            update may then set `Update.bounded`, which makes it faster.
 
         Raises:
-            KernelError: arrays do not fit each other or the optimizer; none was touched.
-            HostOutOfMemory: there is no memory for the copy; none was touched.
-            NotFinite: a result is not finite. All state is as it was, and each ``out`` means nothing.
+            KernelError: An array has the wrong size or dtype; nothing was modified.
+            HostOutOfMemory: The state cannot be backed up; nothing was modified.
+            NotFinite: A result is NaN or infinite. All state is restored; each `out` is undefined.
         """
-        total, safe, due = 0, self._moderate, self._decays
+        total, safe, check_due = 0, self._safe_constants, self._has_weight_decay
         for update in updates:
             size = update.weights.size
             for array in (update.weights, update.out, update.gradient, *update.state):
-                if (  # written out, since this is a part of what a small update costs
+                if (  # inlined: a call to `_check` would slow down small updates
                     array.size != size
                     or array.dtype is not _FLOAT32
                     or not array.flags.c_contiguous
@@ -117,71 +133,73 @@ class OptimizerRunner:
             safe = (
                 safe
                 and update.bounded
-                and update.rate <= MODERATE
-                and -MODERATE <= update.scale <= MODERATE
+                and update.rate <= MAX_SAFE_FACTOR
+                and -MAX_SAFE_FACTOR <= update.scale <= MAX_SAFE_FACTOR
             )
-            due = due or update.step % FEW == 0 or update.step == 1
-        kept = _copy_state(updates) if self._states and not safe else []
+            check_due = check_due or update.step % BOUND_CHECK_INTERVAL == 0 or update.step == 1
+        backup = _copy_state(updates) if self._states and not safe else []
         kernel = None if self.uses_reference(total, len(updates)) else self._kernel
         if kernel is None:
-            sound = True
+            no_fp_errors = True
             for update in updates:
-                sound &= self._reference.apply(update)
-            # Without weight decay a step does not grow with the weights, so that bounded numbers stay
-            # finite over a few updates as well.
-            known = safe and not (self._states and due)
-            bounded = sound and (known or _holds(is_bounded, updates))
-            finite = bounded or _holds(is_finite, updates)
+                no_fp_errors &= self._reference.apply(update)
+            # Without weight decay the step size does not grow with the weights, so bounded values
+            # stay finite between two checks.
+            skip_check = safe and not (self._states and check_due)
+            bounded = no_fp_errors and (skip_check or _all_outputs(is_bounded, updates))
+            finite = bounded or _all_outputs(is_finite, updates)
         else:
             largest = kernel.apply(updates, self._engine.wait)
             bounded, finite = largest < BOUND_BITS, largest < INFINITY_BITS
         if not finite:
             states = [array for update in updates for array in update.state]
-            for array, before in zip(states, kept, strict=True):
+            for array, before in zip(states, backup, strict=True):
                 np.copyto(array, before)
-            raise NotFinite(f"an update by {self.spec.name} would write NaN or infinity")
+            raise NotFinite(f"the {self.spec.name} update would write NaN or infinity")
         return bounded
 
     def _check(self, update: Update) -> None:
-        """Raise KernelError if an update's arrays do not fit each other or the optimizer."""
+        """Raise KernelError if an update has invalid arrays or an invalid step number."""
         size, state = update.weights.size, update.state
         if len(state) != self._states:
             raise KernelError(
-                f"optimizer {self.spec.name} keeps {self._states} state arrays, got {len(state)}"
+                f"optimizer {self.spec.name} needs {self._states} state arrays, got {len(state)}"
             )
         for array in (update.weights, update.out, update.gradient, *state):
             if array.size != size or array.dtype != _FLOAT32 or not array.flags.c_contiguous:
                 raise KernelError(
-                    f"optimizer {self.spec.name} takes contiguous float32 arrays of one size "
+                    f"optimizer {self.spec.name} needs contiguous float32 arrays of equal size "
                     f"({size}), got {array.dtype}{list(array.shape)}"
                 )
         if update.step < 1:
-            raise KernelError(f"updates are numbered from 1, got {update.step}")
+            raise KernelError(f"an update's step must be at least 1, got {update.step}")
 
     def _self_test(self, kernel: "OptimizerKernel") -> bool:
-        """Return True if three updates are equal bit for bit, over all magnitudes and an odd tail."""
-        source_of_bits = np.random.default_rng(7)
+        """Return True if kernel and reference are bit-identical over three steps on wide-ranging
+        data.
+        """
+        rng = np.random.default_rng(7)
         size = 4096 + 13
 
-        def numbers() -> np.ndarray:
-            spread = 10.0 ** source_of_bits.uniform(-42, 8, size)
-            plain = source_of_bits.standard_normal(size)
-            return np.where(np.arange(size) % 4 == 0, plain * spread, plain).astype(np.float32)
+        def random_values() -> np.ndarray:
+            spread = 10.0 ** rng.uniform(-42, 8, size)
+            normal = rng.standard_normal(size)
+            return np.where(np.arange(size) % 4 == 0, normal * spread, normal).astype(np.float32)
 
         count = state_count(self.spec.name)
-        weights, equal = numbers(), True
-        ours = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
-        theirs = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
+        weights, equal = random_values(), True
+        by_kernel = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
+        by_reference = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
         for step in (1, 2, 3):
-            gradient = numbers()
+            gradient = random_values()
             updates = [
                 Update(arrays[0], arrays[0], arrays[1:], gradient, 1 / 96, 0.01, step)
-                for arrays in (ours, theirs)
+                for arrays in (by_kernel, by_reference)
             ]
             kernel.apply(updates[:1], self._engine.wait)
             self._reference.apply(updates[1])
-            for a, b in zip(ours, theirs, strict=True):
-                # A NaN may carry any payload.
+            for a, b in zip(by_kernel, by_reference, strict=True):
+                # NaN payloads may differ.
                 same = (a.view(np.uint32) == b.view(np.uint32)) | (np.isnan(a) & np.isnan(b))
                 equal = equal and bool(same.all())
         return equal
@@ -191,13 +209,13 @@ def _copy_state(updates: Sequence[Update]) -> list[np.ndarray]:
     try:
         return [array.copy() for update in updates for array in update.state]
     except MemoryError as error:
-        raise HostOutOfMemory("no memory to keep a copy of an optimizer's state") from error
+        raise HostOutOfMemory("out of memory while backing up the optimizer state") from error
 
 
-def _holds(test: Callable[[np.ndarray], bool], updates: Sequence[Update]) -> bool:
-    """Return True if a test holds for all that updates have written."""
+def _all_outputs(predicate: Callable[[np.ndarray], bool], updates: Sequence[Update]) -> bool:
+    """Return True if `predicate` holds for every array that the updates wrote."""
     for update in updates:
         for array in (update.out, *update.state):
-            if not test(array.reshape(-1)):
+            if not predicate(array.reshape(-1)):
                 return False
     return True

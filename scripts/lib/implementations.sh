@@ -78,5 +78,5 @@ test_oclgrind() {
   local oclgrind=(oclgrind --data-races --compute-units 4) light=(-m 'not heavy and not integration')
   "${oclgrind[@]}" "$@" "${light[@]}" tests/device || return
   "${oclgrind[@]}" --build-options -D__AVX512F__ "$@" "${light[@]}" -k 'not GPUs' \
-    tests/device/test_products.py tests/device/test_engine.py tests/device/test_convolution.py
+    tests/device/test_matmul.py tests/device/test_engine.py tests/device/test_convolution.py
 }

@@ -9,39 +9,39 @@ from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.factory import Engine, open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 
-# A part of what a device's description says of its software, to test no others.
-ONLY = os.environ.get("TEST_DEVICES", "")
-FOUND = [info for info in devices() if ONLY in info.software]
-if ONLY and not FOUND:
-    raise pytest.UsageError(f"TEST_DEVICES={ONLY}: no such device among {devices()}")
-OPENCL = [str(info.index) for info in FOUND]
-# The kernels for GPUs run on any device, if slowly: so they are tested where there is no GPU.
-GPU_KERNELS = [f"{info.index} with the kernels for GPUs" for info in FOUND if info.type == "cpu"]
-OCLGRIND = any(info.platform == "Oclgrind" for info in FOUND)
+# Restricts the tests to devices whose `software` string contains this.
+DEVICE_FILTER = os.environ.get("TEST_DEVICES", "")
+DEVICES = [info for info in devices() if DEVICE_FILTER in info.software]
+if DEVICE_FILTER and not DEVICES:
+    raise pytest.UsageError(f"TEST_DEVICES={DEVICE_FILTER}: no such device among {devices()}")
+OPENCL = [str(info.index) for info in DEVICES]
+# The GPU kernels also run on CPU devices, slowly, so they can be tested without a GPU.
+GPU_KERNELS = [f"{info.index} with the kernels for GPUs" for info in DEVICES if info.type == "cpu"]
+OCLGRIND = any(info.platform == "Oclgrind" for info in DEVICES)
 if OCLGRIND and os.environ.get("OCLGRIND_DATA_RACES") != "1":
-    raise pytest.UsageError("under Oclgrind these tests look for races too: oclgrind --data-races")
-# A simulator that looks for faults in kernels has nothing to do with numpy's engine.
+    raise pytest.UsageError("these tests also check for data races: run oclgrind --data-races")
+# Oclgrind only checks OpenCL kernels, so the NumPy engine is skipped under it.
 HOST = [] if OCLGRIND else ["numpy"]
 
 
 def pytest_report_header() -> list[str]:
-    return [f"OpenCL device {info}; driver {info.driver}" for info in FOUND] or ["no OpenCL device"]
+    return [f"OpenCL device {info}; driver {info.driver}" for info in DEVICES] or ["no OpenCL device"]
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Fail what Oclgrind reports on: it says so on stderr only, and goes on."""
+    """Fail a test if Oclgrind reported an error, which it only prints to stderr."""
     report = yield
-    said = "".join(
+    stderr = "".join(
         text for name, text in report.sections if name == f"Captured stderr {report.when}"
     )
-    if OCLGRIND and report.passed and said:
+    if OCLGRIND and report.passed and stderr:
         report.outcome = "failed"
-        report.longrepr = f"{report.nodeid}: Oclgrind reports in its {report.when}:\n{said}"
+        report.longrepr = f"{report.nodeid}: Oclgrind errors during {report.when}:\n{stderr}"
     return report
 
 
-def opened(select: str) -> Engine:
+def open_selected(select: str) -> Engine:
     index, _, gpu = select.partition(" ")
     if gpu:
         return OpenCLEngine(replace(select_device(index), type="gpu"))
@@ -50,7 +50,7 @@ def opened(select: str) -> Engine:
 
 @pytest.fixture(scope="session", params=[*OPENCL, *GPU_KERNELS, *HOST])
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
-    engine = opened(request.param)
+    engine = open_selected(request.param)
     yield engine
     engine.close()
 
@@ -61,7 +61,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     or [pytest.param("none", marks=pytest.mark.skip("no OpenCL device on this host"))],
 )
 def opencl(request: pytest.FixtureRequest) -> Iterator[OpenCLEngine]:
-    engine = opened(request.param)
+    engine = open_selected(request.param)
     assert isinstance(engine, OpenCLEngine)
     yield engine
     engine.close()

@@ -8,16 +8,16 @@ import numpy as np
 def assert_gradient(
     loss: Callable[[], float], x: np.ndarray, gradient: np.ndarray, *, step: float = 1e-5
 ) -> None:
-    """Compare with the differences of `loss` where each element of x, in place, moves a little."""
+    """Compare `gradient` with central differences of `loss`, perturbing `x` in place."""
     assert x.dtype == gradient.dtype == np.float64
     differences = np.empty(x.shape)
     for index in np.ndindex(x.shape):
-        kept = x[index]
-        x[index] = kept + step
+        original = x[index]
+        x[index] = original + step
         above = loss()
-        x[index] = kept - step
+        x[index] = original - step
         below = loss()
-        x[index] = kept
+        x[index] = original
         differences[index] = (above - below) / (2 * step)
     scale = max(np.abs(differences).max(initial=0.0), 1e-3)
     assert np.abs(gradient - differences).max(initial=0.0) / scale < 1e-6

@@ -6,8 +6,8 @@ import pytest
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
-from paramserver_kernels.reference.float64 import Float64Engine, plain
-from tests.device.exchange import get, normal, put
+from paramserver_kernels.reference.float64 import Float64Engine, as_numpy
+from tests.device.arrays import get, normal, put
 from tests.device.gradients import assert_gradient
 
 SHAPES = [
@@ -20,37 +20,37 @@ SHAPES = [
 
 
 class Case(NamedTuple):
-    """Arrays of one attention on an engine: B, T, D and heads."""
+    """The inputs and outputs of one attention call."""
 
     engine: Engine
     heads: int
     causal: bool
     mask: Array | None
     qkv: Array
-    delta: Array
+    grad_output: Array
     out: Array
-    kept: Array
-    by_qkv: Array
+    saved: Array
+    grad_qkv: Array
 
     def forward(self) -> None:
         attention(
             self.engine,
             self.qkv,
             self.out,
-            self.kept,
+            self.saved,
             heads=self.heads,
             causal=self.causal,
             mask=self.mask,
         )
 
-    def back(self) -> None:
+    def backward(self) -> None:
         attention_gradient(
             self.engine,
-            self.delta,
+            self.grad_output,
             self.qkv,
             self.out,
-            self.kept,
-            self.by_qkv,
+            self.saved,
+            self.grad_qkv,
             heads=self.heads,
             causal=self.causal,
             mask=self.mask,
@@ -61,22 +61,22 @@ def case(
     engine: Engine, shape: tuple[int, int, int, int], causal: bool, mask: np.ndarray | None = None
 ) -> Case:
     batch, steps, features, heads = shape
-    qkv, delta = normal(1, batch, steps, 3 * features), normal(2, batch, steps, features)
+    qkv, grad_output = normal(1, batch, steps, 3 * features), normal(2, batch, steps, features)
     return Case(
         engine,
         heads,
         causal,
         None if mask is None else put(engine, mask),
         put(engine, qkv * np.float32(1.5)),
-        put(engine, delta),
-        engine.empty(delta.shape),
+        put(engine, grad_output),
+        engine.empty(grad_output.shape),
         engine.empty((attention_saved_size(batch, steps, heads),)),
         engine.empty(qkv.shape),
     )
 
 
-def some_seen(batch: int, steps: int) -> np.ndarray:
-    """Return a mask that hides a third of the positions, and the first two of the last sequence."""
+def random_mask(batch: int, steps: int) -> np.ndarray:
+    """Return a mask that hides 30% of the positions and the first two of the last sequence."""
     mask = (np.random.default_rng(3).random((batch, steps)) > 0.3).astype(np.float32)
     mask[-1, :2] = 0
     return mask
@@ -85,56 +85,56 @@ def some_seen(batch: int, steps: int) -> np.ndarray:
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("causal", [False, True])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
-def test_it_is_what_float64_computes(
+def test_matches_float64(
     engine: Engine, shape: tuple[int, int, int, int], causal: bool, masked: bool
 ) -> None:
-    mask = some_seen(*shape[:2]) if masked else None
-    found, exact = (case(on, shape, causal, mask) for on in (engine, Float64Engine()))
-    for one in (found, exact):
-        one.forward()
-        one.back()
-    for name in ("out", "by_qkv"):
-        wanted = plain(getattr(exact, name))
+    mask = random_mask(*shape[:2]) if masked else None
+    actual, exact = (case(on, shape, causal, mask) for on in (engine, Float64Engine()))
+    for attn in (actual, exact):
+        attn.forward()
+        attn.backward()
+    for name in ("out", "grad_qkv"):
+        expected = as_numpy(getattr(exact, name))
         np.testing.assert_allclose(
-            get(engine, getattr(found, name)), wanted, atol=2e-5, rtol=1e-4, err_msg=name
+            get(engine, getattr(actual, name)), expected, atol=2e-5, rtol=1e-4, err_msg=name
         )
 
 
 @pytest.mark.parametrize("causal", [False, True])
 def test_gradients_match_finite_differences(causal: bool) -> None:
-    one = case(Float64Engine(), (2, 4, 6, 2), causal, some_seen(2, 4))
+    attn = case(Float64Engine(), (2, 4, 6, 2), causal, random_mask(2, 4))
 
     def objective() -> float:
-        one.forward()
-        return float((plain(one.out) * plain(one.delta)).sum())
+        attn.forward()
+        return float((as_numpy(attn.out) * as_numpy(attn.grad_output)).sum())
 
-    one.forward()
-    one.back()
-    assert_gradient(objective, plain(one.qkv), plain(one.by_qkv))
+    attn.forward()
+    attn.backward()
+    assert_gradient(objective, as_numpy(attn.qkv), as_numpy(attn.grad_qkv))
 
 
-def test_a_position_that_sees_none_gives_zeros_and_moves_nothing(engine: Engine) -> None:
+def test_fully_masked_query_has_zero_output_and_gradient(engine: Engine) -> None:
     mask = np.array([[0, 0, 1, 1], [0, 0, 0, 0]], np.float32)
-    one = case(engine, (2, 4, 20, 1), True, mask)
-    one.forward()
-    one.back()
-    out, by = get(engine, one.out), get(engine, one.by_qkv)
+    attn = case(engine, (2, 4, 20, 1), True, mask)
+    attn.forward()
+    attn.backward()
+    out, grad = get(engine, attn.out), get(engine, attn.grad_qkv)
     assert (out[0, :2] == 0).all()
     assert (out[1] == 0).all()
-    assert (by[0, :2] == 0).all()
-    assert (by[1] == 0).all()
+    assert (grad[0, :2] == 0).all()
+    assert (grad[1] == 0).all()
     assert (out[0, 2:] != 0).all()
 
 
-def test_large_scores_do_not_overflow_and_a_nan_stays_in_its_sequence(engine: Engine) -> None:
-    one = case(engine, (3, 66, 18, 2), False)
+def test_large_scores_stay_finite_and_nan_stays_in_its_sequence(engine: Engine) -> None:
+    attn = case(engine, (3, 66, 18, 2), False)
     qkv = normal(1, 3, 66, 54) * np.float32(1e3)
     qkv[1, 3, 0] = np.nan
-    engine.upload(one.qkv, qkv)
+    engine.upload(attn.qkv, qkv)
     engine.wait()
-    one.forward()
-    one.back()
-    for array in (one.out, one.by_qkv):
+    attn.forward()
+    attn.backward()
+    for array in (attn.out, attn.grad_qkv):
         finite = np.isfinite(get(engine, array))
         assert finite[[0, 2]].all()
         assert not finite[1].all()
@@ -142,37 +142,37 @@ def test_large_scores_do_not_overflow_and_a_nan_stays_in_its_sequence(engine: En
 
 @pytest.mark.parametrize("causal", [False, True])
 @pytest.mark.integration
-def test_it_is_what_pytorch_computes(engine: Engine, causal: bool) -> None:
+def test_matches_pytorch(engine: Engine, causal: bool) -> None:
     torch = pytest.importorskip("torch")
     batch, steps, features, heads = shape = (2, 33, 32, 4)
-    one = case(engine, shape, causal)
-    one.forward()
-    one.back()
-    qkv = torch.from_numpy(get(engine, one.qkv)).requires_grad_()
+    attn = case(engine, shape, causal)
+    attn.forward()
+    attn.backward()
+    qkv = torch.from_numpy(get(engine, attn.qkv)).requires_grad_()
     q, k, v = (
         part.view(batch, steps, heads, -1).transpose(1, 2) for part in qkv.split(features, dim=2)
     )
     out = torch.nn.functional.scaled_dot_product_attention(q, k, v, is_causal=causal)
     out = out.transpose(1, 2).reshape(batch, steps, features)
-    out.backward(torch.from_numpy(get(engine, one.delta)))
-    np.testing.assert_allclose(get(engine, one.out), out.detach().numpy(), atol=1e-5)
-    np.testing.assert_allclose(get(engine, one.by_qkv), qkv.grad.numpy(), atol=2e-5)
+    out.backward(torch.from_numpy(get(engine, attn.grad_output)))
+    np.testing.assert_allclose(get(engine, attn.out), out.detach().numpy(), atol=1e-5)
+    np.testing.assert_allclose(get(engine, attn.grad_qkv), qkv.grad.numpy(), atol=2e-5)
 
 
-def test_shapes_that_do_not_fit_are_refused(engine: Engine) -> None:
+def test_invalid_shapes_are_rejected(engine: Engine) -> None:
     def make(*shape: int) -> Array:
         return engine.empty(shape)
 
-    qkv, out, kept = make(2, 3, 12), make(2, 3, 4), make(12)
-    with pytest.raises(KernelError, match="3 heads cannot share 4 features equally"):
-        attention(engine, qkv, out, kept, heads=3, causal=True)
+    qkv, out, saved = make(2, 3, 12), make(2, 3, 4), make(12)
+    with pytest.raises(KernelError, match="4 features are not divisible by 3 heads"):
+        attention(engine, qkv, out, saved, heads=3, causal=True)
     with pytest.raises(KernelError, match=r"expected shape \[12\], got \[6\]"):
         attention(engine, qkv, out, make(6), heads=2, causal=True)
     with pytest.raises(KernelError, match=r"expected shape \[2, 3, 12\]"):
-        attention(engine, make(2, 3, 4), out, kept, heads=2, causal=True)
-    with pytest.raises(KernelError, match=r"takes sequences \[B,T,D\], got \[6, 4\]"):
-        attention(engine, qkv, make(6, 4), kept, heads=2, causal=True)
+        attention(engine, make(2, 3, 4), out, saved, heads=2, causal=True)
+    with pytest.raises(KernelError, match=r"expected shape \[B,T,D\], got \[6, 4\]"):
+        attention(engine, qkv, make(6, 4), saved, heads=2, causal=True)
     with pytest.raises(KernelError, match=r"expected shape \[2, 3\], got \[3\]"):
-        attention(engine, qkv, out, kept, heads=2, causal=True, mask=make(3))
+        attention(engine, qkv, out, saved, heads=2, causal=True, mask=make(3))
     with pytest.raises(KernelError, match=r"expected shape \[2, 3, 4\]"):
-        attention_gradient(engine, qkv, qkv, out, kept, qkv, heads=2, causal=True)
+        attention_gradient(engine, qkv, qkv, out, saved, qkv, heads=2, causal=True)

@@ -8,10 +8,10 @@ import pytest
 from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops.boltzmann import binarize, pseudo_likelihood
 from paramserver_kernels.ops.random import rng_state
-from tests.device.exchange import get, normal, put
+from tests.device.arrays import get, normal, put
 
 
-def test_elements_become_bits(engine: Engine) -> None:
+def test_binarize(engine: Engine) -> None:
     values = np.array([0, 1e-7, 0.5, 0.5000001, 1, 3, -2, np.nan, np.inf], np.float32)
     array = put(engine, values)
     binarize(engine, array, array)
@@ -19,7 +19,7 @@ def test_elements_become_bits(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize(("inputs", "units"), [(1, 1), (5, 3), (6, 40)])
-def test_pseudo_likelihoods_are_those_of_all_states(
+def test_pseudo_likelihood_matches_exact_enumeration(
     engine: Engine, inputs: int, units: int
 ) -> None:
     weights, bias, own = normal(1, inputs, units), normal(2, inputs), normal(3, units)
@@ -28,7 +28,7 @@ def test_pseudo_likelihoods_are_those_of_all_states(
     x = states[np.arange(64) % len(states)]
     out = engine.empty((64,))
     arrays = [put(engine, one) for one in (x, x @ weights + own, weights, bias)]
-    wanted = np.zeros(64)
+    expected = np.zeros(64)
     total = np.zeros(64)
     for epoch in range(inputs):
         pseudo_likelihood(engine, *arrays, put(engine, rng_state(1, epoch, 7)), out)
@@ -36,5 +36,5 @@ def test_pseudo_likelihoods_are_those_of_all_states(
         flipped = (7 + np.arange(64) + epoch) % inputs
         number = np.arange(64) % len(states)
         other = number ^ (1 << (inputs - 1 - flipped))
-        wanted += inputs * np.logaddexp(0, free[number] - free[other]) / inputs
-    np.testing.assert_allclose(total, wanted, rtol=2e-5, atol=1e-4)
+        expected += inputs * np.logaddexp(0, free[number] - free[other]) / inputs
+    np.testing.assert_allclose(total, expected, rtol=2e-5, atol=1e-4)

@@ -9,67 +9,67 @@ from paramserver_kernels.ops.embedding import (
     embedding_gradient_reference,
     embedding_reference,
 )
-from tests.device.exchange import get, normal, put
+from tests.device.arrays import get, normal, put
 from tests.device.gradients import assert_gradient
 
 CASES = [((1, 1), (1, 1)), ((5, 16), (3, 4)), ((50, 33), (7, 20)), ((1000, 64), (32, 25))]
 
 
-def numbers(table: tuple[int, int], shape: tuple[int, int]) -> np.ndarray:
+def random_ids(table: tuple[int, int], shape: tuple[int, int]) -> np.ndarray:
     random = np.random.default_rng(1)
-    # Half of them from a few, so that many are equal.
+    # Draw half of the IDs from a small range, so that many repeat.
     few = random.integers(0, max(1, table[0] // 10), shape)
     return np.where(random.random(shape) < 0.5, few, random.integers(0, table[0], shape))
 
 
 @pytest.mark.parametrize(("table", "shape"), CASES, ids=str)
-def test_rows_are_looked_up_and_equal_ids_summed_in_order(
+def test_lookup_and_gradient_of_repeated_ids(
     engine: Engine, table: tuple[int, int], shape: tuple[int, int]
 ) -> None:
-    ids, rows, depth = numbers(table, shape), normal(1, *table), table[1]
+    ids, rows, depth = random_ids(table, shape), normal(1, *table), table[1]
     out, features = engine.empty((*shape, depth)), put(engine, ids.astype(np.float32))
     embedding(engine, put(engine, rows), features, out)
     np.testing.assert_array_equal(get(engine, out), rows[ids])
 
-    delta, by_table = normal(2, *shape, depth), put(engine, normal(3, *table))
-    embedding_gradient(engine, put(engine, delta), features, by_table)
-    wanted = np.zeros(table, np.float32)
-    for place in np.ndindex(shape):
-        wanted[ids[place]] += delta[place]
-    np.testing.assert_array_equal(get(engine, by_table), wanted)
+    grad_output, grad_table = normal(2, *shape, depth), put(engine, normal(3, *table))
+    embedding_gradient(engine, put(engine, grad_output), features, grad_table)
+    expected = np.zeros(table, np.float32)
+    for index in np.ndindex(shape):
+        expected[ids[index]] += grad_output[index]
+    np.testing.assert_array_equal(get(engine, grad_table), expected)
 
 
-def test_the_gradient_matches_finite_differences() -> None:
+def test_gradient_matches_finite_differences() -> None:
     table, ids = normal(1, 4, 3).astype(float), np.array([[0, 2], [2, 2], [1, 0]], float)
-    by, out, found = normal(2, 3, 2, 3).astype(float), np.empty((3, 2, 3)), np.empty((4, 3))
+    grad_output, out, actual = normal(2, 3, 2, 3).astype(float), np.empty((3, 2, 3)), np.empty((4, 3))
 
     def objective() -> float:
         embedding_reference(table, ids, out, 4, 3)
-        return float((out * by).sum())
+        return float((out * grad_output).sum())
 
-    embedding_gradient_reference(by, ids, found, 6, 3)
-    assert_gradient(objective, table, found)
+    embedding_gradient_reference(grad_output, ids, actual, 6, 3)
+    assert_gradient(objective, table, actual)
 
 
-def test_an_unknown_id_gives_nan_and_moves_no_row(engine: Engine) -> None:
+def test_invalid_id_gives_nan_and_no_gradient(engine: Engine) -> None:
     rows = normal(1, 3, 17)
     rows[1, 3] = np.nan
     ids = put(engine, np.array([[0, 3, np.nan, 0.5], [-1, 1, np.inf, 2]], np.float32))
-    out, by_table = engine.empty((2, 4, 17)), engine.empty((3, 17))
+    out, grad_table = engine.empty((2, 4, 17)), engine.empty((3, 17))
     embedding(engine, put(engine, rows), ids, out)
     nan = np.isnan(get(engine, out))
     assert nan.sum(axis=2).tolist() == [[0, 17, 17, 17], [17, 1, 17, 0]]
-    embedding_gradient(engine, put(engine, np.ones((2, 4, 17), np.float32)), ids, by_table)
-    np.testing.assert_array_equal(get(engine, by_table).sum(axis=1), [17, 17, 17])
+    embedding_gradient(engine, put(engine, np.ones((2, 4, 17), np.float32)), ids, grad_table)
+    np.testing.assert_array_equal(get(engine, grad_table).sum(axis=1), [17, 17, 17])
 
 
-def test_shapes_that_do_not_fit_are_refused(engine: Engine) -> None:
+def test_invalid_shapes_are_rejected(engine: Engine) -> None:
     table, ids, out = engine.empty((5, 3)), engine.empty((2,)), engine.empty((2, 3))
     with pytest.raises(KernelError, match=r"expected shape \[2, 3\]"):
         embedding(engine, table, ids, engine.empty((2, 4)))
-    with pytest.raises(KernelError, match="takes float32, not int32"):
+    with pytest.raises(KernelError, match="expected float32, got int32"):
         embedding(engine, table, engine.empty((2,), np.int32), out)
-    with pytest.raises(KernelError, match=r"takes a table \[V,D\]"):
+    with pytest.raises(KernelError, match=r"expected a table \[V,D\]"):
         embedding(engine, engine.empty((5,)), ids, out)
     with pytest.raises(KernelError, match=r"expected shape \[2, 3\]"):
         embedding_gradient(engine, table, ids, table)

@@ -1,4 +1,4 @@
-"""Operations only enqueue: a step waits once, and allocates nothing once it is warm."""
+"""Operations are asynchronous: a step synchronizes once and allocates nothing after warm-up."""
 
 import threading
 
@@ -12,7 +12,7 @@ from paramserver_kernels.errors import DeviceError, KernelError
 from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import losses, random, reductions, vectors
-from tests.device.exchange import get, normal, put
+from tests.device.arrays import get, normal, put
 
 
 class Step:
@@ -26,7 +26,7 @@ class Step:
         self.first, self.second = put(engine, normal(2, 20, 30)), put(engine, normal(3, 30, 10))
         self.bias = put(engine, normal(4, 30))
         self.hidden, self.logits = engine.empty((32, 30)), engine.empty((32, 10))
-        self.delta, self.back = engine.empty((32, 10)), engine.empty((32, 30))
+        self.grad_output, self.grad_hidden = engine.empty((32, 10)), engine.empty((32, 30))
         self.gradient = engine.empty((20 * 30 + 30 + 30 * 10,))
         self.stats, self.flag = engine.empty((2,)), put(engine, np.ones(1, np.int32))
         self.rows, self.sums = losses.workspace(engine, 32), reductions.workspace(engine, 930)
@@ -44,16 +44,16 @@ class Step:
         engine.matmul(self.x, self.first, self.hidden, Epilogue(self.bias, "tanh"))
         engine.matmul(self.hidden, self.second, self.logits)
         losses.softmax_cross_entropy(
-            engine, self.logits, self.labels, self.delta, self.stats, self.rows
+            engine, self.logits, self.labels, self.grad_output, self.stats, self.rows
         )
-        losses.mean_squared_error(engine, self.hidden, self.noise, self.back, self.stats, self.rows)
+        losses.mean_squared_error(engine, self.hidden, self.noise, self.grad_hidden, self.stats, self.rows)
         last: Array = gradient.view(630, (30, 10))
-        engine.matmul(self.hidden, self.delta, last, layout="tn")
+        engine.matmul(self.hidden, self.grad_output, last, layout="tn")
         derived = Epilogue(derivative=("tanh", self.hidden))
-        engine.matmul(self.delta, self.second, self.back, derived, layout="nt")
-        by_bias = gradient.view(600, (30,))
+        engine.matmul(self.grad_output, self.second, self.grad_hidden, derived, layout="nt")
+        grad_bias = gradient.view(600, (30,))
         engine.matmul(
-            self.x, self.back, gradient.view(0, (20, 30)), layout="tn", column_sums=by_bias
+            self.x, self.grad_hidden, gradient.view(0, (20, 30)), layout="tn", column_sums=grad_bias
         )
         vectors.clip_value(engine, gradient, 0.1)
         vectors.clip_norm(engine, gradient, 0.5, self.sums)
@@ -65,8 +65,8 @@ class Step:
         engine.download(self.stats, self.host_stats)
 
 
-def test_no_operation_waits(opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(opencl.device, "inline", None)  # it does at once what it is given
+def test_operations_do_not_block(opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(opencl.device, "inline", None)  # the inline queue is synchronous
     step = Step(opencl)
     step.run()
     opencl.wait()
@@ -87,21 +87,21 @@ def test_no_operation_waits(opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatc
     assert get(opencl, step.flag)[0] == 1
 
 
-def test_a_warm_step_allocates_nothing(
+def test_warm_step_allocates_nothing(
     opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     step = Step(opencl)
     step.run()
     opencl.wait()
-    asked: list[int] = []
-    monkeypatch.setattr(opencl.device, "buffer", asked.append)
+    allocations: list[int] = []
+    monkeypatch.setattr(opencl.device, "buffer", allocations.append)
     for _ in range(3):
         step.run()
         opencl.wait()
-    assert asked == []
+    assert allocations == []
 
 
-def test_a_step_repeats_bit_for_bit(engine: Engine) -> None:
+def test_step_is_deterministic(engine: Engine) -> None:
     step = Step(engine)
     results = []
     for _ in range(3):
@@ -117,7 +117,7 @@ def test_waits_are_counted(engine: Engine) -> None:
     assert engine.waits == before + 1
 
 
-def test_arrays_of_another_engine_are_refused(opencl: OpenCLEngine) -> None:
+def test_arrays_of_another_engine_are_rejected(opencl: OpenCLEngine) -> None:
     from paramserver_kernels.device.discovery import numpy_device
     from paramserver_kernels.reference.engine import NumpyEngine
 
@@ -129,18 +129,18 @@ def test_arrays_of_another_engine_are_refused(opencl: OpenCLEngine) -> None:
         other.matmul(foreign, mine, foreign)
 
 
-def test_a_device_error_names_the_device(opencl: OpenCLEngine) -> None:
+def test_device_error_names_the_device(opencl: OpenCLEngine) -> None:
     with pytest.raises(DeviceError) as caught:
         opencl.empty((1 << 50,))
     assert opencl.info.name in str(caught.value)
-    assert "smaller" in str(caught.value) or "start this peer again" in str(caught.value)
+    assert "smaller" in str(caught.value) or "restart this peer" in str(caught.value)
 
 
-def test_a_cpu_that_is_opened_again_has_its_kernels(
+def test_reopened_cpu_device_reuses_programs(
     opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if opencl.info.type != "cpu":
-        pytest.skip("a GPU's context may fail, so each use of a GPU has its own")
+        pytest.skip("a GPU's context is never shared")
     OpenCLEngine(opencl.info).close()
-    monkeypatch.setattr(cl, "Program", lambda *_: pytest.fail("a program is built again"))
+    monkeypatch.setattr(cl, "Program", lambda *_: pytest.fail("a program was rebuilt"))
     OpenCLEngine(opencl.info).close()

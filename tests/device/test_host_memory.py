@@ -1,4 +1,4 @@
-"""Arrays that host and device exchange."""
+"""Staging arrays for transfers between host and device."""
 
 import numpy as np
 import pytest
@@ -7,10 +7,10 @@ from paramserver_kernels.errors import DeviceError, KernelError
 from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import vectors
-from tests.device.exchange import get, normal
+from tests.device.arrays import get, normal
 
 
-def test_what_is_put_is_computed_with_and_what_is_brought_is_seen(engine: Engine) -> None:
+def test_put_and_fetch_round_trip(engine: Engine) -> None:
     given, result = engine.staging((5, 7)), engine.shared((5, 7))
     x = normal(1, 5, 7)
     for turn in range(3):
@@ -22,7 +22,7 @@ def test_what_is_put_is_computed_with_and_what_is_brought_is_seen(engine: Engine
         np.testing.assert_array_equal(result.host, 2 * (x + np.float32(turn)))
 
 
-def test_fewer_rows_leave_the_others_as_they_were(engine: Engine) -> None:
+def test_partial_put_preserves_other_rows(engine: Engine) -> None:
     shared = engine.staging((4, 3))
     shared.put(np.ones((4, 3), np.float32))
     engine.wait()
@@ -31,7 +31,7 @@ def test_fewer_rows_leave_the_others_as_they_were(engine: Engine) -> None:
 
 
 @pytest.mark.heavy
-def test_what_was_enqueued_before_sees_what_was_there_before(engine: Engine) -> None:
+def test_put_does_not_affect_earlier_operations(engine: Engine) -> None:
     shared = engine.staging((1 << 20,))
     zeros = engine.empty((1 << 20,))
     vectors.fill(engine, zeros, 0.0)
@@ -46,14 +46,14 @@ def test_what_was_enqueued_before_sees_what_was_there_before(engine: Engine) -> 
     np.testing.assert_array_equal(get(engine, outs[1]), second)
 
 
-def test_rows_of_another_shape_and_the_same_size_fit(engine: Engine) -> None:
+def test_put_accepts_rows_of_equal_size(engine: Engine) -> None:
     shared = engine.staging((4, 6))
     shared.put(normal(1, 3, 2, 3))
     np.testing.assert_array_equal(get(engine, shared.array)[:3], normal(1, 3, 2, 3).reshape(3, 6))
 
 
 @pytest.mark.heavy
-def test_it_outlives_its_last_reference_while_it_is_used(engine: Engine) -> None:
+def test_staging_memory_stays_alive_while_in_use(engine: Engine) -> None:
     size = 1 << 20
     first = (np.arange(size) % 1000).astype(np.float32)
 
@@ -66,12 +66,12 @@ def test_it_outlives_its_last_reference_while_it_is_used(engine: Engine) -> None
         return out
 
     out = enqueue()
-    others = [np.full(size, np.nan, np.float32) for _ in range(4)]  # may get its memory
+    others = [np.full(size, np.nan, np.float32) for _ in range(4)]  # may reuse its memory
     engine.wait()
     np.testing.assert_array_equal(get(engine, out), np.ones(size, np.float32), f"{len(others)}")
 
 
-def test_nothing_is_exchanged_while_a_recording_goes_on(engine: Engine) -> None:
+def test_put_and_fetch_cannot_be_recorded(engine: Engine) -> None:
     shared = engine.staging((3,))
     with engine.recording():
         with pytest.raises(KernelError, match="cannot be recorded"):
@@ -80,7 +80,7 @@ def test_nothing_is_exchanged_while_a_recording_goes_on(engine: Engine) -> None:
             shared.fetch()
 
 
-def test_what_does_not_fit_is_refused(engine: Engine) -> None:
+def test_invalid_put_is_rejected(engine: Engine) -> None:
     shared = engine.staging((4, 3), np.int32)
     for values in (
         np.zeros((4, 3), np.float32),
@@ -93,7 +93,7 @@ def test_what_does_not_fit_is_refused(engine: Engine) -> None:
             shared.put(values)
 
 
-def test_it_counts_as_the_device_s_memory(opencl: OpenCLEngine) -> None:
+def test_staging_counts_toward_memory_limit(opencl: OpenCLEngine) -> None:
     engine = OpenCLEngine(opencl.info, 4 << 20)
     allocated = engine.device.memory.allocated
     shared = engine.staging((1 << 18,))

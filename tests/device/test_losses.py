@@ -1,4 +1,4 @@
-"""Each loss against its reference in float64, and the reference against formulas and differences."""
+"""Each loss against its float64 reference, and the reference against the textbook formula."""
 
 from collections.abc import Callable
 
@@ -8,7 +8,7 @@ import pytest
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import losses
-from tests.device.exchange import get, normal, put
+from tests.device.arrays import get, normal, put
 
 NAMES = [
     "softmax_cross_entropy",
@@ -17,7 +17,7 @@ NAMES = [
     "mean_absolute_error",
     "hinge",
 ]
-LABELLED = ["softmax_cross_entropy", "hinge"]
+LABELED = ["softmax_cross_entropy", "hinge"]
 SHAPES = [(1, 1), (1, 10), (33, 3), (129, 17), (5, 70)]
 
 
@@ -30,7 +30,7 @@ def example(name: str, shape: tuple[int, int], spread: float) -> tuple[np.ndarra
     """Return outputs and targets of a loss."""
     output = normal(1, *shape) * np.float32(spread)
     random = np.random.default_rng(2)
-    if name in LABELLED:
+    if name in LABELED:
         target = random.integers(0, shape[1], shape[0], np.int32)
     elif name in ("mean_squared_error", "mean_absolute_error"):
         target = normal(2, *shape)
@@ -40,28 +40,28 @@ def example(name: str, shape: tuple[int, int], spread: float) -> tuple[np.ndarra
     return output, target
 
 
-def computed(
+def run_loss(
     engine: Engine, name: str, output: np.ndarray, target: np.ndarray, *weight: float
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return a loss's gradient and its sums."""
-    delta, stats = engine.empty(output.shape), engine.empty((2,))
+    """Run a loss on an engine; return its gradient and stats."""
+    grad_output, stats = engine.empty(output.shape), engine.empty((2,))
     rows = losses.workspace(engine, len(output))
     loss: Callable[..., None] = getattr(losses, name)
-    loss(engine, put(engine, output), put(engine, target), delta, stats, rows, *weight)
-    return get(engine, delta), get(engine, stats)
+    loss(engine, put(engine, output), put(engine, target), grad_output, stats, rows, *weight)
+    return get(engine, grad_output), get(engine, stats)
 
 
-def expected(name: str, output: np.ndarray, target: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the gradient from a reference in float64, and each example's loss and hit."""
-    delta, rows = np.empty(output.shape), np.empty((2, len(output)))
+def reference_result(name: str, output: np.ndarray, target: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the float64 reference's gradient, and each example's loss and correctness flag."""
+    grad_output, rows = np.empty(output.shape), np.empty((2, len(output)))
     reference: Callable[..., None] = getattr(losses, f"{name}_reference")
-    exact = target if name in LABELLED else target.astype(float)
-    reference(output.astype(float), exact, delta, rows, output.shape[1])
-    return delta, rows
+    exact = target if name in LABELED else target.astype(float)
+    reference(output.astype(float), exact, grad_output, rows, output.shape[1])
+    return grad_output, rows
 
 
 def formula(name: str, x: np.ndarray, target: np.ndarray) -> float:
-    """Return one example's loss as books write it."""
+    """Return one example's loss by the textbook formula."""
     t = target
     if name == "softmax_cross_entropy":
         return float(-np.log(softmax(x[None])[0, t]))
@@ -76,124 +76,126 @@ def formula(name: str, x: np.ndarray, target: np.ndarray) -> float:
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("spread", [1.0, 200.0])
 @pytest.mark.parametrize("name", NAMES)
-def test_a_loss_and_its_gradient(
+def test_loss_and_gradient_match_float64(
     engine: Engine, name: str, shape: tuple[int, int], spread: float
 ) -> None:
     output, target = example(name, shape, spread)
-    delta, stats = computed(engine, name, output, target)
-    wanted, rows = expected(name, output, target)
-    np.testing.assert_allclose(delta, wanted, rtol=1e-5, atol=1e-6)
+    grad_output, stats = run_loss(engine, name, output, target)
+    expected, rows = reference_result(name, output, target)
+    np.testing.assert_allclose(grad_output, expected, rtol=1e-5, atol=1e-6)
     np.testing.assert_allclose(stats, rows.sum(axis=1), rtol=1e-5, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_reference_is_the_formula_and_its_slope(name: str) -> None:
+def test_reference_matches_formula_and_finite_differences(name: str) -> None:
     output, target = example(name, (9, 5), 1.0)
-    output, delta = output.astype(float), np.empty(output.shape)
-    delta, rows = expected(name, output, target)
+    output, grad_output = output.astype(float), np.empty(output.shape)
+    grad_output, rows = reference_result(name, output, target)
     for row in range(9):
-        exact = target[row] if name in LABELLED else target[row].astype(float)
+        exact = target[row] if name in LABELED else target[row].astype(float)
         assert rows[0, row] == pytest.approx(formula(name, output[row], exact))
         for c in range(5):
             step = np.zeros(5)
             step[c] = 1e-6
             sides = (formula(name, output[row] + by, exact) for by in (step, -step))
             slope = np.subtract(*sides) / 2e-6
-            assert delta[row, c] == pytest.approx(slope, abs=1e-7)
+            assert grad_output[row, c] == pytest.approx(slope, abs=1e-7)
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("place", [0, 1, 16])
-def test_a_nan_stays_in_the_loss(engine: Engine, name: str, place: int) -> None:
+@pytest.mark.parametrize("index", [0, 1, 16])
+def test_nan_propagates_to_loss(engine: Engine, name: str, index: int) -> None:
     output, target = example(name, (3, 17), 1.0)
-    output[1, place] = np.nan
+    output[1, index] = np.nan
     with np.errstate(invalid="ignore"):
-        delta, stats = computed(engine, name, output, target)
+        grad_output, stats = run_loss(engine, name, output, target)
     assert np.isnan(stats[0])
-    assert np.isfinite(delta[[0, 2]]).all()
+    assert np.isfinite(grad_output[[0, 2]]).all()
 
 
-@pytest.mark.parametrize("name", LABELLED)
-def test_a_label_out_of_range_gives_nan(engine: Engine, name: str) -> None:
+@pytest.mark.parametrize("name", LABELED)
+def test_out_of_range_label_gives_nan(engine: Engine, name: str) -> None:
     for label, kind in (
         (-2, np.int32), (4, np.int32), (2**31 - 1, np.int32), (-2, np.float32), (4, np.float32),
         (0.5, np.float32), (3e9, np.float32), (np.nan, np.float32), (-np.inf, np.float32),
     ):  # fmt: skip
         labels = np.array([0, label, 1], kind)
-        delta, stats = computed(engine, name, normal(1, 3, 4), labels)
+        grad_output, stats = run_loss(engine, name, normal(1, 3, 4), labels)
         assert np.isnan(stats[0])
-        assert np.isnan(delta).any(axis=1).tolist() == [False, True, False]
+        assert np.isnan(grad_output).any(axis=1).tolist() == [False, True, False]
 
 
 @pytest.mark.parametrize("kind", [np.int32, np.float32])
-@pytest.mark.parametrize("name", LABELLED)
-def test_an_example_without_a_label_counts_as_nothing(
+@pytest.mark.parametrize("name", LABELED)
+def test_label_minus_one_is_ignored(
     engine: Engine, name: str, kind: type[np.generic]
 ) -> None:
     output, labels = example(name, (33, 5), 1.0)
     some = np.arange(33) % 3 > 0
-    known = computed(engine, name, output[some], labels[some])
+    known = run_loss(engine, name, output[some], labels[some])
     output[~some, 2] = np.nan
     with np.errstate(invalid="ignore"):
-        delta, stats = computed(engine, name, output, np.where(some, labels, -1).astype(kind))
-    np.testing.assert_array_equal(delta[some], known[0])
+        grad_output, stats = run_loss(engine, name, output, np.where(some, labels, -1).astype(kind))
+    np.testing.assert_array_equal(grad_output[some], known[0])
     np.testing.assert_array_equal(stats, known[1])
-    assert (delta[~some] == 0).all()
+    assert (grad_output[~some] == 0).all()
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_weight_multiplies_loss_and_gradient_but_no_count(engine: Engine, name: str) -> None:
+def test_weight_scales_loss_and_gradient_only(engine: Engine, name: str) -> None:
     output, target = example(name, (33, 17), 1.0)
-    delta, stats = computed(engine, name, output, target)
+    grad_output, stats = run_loss(engine, name, output, target)
     for weight in (0.25, -3.0, 0.0):
-        found = computed(engine, name, output, target, weight)
-        np.testing.assert_array_equal(found[0], delta * np.float32(weight))
-        np.testing.assert_allclose(found[1], stats * (weight, 1), rtol=1e-6)
+        actual = run_loss(engine, name, output, target, weight)
+        np.testing.assert_array_equal(actual[0], grad_output * np.float32(weight))
+        np.testing.assert_allclose(actual[1], stats * (weight, 1), rtol=1e-6)
 
 
-def test_right_examples_are_counted(engine: Engine) -> None:
+def test_correct_predictions_are_counted(engine: Engine) -> None:
     output = np.array([[2, -1, -1], [-1, 2, 1], [-3, -2, -1]], np.float32)
     signs = np.array([[1, -1, -1], [-1, 1, -1], [-1, -1, -1]], np.float32)
-    for name, target, right in (
+    for name, target, correct in (
         ("hinge", np.array([0, 2, 2], np.int32), 2),
         ("mean_squared_error", signs, 2),
         ("binary_cross_entropy", (signs + 1) / 2, 2),
     ):
-        assert computed(engine, name, output, target)[1][1] == right
+        assert run_loss(engine, name, output, target)[1][1] == correct
 
 
-def test_the_first_of_the_largest_is_the_answer(engine: Engine) -> None:
+def test_argmax_ties_go_to_first_class(engine: Engine) -> None:
     output = np.zeros((5, 70), np.float32)
     for row, largest in enumerate([(0, 16), (17, 33), (20, 35), (15, 69), (66, 68)]):
         output[row, list(largest)] = 1
     labels = np.array([0, 17, 35, 15, 66], np.int32)
-    assert computed(engine, "softmax_cross_entropy", output, labels)[1][1] == 4
+    assert run_loss(engine, "softmax_cross_entropy", output, labels)[1][1] == 4
 
 
 def test_softmax_is_stable(engine: Engine) -> None:
     logits = np.array([[1e4, 0.0], [-1e4, 0.0]], np.float32)
-    delta, stats = computed(engine, "softmax_cross_entropy", logits, np.array([0, 1], np.int32))
-    assert (delta.tolist(), stats.tolist()) == ([[0, 0], [0, 0]], [0, 2])
-    wanted = np.array([[1], [0]], np.float32)
-    delta, stats = computed(engine, "binary_cross_entropy", logits[:, :1], wanted)
-    assert (delta.tolist(), stats.tolist()) == ([[0], [0]], [0, 2])
+    grad_output, stats = run_loss(
+        engine, "softmax_cross_entropy", logits, np.array([0, 1], np.int32)
+    )
+    assert (grad_output.tolist(), stats.tolist()) == ([[0, 0], [0, 0]], [0, 2])
+    expected = np.array([[1], [0]], np.float32)
+    grad_output, stats = run_loss(engine, "binary_cross_entropy", logits[:, :1], expected)
+    assert (grad_output.tolist(), stats.tolist()) == ([[0], [0]], [0, 2])
 
 
-def test_shapes_that_do_not_fit_are_refused(engine: Engine) -> None:
+def test_invalid_shapes_are_rejected(engine: Engine) -> None:
     logits, stats = engine.empty((3, 4)), engine.empty((2,))
     rows, labels = losses.workspace(engine, 3), engine.empty((3,), np.int32)
-    labelled, dense = losses.softmax_cross_entropy, losses.mean_absolute_error
+    labeled, dense = losses.softmax_cross_entropy, losses.mean_absolute_error
     with pytest.raises(KernelError, match=r"expected shape \[3\]"):
-        labelled(engine, logits, engine.empty((4,), np.int32), logits, stats, rows)
-    with pytest.raises(KernelError, match="labels takes int32"):
-        labelled(engine, logits, engine.empty((3,), np.uint32), logits, stats, rows)
+        labeled(engine, logits, engine.empty((4,), np.int32), logits, stats, rows)
+    with pytest.raises(KernelError, match="labels: expected int32"):
+        labeled(engine, logits, engine.empty((3,), np.uint32), logits, stats, rows)
     with pytest.raises(
-        KernelError, match="loss of 3 rows needs a workspace of as many, got one of 2"
+        KernelError, match="workspace holds 2 rows, but 3 are needed"
     ):
-        labelled(engine, logits, labels, logits, stats, losses.workspace(engine, 2))
+        labeled(engine, logits, labels, logits, stats, losses.workspace(engine, 2))
     with pytest.raises(KernelError, match=r"expected shape \[3, 4\]"):
         dense(engine, logits, engine.empty((3, 3)), logits, stats, rows)
-    with pytest.raises(KernelError, match="takes float32, not int32"):
+    with pytest.raises(KernelError, match="expected float32, got int32"):
         dense(engine, logits, engine.empty((3, 4), np.int32), logits, stats, rows)
-    with pytest.raises(KernelError, match="equal in type and size"):
+    with pytest.raises(KernelError, match="same dtype and size"):
         engine.upload(logits, np.zeros((3, 4)))

@@ -5,9 +5,9 @@ from paramserver_kernels.factory import Engine
 
 
 @pytest.mark.heavy
-def test_every_family_has_a_figure(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(measuring, "SECONDS", 0.001)
-    monkeypatch.setattr(measuring, "PRODUCTS", ((16, 16, 16),))
+def test_every_kernel_family_is_measured(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(measuring, "CASE_DURATION", 0.001)
+    monkeypatch.setattr(measuring, "MATMUL_SHAPES", ((16, 16, 16),))
     figures = list(measuring.measure(engine))
     assert {figure.family for figure in figures} == {
         "launch",

@@ -1,4 +1,4 @@
-"""Oclgrind reports known faults, so that its silence about our kernels means something."""
+"""Oclgrind detects known bugs, so a clean run of our kernels is meaningful."""
 
 import pytest
 
@@ -20,7 +20,7 @@ __kernel void one_place(__global float *a) { a[0] = get_global_id(0); }
 @pytest.mark.parametrize(
     ("name", "report"), [("past_the_end", "Invalid write"), ("one_place", "data race")]
 )
-def test_a_fault_is_reported(name: str, report: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_known_bug_is_reported(name: str, report: str, capfd: pytest.CaptureFixture[str]) -> None:
     device = DeviceContext(select_device())
     kernel = Kernel(device, device.build(FAULTY, {}), name, (None,))
     kernel((8,), (1,), device.buffer(16))

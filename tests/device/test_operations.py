@@ -1,4 +1,4 @@
-"""Results have the same bits for any division of work among compute units, and each time."""
+"""Results are deterministic and bit-identical for any number of compute units."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -23,7 +23,7 @@ from paramserver_kernels.ops import (
     reductions,
     vectors,
 )
-from tests.device.exchange import batch_sums, get, normal, put
+from tests.device.arrays import batch_sums, get, normal, put
 
 KINDS: tuple[pooling.Pooling, ...] = ("max", "mean")
 SHAPE = (301, 83)
@@ -33,11 +33,11 @@ MANY_PLANES = (19, 31, 13, 11)
 
 @pytest.fixture(scope="module", params=["cpu", "cpu with the kernels for GPUs"])
 def engines(request: pytest.FixtureRequest) -> Iterator[list[OpenCLEngine]]:
-    found = next((info for info in devices() if info.type == "cpu"), None)
-    if found is None:
+    results = next((info for info in devices() if info.type == "cpu"), None)
+    if results is None:
         pytest.skip("no OpenCL CPU device on this host")
     kind = "gpu" if request.param != "cpu" else "cpu"
-    opened = [OpenCLEngine(replace(found, compute_units=n, type=kind)) for n in (1, 3, 1000)]
+    opened = [OpenCLEngine(replace(results, compute_units=n, type=kind)) for n in (1, 3, 1000)]
     yield opened
     for engine in opened:
         engine.close()
@@ -45,31 +45,31 @@ def engines(request: pytest.FixtureRequest) -> Iterator[list[OpenCLEngine]]:
 
 def run_losses(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     output, labels = put(engine, normal(1, *SHAPE)), np.arange(SHAPE[0], dtype=np.int32) % SHAPE[1]
-    target, found = put(engine, np.abs(normal(2, *SHAPE))), []
+    target, results = put(engine, np.abs(normal(2, *SHAPE))), []
     for loss, by in (
         (losses.softmax_cross_entropy, put(engine, labels)),
         (losses.binary_cross_entropy, target),
         (losses.mean_squared_error, target),
     ):
-        delta, stats = make(*SHAPE), make(2)
-        loss(engine, output, by, delta, stats, losses.workspace(engine, SHAPE[0]))
-        found += [delta, stats]
-    return found
+        grad_output, stats = make(*SHAPE), make(2)
+        loss(engine, output, by, grad_output, stats, losses.workspace(engine, SHAPE[0]))
+        results += [grad_output, stats]
+    return results
 
 
 def run_rows(engine: Engine, make: Callable[..., Array]) -> list[Array]:
-    x, found = put(engine, normal(1, *SHAPE)), [make(*SHAPE) for _ in range(3)]
-    activations.softmax(engine, x, found[0])
-    activations.gelu(engine, x, found[1])
-    activations.gelu_gradient(engine, x, x, found[2])
+    x, results = put(engine, normal(1, *SHAPE)), [make(*SHAPE) for _ in range(3)]
+    activations.softmax(engine, x, results[0])
+    activations.gelu(engine, x, results[1])
+    activations.gelu_gradient(engine, x, x, results[2])
     for name in ("tanh", "sigmoid", "elu", "softplus"):
-        found.append(make(*SHAPE))
-        activations.activate(engine, name, x, found[-1])
-    return found
+        results.append(make(*SHAPE))
+        activations.activate(engine, name, x, results[-1])
+    return results
 
 
 def run_normalize(engine: Engine, make: Callable[..., Array]) -> list[Array]:
-    found = []
+    results = []
     for shape in (SHAPE, PLANES):
         x, channels = put(engine, normal(1, *shape)), shape[1]
         gain, bias = put(engine, normal(2, channels)), put(engine, normal(3, channels))
@@ -78,39 +78,39 @@ def run_normalize(engine: Engine, make: Callable[..., Array]) -> list[Array]:
         sums, by = batch_sums(engine, shape), [make(channels), make(channels)]
         batch_norm.batch_norm(engine, x, gain, bias, out, moments, sums)
         batch_norm.running_stats_update(engine, before, moments, running, shape)
-        back = make(*shape)
-        batch_norm.batch_norm_gradient(engine, out, x, gain, moments, sums, back, *by)
-        found += [out, moments, running, back, *by]
-    rows, by_rows = make(2, SHAPE[0]), [make(*SHAPE), make(SHAPE[1]), make(SHAPE[1])]
+        grad_input = make(*shape)
+        batch_norm.batch_norm_gradient(engine, out, x, gain, moments, sums, grad_input, *by)
+        results += [out, moments, running, grad_input, *by]
+    rows, layer_grads = make(2, SHAPE[0]), [make(*SHAPE), make(SHAPE[1]), make(SHAPE[1])]
     x, out = put(engine, normal(1, *SHAPE)), make(*SHAPE)
     gain = put(engine, normal(2, SHAPE[1]))
     layer_norm.layer_norm(engine, x, gain, gain, out, rows)
-    layer_norm.layer_norm_gradient(engine, out, x, gain, rows, *by_rows)
-    return [*found, out, rows, *by_rows]
+    layer_norm.layer_norm_gradient(engine, out, x, gain, rows, *layer_grads)
+    return [*results, out, rows, *layer_grads]
 
 
 def run_random(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     x, at = put(engine, np.abs(normal(1, *SHAPE)) % 1), put(engine, random.rng_state(1, 2, 3))
-    found = [make(*SHAPE) for _ in range(7)]
-    random.dropout(engine, x, found[0], at, rate=0.3, stream_id=16)
-    random.masking_noise(engine, x, found[1], at, rate=0.3, stream_id=17)
-    random.bernoulli(engine, x, found[2], at, stream_id=18)
-    random.gaussian(engine, x, found[3], at, stream_id=19)
-    random.noisy_relu(engine, x, found[4], at, stream_id=20)
-    random.sample_class(engine, x, found[5], at, stream_id=21)
-    random.truncated_exponential(engine, x, found[6], at, stream_id=22)
-    return found
+    results = [make(*SHAPE) for _ in range(7)]
+    random.dropout(engine, x, results[0], at, rate=0.3, stream_id=16)
+    random.masking_noise(engine, x, results[1], at, rate=0.3, stream_id=17)
+    random.bernoulli(engine, x, results[2], at, stream_id=18)
+    random.gaussian(engine, x, results[3], at, stream_id=19)
+    random.noisy_relu(engine, x, results[4], at, stream_id=20)
+    random.sample_class(engine, x, results[5], at, stream_id=21)
+    random.truncated_exponential(engine, x, results[6], at, stream_id=22)
+    return results
 
 
 def run_reductions(engine: Engine, make: Callable[..., Array]) -> list[Array]:
-    x, found = put(engine, normal(1, *SHAPE)), [make(SHAPE[1])]
-    reductions.column_sum(engine, x, found[0])
+    x, results = put(engine, normal(1, *SHAPE)), [make(SHAPE[1])]
+    reductions.column_sum(engine, x, results[0])
     vectors.clip_norm(engine, x, 0.1, reductions.workspace(engine, SHAPE[0] * SHAPE[1]))
-    return [*found, x]
+    return [*results, x]
 
 
 def run_images(engine: Engine, make: Callable[..., Array]) -> list[Array]:
-    found = []
+    results = []
     for planes, filters, window in (
         (MANY_PLANES, 88, Window((3, 3), padding=(1, 1))),
         (MANY_PLANES, 88, Window((3, 2), (2, 1), (1, 1))),
@@ -120,33 +120,33 @@ def run_images(engine: Engine, make: Callable[..., Array]) -> list[Array]:
         x = put(engine, normal(1, *planes))
         weights = put(engine, normal(2, filters, planes[1], *window.size))
         small = (planes[0], filters, *window.output_size(planes[2:]))
-        delta = put(engine, normal(3, *small))
-        out, by_x, by_weights = make(*small), make(*planes), make(*weights.shape)
-        by_bias = make(filters)
+        grad_output = put(engine, normal(3, *small))
+        out, grad_x, grad_weights = make(*small), make(*planes), make(*weights.shape)
+        grad_bias = make(filters)
         engine.convolve(x, weights, out, window)
-        engine.convolve_backward_data(delta, weights, by_x, window)
-        engine.convolve_backward_filter(x, delta, by_weights, window, grad_bias=by_bias)
-        found += [out, by_x, by_weights, by_bias]
+        engine.convolve_backward_data(grad_output, weights, grad_x, window)
+        engine.convolve_backward_filter(x, grad_output, grad_weights, window, grad_bias=grad_bias)
+        results += [out, grad_x, grad_weights, grad_bias]
     halves, fewer = Window((2, 2), (2, 2)), (*PLANES[:2], *(side // 2 for side in PLANES[2:]))
     for kind in KINDS:
-        out, back = make(*fewer), make(*PLANES)
+        out, grad_input = make(*fewer), make(*PLANES)
         pooling.pool(engine, kind, x, out, halves)
-        pooling.pool_gradient(engine, kind, out, x, back, halves)
-        found += [out, back]
-    return found
+        pooling.pool_gradient(engine, kind, out, x, grad_input, halves)
+        results += [out, grad_input]
+    return results
 
 
 def run_sequences(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     batch, steps, units = 7, 70, 45
     ids = put(engine, (np.arange(batch * steps) * 7 % 40).astype(np.float32))
-    delta, by_table = put(engine, normal(1, batch * steps, units)), make(50, units)
-    embedding.embedding_gradient(engine, delta, ids, by_table)
+    grad_output, grad_table = put(engine, normal(1, batch * steps, units)), make(50, units)
+    embedding.embedding_gradient(engine, grad_output, ids, grad_table)
 
-    out, by_qkv = make(batch, steps, units), make(batch, steps, 3 * units)
-    qkv, kept = put(engine, normal(2, *by_qkv.shape)), make(batch * 3 * steps)
-    attention.attention(engine, qkv, out, kept, heads=3, causal=True)
-    attention.attention_gradient(engine, out, qkv, out, kept, by_qkv, heads=3, causal=True)
-    return [by_table, out, by_qkv]
+    out, grad_qkv = make(batch, steps, units), make(batch, steps, 3 * units)
+    qkv, saved = put(engine, normal(2, *grad_qkv.shape)), make(batch * 3 * steps)
+    attention.attention(engine, qkv, out, saved, heads=3, causal=True)
+    attention.attention_gradient(engine, out, qkv, out, saved, grad_qkv, heads=3, causal=True)
+    return [grad_table, out, grad_qkv]
 
 
 def run_lstm(engine: Engine, make: Callable[..., Array]) -> list[Array]:
@@ -155,10 +155,10 @@ def run_lstm(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     weights = lstm.LstmWeights(*(put(engine, normal(1, *shape)) for shape in shapes))
     gradients = lstm.LstmWeights(*(make(*shape) for shape in shapes))
     x, out = put(engine, normal(4, batch, steps, inputs)), make(batch, steps, units)
-    kept = make(lstm.lstm_saved_size(batch, steps, units))
+    saved = make(lstm.lstm_saved_size(batch, steps, units))
     scratch = make(lstm.lstm_workspace_size(batch, units))
-    lstm.lstm(engine, weights, x, out, kept, scratch)
-    lstm.lstm_gradient(engine, weights, out, x, kept, scratch, gradients)
+    lstm.lstm(engine, weights, x, out, saved, scratch)
+    lstm.lstm_gradient(engine, weights, out, x, saved, scratch, gradients)
     return [out, *vars(gradients).values()]
 
 
@@ -169,7 +169,7 @@ def run_lstm(engine: Engine, make: Callable[..., Array]) -> list[Array]:
         *(pytest.param(family, marks=pytest.mark.heavy) for family in (run_images, run_lstm)),
     ],
 )
-def test_results_do_not_depend_on_the_share(
+def test_results_are_independent_of_compute_unit_count(
     engines: list[OpenCLEngine], family: Callable[..., list[Array]]
 ) -> None:
     seen = []
@@ -177,5 +177,5 @@ def test_results_do_not_depend_on_the_share(
         arrays = family(engine, lambda *shape, on=engine: on.empty(shape))
         seen.append([get(engine, array) for array in arrays])
     for others in seen[1:]:
-        for place, (one, other) in enumerate(zip(seen[0], others, strict=True)):
-            np.testing.assert_array_equal(one, other, err_msg=str(place))
+        for index, (one, other) in enumerate(zip(seen[0], others, strict=True)):
+            np.testing.assert_array_equal(one, other, err_msg=str(index))

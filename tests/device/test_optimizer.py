@@ -14,22 +14,24 @@ from paramserver_kernels.optimizer import (
     state_count,
 )
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
-from tests.device.exchange import normal
+from tests.device.arrays import normal
 
 RATE, SCALE = 0.05, 0.25
-ADDED = [(0.0, 0.0), (0.01, 0.0), (0.0, 0.02)]
+PENALTIES = [(0.0, 0.0), (0.01, 0.0), (0.0, 0.02)]
 """Weight decay and L1."""
 
 
-def numbers(seed: int, size: int) -> np.ndarray:
-    """Return normal numbers, and zeros of both signs among them."""
+def values_with_zeros(seed: int, size: int) -> np.ndarray:
+    """Return normally distributed values interspersed with +0 and -0."""
     values = normal(seed, size)
     values[4::9], values[5::9] = 0.0, -0.0
     return values
 
 
-def expected(spec: OptimizerSpec, weights: np.ndarray, gradients: list[np.ndarray]) -> np.ndarray:
-    """Apply an optimizer in float64 as the papers write it."""
+def textbook_update(
+    spec: OptimizerSpec, weights: np.ndarray, gradients: list[np.ndarray]
+) -> np.ndarray:
+    """Apply an optimizer in float64 using its published formula."""
     w = weights.astype(float)
     m, v = np.zeros_like(w), np.zeros_like(w)
     for step, gradient in enumerate(gradients, 1):
@@ -63,15 +65,19 @@ def expected(spec: OptimizerSpec, weights: np.ndarray, gradients: list[np.ndarra
 
 
 def run(runner: OptimizerRunner, sizes: list[int], steps: int) -> list[list[np.ndarray]]:
-    """Return weights and state of several ranges after some updates of all of them."""
+    """Update one weight array per size for `steps` steps; return each one's weights and state."""
     ranges = []
     for index, size in enumerate(sizes):
         count = state_count(runner.spec.name)
-        ranges.append([numbers(index, size), *(np.zeros(size, np.float32) for _ in range(count))])
+        ranges.append(
+            [values_with_zeros(index, size), *(np.zeros(size, np.float32) for _ in range(count))]
+        )
     for step in range(1, steps + 1):
         runner.apply(
             [
-                Update(w, w, tuple(state), numbers(100 * step + i, w.size), SCALE, RATE, step)
+                Update(
+                    w, w, tuple(state), values_with_zeros(100 * step + i, w.size), SCALE, RATE, step
+                )
                 for i, (w, *state) in enumerate(ranges)
             ]
         )
@@ -79,21 +85,21 @@ def run(runner: OptimizerRunner, sizes: list[int], steps: int) -> list[list[np.n
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-@pytest.mark.parametrize(("weight_decay", "l1"), ADDED)
+@pytest.mark.parametrize(("weight_decay", "l1"), PENALTIES)
 @pytest.mark.parametrize("size", [1, 17, 40001])
-def test_an_optimizer_does_what_its_paper_says(
+def test_optimizer_matches_published_formula(
     engine: Engine, name: str, weight_decay: float, l1: float, size: int
 ) -> None:
     spec = OptimizerSpec(name, weight_decay=weight_decay, l1=l1)
     (result,) = run(OptimizerRunner(engine, spec), [size], 3)
-    gradients = [numbers(100 * step, size) for step in (1, 2, 3)]
-    exact = expected(spec, numbers(0, size), gradients)
+    gradients = [values_with_zeros(100 * step, size) for step in (1, 2, 3)]
+    exact = textbook_update(spec, values_with_zeros(0, size), gradients)
     np.testing.assert_allclose(result[0], exact, rtol=1e-5, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-@pytest.mark.parametrize(("weight_decay", "l1"), ADDED)
-def test_kernel_and_reference_are_equal_bit_for_bit(
+@pytest.mark.parametrize(("weight_decay", "l1"), PENALTIES)
+def test_kernel_and_reference_are_bit_identical(
     opencl: OpenCLEngine,
     name: str,
     weight_decay: float,
@@ -104,14 +110,14 @@ def test_kernel_and_reference_are_equal_bit_for_bit(
     assert runner.reference_matches_kernel
     results = []
     for below in (0, 1 << 40):
-        monkeypatch.setattr(optimizers, "REFERENCE_BELOW", (below,) * 3)
+        monkeypatch.setattr(optimizers, "REFERENCE_THRESHOLDS", (below,) * 3)
         results.append(run(runner, [1, 15, 1000, 1000, 20000, 70000], 3))
     for ours, theirs in zip(*results, strict=True):
         for a, b in zip(ours, theirs, strict=True):
             np.testing.assert_array_equal(a.view(np.uint32), b.view(np.uint32))
 
 
-def test_what_was_called_bounded_is_measured_after_each_reset_of_the_state(engine: Engine) -> None:
+def test_bound_is_checked_on_first_step(engine: Engine) -> None:
     runner = OptimizerRunner(engine, OptimizerSpec("momentum"))
     weights, velocity = (np.zeros(8, np.float32) for _ in range(2))
     gradient = np.full(8, BOUND / 2, np.float32)
@@ -119,31 +125,31 @@ def test_what_was_called_bounded_is_measured_after_each_reset_of_the_state(engin
 
 
 @pytest.mark.parametrize("size", [100, 70000])
-def test_new_weights_go_elsewhere_and_the_gradient_stays(engine: Engine, size: int) -> None:
+def test_out_of_place_update_preserves_inputs(engine: Engine, size: int) -> None:
     weights, gradient, out = normal(1, size), normal(2, size), np.zeros(size, np.float32)
     velocity = np.zeros(size, np.float32)
-    kept = weights.copy(), gradient.copy()
+    saved = weights.copy(), gradient.copy()
     gradient.flags.writeable = weights.flags.writeable = False
     runner = OptimizerRunner(engine, OptimizerSpec("momentum"))
     runner.apply([Update(weights, out, (velocity,), gradient, 1.0, RATE, 1)])
-    np.testing.assert_array_equal(weights, kept[0])
-    np.testing.assert_array_equal(gradient, kept[1])
+    np.testing.assert_array_equal(weights, saved[0])
+    np.testing.assert_array_equal(gradient, saved[1])
     np.testing.assert_array_equal(velocity, gradient)
     np.testing.assert_array_equal(out, weights - np.float32(RATE) * gradient)
 
 
-def test_many_large_updates_take_one_wait(opencl: OpenCLEngine) -> None:
+def test_large_updates_synchronize_once(opencl: OpenCLEngine) -> None:
     runner = OptimizerRunner(opencl, OptimizerSpec("adam"))
     before = opencl.waits
     run(runner, [40000] * 5, 1)
     assert opencl.waits - before == (1 if opencl.info.type == "cpu" else 0)
 
 
-def test_a_reference_that_differs_is_never_used(
+def test_mismatching_reference_is_never_used(
     opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if opencl.info.type != "cpu":
-        pytest.skip("the reference does everything where weights do not lie in the device's memory")
+        pytest.skip("non-CPU devices always use the reference")
     real = ReferenceOptimizer.apply
 
     def off_by_one_bit(reference: ReferenceOptimizer, update: Update) -> None:
@@ -155,25 +161,26 @@ def test_a_reference_that_differs_is_never_used(
     assert not runner.reference_matches_kernel
     (result,) = run(runner, [8], 1)
     np.testing.assert_array_equal(
-        result[0], numbers(0, 8) - numbers(100, 8) * np.float32(SCALE) * np.float32(RATE)
+        result[0],
+        values_with_zeros(0, 8) - values_with_zeros(100, 8) * np.float32(SCALE) * np.float32(RATE),
     )
 
 
-def test_arrays_that_do_not_fit_are_refused(engine: Engine) -> None:
+def test_invalid_arrays_are_rejected(engine: Engine) -> None:
     runner = OptimizerRunner(engine, OptimizerSpec("momentum"))
     w, g = normal(1, 8), normal(2, 8)
     with pytest.raises(KernelError, match="1 state arrays, got 0"):
         runner.apply([Update(w, w, (), g, 1.0, RATE, 1)])
-    with pytest.raises(KernelError, match="one size"):
+    with pytest.raises(KernelError, match="equal size"):
         runner.apply([Update(w, w, (g,), g[:7], 1.0, RATE, 1)])
-    with pytest.raises(KernelError, match="one size"):
+    with pytest.raises(KernelError, match="equal size"):
         runner.apply([Update(w, w, (g,), g.astype(float), 1.0, RATE, 1)])
     with pytest.raises(KernelError, match="unknown optimizer 'lion'"):
         OptimizerSpec("lion")
 
 
-def ranges_of(name: str, size: int = 30000) -> tuple[np.ndarray, tuple[np.ndarray, ...]]:
-    """Return weights, and a state that is not zero, as an optimizer may have left them."""
+def weights_and_state(name: str, size: int = 30000) -> tuple[np.ndarray, tuple[np.ndarray, ...]]:
+    """Return random weights and a plausible nonzero optimizer state."""
     count = state_count(name)
     return normal(1, size), tuple(np.square(normal(2 + one, size)) for one in range(count))
 
@@ -181,16 +188,16 @@ def ranges_of(name: str, size: int = 30000) -> tuple[np.ndarray, tuple[np.ndarra
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("bounded", [False, True])
 @pytest.mark.parametrize("size", [50, 200_000])
-def test_updates_with_a_result_that_is_not_finite_change_nothing(
+def test_non_finite_update_is_rolled_back(
     engine: Engine, name: str, bounded: bool, size: int
 ) -> None:
-    """Of two ranges in one call, one overflows or gets a NaN: neither keeps anything of it."""
+    """If one of two updates in a call overflows or hits a NaN, both are rolled back."""
     runner = OptimizerRunner(engine, OptimizerSpec(name))
     faults: list[tuple[float, float]] = [(np.nan, 1), (np.inf, 1), (-np.inf, 0.5), (1, np.inf)]
     if name in ("sgd", "momentum", "nesterov"):
         faults += [(3e38, 1e10), (1, 1e300)]
     for value, scale in faults:
-        good, bad = ranges_of(name, 1000), ranges_of(name, size)
+        good, bad = weights_and_state(name, 1000), weights_and_state(name, size)
         gradients = [normal(9, 1000), normal(9, size)]
         gradients[1][size - 3] = value
         before = [array.copy() for _, state in (good, bad) for array in state]
@@ -198,20 +205,18 @@ def test_updates_with_a_result_that_is_not_finite_change_nothing(
             Update(weights, np.empty_like(weights), state, gradient, scale, RATE, 1, bounded)
             for (weights, state), gradient in zip((good, bad), gradients, strict=True)
         ]
-        updates[1].bounded = False  # nobody could say that it is
+        updates[1].bounded = False  # this update is not bounded
         with pytest.raises(NotFinite, match=name):
             runner.apply(updates)
-        for array, kept in zip((*good[1], *bad[1]), before, strict=True):
-            np.testing.assert_array_equal(array, kept)
+        for array, saved in zip((*good[1], *bad[1]), before, strict=True):
+            np.testing.assert_array_equal(array, saved)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("size", [50, 200_000])
-def test_large_numbers_are_no_fault_while_they_are_finite(
-    engine: Engine, name: str, size: int
-) -> None:
+def test_large_finite_values_are_accepted(engine: Engine, name: str, size: int) -> None:
     runner = OptimizerRunner(engine, OptimizerSpec(name))
-    weights, state = ranges_of(name, size)
+    weights, state = weights_and_state(name, size)
     gradient = np.full(size, 1e18, np.float32)
     out = np.empty_like(weights)
     assert not runner.apply([Update(weights, out, state, gradient, 1.0, RATE, 1)])
@@ -221,45 +226,49 @@ def test_large_numbers_are_no_fault_while_they_are_finite(
 
 @pytest.mark.parametrize("name", OPTIMIZERS[1:])
 @pytest.mark.parametrize("size", [50, 200_000])
-def test_bounded_numbers_and_moderate_constants_stay_finite(
+def test_bounded_values_with_safe_hyperparameters_stay_finite(
     engine: Engine, name: str, size: int
 ) -> None:
-    """This is why no copy of the state is kept then: the worst that they allow is tried."""
-    for weight_decay in (0.0, optimizers.MODERATE):
+    """Checks the worst case for which `OptimizerRunner.apply` skips the state backup."""
+    for weight_decay in (0.0, optimizers.MAX_SAFE_FACTOR):
         spec = OptimizerSpec(
             name,
             momentum=1.0,
-            beta1=optimizers.MODERATE_BETA1,
+            beta1=optimizers.MAX_SAFE_BETA1,
             beta2=0.0,
             decay=0.0,
-            epsilon=optimizers.MODERATE_EPSILON,
+            epsilon=optimizers.MIN_SAFE_EPSILON,
             weight_decay=weight_decay,
         )
         runner = OptimizerRunner(engine, spec)
-        largest = np.float32(BOUND / 2 / size**0.5)  # so small ranges are found to be bounded
+        largest = np.float32(BOUND / 2 / size**0.5)  # small enough to pass `is_bounded`
         weights = np.full(size, -largest, np.float32)
         gradient = np.full(size, largest, np.float32)
         gradient[::2] = 1e-20
         state = tuple(np.zeros(size, np.float32) for _ in range(state_count(name)))
         bounded = True
-        for step in range(1, optimizers.FEW + 2):
+        for step in range(1, optimizers.BOUND_CHECK_INTERVAL + 2):
             if not bounded:
                 break
-            most = optimizers.MODERATE
+            largest_safe = optimizers.MAX_SAFE_FACTOR
             bounded = runner.apply(
-                [Update(weights, weights, state, gradient, most, most, step, bounded)]
+                [
+                    Update(
+                        weights, weights, state, gradient, largest_safe, largest_safe, step, bounded
+                    )
+                ]
             )
             assert np.isfinite(weights).all()
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_kernel_and_reference_agree_on_what_is_finite(
+def test_kernel_and_reference_agree_on_finiteness(
     opencl: OpenCLEngine, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runner = OptimizerRunner(opencl, OptimizerSpec(name, weight_decay=0.01))
 
     def is_finite(magnitude: float, scale: float) -> bool:
-        weights, state = ranges_of(name, 100)
+        weights, state = weights_and_state(name, 100)
         gradient = normal(7, 100) * np.float32(magnitude)
         try:
             runner.apply([Update(weights, weights, state, gradient, scale, RATE, 3)])
@@ -269,7 +278,7 @@ def test_kernel_and_reference_agree_on_what_is_finite(
 
     verdicts = []
     for below in (0, 1 << 40):
-        monkeypatch.setattr(optimizers, "REFERENCE_BELOW", (below,) * 3)
+        monkeypatch.setattr(optimizers, "REFERENCE_THRESHOLDS", (below,) * 3)
         cases = [(10.0**a, 10.0**b) for a in range(1, 38, 3) for b in (-3, 0, 1, 10, 30, 300)]
         verdicts.append([is_finite(*case) for case in cases])
     assert verdicts[0] == verdicts[1]
@@ -278,7 +287,7 @@ def test_kernel_and_reference_agree_on_what_is_finite(
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.integration
-def test_fifty_steps_are_pytorch_s(engine: Engine, name: str) -> None:
+def test_fifty_steps_match_pytorch(engine: Engine, name: str) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed")
     decay = 0.01
     spec = OptimizerSpec(name, weight_decay=decay, epsilon=1e-6)
@@ -286,15 +295,21 @@ def test_fifty_steps_are_pytorch_s(engine: Engine, name: str) -> None:
     weights = normal(1, size)
     theirs = torch.nn.Parameter(torch.from_numpy(weights.copy()))
     kinds = {
-        "sgd": lambda given: torch.optim.SGD(given, 0.02, weight_decay=decay),
-        "momentum": lambda given: torch.optim.SGD(given, 0.02, 0.9, weight_decay=decay),
-        "nesterov": lambda given: torch.optim.SGD(
-            given, 0.02, 0.9, weight_decay=decay, nesterov=True
+        "sgd": lambda parameters: torch.optim.SGD(parameters, 0.02, weight_decay=decay),
+        "momentum": lambda parameters: torch.optim.SGD(parameters, 0.02, 0.9, weight_decay=decay),
+        "nesterov": lambda parameters: torch.optim.SGD(
+            parameters, 0.02, 0.9, weight_decay=decay, nesterov=True
         ),
-        "adagrad": lambda given: torch.optim.Adagrad(given, 0.02, eps=1e-6, weight_decay=decay),
-        "rmsprop": lambda given: torch.optim.RMSprop(given, 0.02, eps=1e-6, weight_decay=decay),
-        "adam": lambda given: torch.optim.Adam(given, 0.02, eps=1e-6, weight_decay=decay),
-        "adamw": lambda given: torch.optim.AdamW(given, 0.02, eps=1e-6, weight_decay=decay),
+        "adagrad": lambda parameters: torch.optim.Adagrad(
+            parameters, 0.02, eps=1e-6, weight_decay=decay
+        ),
+        "rmsprop": lambda parameters: torch.optim.RMSprop(
+            parameters, 0.02, eps=1e-6, weight_decay=decay
+        ),
+        "adam": lambda parameters: torch.optim.Adam(parameters, 0.02, eps=1e-6, weight_decay=decay),
+        "adamw": lambda parameters: torch.optim.AdamW(
+            parameters, 0.02, eps=1e-6, weight_decay=decay
+        ),
     }
     optimizer = kinds[name]([theirs])
     state = tuple(np.zeros(size, np.float32) for _ in range(state_count(name)))
@@ -303,5 +318,5 @@ def test_fifty_steps_are_pytorch_s(engine: Engine, name: str) -> None:
         runner.apply([Update(weights, weights, state, gradient, 1.0, 0.02, step)])
         theirs.grad = torch.from_numpy(gradient)
         optimizer.step()
-    wanted = theirs.detach().numpy()
-    np.testing.assert_allclose(weights, wanted, atol=1e-5 * np.abs(wanted).max())
+    expected = theirs.detach().numpy()
+    np.testing.assert_allclose(weights, expected, atol=1e-5 * np.abs(expected).max())

@@ -1,4 +1,4 @@
-"""Operations that are recorded once and enqueued again."""
+"""Recording operations and replaying them."""
 
 import gc
 
@@ -10,10 +10,10 @@ from paramserver_kernels.errors import KernelError
 from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.reference import matmul_conv as reference
-from tests.device.exchange import get, normal, put
+from tests.device.arrays import get, normal, put
 
 
-def test_a_replay_does_what_the_operations_do_over_what_the_arrays_hold_then(
+def test_replay_matches_direct_execution_on_new_data(
     engine: Engine,
 ) -> None:
     a, b, bias = put(engine, normal(1, 37, 65)), put(engine, normal(2, 65, 19)), normal(3, 19)
@@ -24,7 +24,7 @@ def test_a_replay_does_what_the_operations_do_over_what_the_arrays_hold_then(
         engine.matmul(a, b, out, Epilogue(offsets, "relu"))
         reductions.column_sum(engine, out, sums)
         vectors.clip_norm(engine, sums, 0.5, workspace)
-    assert (get(engine, out) == 7.0).all()  # nothing was done
+    assert (get(engine, out) == 7.0).all()  # recording runs nothing
     for seed in (1, 11, 12):
         left, right = normal(seed, 37, 65), normal(2, 65, 19)
         engine.upload(a, left)
@@ -36,20 +36,20 @@ def test_a_replay_does_what_the_operations_do_over_what_the_arrays_hold_then(
         vectors.clip_norm(engine, sums, 0.5, workspace)
         np.testing.assert_array_equal(once[0], get(engine, out))
         np.testing.assert_array_equal(once[1], get(engine, sums))
-        wanted = np.empty((37, 19), np.float32)
-        reference.matmul(left, right, wanted, Epilogue(bias, "relu"))
-        np.testing.assert_allclose(once[0], wanted, rtol=1e-4, atol=1e-4)
+        expected = np.empty((37, 19), np.float32)
+        reference.matmul(left, right, expected, Epilogue(bias, "relu"))
+        np.testing.assert_allclose(once[0], expected, rtol=1e-4, atol=1e-4)
 
 
 @pytest.mark.heavy
-def test_a_replay_keeps_its_workspace_when_others_need_a_larger_one(engine: Engine) -> None:
+def test_replay_survives_later_larger_matmuls(engine: Engine) -> None:
     a, b = put(engine, normal(1, 40, 24)), put(engine, normal(2, 40, 16))
     out = engine.empty((24, 16))
     with engine.recording() as replay:
         engine.matmul(a, b, out, layout="tn")
     replay()
     before = get(engine, out)
-    for size in (100, 300, 700):  # "tn" packs A into a workspace that grows
+    for size in (100, 300, 700):
         large = put(engine, normal(size, size, size))
         engine.matmul(large, large, engine.empty((size, size)), layout="tn")
     engine.wait()
@@ -59,16 +59,16 @@ def test_a_replay_keeps_its_workspace_when_others_need_a_larger_one(engine: Engi
     np.testing.assert_array_equal(get(engine, out), before)
 
 
-def test_what_does_not_go_into_a_recording_is_refused(engine: Engine) -> None:
+def test_unrecordable_operations_are_rejected(engine: Engine) -> None:
     a, host = engine.empty((4,)), np.zeros(4, np.float32)
     with engine.recording():
-        for ask in (
+        for operation in (
             lambda: engine.upload(a, host),
             lambda: engine.download(a, host),
             engine.wait,
             engine.recording().__enter__,
         ):
             with pytest.raises(KernelError, match="recorded|recording"):
-                ask()
+                operation()
     engine.upload(a, host)
     engine.wait()

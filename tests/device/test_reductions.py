@@ -6,7 +6,7 @@ from paramserver_kernels.errors import KernelError
 from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import reductions
 from paramserver_kernels.reference.engine import NumpyEngine
-from tests.device.exchange import get, normal, put
+from tests.device.arrays import get, normal, put
 
 
 @pytest.mark.parametrize("shape", [(1, 1), (3, 17), (33, 129), (128, 784)], ids=str)
@@ -18,18 +18,18 @@ def test_column_sum_adds_rows_in_order(engine: Engine, shape: tuple[int, int]) -
 
 
 @pytest.mark.parametrize("size", [1, 255, 257, 5000, 70001])
-def test_squares_are_summed_bit_for_bit_as_by_numpy_s_engine(engine: Engine, size: int) -> None:
-    a, found = normal(6, size), []
+def test_square_sum_is_bit_identical_to_numpy_engine(engine: Engine, size: int) -> None:
+    a, actual = normal(6, size), []
     for on in (engine, NumpyEngine(numpy_device())):
         work = reductions.workspace(on, size)
-        found.append(get(on, reductions.square_sum(on, put(on, a), work, factor=0.5))[0])
-    assert found[0] == found[1]
-    assert found[0] == pytest.approx(np.square(a.astype(float) / 2).sum(), rel=1e-5)
+        actual.append(get(on, reductions.square_sum(on, put(on, a), work, factor=0.5))[0])
+    assert actual[0] == actual[1]
+    assert actual[0] == pytest.approx(np.square(a.astype(float) / 2).sum(), rel=1e-5)
 
 
-def test_shapes_that_do_not_fit_are_refused(engine: Engine) -> None:
+def test_invalid_shapes_are_rejected(engine: Engine) -> None:
     a, two = engine.empty((3, 4)), engine.empty((2,))
     with pytest.raises(KernelError, match="column_sum"):
         reductions.column_sum(engine, a, two)
-    with pytest.raises(KernelError, match="needs a workspace of 3"):
+    with pytest.raises(KernelError, match="needs a workspace of size 3"):
         reductions.square_sum(engine, engine.empty((500,)), two)

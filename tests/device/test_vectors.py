@@ -1,4 +1,4 @@
-"""Whole vectors on the device: differences, clipping, and optimizers over the device's arrays."""
+"""Elementwise operations, gradient clipping, and optimizers on device arrays."""
 
 import numpy as np
 import pyopencl as cl
@@ -12,21 +12,21 @@ from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.reference.engine import NumpyEngine
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
-from tests.device.exchange import get, normal, put
+from tests.device.arrays import get, normal, put
 
 SIZES = [1, 17, 255, 4097, 70001]
 
 
-def assert_equal_bits(engine: OpenCLEngine, found: np.ndarray, wanted: np.ndarray) -> None:
+def assert_equal_bits(engine: OpenCLEngine, actual: np.ndarray, expected: np.ndarray) -> None:
     device = engine.device.cl_device
     if device.type & cl.device_type.CPU:
-        np.testing.assert_array_equal(found.view(np.uint32), wanted.view(np.uint32))
-    else:  # OpenCL lets quotients and roots of other devices be off by a few units
-        np.testing.assert_allclose(found, wanted, rtol=1e-5, atol=1e-6)
+        np.testing.assert_array_equal(actual.view(np.uint32), expected.view(np.uint32))
+    else:  # OpenCL allows division and sqrt to be off by a few ULPs on other devices
+        np.testing.assert_allclose(actual, expected, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_difference_is_scaled(engine: Engine, size: int) -> None:
+def test_difference_and_fill(engine: Engine, size: int) -> None:
     a, b = normal(1, size), normal(2, size)
     first, second = put(engine, a), put(engine, b)
     out = engine.empty((size,))
@@ -48,7 +48,7 @@ def test_values_are_clipped(engine: Engine, size: int) -> None:
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("share", [0.5, 0.999, 2.0])
-def test_a_norm_over_its_limit_becomes_the_limit(engine: Engine, size: int, share: float) -> None:
+def test_clip_norm(engine: Engine, size: int, share: float) -> None:
     values = normal(4, size)
     norm = float(np.linalg.norm(values.astype(float)))
     array = put(engine, values)
@@ -62,7 +62,7 @@ def test_a_norm_over_its_limit_becomes_the_limit(engine: Engine, size: int, shar
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_clipping_hides_nothing_that_is_not_finite(engine: Engine, bad: float) -> None:
+def test_clipping_does_not_hide_non_finite_values(engine: Engine, bad: float) -> None:
     values = normal(5, 4097)
     values[4096] = bad
     sums = reductions.workspace(engine, values.size)
@@ -72,22 +72,22 @@ def test_clipping_hides_nothing_that_is_not_finite(engine: Engine, bad: float) -
         assert not np.isfinite(get(engine, array)).all()
 
 
-def test_a_view_is_clipped_and_nothing_beside_it(engine: Engine) -> None:
+def test_clipping_a_view_preserves_the_rest(engine: Engine) -> None:
     values = normal(6, 1000)
     array = put(engine, values)
     sums = reductions.workspace(engine, 370)
     vectors.clip_norm(engine, array.view(300, (37, 10)), 1.0, sums)
     vectors.clip_value(engine, array.view(7, (13,)), 0.1)
     vectors.fill(engine, array.view(990, (5,)), 0.0)
-    expected = values.copy()
-    expected[300:670] /= np.linalg.norm(expected[300:670].astype(float))
-    expected[7:20] = np.clip(expected[7:20], -0.1, 0.1)
-    expected[990:995] = 0
-    np.testing.assert_allclose(get(engine, array), expected, rtol=1e-6)
+    reference_values = values.copy()
+    reference_values[300:670] /= np.linalg.norm(reference_values[300:670].astype(float))
+    reference_values[7:20] = np.clip(reference_values[7:20], -0.1, 0.1)
+    reference_values[990:995] = 0
+    np.testing.assert_allclose(get(engine, array), reference_values, rtol=1e-6)
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_clipping_and_its_reference_are_equal_bit_for_bit(opencl: OpenCLEngine, size: int) -> None:
+def test_clipping_is_bit_identical_to_reference(opencl: OpenCLEngine, size: int) -> None:
     values = normal(7, size) * 10.0 ** (np.arange(size, dtype=np.float32) % 9)
     host = NumpyEngine(numpy_device())
     clipped = []
@@ -96,62 +96,62 @@ def test_clipping_and_its_reference_are_equal_bit_for_bit(opencl: OpenCLEngine, 
         vectors.clip_norm(engine, by_norm, 3.0, reductions.workspace(engine, size))
         vectors.clip_value(engine, by_value, 3.0)
         clipped.append((get(engine, by_norm), get(engine, by_value)))
-    for found, reference in zip(*clipped, strict=True):
-        assert_equal_bits(opencl, found, reference)
+    for actual, reference in zip(*clipped, strict=True):
+        assert_equal_bits(opencl, actual, reference)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_an_optimizer_on_the_device_is_its_reference(opencl: OpenCLEngine, name: str) -> None:
+def test_device_optimizer_matches_reference(opencl: OpenCLEngine, name: str) -> None:
     spec = OptimizerSpec(name, weight_decay=0.01, l1=0.02)
     apply, reference = opencl.optimizer(spec), ReferenceOptimizer(spec)
     size, begin = 20011, 5
-    weights, pulled = normal(8, size), normal(8, size)
-    kept = [np.zeros(size, np.float32) for _ in range(state_count(name))]
-    whole = [opencl.empty((size + begin,)) for _ in range(3 + len(kept))]
+    weights, initial = normal(8, size), normal(8, size)
+    host_state = [np.zeros(size, np.float32) for _ in range(state_count(name))]
+    whole = [opencl.empty((size + begin,)) for _ in range(3 + len(host_state))]
     first, device, gradient, *state = (array.view(begin, (size,)) for array in whole)
-    opencl.upload(first, pulled)
+    opencl.upload(first, initial)
     for array in state:
         vectors.fill(opencl, array, 0.0)
     for step in (1, 2, 3):
-        by = normal(10 + step, size)
-        opencl.upload(gradient, by)
-        # The first update leaves the weights it began from as they are, as local training needs.
+        grad = normal(10 + step, size)
+        opencl.upload(gradient, grad)
+        # The first update must leave its source weights unchanged, which local SGD relies on.
         source = first if step == 1 else device
         momentum = 0.2 * step
         apply(source, device, gradient, state, scale=0.25, rate=0.05, step=step, momentum=momentum)
         reference.apply(
-            Update(weights, weights, tuple(kept), by, 0.25, 0.05, step, momentum=momentum)
+            Update(weights, weights, tuple(host_state), grad, 0.25, 0.05, step, momentum=momentum)
         )
         opencl.wait()
-    np.testing.assert_array_equal(get(opencl, first), pulled)
+    np.testing.assert_array_equal(get(opencl, first), initial)
     assert_equal_bits(opencl, get(opencl, device), weights)
-    for array, wanted in zip(state, kept, strict=True):
-        assert_equal_bits(opencl, get(opencl, array), wanted)
+    for array, expected in zip(state, host_state, strict=True):
+        assert_equal_bits(opencl, get(opencl, array), expected)
 
 
-def test_what_does_not_fit_is_refused(engine: Engine) -> None:
+def test_invalid_arguments_are_rejected(engine: Engine) -> None:
     a, b = engine.empty((8,)), engine.empty((7,))
-    with pytest.raises(KernelError, match="arrays of 8 and 7 elements"):
+    with pytest.raises(KernelError, match="size mismatch, 8 vs 7"):
         vectors.difference(engine, a, b, a)
     with pytest.raises(KernelError, match="must be positive and finite, not 0"):
         vectors.clip_norm(engine, a, 0.0, b)
-    with pytest.raises(KernelError, match="a sum of 600 elements needs a workspace of 4"):
+    with pytest.raises(KernelError, match="summing 600 elements needs a workspace of size 4"):
         vectors.clip_norm(engine, engine.empty((600,)), 1.0, engine.empty((3,)))
     with pytest.raises(KernelError, match="must be positive"):
         vectors.clip_norm(engine, a, -1.0, b)
     with pytest.raises(KernelError, match="must be positive and finite, not inf"):
         vectors.clip_value(engine, a, float("inf"))
-    with pytest.raises(KernelError, match="takes float32, not int32"):
+    with pytest.raises(KernelError, match="expected float32, got int32"):
         vectors.fill(engine, engine.empty((8,), np.int32), 0.0)
     momentum = engine.optimizer(OptimizerSpec("momentum"))
-    with pytest.raises(KernelError, match="keeps 1 state arrays, got 0"):
+    with pytest.raises(KernelError, match="needs 1 state arrays, got 0"):
         momentum(a, a, a, [], scale=1.0, rate=0.1, step=1)
-    with pytest.raises(KernelError, match="arrays of 8 and 7 elements"):
+    with pytest.raises(KernelError, match="size mismatch, 8 vs 7"):
         momentum(a, a, b, [a], scale=1.0, rate=0.1, step=1)
 
 
 @pytest.mark.parametrize(("rows", "columns"), [(3, 5), (7, 64), (40, 1000)])
-def test_a_row_is_added_to_each(engine: Engine, rows: int, columns: int) -> None:
+def test_add_row(engine: Engine, rows: int, columns: int) -> None:
     a, row = normal(5, rows * columns).reshape(rows, columns), normal(6, columns)
     array, out = put(engine, a), engine.empty((rows, columns))
     vectors.add_row(engine, array, put(engine, row), out)

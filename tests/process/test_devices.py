@@ -134,18 +134,18 @@ def test_a_driver_that_ends_its_process_is_passed_over_with_its_last_words(
 ) -> None:
     link_by(tmp_path, "echo 'ld: cannot find -lgcc' >&2; exit 1")
     found = probe.probe_device(cpu, lambda _: None)
-    assert not found.works
-    assert "ended the process by SIGABRT" in found.reason
+    assert not found.ok
+    assert "crashed with SIGABRT" in found.reason
     assert "cannot find -lgcc" in found.reason
     assert "\n" not in found.reason
     (tmp_path / "bin" / "ld").unlink()
     assert probe.probe_device(cpu, lambda _: None) == found  # kept
-    assert probe.probe_device(cpu, lambda _: None, found.when) == found
-    mended = probe.probe_device(cpu, lambda _: None, time.time())
-    assert mended.works
-    assert mended.width in (4, 8, 16)
+    assert probe.probe_device(cpu, lambda _: None, found.timestamp) == found
+    repaired = probe.probe_device(cpu, lambda _: None, time.time())
+    assert repaired.ok
+    assert repaired.width in (4, 8, 16)
     link_by(tmp_path, "exit 1")
-    assert probe.probe_device(cpu, lambda _: None, time.time()) == mended  # costs nothing any more
+    assert probe.probe_device(cpu, lambda _: None, time.time()) == repaired  # costs nothing any more
 
 
 def test_a_driver_that_ends_every_search_for_devices_ends_no_run_without_a_word(
@@ -175,8 +175,8 @@ def test_a_driver_that_hangs_is_ended_at_the_timeout(
     link_by(tmp_path, f"echo $$ >{tmp_path}/pid; exec sleep 600")
     told: list[str] = []
     found = probe.probe_device(cpu, told.append)
-    assert found.reason == "no result within 8 s"
-    assert told == [f"trying device {cpu}: 8 s at most, once"]
+    assert found.reason == "timed out after 8 s"
+    assert told == [f"probing device {cpu} (first use only, up to 8 s)"]
     pid = int((tmp_path / "pid").read_text())
     assert not Path(f"/proc/{pid}/cmdline").exists() or "sleep" not in Path(
         f"/proc/{pid}/cmdline"
@@ -186,11 +186,11 @@ def test_a_driver_that_hangs_is_ended_at_the_timeout(
 def test_a_damaged_record_is_tried_again(
     cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    works = probe.probe_device(cpu, lambda _: None)
-    assert works.works
-    monkeypatch.setattr(probe, "_run", lambda *_: works)  # each would take a second
+    result = probe.probe_device(cpu, lambda _: None)
+    assert result.ok
+    monkeypatch.setattr(probe, "_run_child", lambda *_: result)  # each would take a second
     (path,) = tmp_path.glob("*.probe")
-    for text in ("", "{", "[]", '{"works": 1}', '{"works": true, "width": "x"}', '{"else": 1}'):
+    for text in ("", "{", "[]", '{"ok": 1}', '{"ok": true, "width": "x"}', '{"else": 1}'):
         path.write_text(text)
-        assert probe.probe_device(cpu, lambda _: None).works
-        assert json.loads(path.read_text())["works"] is True
+        assert probe.probe_device(cpu, lambda _: None).ok
+        assert json.loads(path.read_text())["ok"] is True

@@ -1,1 +1,1 @@
-"""Devices: finding and choosing them, what they compile for, their memory, queue and caches."""
+"""OpenCL device management: discovery, probing, selection, queues, memory and the program cache."""

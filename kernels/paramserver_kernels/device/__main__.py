@@ -1,6 +1,6 @@
-"""``python -m paramserver_kernels.device``: try devices, and print the one that a run takes.
+"""``python -m paramserver_kernels.device``: probe the devices and print the one a run would use.
 
-Exit code 0: an OpenCL device. 3: none works, and the line says why, or numpy computes instead.
+Exits with 0 for an OpenCL device, and with 3 if none works (printing why) or NumPy is the fallback.
 """
 
 import sys
@@ -11,7 +11,7 @@ from paramserver_kernels.errors import DeviceError
 
 
 def main() -> int:
-    """Choose as "auto" does."""
+    """Select a device as `device.select = "auto"` does, print it, and return the exit code."""
     try:
         info = select_device(on_progress=partial(print, file=sys.stderr, flush=True))
     except DeviceError as error:

@@ -1,6 +1,6 @@
-"""Locks by which one process of a host builds kernels, and the others wait for it.
+"""File locks that let one process per host compile a kernel while the others wait.
 
-The driver, or else `paramserver_kernels.device.programs`, keeps binaries on disk.
+The compiled binaries are cached by the driver or by `paramserver_kernels.device.programs`.
 """
 
 import fcntl
@@ -16,59 +16,64 @@ from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.errors import DeviceError
 
 BUILD_TIMEOUT = 120.0
-"""Seconds to wait for another process that holds a lock."""
+"""Seconds to wait for a lock held by another process."""
 
 
 @contextmanager
-def building(
-    info: DeviceInfo, texts: Sequence[str], first: Callable[[], None] = lambda: None
+def build_lock(
+    info: DeviceInfo, sources: Sequence[str], on_first_build: Callable[[], None] = lambda: None
 ) -> Iterator[None]:
-    """Hold a host-wide lock while kernels are built for the first time.
+    """Hold a host-wide lock while `sources` are compiled for the first time.
 
-    The ``.built`` file is only a hint. If it is wrong because a cache was cleared, processes build the
-    same kernels at once, which only costs time. ``first`` is called before a first build.
+    The ``.built`` marker is only a hint: if it is stale because a cache was cleared, several
+    processes compile the same kernels concurrently, which is merely slower.
+
+    Args:
+        info: The device.
+        sources: Strings that identify the build, usually the program sources.
+        on_first_build: Called before compiling if no process has built these sources yet.
 
     Raises:
-        DeviceError: another process has built them for BUILD_TIMEOUT.
+        DeviceError: Another process held the lock for `BUILD_TIMEOUT`.
     """
-    key, folder = key_of(info, *texts), kernel_cache_directory()
-    done = folder / f"{key}.built"
+    key, directory = cache_key(info, *sources), kernel_cache_directory()
+    done = directory / f"{key}.built"
     if done.exists():
         yield
         return
-    with exclusive(folder / f"{key}.lock", "builds kernels"):
+    with file_lock(directory / f"{key}.lock", "compiling kernels"):
         if not done.exists():
-            first()
+            on_first_build()
         yield
         done.touch()
 
 
-def key_of(info: DeviceInfo, *texts: str) -> str:
-    """Return the key of files about a device, its driver, its target CPU, and texts."""
-    import pyopencl as cl  # a host without it uses numpy
+def cache_key(info: DeviceInfo, *sources: str) -> str:
+    """Return a hash of the device, its driver, its target CPU and `sources`, for cache file names."""
+    import pyopencl as cl  # lazy: hosts without pyopencl use NumPy
 
     built_for = cache_name(info.target, host_isa_level())
-    parts = (info.platform, info.name, info.driver, built_for, cl.VERSION_TEXT, *texts)
+    parts = (info.platform, info.name, info.driver, built_for, cl.VERSION_TEXT, *sources)
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:24]
 
 
 @contextmanager
-def exclusive(path: Path, doing: str) -> Iterator[None]:
-    """Hold a lock on a file of this host; ``doing`` says what its holder does.
+def file_lock(path: Path, action: str) -> Iterator[None]:
+    """Hold an exclusive lock on `path`; `action` describes the holder in the timeout message.
 
     Raises:
-        DeviceError: another process has held it for BUILD_TIMEOUT.
+        DeviceError: Another process held the lock for `BUILD_TIMEOUT`.
     """
     with path.open("w") as lock:
         deadline = time.monotonic() + BUILD_TIMEOUT
         while True:
             try:
                 fcntl.flock(lock.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except (BlockingIOError, PermissionError):  # Windows' shares give the second
+            except (BlockingIOError, PermissionError):  # SMB shares raise PermissionError
                 if time.monotonic() >= deadline:
                     raise DeviceError(
-                        f"another process {doing} for {BUILD_TIMEOUT:.0f} s (it holds {path}): "
-                        "look for one that hangs, and end it"
+                        f"another process has been {action} for {BUILD_TIMEOUT:.0f} s "
+                        f"(it holds {path}): if it hangs, kill it"
                     ) from None
                 time.sleep(0.05)
             else:

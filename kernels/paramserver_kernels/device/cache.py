@@ -1,8 +1,8 @@
-"""The folders of a user's files: kernels, locks, findings about devices.
+"""Per-user cache and state directories, for compiled kernels, locks and device probe results.
 
-They follow the XDG specification (https://specifications.freedesktop.org/basedir-spec/). A container or
-a service may have no home, or none that can be written, and some network disks have no locks. Then they
-lie in a private folder of the user, below the temporary folder.
+They follow the XDG specification (https://specifications.freedesktop.org/basedir-spec/). A container
+or service may have no writable home directory, and some network file systems do not support locks.
+The fallback is a private per-user directory under TMPDIR.
 """
 
 import contextlib
@@ -18,84 +18,99 @@ from paramserver_kernels.errors import NoWritableDirectory
 
 Kind = Literal["cache", "state"]
 
-GIVEN = "XDG_CACHE_HOME_GIVEN"
-"""The variable that keeps the user's own XDG_CACHE_HOME, once `kernel_cache_directory` has set another."""
+ORIGINAL_CACHE_VARIABLE = "XDG_CACHE_HOME_ORIGINAL"
+"""Environment variable that saves XDG_CACHE_HOME before `kernel_cache_directory` overrides it."""
 
-_BELOW_HOME: dict[Kind, str] = {"cache": ".cache", "state": ".local/state"}
-_REMEDY = "set XDG_CACHE_HOME or TMPDIR to a folder that you may write to"
+_HOME_SUBDIRECTORIES: dict[Kind, str] = {"cache": ".cache", "state": ".local/state"}
+_HINT = "set XDG_CACHE_HOME or TMPDIR to a writable directory"
 
 
 def kernel_cache_directory() -> Path:
-    """Return the folder for kernels and locks, in the user's cache or else in the private folder.
+    """Create and return the directory for compiled kernels and their locks.
 
-    pyopencl keeps a file in the user's cache (by pytools) and fails if it cannot. So this sets
-    XDG_CACHE_HOME for this process and its children if another cache is used.
+    pyopencl (through pytools) fails if it cannot write to XDG_CACHE_HOME, so when the fallback is
+    used this function points that variable at it, for this process and its children.
 
     Raises:
-        NoWritableDirectory: see `writable_folder`.
+        NoWritableDirectory: Neither the user's cache nor the fallback is writable.
     """
-    wanted, name = preferred_directory("cache", "kernels"), "cache/paramserver/kernels"
-    folder = writable_folder(wanted, name)
-    if _trouble(folder.parents[1] / "pytools"):
-        folder = writable_folder(None, name)
-    base, given = str(folder.parents[1]), os.environ.get("XDG_CACHE_HOME")
-    if (given or folder != wanted) and given != base:
-        os.environ.setdefault(GIVEN, given or "")
+    preferred, name = preferred_directory("cache", "kernels"), "cache/paramserver/kernels"
+    directory = writable_directory(preferred, name)
+    if _write_error(directory.parents[1] / "pytools"):
+        directory = writable_directory(None, name)
+    base, configured = str(directory.parents[1]), os.environ.get("XDG_CACHE_HOME")
+    if (configured or directory != preferred) and configured != base:
+        os.environ.setdefault(ORIGINAL_CACHE_VARIABLE, configured or "")
         os.environ["XDG_CACHE_HOME"] = base
-    return folder
+    return directory
 
 
 def user_directory(kind: Kind, name: str) -> Path:
-    """Make and return our folder ``name`` among the user's files of a kind.
+    """Create and return a per-user directory, falling back to TMPDIR if the home is not writable.
+
+    Args:
+        kind: The XDG base directory: "cache" or "state".
+        name: The subdirectory of ``paramserver/``.
 
     Raises:
-        NoWritableDirectory: see `writable_folder`.
+        NoWritableDirectory: Neither location is writable.
     """
-    return writable_folder(preferred_directory(kind, name), f"{kind}/paramserver/{name}")
+    return writable_directory(preferred_directory(kind, name), f"{kind}/paramserver/{name}")
 
 
 def preferred_directory(kind: Kind, name: str) -> Path | None:
-    """Return the path of our folder ``name``, or None if this user has no home.
+    """Return the XDG path of a per-user directory without creating it.
 
-    A variable that is empty or relative counts as unset. ``/`` is no home: container runtimes give it
-    to users without one. A home that does not exist counts as none, because it is not ours to make.
+    Empty or relative XDG variables are ignored. A home directory is ignored if it does not exist or
+    is ``/``, which container runtimes assign to users without one.
+
+    Args:
+        kind: The XDG base directory: "cache" or "state".
+        name: The subdirectory of ``paramserver/``.
+
+    Returns:
+        The path, or None if the user has no home directory.
     """
     variable = f"XDG_{kind.upper()}_HOME"
-    if kind == "cache" and GIVEN in os.environ:
-        variable = GIVEN
-    given = Path(os.environ.get(variable, ""))
-    if given.is_absolute():
-        return given / "paramserver" / name
+    if kind == "cache" and ORIGINAL_CACHE_VARIABLE in os.environ:
+        variable = ORIGINAL_CACHE_VARIABLE
+    configured = Path(os.environ.get(variable, ""))
+    if configured.is_absolute():
+        return configured / "paramserver" / name
     try:
         home = Path.home()
-    except RuntimeError:  # neither HOME nor an entry among the system's users
+    except RuntimeError:  # no HOME and no passwd entry
         return None
     if not home.is_absolute() or home == home.parent or not os.path.isdir(home):
         return None
-    return home / _BELOW_HOME[kind] / "paramserver" / name
+    return home / _HOME_SUBDIRECTORIES[kind] / "paramserver" / name
 
 
-def writable_folder(wanted: Path | None, otherwise: str) -> Path:
-    """Return ``wanted`` if it takes files and locks, else ``otherwise`` in the private folder.
+def writable_directory(preferred: Path | None, fallback: str) -> Path:
+    """Return `preferred` if it supports writes and locks, else `fallback` in the private directory.
 
-    The private folder is ``paramserver-UID`` below TMPDIR or /tmp, with mode 0700. It is refused if
-    another user made it or may write to it, because code is loaded from it.
+    The private directory is ``paramserver-UID`` under TMPDIR or /tmp, with mode 0700. Code is loaded
+    from it, so it is rejected if another user owns it or can write to it.
 
     Raises:
-        NoWritableDirectory: neither can be written; the text names the folder and says what to do.
+        NoWritableDirectory: Neither is usable; the message names the directory and suggests a fix.
     """
-    private = temporary_folder() / f"paramserver-{os.geteuid()}"
-    if wanted is not None and not wanted.is_relative_to(private) and not _trouble(wanted):
-        return wanted
+    private = temp_directory() / f"paramserver-{os.geteuid()}"
+    if (
+        preferred is not None
+        and not preferred.is_relative_to(private)
+        and not _write_error(preferred)
+    ):
+        return preferred
     _make_private(private)
-    folder = private / otherwise
-    if trouble := _trouble(folder):
-        raise NoWritableDirectory(f"{folder} cannot be written ({trouble}): {_REMEDY}")
-    return folder
+    directory = private / fallback
+    if error := _write_error(directory):
+        raise NoWritableDirectory(f"{directory} is not writable ({error}): {_HINT}")
+    return directory
 
 
-def write_whole(path: Path, data: bytes) -> None:
-    """Write a file in one step, because other processes may read or write it. Raises OSError."""
+def write_atomic(path: Path, data: bytes) -> None:
+    """Replace a file atomically, since other processes may access it concurrently; raises OSError."""
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         try:
             file.write(data)
@@ -106,61 +121,62 @@ def write_whole(path: Path, data: bytes) -> None:
             raise
 
 
-def temporary_folder() -> Path:
-    """Return TMPDIR if it is set, else /tmp; `tempfile` would also try the current folder."""
-    given = Path(os.environ.get("TMPDIR", ""))
-    return given if given.is_absolute() else Path("/tmp")
+def temp_directory() -> Path:
+    """Return TMPDIR or /tmp; unlike `tempfile`, never fall back to the working directory."""
+    configured = Path(os.environ.get("TMPDIR", ""))
+    return configured if configured.is_absolute() else Path("/tmp")
 
 
-def _trouble(folder: Path) -> str:
-    """Make a folder, and write and lock a temporary file in it; return the obstacle, or "".
+def _write_error(directory: Path) -> str:
+    """Create a directory and lock a temporary file in it; return the error message, or "".
 
-    Permissions are not enough: they do not bind root, and a disk may be mounted read-only.
+    Checking permissions is not enough: root ignores them, and the mount may be read-only.
     """
     try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with tempfile.TemporaryFile(dir=folder) as file:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=directory) as file:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
             return ""
     except OSError as error:
         return error.strerror or type(error).__name__
 
 
-def _make_private(folder: Path) -> None:
-    """Make a folder that only this user can enter; processes may do so at the same time.
+def _make_private(directory: Path) -> None:
+    """Create a directory with mode 0700; safe to call from several processes at once.
 
     Raises:
-        NoWritableDirectory: it cannot be made, or exists and is not private to this user.
+        NoWritableDirectory: It cannot be created, or it exists and is not private to this user.
     """
     try:
         with contextlib.suppress(FileExistsError):
-            folder.mkdir(mode=0o700)
-        found = folder.lstat()
-        if not stat.S_ISDIR(found.st_mode):
-            why = "it is no folder"
-        elif found.st_uid != os.geteuid():
-            why = f"it belongs to user {found.st_uid}"
-        elif found.st_mode & 0o022:
-            why = "others may write to it"
+            directory.mkdir(mode=0o700)
+        status = directory.lstat()
+        if not stat.S_ISDIR(status.st_mode):
+            reason = "it is not a directory"
+        elif status.st_uid != os.geteuid():
+            reason = f"it belongs to user {status.st_uid}"
+        elif status.st_mode & 0o022:
+            reason = "other users can write to it"
         else:
-            if found.st_mode & 0o777 != 0o700:
-                folder.chmod(0o700)
-            _hold(folder, found.st_ino)
+            if status.st_mode & 0o777 != 0o700:
+                directory.chmod(0o700)
+            _lock_until_exit(directory, status.st_ino)
             return
     except OSError as error:
-        why = error.strerror or type(error).__name__
-        raise NoWritableDirectory(f"{folder} cannot be made ({why}): {_REMEDY}") from None
+        reason = error.strerror or type(error).__name__
+        raise NoWritableDirectory(f"cannot create {directory} ({reason}): {_HINT}") from None
     raise NoWritableDirectory(
-        f"{folder} is not a folder of your own ({why}): remove it, or {_REMEDY}"
+        f"{directory} is not a private directory ({reason}): remove it, or {_HINT}"
     )
 
 
 @functools.cache
-def _hold(folder: Path, _inode: int) -> None:
-    """Lock a folder until this process ends, so that systemd-tmpfiles removes nothing from it.
+def _lock_until_exit(directory: Path, _inode: int) -> None:
+    """Lock a directory for the life of this process, so that systemd-tmpfiles does not clean it.
 
-    Temporary folders are swept of files that lay unused for days, and PoCL cannot build without its
-    own. A locked folder is passed over (tmpfiles.d(5)). One that was made anew has another inode.
+    systemd-tmpfiles deletes files unused for days, which breaks PoCL's builds, but skips locked
+    directories (tmpfiles.d(5)). `_inode` is part of the cache key, so a recreated one is locked
+    again.
     """
-    with contextlib.suppress(OSError):  # no locks on this disk
-        fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_SH | fcntl.LOCK_NB)
+    with contextlib.suppress(OSError):  # the file system does not support locks
+        fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -1,6 +1,6 @@
-"""Find and describe devices.
+"""Enumerate OpenCL devices.
 
-pyopencl is imported only when devices are searched for, so that a host without it can use numpy.
+pyopencl is imported lazily, so that a host without it can use the NumPy engine.
 """
 
 import os
@@ -10,52 +10,60 @@ from collections.abc import Iterator
 from typing import Any
 
 from paramserver_kernels.device import pip_pocl, target_cpu
-from paramserver_kernels.device.target_cpu import Started
-from paramserver_kernels.device.thread_affinity import spreading
+from paramserver_kernels.device.target_cpu import PoclState
+from paramserver_kernels.device.thread_affinity import pin_driver_threads
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
 
 INSTALL_HINT = (
-    'install one (pip install "pyopencl[pocl]" brings a CPU device on Linux x86-64, apt install '
-    "pocl-opencl-icd on Debian and Ubuntu; a GPU's comes with its driver), or set device.select = "
+    'install one (pip install "pyopencl[pocl]" provides a CPU device on Linux x86-64, apt install '
+    "pocl-opencl-icd on Debian and Ubuntu; GPU drivers include OpenCL), or set device.select = "
     '"numpy" to compute without OpenCL'
 )
 
 
 def devices(target: str | None = None) -> list[DeviceInfo]:
-    """Return every OpenCL device found, in the platforms' order; empty if there is none.
+    """List all OpenCL devices in platform order, without checking that they work.
 
-    They may fail; `paramserver_kernels.device.selection` tries them. ``target`` is as in
-    `paramserver_kernels.device.target_cpu.start`, which raises DeviceError.
+    Args:
+        target: The CPU that PoCL compiles for; see `paramserver_kernels.device.target_cpu.start`.
+
+    Returns:
+        The devices; empty if there are none or pyopencl is not installed.
+
+    Raises:
+        DeviceError: `target` is invalid or differs from the one this process already uses.
     """
-    return [info for info, _ in found_devices(target)]
+    return [info for info, _ in enumerate_devices(target)]
 
 
-def found_devices(target: str | None = None) -> list[tuple[DeviceInfo, Any]]:
-    """Return every OpenCL device found with pyopencl's own object for it."""
+def enumerate_devices(target: str | None = None) -> list[tuple[DeviceInfo, Any]]:
+    """Return each device of `devices` paired with its pyopencl device."""
     started = target_cpu.start(target)
-    # Give every device its target, the hidden ones too.
-    found = [(device, _target(device, started)) for device in _opencl_devices()]
-    shown = [pair for pair in found if not is_inline(pair[0]) or threaded(pair[0]) is None]
-    return [(_describe(index, *pair), pair[0]) for index, pair in enumerate(shown)]
+    # Set the target CPU on every device, including the hidden inline ones.
+    detected = [(device, _apply_target(device, started)) for device in _opencl_devices()]
+    visible = [
+        pair for pair in detected if not is_inline(pair[0]) or threaded_device(pair[0]) is None
+    ]
+    return [(_describe(index, *pair), pair[0]) for index, pair in enumerate(visible)]
 
 
 def is_inline(device: Any) -> bool:
-    """Return True if a device is PoCL's that runs work-groups in sequence in the calling thread."""
-    return bool(device.platform.name == POCL and device.name.startswith(target_cpu.INLINE))
+    """Return True for PoCL's single-threaded device, which runs kernels in the calling thread."""
+    return bool(device.platform.name == POCL and device.name.startswith(target_cpu.INLINE_PREFIXES))
 
 
 def inline_device(device: Any) -> Any:
-    """Return the inline device beside PoCL's CPU device, or None."""
-    if device.platform.name != POCL or threaded(device) != device:
+    """Return the single-threaded counterpart of PoCL's multithreaded CPU device, or None."""
+    if device.platform.name != POCL or threaded_device(device) != device:
         return None
-    return next((one for one in device.platform.get_devices() if is_inline(one)), None)
+    return next((sibling for sibling in device.platform.get_devices() if is_inline(sibling)), None)
 
 
-def threaded(device: Any) -> Any:
-    """Return the CPU device with threads on a device's platform, or None."""
-    for one in device.platform.get_devices():
-        if one.name.startswith(target_cpu.THREADS) and not is_inline(one):
-            return one
+def threaded_device(device: Any) -> Any:
+    """Return the multithreaded CPU device on the platform of `device`, or None."""
+    for sibling in device.platform.get_devices():
+        if sibling.name.startswith(target_cpu.THREADED_PREFIXES) and not is_inline(sibling):
+            return sibling
     return None
 
 
@@ -70,11 +78,11 @@ def _opencl_devices() -> Iterator[Any]:
         return
     for opencl_platform in platforms:
         try:
-            with spreading(opencl_platform.name):  # PoCL starts its threads when first asked
-                found = opencl_platform.get_devices()
+            with pin_driver_threads(opencl_platform.name):  # PoCL starts its threads here
+                detected = opencl_platform.get_devices()
         except cl.Error:  # a driver without its hardware
             continue
-        yield from found
+        yield from detected
 
 
 def _describe(index: int, device: Any, target: str) -> DeviceInfo:
@@ -98,22 +106,23 @@ def _describe(index: int, device: Any, target: str) -> DeviceInfo:
     )
 
 
-def _target(device: Any, started: Started) -> str:
-    """Give a device of pip's PoCL its target, and return the CPU for which it compiles.
+def _apply_target(device: Any, started: PoclState) -> str:
+    """Set the target CPU if the device is from the PoCL wheel; return the CPU it compiles for.
 
-    If another program loaded PoCL, kernels for another CPU must not enter that program's cache.
+    If other code loaded PoCL first, the target is overridden only for a CPU unknown to LLVM, to keep
+    kernels for a different CPU out of that code's cache.
     """
     if device.platform.name != POCL:
         return ""
-    if started.name != target_cpu.NATIVE_CPU and pip_pocl.give_name(
-        device, started.name, unknown=started.foreign
+    if started.name != target_cpu.NATIVE_CPU and pip_pocl.set_target_cpu(
+        device, started.name, only_if_unknown=started.preloaded
     ):
         return started.name
-    return pip_pocl.own_name(device)
+    return pip_pocl.detected_cpu(device)
 
 
 def numpy_device() -> DeviceInfo:
-    """Describe the host as the device of the numpy engine."""
+    """Return the `DeviceInfo` of the NumPy engine, which runs on the host."""
     import numpy as np
 
     return DeviceInfo(
@@ -128,5 +137,5 @@ def numpy_device() -> DeviceInfo:
 
 
 def pocl_wheel_unavailable() -> bool:
-    """Return True if pip has no OpenCL CPU device for this platform."""
+    """Return True if pip cannot install PoCL on this platform (anything but Linux on x86-64)."""
     return not (sys.platform == "linux" and platform.machine() in ("x86_64", "AMD64"))

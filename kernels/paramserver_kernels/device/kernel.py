@@ -1,4 +1,4 @@
-"""Kernels of an open device, and recorded launches that are replayed."""
+"""Kernel launches, either enqueued immediately or recorded for replay."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -13,10 +13,13 @@ from paramserver_kernels.errors import KernelError
 
 
 class Kernel:
-    """One kernel with fixed argument types; like its device, it belongs to one thread at a time.
+    """A compiled kernel with fixed argument types. Not thread-safe.
 
-    Buffers are passed as pyopencl's objects (None for one that the kernel does not touch), scalars as
-    Python numbers.
+    Args:
+        device: The device to launch on.
+        program: The result of `DeviceContext.build`.
+        name: The name of the kernel function.
+        types: The NumPy type of each scalar argument, and None for each buffer.
     """
 
     def __init__(
@@ -26,10 +29,10 @@ class Kernel:
         self._program = program
         self._name = name
         self._types = list(types)
-        self._kernel = self._new()
+        self._kernel = self._create()
 
-    def _new(self) -> Any:
-        with self._device.translating(f"prepare its kernel {self._name}"):
+    def _create(self) -> Any:
+        with self._device.translate_errors(f"create kernel {self._name}"):
             kernel = cl.Kernel(self._program, self._name)
             kernel.set_scalar_arg_dtypes(self._types)
         return kernel
@@ -42,66 +45,71 @@ class Kernel:
         work: float = math.inf,
         kernels: int = 1,
     ) -> None:
-        """Enqueue the kernel over `grid` work-items in groups of `group`; wait for nothing.
+        """Enqueue the kernel without blocking, or record the launch during a `recording`.
 
-        ``work`` is about the nanoseconds that one core needs for it, and it counts as so many
-        ``kernels``; see `DeviceContext.is_small`. In `recording` the launch is recorded
-        instead, with its arguments set once, because to set them takes longer than many kernels run.
+        A recorded launch sets its arguments only once, which often costs more than the kernel itself.
+
+        Args:
+            grid: Global work size.
+            group: Work-group size; None lets the driver choose.
+            *args: pyopencl buffers (None if unused) and scalars.
+            work: Estimated single-core nanoseconds; see `DeviceContext.should_run_inline`.
+            kernels: How many launches this one counts as in that decision.
         """
         device = self._device
         if device.recorded is None:
-            with device.translating("run a kernel"):
-                device.last = self._kernel(
-                    device.queue_for(device.is_small(work, kernels)), grid, group, *args
+            with device.translate_errors("run a kernel"):
+                device.last_event = self._kernel(
+                    device.queue_for(device.should_run_inline(work, kernels)), grid, group, *args
                 )
             return
-        kernel = self._new()
-        with device.translating("run a kernel"):
+        kernel = self._create()
+        with device.translate_errors("run a kernel"):
             kernel.set_args(*args)
         # OpenCL does not keep a kernel's buffers alive; the launch does.
         device.recorded.append(Launch(kernel, grid, group, args, work))
 
 
 class RecordedLaunches:
-    """Recorded launches in their order; each call enqueues all of them."""
+    """A recorded sequence of kernel launches; call it to replay them."""
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self.launches: list[Launch] = []
-        self._small: bool | None = None
+        self._inline: bool | None = None
 
     def __repr__(self) -> str:
         return f"<RecordedLaunches of {len(self.launches)} kernels>"
 
     def __call__(self) -> None:
-        """Enqueue all of them; wait for nothing."""
+        """Enqueue all recorded launches without blocking."""
         device, launches = self._device, self.launches
-        if self._small is None:
+        if self._inline is None:
             work = sum(launch.work for launch in launches)
-            self._small = device.is_small(work, len(launches))
+            self._inline = device.should_run_inline(work, len(launches))
         try:
-            queue = device.queue_for(self._small)
+            queue = device.queue_for(self._inline)
             gate = device.gate(queue) if len(launches) > 1 else None
             if gate is None:
                 for kernel, grid, group, *_ in launches:
-                    device.last = enqueue(queue, kernel, grid, group)
+                    device.last_event = enqueue(queue, kernel, grid, group)
                 return
-            held = [gate]
+            wait_for = [gate]
             try:
                 for kernel, grid, group, *_ in launches:
-                    device.last = enqueue(queue, kernel, grid, group, wait_for=held)
-                    held = []
+                    device.last_event = enqueue(queue, kernel, grid, group, wait_for=wait_for)
+                    wait_for = []
             finally:
                 gate.set_status(cl.command_execution_status.COMPLETE)
         except cl.Error as error:
-            raise device.failure("run a kernel", error) from error
+            raise device.translate_error("run a kernel", error) from error
 
 
 @contextmanager
 def recording(device: DeviceContext) -> Iterator[RecordedLaunches]:
     """Record the kernel launches of the block instead of enqueuing them; see `Engine.recording`."""
     if device.recorded is not None:
-        raise KernelError("another recording is open: close it first")
+        raise KernelError("a recording is already active")
     replay = RecordedLaunches(device)
     device.recorded = replay.launches
     try:

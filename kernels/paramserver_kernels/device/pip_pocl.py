@@ -1,9 +1,9 @@
-"""Give pip's PoCL 3.0 the name of its target CPU, for which it has no variable.
+"""Override the target CPU of the PoCL 3.0 wheel, which has no environment variable for it.
 
-Its description of a device holds a pointer to the name that LLVM gave (``llvm_cpu`` of
-``struct _cl_device_id`` in lib/CL/pocl_cl.h of PoCL 3.0), which is read at every build. The pointer is
-replaced if and only if the library's file is the one whose layout is known here and the pointer leads
-to the name that PoCL reports. Nothing else is changed.
+PoCL's device struct holds a pointer to the CPU name detected by LLVM (``llvm_cpu`` in
+``struct _cl_device_id``, lib/CL/pocl_cl.h), which it reads on every build. That pointer is patched
+only if the library's checksum matches the known struct layout and the pointer holds the expected
+name. Nothing else is modified.
 """
 
 import contextlib
@@ -13,47 +13,47 @@ import os
 from pathlib import Path
 from typing import Any
 
-from paramserver_kernels.device.cache import kernel_cache_directory, write_whole
+from paramserver_kernels.device.cache import kernel_cache_directory, write_atomic
 
 DIGESTS = frozenset({"d214aece60df73c75d8a678d33e4a51f4e5b594772dc74891b5451f909db6025"})
 """SHA-256 of libpocl in the wheel of pocl-binary-distribution 3.0."""
-FIELD = 640
-"""Bytes from the beginning of the description to the pointer."""
-UNKNOWN = "generic"
+CPU_NAME_OFFSET = 640
+"""Byte offset of ``llvm_cpu`` in PoCL's device struct."""
+UNKNOWN_CPU = "generic"
 """LLVM's name for a CPU that it does not know."""
 
 
 def is_loaded() -> bool:
-    """Return True if this process has loaded a PoCL."""
+    """Return True if any PoCL library is loaded in this process."""
     try:
         return "/libpocl" in Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return False
 
 
-def own_name(device: Any) -> str:
-    """Return the CPU that LLVM detected, as a device of any PoCL reports it, or ""."""
+def detected_cpu(device: Any) -> str:
+    """Return the CPU name that LLVM detected, as reported by a PoCL device, or ""."""
     triple, mark, name = device.version.rpartition("linux-gnu-")
     return name.strip() if mark and "HSTR" in triple else ""
 
 
-def give_name(device: Any, name: str, *, unknown: bool = False) -> bool:
-    """Make a device of pip's PoCL 3.0 compile for the CPU of this name; return True if it does.
+def set_target_cpu(device: Any, name: str, *, only_if_unknown: bool = False) -> bool:
+    """Make a device of the PoCL 3.0 wheel compile for CPU `name`; return True on success.
 
-    Call it before the first build; a second call does no harm. On every other device it returns False
-    and changes nothing; with ``unknown`` also if LLVM knows the CPU.
+    Idempotent; call it before the first build. Returns False and changes nothing for any other
+    device, or if `only_if_unknown` is set and LLVM recognizes the CPU.
     """
-    found = own_name(device)
-    if not found or "PoCL 3.0" not in device.platform.version:
+    detected = detected_cpu(device)
+    if not detected or "PoCL 3.0" not in device.platform.version:
         return False
-    library = _library_of(device)
+    library = _driver_library(device)
     if library is None or _digest(library) not in DIGESTS:
         return False
-    field = ctypes.cast(device.int_ptr + FIELD, ctypes.POINTER(ctypes.c_void_p))
-    held = ctypes.string_at(field[0]).decode(errors="replace") if field[0] else ""
-    if held == name:
+    field = ctypes.cast(device.int_ptr + CPU_NAME_OFFSET, ctypes.POINTER(ctypes.c_void_p))
+    current = ctypes.string_at(field[0]).decode(errors="replace") if field[0] else ""
+    if current == name:
         return True
-    if held not in (found, UNKNOWN) or (unknown and held != UNKNOWN):
+    if current not in (detected, UNKNOWN_CPU) or (only_if_unknown and current != UNKNOWN_CPU):
         return False
     # Allocated by malloc, because PoCL may free it.
     libc = ctypes.CDLL(None)
@@ -62,10 +62,10 @@ def give_name(device: Any, name: str, *, unknown: bool = False) -> bool:
     return True
 
 
-def _library_of(device: Any) -> Path | None:
-    """Return the file of a device's driver, or None if the system does not tell.
+def _driver_library(device: Any) -> Path | None:
+    """Return the path of the shared library that implements a device, or None if unknown.
 
-    A device begins with a pointer to its driver's table of functions: cl_khr_icd of OpenCL.
+    A device handle starts with a pointer to its driver's dispatch table (OpenCL's cl_khr_icd).
     """
     (table,) = ctypes.cast(device.int_ptr, ctypes.POINTER(ctypes.c_size_t * 1)).contents
     try:
@@ -81,18 +81,18 @@ def _library_of(device: Any) -> Path | None:
 
 
 def _digest(library: Path) -> str:
-    """Return the SHA-256 of a file; it is kept on disk until the file changes."""
+    """Return the SHA-256 of a file, cached on disk until the file changes."""
     try:
         with library.open("rb") as file:
-            about = os.fstat(file.fileno())
-            stamp = (str(library), about.st_ino, about.st_size, about.st_mtime_ns)
+            status = os.fstat(file.fileno())
+            stamp = (str(library), status.st_ino, status.st_size, status.st_mtime_ns)
             key = hashlib.sha256(repr(stamp).encode()).hexdigest()[:24]
-            kept = kernel_cache_directory() / f"{key}.digest"
-            if kept.exists():
-                return kept.read_text(encoding="ascii")
+            cache_path = kernel_cache_directory() / f"{key}.digest"
+            if cache_path.exists():
+                return cache_path.read_text(encoding="ascii")
             digest = hashlib.file_digest(file, "sha256").hexdigest()
     except (OSError, ValueError):
         return ""
-    with contextlib.suppress(OSError):  # the next process then computes it again
-        write_whole(kept, digest.encode())
+    with contextlib.suppress(OSError):  # caching is best effort
+        write_atomic(cache_path, digest.encode())
     return digest

@@ -1,9 +1,8 @@
-"""Try drivers and devices in a child process, because a driver may end or block the process it is in.
+"""Probe drivers and devices in a child process, because a faulty driver can crash or hang its host.
 
-The first trial searches for devices: some drivers fail already then, such as two that bring LLVM. The
-second one builds, runs and checks a small kernel on one device: a driver may refuse every program,
-crash or hang, and its compiler's messages say why. Results are kept on disk: the first for a set of
-drivers, the second for a device, its driver and its target CPU.
+The driver probe only enumerates devices, which already fails if, for example, two drivers bundle
+conflicting LLVMs. The device probe compiles, runs and checks a small kernel; see `self_test`. Results
+are cached on disk: per set of drivers, and per device, driver and target CPU.
 """
 
 import contextlib
@@ -21,78 +20,82 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from paramserver_kernels.device import target_cpu
-from paramserver_kernels.device.build_lock import exclusive, key_of
-from paramserver_kernels.device.cache import kernel_cache_directory, write_whole
+from paramserver_kernels.device.build_lock import cache_key, file_lock
+from paramserver_kernels.device.cache import kernel_cache_directory, write_atomic
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.interface import ProgressCallback
 from paramserver_kernels.errors import DeviceError
 
-VENDORS = "/etc/OpenCL/vendors"
-"""The folder in which the system's drivers are named, one a file."""
+ICD_DIRECTORY = "/etc/OpenCL/vendors"
+"""The directory with one ICD file per installed OpenCL driver."""
 PROBE_TIMEOUT = 40.0
-"""Most seconds of a trial: usually one or two, more on a cold disk or a busy machine."""
-KEPT_FAILURE = 600.0
-"""Seconds for which a failure counts while another device works."""
+"""Timeout of a probe in seconds; it normally takes one or two, more on a cold disk or under load."""
+FAILURE_TTL = 600.0
+"""Seconds for which a failed probe stays cached, provided that another device works."""
 PROGRESS_DELAY = 2.0
-"""Seconds after which a trial is reported."""
-NO_EXECUTION = (
-    " (the cache of kernels lies on a disk mounted noexec, which executes nothing: set XDG_CACHE_HOME "
-    "to another folder)"
-)
-WORDS = 4
-"""Last lines of a driver's output that are kept as the reason of a failure."""
-MAX_LINE = 300
+"""Seconds after which a running probe is reported to the user."""
+NOEXEC_HINT = " (the kernel cache is on a noexec mount: set XDG_CACHE_HOME to another directory)"
+MAX_ERROR_LINES = 4
+"""Number of trailing stderr lines quoted as the reason for a failure."""
+MAX_LINE_LENGTH = 300
 
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """The result of a trial; ``reason`` is one line about a failure."""
+    """The result of a probe.
 
-    works: bool
+    Attributes:
+        ok: True if the probe succeeded.
+        reason: One-line description of the failure.
+        width: SIMD width of the device's compiler, in floats; 1 on non-CPU devices.
+        timestamp: Unix time of the probe.
+    """
+
+    ok: bool
     reason: str = ""
     width: int = 1
-    """Floats in the widest instructions of the device's compiler; 1 on devices other than CPUs."""
-    when: float = 0.0
-    """Seconds since 1970."""
+    timestamp: float = 0.0
 
 
 def check_drivers(on_progress: ProgressCallback) -> None:
-    """Check once that the system's drivers survive a search for devices. pip's own driver does.
+    """Check that the system's drivers can enumerate devices; success is cached on disk.
+
+    The PoCL wheel is known to work, so nothing is probed if it is the only driver.
 
     Raises:
-        DeviceError: one of them does not; the text has its last words.
+        DeviceError: A driver crashed or hung; the message quotes its last output.
     """
-    files = driver_files()
+    files = icd_files()
     if not files:
         return
-    about = [(str(file.resolve()), file.lstat().st_mtime_ns) for file in files]
-    key = hashlib.sha256(repr((about, socket.gethostname())).encode()).hexdigest()[:24]
-    searched = kernel_cache_directory() / f"{key}.searched"
-    if searched.exists():
+    stamps = [(str(file.resolve()), file.lstat().st_mtime_ns) for file in files]
+    key = hashlib.sha256(repr((stamps, socket.gethostname())).encode()).hexdigest()[:24]
+    marker = kernel_cache_directory() / f"{key}.searched"
+    if marker.exists():
         return
-    found = _run("the OpenCL drivers", [], on_progress)
-    if not found.works:
+    result = _run_child("the OpenCL drivers", [], on_progress)
+    if not result.ok:
         raise DeviceError(
-            f"the search for OpenCL devices fails: {found.reason}; {faulty_driver_hint()}"
+            f"OpenCL device enumeration failed: {result.reason}; {faulty_driver_hint()}"
         )
-    with contextlib.suppress(OSError):  # the next process then searches again
-        searched.touch()
+    with contextlib.suppress(OSError):  # caching is best effort
+        marker.touch()
 
 
-def driver_files() -> list[Path]:
-    """Return the files that name the system's drivers, as OpenCL's loader looks for them."""
-    given = os.environ.get("OCL_ICD_VENDORS") or os.environ.get("OPENCL_VENDOR_PATH")
-    place = Path(given or VENDORS)
-    return [place] if place.is_file() else sorted(place.glob("*.icd"))
+def icd_files() -> list[Path]:
+    """Return the ICD files of the system's drivers, located as the OpenCL ICD loader does."""
+    override = os.environ.get("OCL_ICD_VENDORS") or os.environ.get("OPENCL_VENDOR_PATH")
+    location = Path(override or ICD_DIRECTORY)
+    return [location] if location.is_file() else sorted(location.glob("*.icd"))
 
 
 def faulty_driver_hint() -> str:
-    """Return what to do if a driver ends or blocks every search for devices."""
+    """Return advice for the user when a driver crashes or hangs during device enumeration."""
     pyopencl = find_spec("pyopencl")
-    shipped = [] if pyopencl is None else Path(str(pyopencl.origin)).parent.glob(".libs/*.icd")
-    names = ", ".join(map(str, [*driver_files(), *shipped]))
+    bundled = [] if pyopencl is None else Path(str(pyopencl.origin)).parent.glob(".libs/*.icd")
+    names = ", ".join(map(str, [*icd_files(), *bundled]))
     return (
-        "remove the driver that is at fault, set the variable OCL_ICD_VENDORS to the one to use "
+        "remove the faulty driver, set OCL_ICD_VENDORS to the ICD file of a working one "
         f'({names}), or set device.select = "numpy"'
     )
 
@@ -100,90 +103,94 @@ def faulty_driver_hint() -> str:
 def probe_device(
     info: DeviceInfo, on_progress: ProgressCallback, since: float | None = None
 ) -> ProbeResult:
-    """Return the result of a device's trial, from disk or else from a new trial.
+    """Return a device's cached probe result, or run a new probe.
 
-    A failure on disk counts if it is not older than ``since`` (seconds since 1970), by default
-    KEPT_FAILURE ago. Devices of the same model, and hosts that share a home, have separate results.
+    A cached failure is used only if it is not older than `since` (Unix time; by default `FAILURE_TTL`
+    ago). Identical devices, and hosts that share a home directory, are cached separately.
     """
-    since = time.time() - KEPT_FAILURE if since is None else since
-    key = key_of(info, "probe", str(info.index), socket.gethostname())
+    since = time.time() - FAILURE_TTL if since is None else since
+    key = cache_key(info, "probe", str(info.index), socket.gethostname())
     path = kernel_cache_directory() / f"{key}.probe"
-    with exclusive(path.with_suffix(".lock"), f"tries device {info}"):
-        kept = _read(path)
-        if kept is not None and (kept.works or since <= kept.when <= time.time()):
-            return kept
+    with file_lock(path.with_suffix(".lock"), f"probing device {info}"):
+        cached = _read(path)
+        if cached is not None and (cached.ok or since <= cached.timestamp <= time.time()):
+            return cached
         started = target_cpu.start()
-        target = info.target if started.foreign and info.target else started.name
-        found = _run(f"device {info}", [str(info.index), info.name, target], on_progress)
-        with contextlib.suppress(OSError):  # the next process then tries again
-            write_whole(path, json.dumps(asdict(found)).encode())
-        return found
+        target = info.target if started.preloaded and info.target else started.name
+        result = _run_child(f"device {info}", [str(info.index), info.name, target], on_progress)
+        with contextlib.suppress(OSError):  # caching is best effort
+            write_atomic(path, json.dumps(asdict(result)).encode())
+        return result
 
 
 def _read(path: Path) -> ProbeResult | None:
     try:
-        kept = ProbeResult(**json.loads(path.read_text(encoding="utf-8")))
+        cached = ProbeResult(**json.loads(path.read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError):
         return None
-    return kept if type(kept.works) is bool and type(kept.width) is int else None
+    return cached if type(cached.ok) is bool and type(cached.width) is int else None
 
 
-def _run(what: str, arguments: Sequence[str], on_progress: ProgressCallback) -> ProbeResult:
-    """Run the child, end it at its timeout, and return its result or its failure."""
-    began = time.monotonic()
-    # The child imports this very package. Its end of the lifeline closes however this process ends.
-    home = str(Path(__file__).parents[2])
-    paths = os.pathsep.join(filter(None, (home, os.environ.get("PYTHONPATH"))))
-    lifeline, held = os.pipe()
+def _run_child(
+    subject: str, arguments: Sequence[str], on_progress: ProgressCallback
+) -> ProbeResult:
+    """Run the self-test process, killing it after `PROBE_TIMEOUT`, and return its result."""
+    start_time = time.monotonic()
+    # The child must import this copy of the package. It sees EOF on the pipe if this process dies.
+    package_root = str(Path(__file__).parents[2])
+    paths = os.pathsep.join(filter(None, (package_root, os.environ.get("PYTHONPATH"))))
+    child_end, parent_end = os.pipe()
     try:
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "paramserver_kernels.device.self_test", *arguments],
-            stdin=lifeline,
+            stdin=child_end,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             start_new_session=True,
             env={**os.environ, "PYTHONPATH": paths},
         )
     except BaseException:
-        os.close(held)
+        os.close(parent_end)
         raise
     finally:
-        os.close(lifeline)
+        os.close(child_end)
     try:
         try:
             out, errors = process.communicate(timeout=PROGRESS_DELAY)
         except subprocess.TimeoutExpired:
-            on_progress(f"trying {what}: {PROBE_TIMEOUT:.0f} s at most, once")
+            on_progress(f"probing {subject} (first use only, up to {PROBE_TIMEOUT:.0f} s)")
             out, errors = process.communicate(timeout=PROBE_TIMEOUT - PROGRESS_DELAY)
     except subprocess.TimeoutExpired:
-        return ProbeResult(False, f"no result within {PROBE_TIMEOUT:.0f} s", when=time.time())
+        return ProbeResult(False, f"timed out after {PROBE_TIMEOUT:.0f} s", timestamp=time.time())
     finally:
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)  # with the compilers that it started
-        os.close(held)
+            os.killpg(process.pid, signal.SIGKILL)  # including any compiler subprocesses
+        os.close(parent_end)
         process.communicate()
-    if time.monotonic() - began > PROGRESS_DELAY:
-        on_progress(f"tried it in {time.monotonic() - began:.1f} s")
+    if time.monotonic() - start_time > PROGRESS_DELAY:
+        on_progress(f"probed {subject} in {time.monotonic() - start_time:.1f} s")
     with contextlib.suppress(ValueError, TypeError):
-        told = json.loads(out.decode(errors="replace").strip().rpartition("\n")[2])
-        return ProbeResult(**told, when=time.time())
+        fields = json.loads(out.decode(errors="replace").strip().rpartition("\n")[2])
+        return ProbeResult(**fields, timestamp=time.time())
     text = errors.decode(errors="replace")
-    words = [shown(line) for line in text.splitlines() if line.strip()]
-    said = f": {' | '.join(words[-WORDS:])}" if words else ""
-    hint = NO_EXECUTION if "failed to map segment" in text else ""
-    return ProbeResult(False, f"{_ending(process.returncode)}{said}{hint}", when=time.time())
+    lines = [_sanitize(line) for line in text.splitlines() if line.strip()]
+    output = f": {' | '.join(lines[-MAX_ERROR_LINES:])}" if lines else ""
+    hint = NOEXEC_HINT if "failed to map segment" in text else ""
+    return ProbeResult(
+        False, f"{_describe_exit(process.returncode)}{output}{hint}", timestamp=time.time()
+    )
 
 
-def shown(line: str) -> str:
-    """Return a driver's line without control characters, MAX_LINE characters at most."""
-    plain = "".join(one if one.isprintable() else " " for one in line.strip())
-    return plain if len(plain) <= MAX_LINE else f"{plain[:MAX_LINE]}…"
+def _sanitize(line: str) -> str:
+    """Replace control characters in a line of driver output and truncate it to `MAX_LINE_LENGTH`."""
+    plain = "".join(char if char.isprintable() else " " for char in line.strip())
+    return plain if len(plain) <= MAX_LINE_LENGTH else f"{plain[:MAX_LINE_LENGTH]}…"
 
 
-def _ending(status: int) -> str:
+def _describe_exit(status: int) -> str:
     if status >= 0:
-        return f"the driver ended the process with exit code {status}"
+        return f"the driver exited with code {status}"
     try:
-        return f"the driver ended the process by {signal.Signals(-status).name}"
+        return f"the driver crashed with {signal.Signals(-status).name}"
     except ValueError:
-        return f"the driver ended the process by signal {-status}"
+        return f"the driver crashed with signal {-status}"

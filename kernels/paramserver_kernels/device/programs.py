@@ -1,8 +1,8 @@
-"""Programs built from source, and their binaries on disk for drivers that keep none.
+"""Build OpenCL programs, with an on-disk program cache for drivers that lack one.
 
-PoCL and NVIDIA's driver keep binaries themselves. pyopencl would do so for the others, but its cache
-fails on a file that a killed process left half-written, and waits a minute for that process's lock.
-pyopencl's variable PYOPENCL_NO_CACHE turns this cache off as well.
+PoCL and NVIDIA's driver cache binaries themselves. pyopencl's cache is not used for other drivers,
+because it fails on a file truncated by a killed process and waits a minute for that process's lock.
+Setting PYOPENCL_NO_CACHE disables this cache too.
 """
 
 import hashlib
@@ -15,38 +15,39 @@ from typing import Any
 import pyopencl as cl
 from pyopencl.characterize import has_src_build_cache
 
-from paramserver_kernels.device.build_lock import key_of
-from paramserver_kernels.device.cache import kernel_cache_directory, write_whole
+from paramserver_kernels.device.build_lock import cache_key
+from paramserver_kernels.device.cache import kernel_cache_directory, write_atomic
 from paramserver_kernels.engine.device_info import DeviceInfo
 
 OPTIONS = ["-w"]
-KEPT = 256
-"""Most programs that a process keeps for its next use of a device."""
-DIGEST = hashlib.sha256().digest_size
-"""Bytes before a binary on disk: its SHA-256, because a driver may crash on a damaged one."""
+MAX_CACHED_PROGRAMS = 256
+"""Maximum number of built programs cached in memory."""
+DIGEST_SIZE = hashlib.sha256().digest_size
+"""Bytes of the SHA-256 prefix of a cached binary; a corrupt binary can crash a driver."""
 
 
 def build(context: Any, info: DeviceInfo, text: str) -> Any:
-    """Return a program of `text`, built for a context: one device, or several of PoCL's.
+    """Build the source `text` for a context with one device or several PoCL devices.
 
-    Raises pyopencl's errors.
+    Raises:
+        pyopencl.Error: The build failed.
     """
     if has_src_build_cache(context.devices[0]) or os.environ.get("PYOPENCL_NO_CACHE"):
         return _from_source(context, text)
-    path = kernel_cache_directory() / f"{key_of(info, text)}.binary"
+    path = kernel_cache_directory() / f"{cache_key(info, text)}.binary"
     binary = _read(path)
     if binary is not None:
-        with suppress(cl.Error):  # the driver has changed, though not its version
+        with suppress(cl.Error):  # the driver changed without changing its version
             return cl.Program(context, context.devices, [binary]).build(OPTIONS)
     program = _from_source(context, text)
     (binary,) = program.get_info(cl.program_info.BINARIES)
-    with suppress(OSError):  # the next process then builds it again
-        write_whole(path, hashlib.sha256(binary).digest() + binary)
+    with suppress(OSError):  # caching is best effort
+        write_atomic(path, hashlib.sha256(binary).digest() + binary)
     return program
 
 
-build_once = lru_cache(KEPT)(build)
-"""`build`, which returns the same program for the same context and text."""
+build_cached = lru_cache(MAX_CACHED_PROGRAMS)(build)
+"""`build`, memoized by context and source."""
 
 
 def _from_source(context: Any, text: str) -> Any:
@@ -55,10 +56,10 @@ def _from_source(context: Any, text: str) -> Any:
 
 
 def _read(path: Path) -> bytes | None:
-    """Return the binary in a file, or None if there is none or it is damaged."""
+    """Return the cached binary at `path`, or None if it is missing or corrupt."""
     try:
         data = path.read_bytes()
     except OSError:
         return None
-    digest, binary = data[:DIGEST], data[DIGEST:]
+    digest, binary = data[:DIGEST_SIZE], data[DIGEST_SIZE:]
     return binary if hashlib.sha256(binary).digest() == digest else None

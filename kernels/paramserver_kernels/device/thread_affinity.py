@@ -1,7 +1,7 @@
-"""Keep the threads of PoCL's CPU device on cores of their own.
+"""Pin each of PoCL's worker threads to its own core.
 
-Linux tends to wake two threads on one core while the thread that woke them holds the other core, and
-takes 10 to 30 ms to move one of them: as long as many short training steps.
+Linux tends to wake two worker threads on the same core while the waking thread occupies another, and
+takes 10 to 30 ms to migrate one, which is as long as many short training steps.
 """
 
 import os
@@ -16,30 +16,30 @@ TASKS = Path("/proc/self/task")
 
 
 @contextmanager
-def spreading(platform: str) -> Iterator[None]:
-    """Give each thread that PoCL starts in the context a core; other threads keep theirs.
+def pin_driver_threads(platform: str) -> Iterator[None]:
+    """Pin each thread that PoCL starts inside the block to a core; other threads are unaffected.
 
-    This applies only if PoCL starts as many threads as this process may use cores. With fewer threads
-    the process has a share of the machine, and Linux knows better which cores are free.
+    Applies only if PoCL starts one thread per available core. With fewer threads the process shares
+    the machine, and the OS scheduler is better placed to find free cores.
     """
     if platform != POCL:
         yield
         return
     before = _threads()
     yield
-    pythons = {thread.native_id for thread in threading.enumerate()}
-    threads = sorted(_threads() - before - pythons)
+    python_threads = {thread.native_id for thread in threading.enumerate()}
+    threads = sorted(_threads() - before - python_threads)
     if not threads:
         return
     cores = sorted(os.sched_getaffinity(0))
     if len(threads) == len(cores) > 1:
         for thread, core in zip(threads, cores, strict=True):
-            with suppress(OSError):  # it has ended, or the system forbids it
+            with suppress(OSError):  # the thread exited, or pinning is not permitted
                 os.sched_setaffinity(thread, {core})
 
 
 def _threads() -> set[int]:
-    """Return this process's threads; none on systems other than Linux."""
+    """Return the IDs of this process's threads; empty on systems other than Linux."""
     try:
         return {int(path.name) for path in TASKS.iterdir()}
     except OSError:

@@ -1,1 +1,1 @@
-"""The contract of an engine: its interface and the values that it takes."""
+"""The device-independent `Engine` interface and its argument types; depends on NumPy only."""

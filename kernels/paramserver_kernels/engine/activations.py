@@ -1,6 +1,6 @@
-"""The activations that products fuse: one table for the numpy references and the kernels.
+"""Activations that can be fused into an epilogue, shared by the kernels and the NumPy references.
 
-A derivative is computed from the activation's output y, so that the backward pass keeps no inputs.
+Derivatives are computed from the activation's output y, so the backward pass needs no saved input.
 """
 
 from collections.abc import Callable
@@ -13,22 +13,26 @@ from paramserver_kernels.errors import KernelError
 
 @dataclass(frozen=True)
 class Activation:
-    """One activation: its code in the kernels, and its numpy references, which work in place."""
+    """An activation function with its in-place NumPy implementations.
+
+    Attributes:
+        name: The name used in epilogues and model configurations.
+        code: The value of ACTIVATION_<NAME> in the kernel sources.
+        apply: Replaces each x with f(x).
+        backward: Multiplies a gradient by f'(x), given y = f(x).
+    """
 
     name: str
     code: int
-    """Its number in the kernels (ACTIVATION_<NAME> in the sources)."""
     apply: Callable[[np.ndarray], None]
-    """Replace each x by f(x)."""
-    derive: Callable[[np.ndarray, np.ndarray], None]
-    """Multiply `delta` by f'(x), given y = f(x)."""
+    backward: Callable[[np.ndarray, np.ndarray], None]
 
 
 def _identity(x: np.ndarray) -> None:
     return None
 
 
-def _derive_identity(delta: np.ndarray, y: np.ndarray) -> None:
+def _identity_backward(grad: np.ndarray, y: np.ndarray) -> None:
     return None
 
 
@@ -36,16 +40,16 @@ def _relu(x: np.ndarray) -> None:
     np.maximum(x, 0, out=x)
 
 
-def _derive_relu(delta: np.ndarray, y: np.ndarray) -> None:
-    np.copyto(delta, 0, where=y <= 0)
+def _relu_backward(grad: np.ndarray, y: np.ndarray) -> None:
+    np.copyto(grad, 0, where=y <= 0)
 
 
 def _tanh(x: np.ndarray) -> None:
     np.tanh(x, out=x)
 
 
-def _derive_tanh(delta: np.ndarray, y: np.ndarray) -> None:
-    delta *= 1 - y * y
+def _tanh_backward(grad: np.ndarray, y: np.ndarray) -> None:
+    grad *= 1 - y * y
 
 
 def _sigmoid(x: np.ndarray) -> None:
@@ -56,29 +60,29 @@ def _sigmoid(x: np.ndarray) -> None:
     x *= 0.5
 
 
-def _derive_sigmoid(delta: np.ndarray, y: np.ndarray) -> None:
-    delta *= y * (1 - y)
+def _sigmoid_backward(grad: np.ndarray, y: np.ndarray) -> None:
+    grad *= y * (1 - y)
 
 
-LEAK = 0.01
+LEAKY_RELU_SLOPE = 0.01
 """The slope of `leaky_relu` below zero (Maas et al. 2013, "Rectifier nonlinearities")."""
 
 
 def _leaky_relu(x: np.ndarray) -> None:
-    np.multiply(x, LEAK, out=x, where=x < 0)
+    np.multiply(x, LEAKY_RELU_SLOPE, out=x, where=x < 0)
 
 
-def _derive_leaky_relu(delta: np.ndarray, y: np.ndarray) -> None:
-    np.multiply(delta, LEAK, out=delta, where=y < 0)
+def _leaky_relu_backward(grad: np.ndarray, y: np.ndarray) -> None:
+    np.multiply(grad, LEAKY_RELU_SLOPE, out=grad, where=y < 0)
 
 
 def _elu(x: np.ndarray) -> None:
     np.expm1(x, out=x, where=x < 0)
 
 
-def _derive_elu(delta: np.ndarray, y: np.ndarray) -> None:
+def _elu_backward(grad: np.ndarray, y: np.ndarray) -> None:
     # exp(x) = y + 1 below zero, with alpha 1 (Clevert et al. 2015).
-    np.multiply(delta, y + 1, out=delta, where=y < 0)
+    np.multiply(grad, y + 1, out=grad, where=y < 0)
 
 
 def _softplus(x: np.ndarray) -> None:
@@ -87,40 +91,40 @@ def _softplus(x: np.ndarray) -> None:
     x += rest
 
 
-def _derive_softplus(delta: np.ndarray, y: np.ndarray) -> None:
-    delta *= -np.expm1(-y)
+def _softplus_backward(grad: np.ndarray, y: np.ndarray) -> None:
+    grad *= -np.expm1(-y)
 
 
 def _hardtanh(x: np.ndarray) -> None:
     np.clip(x, -1, 1, out=x)
 
 
-def _derive_hardtanh(delta: np.ndarray, y: np.ndarray) -> None:
-    np.copyto(delta, 0, where=(y <= -1) | (y >= 1))
+def _hardtanh_backward(grad: np.ndarray, y: np.ndarray) -> None:
+    np.copyto(grad, 0, where=(y <= -1) | (y >= 1))
 
 
 ACTIVATIONS = {
     entry.name: entry
     for entry in (
-        Activation("identity", 0, _identity, _derive_identity),
-        Activation("relu", 1, _relu, _derive_relu),
-        Activation("tanh", 2, _tanh, _derive_tanh),
-        Activation("sigmoid", 3, _sigmoid, _derive_sigmoid),
-        Activation("leaky_relu", 4, _leaky_relu, _derive_leaky_relu),
-        Activation("elu", 5, _elu, _derive_elu),
-        Activation("softplus", 6, _softplus, _derive_softplus),
-        Activation("hardtanh", 7, _hardtanh, _derive_hardtanh),
+        Activation("identity", 0, _identity, _identity_backward),
+        Activation("relu", 1, _relu, _relu_backward),
+        Activation("tanh", 2, _tanh, _tanh_backward),
+        Activation("sigmoid", 3, _sigmoid, _sigmoid_backward),
+        Activation("leaky_relu", 4, _leaky_relu, _leaky_relu_backward),
+        Activation("elu", 5, _elu, _elu_backward),
+        Activation("softplus", 6, _softplus, _softplus_backward),
+        Activation("hardtanh", 7, _hardtanh, _hardtanh_backward),
     )
 }
 
-BY_CODE = {entry.code: entry for entry in ACTIVATIONS.values()}
+ACTIVATIONS_BY_CODE = {entry.code: entry for entry in ACTIVATIONS.values()}
 
 
-def activation(name: str) -> Activation:
-    """Return the activation of a name.
+def get_activation(name: str) -> Activation:
+    """Look up an activation by name.
 
     Raises:
-        KernelError: the name is unknown; the text gives the known ones.
+        KernelError: The name is unknown; the message lists the valid names.
     """
     try:
         return ACTIVATIONS[name]

@@ -8,28 +8,36 @@ POCL = "Portable Computing Language"
 NVIDIA = "NVIDIA CUDA"
 INTEL = "Intel(R) OpenCL"
 SHORT_NAMES = {POCL: "PoCL", NVIDIA: "CUDA", INTEL: "Intel OpenCL"}
-"""The usual names of platforms whose own name is long."""
+"""Short display names of OpenCL platforms."""
 
 
 @dataclass(frozen=True)
 class DeviceInfo:
-    """One device, as reports and the tuner need it."""
+    """Properties of a compute device.
+
+    Attributes:
+        index: Position in `devices()`; -1 for NumPy.
+        name: The device name reported by the driver.
+        platform: The OpenCL platform name.
+        type: "cpu", "gpu", "accelerator" or "numpy".
+        compute_units: Number of OpenCL compute units.
+        memory_bytes: Size of the global memory.
+        driver: The driver version.
+        target: The CPU that PoCL compiles for; empty on other platforms.
+        width: SIMD width of the device's compiler, in floats; 0 until the device is probed.
+        dedicated_memory: False if the device shares host memory, like CPUs and integrated GPUs.
+    """
 
     index: int
-    """Position in `devices()`; -1 for numpy."""
     name: str
     platform: str
     type: str
-    """"cpu", "gpu", "accelerator" or "numpy"."""
     compute_units: int
     memory_bytes: int
     driver: str
     target: str = ""
-    """The CPU that PoCL's compiler compiles for; empty on other devices."""
     width: int = field(default=0, compare=False)
-    """Floats in the widest instructions of its compiler; 0 before its trial."""
     dedicated_memory: bool = True
-    """False if it computes in the host's memory, as CPUs and the GPUs inside them do."""
 
     def __str__(self) -> str:
         units = f"{self.compute_units} unit{'' if self.compute_units == 1 else 's'}"
@@ -40,16 +48,16 @@ class DeviceInfo:
 
     @property
     def software(self) -> str:
-        """The driver, its version, and the CPU that it compiles for."""
+        """The platform name, driver version and target CPU, e.g. "PoCL 3.0 for x86-64-v3"."""
         name = SHORT_NAMES.get(self.platform, self.platform)
         return f"{name} {self.driver}{f' for {self.target}' if self.target else ''}"
 
     @property
     def label(self) -> str:
-        """Its name and software, short enough for a table."""
+        """The device name and driver, short enough for a table cell."""
         return self.name if self.type == "numpy" else f"{self.name}, {self.software}"
 
     @property
     def kind(self) -> str:
-        """The key that devices share if they compute the same bits."""
+        """A key that is equal for devices that produce bit-identical results."""
         return self.software if self.target else self.label

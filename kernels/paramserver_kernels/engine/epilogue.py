@@ -1,47 +1,50 @@
-"""The epilogue that products and convolutions fuse: bias, activation and derivative."""
+"""The epilogue fused into matmuls and convolutions: bias, activation and activation derivative."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from paramserver_kernels.engine.activations import activation as find_activation
+from paramserver_kernels.engine.activations import get_activation
 
 A_co = TypeVar("A_co", covariant=True)
 B = TypeVar("B")
 
 
 class Epilogue(NamedTuple, Generic[A_co]):
-    """The last step for each element of a result: add a bias, activate, multiply by a derivative.
+    """Elementwise operations fused into the output: add a bias, activate, multiply by a derivative.
 
-    `A_co` is the type of its arrays: an engine's, numpy's, or a buffer with an offset.
+    `A_co` is the array type: an engine's `Array`, a NumPy array, or a (buffer, offset) pair.
+
+    Attributes:
+        bias: [N] for a matmul or [F] for a convolution.
+        activation: Name of the activation applied after the bias.
+        derivative: (name, y) to multiply by the derivative of the named activation, computed from
+            its forward output y, which has the shape of the result.
     """
 
     bias: A_co | None = None
-    """bias[N] of a product's columns, or bias[F] of a convolution's filters."""
     activation: str = "identity"
     derivative: tuple[str, A_co] | None = None
-    """(name, y): the named activation's derivative, computed from its output y, which has the shape of
-    the result."""
 
     @property
     def y(self) -> A_co | None:
-        """The activation's output of which the derivative is computed."""
+        """The forward output from which the derivative is computed, or None."""
         return None if self.derivative is None else self.derivative[1]
 
     @property
     def names(self) -> tuple[str, str]:
-        """The names of the activation and of the derived activation."""
+        """The names of the applied activation and of the differentiated activation."""
         return self.activation, "identity" if self.derivative is None else self.derivative[0]
 
     @property
     def codes(self) -> tuple[int, int]:
-        """The kernels' codes of the names; raises KernelError if one is unknown."""
+        """The kernel codes of `names`; raises KernelError for an unknown activation."""
         activation, derived = self.names
-        return find_activation(activation).code, find_activation(derived).code
+        return get_activation(activation).code, get_activation(derived).code
 
     def map(self, convert: Callable[[A_co], B]) -> Epilogue[B]:
-        """Return the epilogue over converted arrays."""
+        """Return a copy with `convert` applied to each array."""
         return Epilogue(
             None if self.bias is None else convert(self.bias),
             self.activation,
@@ -50,4 +53,4 @@ class Epilogue(NamedTuple, Generic[A_co]):
 
 
 NO_EPILOGUE: Epilogue[Any] = Epilogue()
-"""Stores elements as they are."""
+"""The identity epilogue."""

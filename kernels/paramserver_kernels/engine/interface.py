@@ -1,4 +1,4 @@
-"""The interface of an engine, the same for every device."""
+"""The `Engine` interface, implemented by the OpenCL and NumPy backends."""
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -13,12 +13,13 @@ from paramserver_kernels.engine.optimizer import OptimizerSpec
 from paramserver_kernels.engine.window import Window
 
 GemmLayout = Literal["nn", "tn", "nt"]
+"""Which matmul operands are transposed, as in BLAS: "tn" transposes a, "nt" transposes b."""
 ProgressCallback = Callable[[str], None]
 """Called with a one-line message for the user about each slow step, such as a kernel build."""
 
 
 class Array(Protocol):
-    """A contiguous, C-ordered array in a device's memory, or a view into one."""
+    """A C-contiguous array in device memory, or a view into one."""
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -37,7 +38,7 @@ class Array(Protocol):
 
 
 class DeviceOptimizer(Protocol):
-    """An optimizer over an engine's own arrays."""
+    """An optimizer that updates arrays in device memory."""
 
     def __call__(
         self,
@@ -51,125 +52,135 @@ class DeviceOptimizer(Protocol):
         step: int,
         momentum: float | None = None,
     ) -> None:
-        """Enqueue one update of `weights` into `out`, which may be `weights` itself.
+        """Enqueue one optimizer step.
 
-        `state` has as many arrays as the optimizer keeps, zeros before the first update. The gradient
-        is multiplied by `scale`. `step` is the number of the update, from 1. `momentum` is None for the
-        optimizer's.
+        Args:
+            weights: The current weights.
+            out: Receives the new weights; may alias `weights`.
+            gradient: The gradient, of the same size.
+            state: `state_count` arrays, updated in place; zeros before the first step.
+            scale: Multiplier applied to the gradient.
+            rate: Learning rate.
+            step: 1-based step number, for Adam's bias correction.
+            momentum: Overrides the optimizer's momentum for this step.
         """
 
 
 class Replay(Protocol):
-    """Operations recorded once, in their order."""
+    """A recorded sequence of operations, like a CUDA graph."""
 
     def __call__(self) -> None:
-        """Enqueue all of them again, over the same arrays."""
+        """Enqueue the recorded operations on the arrays they were recorded with."""
 
 
 class MappedArray(Protocol):
-    """A host array in whose memory a device computes, without a copy.
+    """A host array that the device accesses in place (zero-copy).
 
-    The host owns it at first. Between `to_device` and the `wait` after `to_host` the device owns it:
-    the host must not write to it, and may read old values.
+    The host owns the memory initially. From `to_device` until the `wait` that follows `to_host`, the
+    device owns it: the host must not write to it and may read stale values.
     """
 
     @property
     def array(self) -> Array:
-        """The engine's array over that memory."""
+        """The device array backed by the host memory."""
 
     def to_device(self) -> None:
-        """Let operations enqueued from now on see the host's writes."""
+        """Make the host's writes visible to operations enqueued from now on."""
 
     def to_host(self) -> None:
-        """Let the host see, after the next `wait`, the results of everything enqueued so far."""
+        """Make the results of all enqueued operations visible to the host after the next `wait`."""
 
 
 class StagingArray(Protocol):
-    """An array that host and device exchange.
+    """An array for transferring data between host and device on every step.
 
-    Both use one memory if that saves a copy; else each has its own.
+    Host and device share one allocation where that saves a copy; otherwise each has its own.
     """
 
     @property
     def host(self) -> np.ndarray:
-        """The host's array: valid after a `fetch` and the next `wait`, until a `put` or an enqueued
-        operation writes it."""
+        """The host copy; valid from the `wait` after `fetch` until the array is next written."""
 
     @property
     def array(self) -> Array:
-        """The engine's array."""
+        """The device array."""
 
     def put(self, values: np.ndarray) -> None:
-        """Let operations enqueued from now on see values[n,...] in the first n rows.
+        """Write values[n,...] to the first n rows, visible to operations enqueued from now on.
 
-        `values` must stay unchanged until the next `wait`.
+        `values` must not be modified until the next `wait`.
         """
 
     def fetch(self) -> None:
-        """Let the host see, after the next `wait`, the results of everything enqueued so far."""
+        """Make the results of all enqueued operations visible in `host` after the next `wait`."""
 
 
 class OptimizerBackend(Protocol):
-    """The part of an engine that optimizers over host memory need."""
+    """The subset of `Engine` that `OptimizerRunner` needs."""
 
     info: DeviceInfo
 
     def wait(self) -> None:
-        """Finish everything enqueued."""
+        """Block until all enqueued operations have finished."""
 
     def close(self) -> None:
-        """Finish, and release the device."""
+        """Wait for enqueued operations and release the device."""
 
 
 class Engine(Protocol):
-    """Operations on one device, enqueued in order; only `wait` waits.
+    """Runs operations on one device, asynchronously and in order; only `wait` blocks.
 
-    An engine belongs to one thread at a time, since kernel objects are not thread-safe. Threads that
-    compute at the same time open an engine each. An engine refuses arrays of another engine.
+    An engine is not thread-safe: concurrent threads must each open their own. Methods raise
+    KernelError for invalid shapes or another engine's arrays, and DeviceError if the device fails.
+
+    Attributes:
+        info: The device.
+        waits: Number of host-device synchronizations (`wait` calls) so far.
+        zero_copy: True if the device can compute in host memory; see `map_host`.
     """
 
     info: DeviceInfo
     waits: int
-    """Number of times the host has waited for the device."""
     zero_copy: bool
-    """True if it can compute in the host's memory: see `map_host`."""
 
     def recording(self) -> AbstractContextManager[Replay]:
-        """Return a context that records operations instead of enqueuing them.
+        """Return a context manager that records operations instead of enqueuing them.
 
-        Each call of its `Replay` enqueues all of them, at a fraction of the host's time. Copies,
-        waits and optimizers (whose rates change) cannot be recorded.
+        Calling the resulting `Replay` enqueues them all with much less host overhead. Copies, waits
+        and optimizer steps (whose learning rate changes) cannot be recorded.
 
         Raises:
-            KernelError: another recording is open; in the context, an operation cannot be recorded.
+            KernelError: A recording is already active, or an operation cannot be recorded.
         """
 
     def empty(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> Array:
-        """Return an uninitialized array of the device."""
+        """Allocate an uninitialized device array; raises DeviceError if out of memory."""
 
     def map_host(self, host: np.ndarray, *, writable: bool = True) -> MappedArray:
-        """Return a mirror of a contiguous float32 array, which it keeps alive.
+        """Map a host array into the device without copying it.
 
-        With ``writable`` False the device does not write to it, and the host's array may be read-only.
+        Args:
+            host: A non-empty, contiguous float32 array; the mapping keeps it alive.
+            writable: Whether the device may write to it. If False, `host` may be read-only.
 
         Raises:
-            KernelError: the engine has no mirrors, or the array cannot be mirrored.
+            KernelError: `zero_copy` is False, or `host` does not meet these requirements.
         """
 
     def staging(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> StagingArray:
-        """Return an uninitialized array for values that host and device exchange each step.
+        """Allocate an uninitialized `StagingArray`; raises DeviceError if out of memory.
 
-        Its `put` and `fetch` cannot be recorded. Raises as `empty` does.
+        Its `put` and `fetch` cannot be recorded.
         """
 
     def upload(self, target: Array, host: np.ndarray) -> None:
-        """Enqueue a copy to the device; `host` must stay unchanged until the next `wait`."""
+        """Enqueue a host-to-device copy; `host` must not be modified until the next `wait`."""
 
     def download(self, source: Array, host: np.ndarray) -> None:
-        """Enqueue a copy to `host`, which is valid after the next `wait`."""
+        """Enqueue a device-to-host copy; `host` is valid after the next `wait`."""
 
     def wait(self) -> None:
-        """Finish everything enqueued, counted in `waits`."""
+        """Block until all enqueued operations have finished."""
 
     def matmul(
         self,
@@ -181,14 +192,17 @@ class Engine(Protocol):
         layout: GemmLayout = "nn",
         column_sums: Array | None = None,
     ) -> None:
-        """Multiply matrices: `out[M,N] = epilogue(op(a) op(b))`.
+        """Enqueue the matrix multiplication `out = epilogue(op(a) @ op(b))`.
 
-        Forms: "nn" takes a[M,K], b[K,N]; "tn" a[K,M], b[K,N] (a weight's gradient, x^T delta);
-        "nt" a[M,K], b[N,K] (an input's gradient, delta W^T).
-
-        `column_sums[N]` receives the sums of op(b)[K,N] over K, from first to last: in "tn" the
-        gradient of the bias. A product with column sums has no bias. `out` and `column_sums` overlap
-        no other array.
+        Args:
+            a: [M,K], or [K,M] for layout "tn".
+            b: [K,N], or [N,K] for layout "nt".
+            out: [M,N]; must not overlap any other array.
+            epilogue: Fused bias, activation and derivative.
+            layout: "nn" for a forward pass, "tn" for a weight gradient (x^T grad_output), "nt" for
+                an input gradient (grad_output W^T).
+            column_sums: [N]; receives op(b) summed sequentially over K, which for "tn" is the bias
+                gradient. Must not overlap any other array, and cannot be combined with a bias.
         """
 
     def convolve(
@@ -199,63 +213,80 @@ class Engine(Protocol):
         window: Window,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
     ) -> None:
-        """Convolve planes: `out[B,F,OH,OW] = epilogue(weights * x)`.
+        """Enqueue the 2-D convolution `out = epilogue(conv2d(x, weights))`.
 
-        `x[B,C,H,W]`, `weights[F,C,*window.size]`. The weights are not flipped, so this is a
-        cross-correlation, as usual in deep learning (LeCun et al. 1998). The epilogue has no
-        derivative. `out` overlaps no other array.
+        As usual in deep learning (LeCun et al. 1998) this is a cross-correlation: filters are not
+        flipped.
+
+        Args:
+            x: [B,C,H,W].
+            weights: [F,C,*window.size].
+            out: [B,F,OH,OW]; must not overlap any other array.
+            window: Kernel size, stride, padding and dilation.
+            epilogue: Fused bias and activation; no derivative.
         """
 
     def convolve_backward_data(
         self,
-        delta: Array,
+        grad_output: Array,
         weights: Array,
         out: Array,
         window: Window,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
     ) -> None:
-        """Compute a convolution's gradient by its input into out[B,C,H,W], from delta[B,F,OH,OW].
+        """Enqueue the gradient of a convolution with respect to its input.
 
-        The epilogue has a derivative only. `out` overlaps no other array.
+        Args:
+            grad_output: [B,F,OH,OW].
+            weights: [F,C,*window.size].
+            out: [B,C,H,W]; must not overlap any other array.
+            window: As in the forward pass.
+            epilogue: A fused derivative only.
         """
 
     def convolve_backward_filter(
         self,
         x: Array,
-        delta: Array,
+        grad_output: Array,
         out: Array,
         window: Window,
         *,
         grad_bias: Array | None = None,
     ) -> None:
-        """Compute a convolution's gradient by its weights into out[F,C,*window.size].
+        """Enqueue the gradient of a convolution with respect to its weights.
 
-        It sums over x[B,C,H,W] and delta[B,F,OH,OW] in an order that depends on the shapes alone.
-        `grad_bias[F]` receives delta's sums over images and places: the gradient of the bias. An x
-        that is not finite may give NaN even at weights that never meet it.
+        The summation order depends only on the shapes. A non-finite element of `x` may produce NaN
+        even for weights that are never multiplied by it.
+
+        Args:
+            x: [B,C,H,W], the forward input.
+            grad_output: [B,F,OH,OW].
+            out: [F,C,*window.size].
+            window: As in the forward pass.
+            grad_bias: [F]; receives `grad_output` summed over the batch and all positions.
         """
 
     def run(
         self,
         operation: Operation,
         arrays: Sequence[Array | None],
-        numbers: Sequence[float] = (),
+        scalars: Sequence[float] = (),
         *,
         items: int,
         grain: int = 1,
     ) -> None:
-        """Run an operation over its items; the functions of `paramserver_kernels.ops` call this.
+        """Enqueue an `Operation`; called by the functions in `paramserver_kernels.ops`.
 
         Args:
-            operation: the operation. Its kernel is built at the first use (slow).
-            arrays: its arrays; None for one that it does not touch.
-            numbers: its numbers.
-            items: the number of items; 0 does nothing.
-            grain: the items that make a work-item worth its cost on a CPU.
+            operation: The operation. Its kernel is compiled on first use, which is slow.
+            arrays: The array arguments; None for one that the kernel does not access.
+            scalars: The scalar arguments.
+            items: Number of independent items (elements, rows, ...); 0 is a no-op.
+            grain: Grain size: the minimum number of items per work-item on a CPU.
         """
 
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
-        """Return an optimizer over arrays of this engine, its kernel built and warm."""
+        """Compile an optimizer that updates this engine's arrays."""
 
     def close(self) -> None:
-        """Finish, and release everything; a closed engine cannot be used again."""
+        """Wait for enqueued operations and release the device; the engine is unusable afterwards."""

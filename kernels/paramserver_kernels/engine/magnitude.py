@@ -1,54 +1,55 @@
-"""The magnitude of float32 numbers: finite or not, and far from the limits or not."""
+"""Fast checks that float32 arrays are finite, or small enough to rule out overflow."""
 
 import math
 
 import numpy as np
 
 BOUND = 2.0**36
-"""Numbers below this are called bounded: a few operations on them cannot overflow."""
+"""Values of smaller magnitude are "bounded": a few arithmetic operations on them cannot overflow."""
 
 
-def bits_of(value: float) -> int:
-    """Return the bits of a float32 that is not negative: they are in the order of the numbers."""
+def float_bits(value: float) -> int:
+    """Return the bit pattern of a non-negative float32; bit patterns sort like the values."""
     return int(np.float32(value).view(np.uint32))
 
 
-BOUND_BITS = bits_of(BOUND)
-INFINITY_BITS = bits_of(np.inf)
-"""NaN's are larger."""
+BOUND_BITS = float_bits(BOUND)
+INFINITY_BITS = float_bits(np.inf)
+"""The bit pattern of infinity; those of NaNs are larger."""
 
-_SQUARE = BOUND**2
-_PIECE = 65536
-"""Elements in one product: they stay in a core's cache."""
+_BOUND_SQUARED = BOUND**2
+_CHUNK = 65536
+"""Elements per dot product, sized to fit a core's cache."""
 
 
 def is_bounded(values: np.ndarray) -> bool:
-    """Return True only if all ``values`` (float32, one dimension) are bounded.
+    """Return True if every element of a 1-D float32 array is provably below `BOUND` in magnitude.
 
-    The sum of their squares proves it, which takes BLAS a third of the time that numpy needs for their
-    sum. It proves nothing if it is beyond the square of the bound itself.
+    Tests the sum of squares, which BLAS computes in a third of the time of a NumPy sum. The test is
+    conservative: it may return False for values close to the bound.
     """
-    if values.size <= _PIECE:
-        return float(np.vdot(values, values)) < _SQUARE
+    if values.size <= _CHUNK:
+        return float(np.vdot(values, values)) < _BOUND_SQUARED
     return all(
-        is_bounded(values[start : start + _PIECE]) for start in range(0, values.size, _PIECE)
+        is_bounded(values[start : start + _CHUNK]) for start in range(0, values.size, _CHUNK)
     )
 
 
 def is_finite(values: np.ndarray) -> bool:
-    """Return True if all ``values`` (float32, one dimension) are finite."""
+    """Return True if a 1-D float32 array contains neither NaN nor infinity."""
     return is_bounded(values) or bool(np.isfinite(values).all())
 
 
 def euclidean_norm(values: np.ndarray) -> float:
-    """Return the Euclidean norm of ``values`` (float32, one dimension), or NaN if one is not finite.
+    """Return the L2 norm of a 1-D float32 array.
 
-    It is infinite where their squares are beyond float32.
+    Returns:
+        The norm; NaN if an element is not finite, infinity if the squares overflow float32.
     """
     squares = 0.0
-    for start in range(0, values.size, _PIECE):
-        piece = values[start : start + _PIECE]
-        squares += float(np.vdot(piece, piece))
+    for start in range(0, values.size, _CHUNK):
+        chunk = values[start : start + _CHUNK]
+        squares += float(np.vdot(chunk, chunk))
     if squares < math.inf:
         return math.sqrt(squares)
     return math.inf if np.isfinite(values).all() else math.nan

@@ -1,8 +1,8 @@
-"""The description of one kernel for every engine: its source, arguments and numpy reference.
+"""`Operation`: an OpenCL kernel paired with its NumPy reference.
 
-The functions of `paramserver_kernels.ops` check shapes and ask an engine to run operations; OpenCL engines
-launch the kernel, the numpy engine calls the reference. So an operation is one kernel, one
-reference and one function, whatever the number of engines.
+The functions in `paramserver_kernels.ops` validate shapes and pass an operation to `Engine.run`.
+The OpenCL engine launches the kernel and the NumPy engine calls the reference, so adding an
+operation requires no change to the engines.
 """
 
 from collections.abc import Callable
@@ -15,21 +15,23 @@ Scalar = type[np.int32] | type[np.uint32] | type[np.uint64] | type[np.float32]
 
 @dataclass(frozen=True)
 class Operation:
-    """One kernel of a program, with its reference.
+    """An OpenCL kernel and its NumPy reference.
 
-    The kernel's arguments are a buffer and an offset (`ulong`, in elements) for each array, then the
-    numbers, then `ulong items` and `int share`. Each work-item computes `share` items, the last one
-    fewer, and a work-item without items does nothing. An item's result must not depend on the share.
+    The kernel takes a buffer and an element offset (`ulong`) for each array, then the scalars, then
+    `ulong items` and `int per_thread`. Each work-item processes up to `per_thread` items, and does
+    nothing if none are left. Results must not depend on `per_thread`.
+
+    Attributes:
+        name: The unique name of the kernel function.
+        source: Its file in `paramserver_kernels/cl`, compiled after common.cl on first use.
+        arrays: Number of array arguments (float32 or int32).
+        scalars: Types of the scalar arguments.
+        reference: The NumPy implementation, called with the arrays and then the scalars. It computes
+            in the arrays' dtype, so gradients can be checked by finite differences in float64.
     """
 
     name: str
-    """The kernel's name, which is unique."""
     source: str
-    """Its file in `paramserver_kernels/cl`, built after common.cl when it is first needed."""
     arrays: int
-    """The number of its arrays, float32 or int32."""
-    numbers: tuple[Scalar, ...]
-    """The types of its numbers."""
+    scalars: tuple[Scalar, ...]
     reference: Callable[..., None]
-    """Computes the same on numpy arrays; called with the arrays and the numbers. It keeps the arrays'
-    own precision, so that float64 passes finite-difference checks that float32 could not."""

@@ -1,4 +1,4 @@
-"""Optimizers: their names and constants, one update, and the coefficients that kernels take."""
+"""Optimizer hyperparameters, update arguments, and the per-step coefficients passed to kernels."""
 
 from __future__ import annotations
 
@@ -14,30 +14,39 @@ from paramserver_kernels.errors import KernelError
 OptimizerName = Literal["sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam", "adamw"]
 
 OPTIMIZERS: tuple[OptimizerName, ...] = get_args(OptimizerName)
-"""The names of all optimizers; a name's position is its code in the kernels."""
+"""All optimizer names; the index of a name is its code in the kernels."""
 
-_STATES: dict[str, int] = dict(zip(OPTIMIZERS, (0, 1, 1, 1, 1, 2, 2), strict=True))
+_STATE_COUNTS: dict[str, int] = dict(zip(OPTIMIZERS, (0, 1, 1, 1, 1, 2, 2), strict=True))
 
 
 @dataclass(frozen=True)
 class OptimizerSpec:
-    """An optimizer's name and constants; an optimizer ignores the constants of others.
+    """An optimizer and its hyperparameters; those that do not apply to it are ignored.
 
-    These are the only defaults: tables and recipes read them from this class.
+    Tables and recipes take their defaults from this class.
+
+    Attributes:
+        name: One of `OPTIMIZERS`.
+        momentum: Momentum factor of "momentum" and "nesterov".
+        beta1: Adam's decay rate for the first moment.
+        beta2: Adam's decay rate for the second moment.
+        decay: RMSprop's smoothing constant (`alpha` in PyTorch).
+        epsilon: Added to the denominator for numerical stability.
+        weight_decay: L2 penalty added to the gradient; decoupled weight decay for "adamw".
+        l1: L1 penalty: `l1 * sign(weights)` is added to the gradient.
+
+    Raises:
+        KernelError: The name is unknown.
     """
 
     name: str
-    """One of OPTIMIZERS."""
     momentum: float = 0.9
     beta1: float = 0.9
     beta2: float = 0.999
     decay: float = 0.99
-    """rmsprop's share of the old mean square."""
     epsilon: float = 1e-8
     weight_decay: float = 0.0
-    """This times the weights is added to the gradient; in adamw it shrinks the weights instead."""
     l1: float = 0.0
-    """This times the sign of the weights is added to the gradient."""
 
     def __post_init__(self) -> None:
         state_count(self.name)
@@ -45,35 +54,45 @@ class OptimizerSpec:
 
 @dataclass(slots=True)
 class Update:
-    """One update of a range of weights; host arrays, float32, contiguous, all of one size."""
+    """The arguments of one optimizer step; all arrays are contiguous float32 of equal size.
+
+    Attributes:
+        weights: The current weights.
+        out: Receives the new weights; may alias `weights`.
+        state: `state_count` arrays, updated in place; zeros before the first step.
+        gradient: The gradient; not modified.
+        scale: Multiplier applied to the gradient, e.g. 1 / batch size.
+        rate: Learning rate.
+        step: 1-based step number since the state was reset, for Adam's bias correction.
+        bounded: True if weights, state and gradient are known to be below `magnitude.BOUND`.
+        momentum: Overrides the optimizer's momentum for this step; below 1.
+    """
 
     weights: np.ndarray
     out: np.ndarray
-    """Where the new weights are written; may be `weights` itself."""
     state: tuple[np.ndarray, ...]
-    """As many arrays as `state_count` says, updated in place; zeros before the first update."""
     gradient: np.ndarray
     scale: float
-    """Factor of the gradient, e.g. 1 / examples."""
     rate: float
     step: int
-    """Number of this update since the state was zero, from 1, for adam's bias correction."""
     bounded: bool = False
-    """True if weights, state and gradient are bounded (`paramserver_kernels.engine.magnitude`)."""
     momentum: float | None = None
-    """This update's momentum, below 1; None for the optimizer's."""
 
 
 class Coefficients(NamedTuple):
-    """The scalars of one update, computed once in float64 and rounded once to float32."""
+    """The scalars of one optimizer step, computed in float64 and rounded once to float32.
+
+    `beta1` also holds the momentum or RMSprop's decay, `decay_factor` is AdamW's
+    1 - rate * weight_decay, and `correction` is Adam's bias correction for the second moment.
+    """
 
     scale: np.float32
     rate: np.float32
-    keep: np.float32
-    one: np.float32
-    two: np.float32
-    rest_one: np.float32
-    rest_two: np.float32
+    decay_factor: np.float32
+    beta1: np.float32
+    beta2: np.float32
+    one_minus_beta1: np.float32
+    one_minus_beta2: np.float32
     correction: np.float32
     epsilon: np.float32
     decay: np.float32
@@ -83,26 +102,26 @@ class Coefficients(NamedTuple):
 def coefficients(
     spec: OptimizerSpec, scale: float, rate: float, step: int, momentum: float | None = None
 ) -> Coefficients:
-    """Return an update's scalars, for the kernel and the reference alike."""
-    one, two, times, correction = spec.momentum, 0.0, rate, 1.0
+    """Compute the scalars of one optimizer step, shared by the kernel and the reference."""
+    beta1, beta2, step_size, correction = spec.momentum, 0.0, rate, 1.0
     if momentum is not None:
-        one = momentum
-    if is_plain(spec):
-        scale, times = 1.0, scale * rate  # one product fewer for each element
+        beta1 = momentum
+    if is_plain_sgd(spec):
+        scale, step_size = 1.0, scale * rate  # saves one multiplication per element
     elif spec.name == "rmsprop":
-        one = spec.decay
+        beta1 = spec.decay
     elif spec.name in ("adam", "adamw"):
-        one, two = spec.beta1, spec.beta2
-        times = rate / (1 - one**step)
-        correction = (1 - two**step) ** -0.5
+        beta1, beta2 = spec.beta1, spec.beta2
+        step_size = rate / (1 - beta1**step)
+        correction = (1 - beta2**step) ** -0.5
     return Coefficients(
         scale=np.float32(scale),
-        rate=np.float32(times),
-        keep=np.float32(1 - rate * spec.weight_decay),
-        one=np.float32(one),
-        two=np.float32(two),
-        rest_one=np.float32(1 - one),
-        rest_two=np.float32(1 - two),
+        rate=np.float32(step_size),
+        decay_factor=np.float32(1 - rate * spec.weight_decay),
+        beta1=np.float32(beta1),
+        beta2=np.float32(beta2),
+        one_minus_beta1=np.float32(1 - beta1),
+        one_minus_beta2=np.float32(1 - beta2),
         correction=np.float32(correction),
         epsilon=np.float32(spec.epsilon),
         decay=np.float32(spec.weight_decay),
@@ -110,50 +129,54 @@ def coefficients(
     )
 
 
-def is_plain(spec: OptimizerSpec) -> bool:
-    """Return True if an optimizer subtracts nothing but the gradient, times one number."""
+def is_plain_sgd(spec: OptimizerSpec) -> bool:
+    """Return True for SGD without weight decay or L1 penalty."""
     return spec.name == "sgd" and spec.weight_decay == 0 and spec.l1 == 0
 
 
-class KnownCoefficients:
-    """The coefficients of one optimizer, computed again only if they change."""
+class CoefficientCache:
+    """Caches an optimizer's `Coefficients` until the arguments they depend on change."""
 
     def __init__(self, spec: OptimizerSpec) -> None:
         self._spec = spec
-        self._counts = spec.name in ("adam", "adamw")
+        self._depends_on_step = spec.name in ("adam", "adamw")
         self._scale = self._rate = np.nan
         self._momentum: float | None = None
         self._step = 0
-        # What is too large for float32 becomes infinity without a warning: see `finite`. To enter a
-        # prepared context is faster than to call `errstate` each time.
+        # Overflow to infinity is reported through `finite`, not as a warning. Reusing a prepared
+        # context is faster than calling `np.errstate` on every step.
         self._quiet = copy_context()
         self._quiet.run(np.seterr, over="ignore")
         self._last = self._quiet.run(coefficients, spec, 1.0, 1.0, 1)
-        self._constant = all(map(math.isfinite, self._last))
-        self.finite = self._constant
-        """True if the last ones are finite."""
+        self._constants_finite = all(map(math.isfinite, self._last))
+        self.finite = self._constants_finite
+        """True if the most recent coefficients are all finite."""
 
     def __call__(
         self, scale: float, rate: float, step: int, momentum: float | None
     ) -> Coefficients:
-        """Return an update's scalars, see `coefficients`."""
+        """Return the scalars of one optimizer step; see `coefficients`."""
         if (
             rate != self._rate
             or scale != self._scale
             or momentum != self._momentum
-            or (self._counts and step != self._step)
+            or (self._depends_on_step and step != self._step)
         ):
             self._scale, self._rate, self._step, self._momentum = scale, rate, step, momentum
             last = self._last = self._quiet.run(
                 coefficients, self._spec, scale, rate, step, momentum
             )
             changing = math.isfinite(last.scale) and math.isfinite(last.rate)
-            self.finite = self._constant and changing and math.isfinite(last.keep)
+            self.finite = self._constants_finite and changing and math.isfinite(last.decay_factor)
         return self._last
 
 
 def state_count(name: str) -> int:
-    """Return how many state arrays, each as large as the weights, an optimizer keeps: 0, 1 or 2."""
-    if name not in _STATES:
+    """Return the number of weight-sized state arrays (0, 1 or 2) that an optimizer needs.
+
+    Raises:
+        KernelError: The name is unknown.
+    """
+    if name not in _STATE_COUNTS:
         raise KernelError(f"unknown optimizer {name!r}: use one of {', '.join(OPTIMIZERS)}")
-    return _STATES[name]
+    return _STATE_COUNTS[name]

@@ -1,4 +1,4 @@
-"""Philox4x32-10, the numpy reference of the device's random numbers.
+"""NumPy reference of Philox4x32-10, the counter-based random number generator of the kernels.
 
 Source: Salmon, Moraes, Dror, Shaw, "Parallel Random Numbers: As Easy as 1, 2, 3" (SC11), section 3;
 constants and known-answer vectors as in the authors' Random123.
@@ -14,7 +14,15 @@ _SHIFT = np.uint64(32)
 
 
 def philox4x32(counter: np.ndarray, key: tuple[int, int]) -> np.ndarray:
-    """Return the 4 output words of each counter: uint32[n,4] for counter words uint32[n,4]."""
+    """Generate four random words per counter.
+
+    Args:
+        counter: uint32[n,4], least significant word first.
+        key: The low and high 32 bits of the key.
+
+    Returns:
+        uint32[n,4].
+    """
     c0, c1, c2, c3 = (counter[:, word].astype(np.uint64) for word in range(4))
     k0, k1 = key
     for _ in range(ROUNDS):
@@ -32,7 +40,7 @@ def philox4x32(counter: np.ndarray, key: tuple[int, int]) -> np.ndarray:
 
 
 def counters(first: int, blocks: int) -> np.ndarray:
-    """Return `blocks` successive 128-bit counters from `first`, as uint32[blocks,4], low first."""
+    """Return `blocks` consecutive 128-bit counters from `first` as uint32[blocks,4], low word first."""
     low = np.arange(blocks, dtype=np.uint64) + np.uint64(first & 0xFFFFFFFFFFFFFFFF)
     high = first >> 64 & 0xFFFFFFFFFFFFFFFF
     carried = (low < np.uint64(first & 0xFFFFFFFFFFFFFFFF)).astype(np.uint64)

@@ -1,4 +1,4 @@
-"""The geometry of windows that slide over planes: convolution and pooling."""
+"""Sliding-window geometry for convolution and pooling."""
 
 from __future__ import annotations
 
@@ -11,10 +11,13 @@ Pair = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """A window over planes; every pair is (vertical, horizontal), in elements.
+    """A 2-D sliding window; each pair is (vertical, horizontal), in elements.
 
-    ``padding`` elements are added on each side of a plane. ``dilation`` is the distance between two
-    neighboring taps of the window.
+    Attributes:
+        size: Kernel size.
+        stride: Distance between adjacent window positions.
+        padding: Padding added to each side of the input.
+        dilation: Spacing between kernel elements.
     """
 
     size: Pair
@@ -24,27 +27,30 @@ class Window:
 
     def __post_init__(self) -> None:
         if min(*self.size, *self.stride, *self.dilation) < 1 or min(self.padding) < 0:
-            raise KernelError(f"{self}: size, stride and dilation are at least 1, padding 0")
+            raise KernelError(f"{self}: size, stride, dilation must be >= 1 and padding >= 0")
 
     @property
     def taps(self) -> int:
-        """The number of elements that it covers."""
+        """The number of kernel elements (filter taps): height times width."""
         return self.size[0] * self.size[1]
 
     def output_size(self, plane: Pair) -> Pair:
-        """Return the shape of the results over a plane [H,W]: the window's places in each direction.
+        """Return the output size (OH, OW) for an input of size (H, W).
 
         Raises:
-            KernelError: the window is larger than the padded plane.
+            KernelError: The window is larger than the padded input.
         """
-        spans = [(size - 1) * far + 1 for size, far in zip(self.size, self.dilation, strict=True)]
-        rooms = [
+        spans = [
+            (size - 1) * dilation + 1
+            for size, dilation in zip(self.size, self.dilation, strict=True)
+        ]
+        slack = [
             side + 2 * padding - span
             for side, padding, span in zip(plane, self.padding, spans, strict=True)
         ]
-        if min(rooms) < 0:
+        if min(slack) < 0:
             raise KernelError(
-                f"a window of {spans[0]} x {spans[1]} does not fit into planes of "
+                f"a window of {spans[0]} x {spans[1]} is larger than the input of "
                 f"{plane[0]} x {plane[1]} with padding {self.padding[0]} x {self.padding[1]}"
             )
-        return rooms[0] // self.stride[0] + 1, rooms[1] // self.stride[1] + 1
+        return slack[0] // self.stride[0] + 1, slack[1] // self.stride[1] + 1

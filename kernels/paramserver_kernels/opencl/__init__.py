@@ -1,1 +1,1 @@
-"""The engine that computes in OpenCL kernels."""
+"""The OpenCL implementation of `Engine`."""

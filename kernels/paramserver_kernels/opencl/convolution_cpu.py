@@ -1,4 +1,4 @@
-"""Convolution on CPU devices with 16 registers of 8 floats (AVX2): vectors over places."""
+"""Direct convolution for AVX2 CPUs (16 registers of 8 floats), vectorized over output positions."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.device.device import DeviceContext, Located, source
+from paramserver_kernels.device.device import BufferRef, DeviceContext, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.window import Window
@@ -14,107 +14,123 @@ from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
 from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionLayout,
     ConvolutionShape,
-    Tables,
+    LayoutCache,
     Workspace,
 )
 
-GROUP = 8
-"""Neighboring places in a vector."""
-ROWS = 6
-"""Filters or channels of a tile."""
-LANES_A_BLOCK = 1200
-"""Places that a tile of the weights' gradient sums before its lanes are added up."""
-CACHED = 4096
-"""Elements of the output's gradient that stay in a core's cache for all taps."""
+GROUP_SIZE = 8
+"""Adjacent output positions per vector."""
+TILE_ROWS = 6
+"""Filters or channels per register tile."""
+POSITIONS_PER_BLOCK = 1200
+"""Output positions that a weight-gradient tile accumulates before its vector lanes are summed."""
+CACHED_ELEMENTS = 4096
+"""Elements of grad_output per block, sized to stay in a core's cache across all filter taps."""
 
-_AT = (None, np.uint64)
+_BUFFER = (None, np.uint64)
 
 
 class CpuConvolution(ConvolutionKernels):
-    """The kernels of convolution.cl."""
+    """Launches the kernels of convolution.cl."""
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
-        self._tables = Tables(device, GROUP)
-        self._x, self._delta, self._transposed = (
+        self._layouts = LayoutCache(device, GROUP_SIZE)
+        self._x, self._grad_output, self._transposed = (
             Workspace(device),
             Workspace(device),
             Workspace(device),
         )
-        with device.building([source("common.cl", "unfold.cl", "convolution.cl")]):
+        with device.build_lock([source("common.cl", "unfold.cl", "convolution.cl")]):
             self._build()
-            with device.unrecorded():
-                self._warm()
+            with device.recording_paused():
+                self._warm_up()
 
     def _build(self) -> None:
-        words = (np.int32,)
+        ints = (np.int32,)
         shared = (np.uint64, np.int32)
         types: dict[str, tuple[Any, ...]] = {
-            "unfold": (*_AT, None, *words * 8, *shared),
-            "fold": (None, *_AT * 2, *words * 9, *shared),
-            "transpose_weights": (*_AT, None, *words * 2, *shared),
-            "convolve": (*_AT * 4, None, None, *words * 8),
-            "convolve_input": (*_AT, None, *_AT * 2, None, None, *words * 8),
-            "convolve_weights": (*_AT * 4, None, None, *words * 8),
+            "unfold": (*_BUFFER, None, *ints * 8, *shared),
+            "fold": (None, *_BUFFER * 2, *ints * 9, *shared),
+            "transpose_weights": (*_BUFFER, None, *ints * 2, *shared),
+            "convolve": (*_BUFFER * 4, None, None, *ints * 8),
+            "convolve_input": (*_BUFFER, None, *_BUFFER * 2, None, None, *ints * 8),
+            "convolve_weights": (*_BUFFER * 4, None, None, *ints * 8),
         }
         program = self._device.build(source("common.cl", "unfold.cl", "convolution.cl"), {})
         self._kernels = {
-            name: Kernel(self._device, program, name, of) for name, of in types.items()
+            name: Kernel(self._device, program, name, args) for name, args in types.items()
         }
 
-    def _warm(self) -> None:
-        """Run every kernel once: many devices compile at the first launch."""
+    def _warm_up(self) -> None:
+        """Run every kernel once, since many drivers compile on the first launch."""
         shape = ConvolutionShape(1, 1, (1, 1), 1, Window((1, 1)))
         x, w, out = ((self._device.buffer(64), 0) for _ in range(3))
         self.forward(shape, x, w, out, NO_EPILOGUE)
-        self.input_gradient(shape, x, w, out, Epilogue(derivative=("relu", out)))
-        self.weights_gradient(shape, x, w, out, None)
+        self.backward_data(shape, x, w, out, Epilogue(derivative=("relu", out)))
+        self.backward_filter(shape, x, w, out, None)
         self._device.finish()
 
-    def _items(self, name: str, items: int, work: int, *args: Any) -> None:
-        """Run a kernel over items that cost about `work` each."""
+    def _launch(self, name: str, items: int, work: int, *args: Any) -> None:
+        """Launch a kernel over `items` items, each of which processes about `work` elements."""
         units = self._device.info.compute_units
-        share = max(1, 4096 // max(1, work), -(-items // (4 * units)))
-        self._kernels[name]((-(-items // share),), (1,), *args, items, share)
+        per_thread = max(1, 4096 // max(1, work), -(-items // (4 * units)))
+        self._kernels[name]((-(-items // per_thread),), (1,), *args, items, per_thread)
 
-    def _laid_out(self, shape: ConvolutionShape, layout: ConvolutionLayout, x: Located) -> Located:
-        if not layout.unfolded:
+    def _padded_input(
+        self, shape: ConvolutionShape, layout: ConvolutionLayout, x: BufferRef
+    ) -> BufferRef:
+        if not layout.padded:
             return x
         planes = shape.batch * shape.channels
-        to = self._x.of(planes * layout.plane)
-        self._items("unfold", planes, layout.plane, *x, to, *layout.folding)
-        return to, 0
+        destination = self._x.get(planes * layout.plane)
+        self._launch("unfold", planes, layout.plane, *x, destination, *layout.geometry)
+        return destination, 0
 
-    def _in_groups(
-        self, shape: ConvolutionShape, layout: ConvolutionLayout, delta: Located
-    ) -> Located:
-        """Return the output's gradient with rows of whole groups, zero past their end."""
-        oh, ow = shape.places
-        width = layout.across * GROUP
+    def _padded_grad_output(
+        self, shape: ConvolutionShape, layout: ConvolutionLayout, grad_output: BufferRef
+    ) -> BufferRef:
+        """Return grad_output with its rows zero-padded to a multiple of `GROUP_SIZE`."""
+        oh, ow = shape.output_size
+        width = layout.groups_per_row * GROUP_SIZE
         if width == ow:
-            return delta
+            return grad_output
         planes = shape.batch * shape.filters
-        to = self._delta.of(planes * oh * width)
-        self._items("unfold", planes, oh * width, *delta, to, oh, ow, oh, width, width, 1, 0, 0)
-        return to, 0
+        destination = self._grad_output.get(planes * oh * width)
+        self._launch(
+            "unfold",
+            planes,
+            oh * width,
+            *grad_output,
+            destination,
+            oh,
+            ow,
+            oh,
+            width,
+            width,
+            1,
+            0,
+            0,
+        )
+        return destination, 0
 
     def forward(
         self,
         shape: ConvolutionShape,
-        x: Located,
-        w: Located,
-        out: Located,
-        epilogue: Epilogue[Located],
+        x: BufferRef,
+        w: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
     ) -> None:
-        """Enqueue the output."""
+        """Enqueue the forward pass."""
         bias = epilogue.bias
-        layout, taps, bases = self._tables.of(shape)
-        x = self._laid_out(shape, layout, x)
+        layout, taps, bases = self._layouts.get(shape)
+        x = self._padded_input(shape, layout, x)
         pairs = -(-layout.groups // 2)
         chunks = max(1, min(pairs, -(-4 * self._device.info.compute_units // shape.batch)))
-        share = -(-pairs // chunks)
+        per_thread = -(-pairs // chunks)
         self._kernels["convolve"](
-            (-(-pairs // share), shape.batch),
+            (-(-pairs // per_thread), shape.batch),
             (1, 1),
             *x,
             *w,
@@ -127,81 +143,81 @@ class CpuConvolution(ConvolutionKernels):
             shape.channels * layout.plane,
             shape.filters,
             shape.k,
-            *shape.places,
-            share,
+            *shape.output_size,
+            per_thread,
         )
 
-    def input_gradient(
+    def backward_data(
         self,
         shape: ConvolutionShape,
-        delta: Located,
-        w: Located,
-        out: Located,
-        epilogue: Epilogue[Located],
+        grad_output: BufferRef,
+        w: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
     ) -> None:
-        """Enqueue the gradient by the input."""
+        """Enqueue the gradient with respect to the input."""
         y, derivative = epilogue.y, epilogue.codes[1]
-        layout, taps, bases = self._tables.of(shape)
-        delta = self._in_groups(shape, layout, delta)
-        transposed = self._transposed.of(shape.k * shape.filters)
-        self._items(
+        layout, taps, bases = self._layouts.get(shape)
+        grad_output = self._padded_grad_output(shape, layout, grad_output)
+        transposed = self._transposed.get(shape.k * shape.filters)
+        self._launch(
             "transpose_weights", shape.k, shape.filters, *w, transposed, shape.filters, shape.k
         )
         planes = shape.batch * shape.channels
-        to = (self._x.of(planes * layout.plane), 0) if layout.unfolded else out
+        destination = (self._x.get(planes * layout.plane), 0) if layout.padded else out
         self._kernels["convolve_input"](
-            (-(-shape.channels // ROWS), shape.batch),
+            (-(-shape.channels // TILE_ROWS), shape.batch),
             (1, 1),
-            *delta,
+            *grad_output,
             transposed,
-            *to,
+            *destination,
             *(y or out),
             taps,
             bases,
-            0 if layout.unfolded else derivative,
+            0 if layout.padded else derivative,
             shape.channels,
             layout.plane,
             shape.filters,
             shape.window.taps,
-            *shape.places,
-            max(1, CACHED // (2 * GROUP * shape.filters)),
+            *shape.output_size,
+            max(1, CACHED_ELEMENTS // (2 * GROUP_SIZE * shape.filters)),
         )
-        if layout.unfolded:
+        if layout.padded:
             work = shape.plane[0] * shape.plane[1]
-            folding = (*layout.folding, derivative)
-            self._items("fold", planes, work, to[0], *out, *(y or out), *folding)
+            geometry = (*layout.geometry, derivative)
+            self._launch("fold", planes, work, destination[0], *out, *(y or out), *geometry)
 
-    def weights_gradient(
+    def backward_filter(
         self,
         shape: ConvolutionShape,
-        x: Located,
-        delta: Located,
-        out: Located,
-        sums: Located | None,
+        x: BufferRef,
+        grad_output: BufferRef,
+        out: BufferRef,
+        grad_bias: BufferRef | None,
     ) -> None:
-        """Enqueue the gradient by the weights."""
-        layout, taps, bases = self._tables.of(shape)
-        x = self._laid_out(shape, layout, x)
-        delta = self._in_groups(shape, layout, delta)
+        """Enqueue the gradient with respect to the weights and bias."""
+        layout, taps, bases = self._layouts.get(shape)
+        x = self._padded_input(shape, layout, x)
+        grad_output = self._padded_grad_output(shape, layout, grad_output)
         filters, quads = -(-shape.filters // 3), -(-shape.k // 4)
         units = self._device.info.compute_units
         chunks = max(1, min(quads, -(-8 * units // filters)))
-        share = -(-quads // chunks)
+        per_thread = -(-quads // chunks)
         self._kernels["convolve_weights"](
-            (filters, -(-quads // share)),
+            (filters, -(-quads // per_thread)),
             (1, 1),
             *x,
-            *delta,
+            *grad_output,
             *out,
-            *(sums or out),
+            *(grad_bias or out),
             taps,
             bases,
-            int(sums is not None),
+            int(grad_bias is not None),
             shape.channels * layout.plane,
             shape.filters,
             shape.k,
             layout.groups,
             shape.batch,
-            max(1, LANES_A_BLOCK // (layout.groups * GROUP)),
-            share,
+            max(1, POSITIONS_PER_BLOCK // (layout.groups * GROUP_SIZE)),
+            per_thread,
         )

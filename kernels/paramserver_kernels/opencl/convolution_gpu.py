@@ -1,4 +1,4 @@
-"""Convolution on GPUs: products through local memory, whose operands are gathered."""
+"""Convolution for GPUs as an implicit GEMM, tiled in local memory."""
 
 from __future__ import annotations
 
@@ -6,65 +6,67 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.device.device import DeviceContext, Located, define, source
+from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
 from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionLayout,
     ConvolutionShape,
-    Tables,
+    LayoutCache,
     Workspace,
 )
-from paramserver_kernels.opencl.tiling import SPAN
+from paramserver_kernels.opencl.tiling import GROUP_TILE
 
-PIECES = 64
-"""Most work-groups for the sum over a minibatch."""
+MAX_SPLITS = 64
+"""Maximum number of work-groups that split the weight gradient's sum over the minibatch (split-K)."""
 
-_AT = (None, np.uint64)
+_BUFFER = (None, np.uint64)
 
 
 class GpuConvolution(ConvolutionKernels):
-    """The kernels of convolution_local.cl."""
+    """Launches the kernels of convolution_local.cl."""
 
     def __init__(self, device: DeviceContext) -> None:
-        self._tables = Tables(device, 1)
-        self._x, self._pieces = Workspace(device), Workspace(device)
-        types = (*_AT * 4, None, None, *(np.int32,) * 23)
+        self._layouts = LayoutCache(device, 1)
+        self._x, self._partials = Workspace(device), Workspace(device)
+        types = (*_BUFFER * 4, None, None, *(np.int32,) * 23)
         texts = [
-            define({"PART": part}) + source("common.cl", "convolution_local.cl")
-            for part in range(3)
+            define({"PART": index}) + source("common.cl", "convolution_local.cl")
+            for index in range(3)
         ]
-        with device.building(texts):
+        with device.build_lock(texts):
             programs = [device.build(text, {}) for text in texts]
-            self._parts = [Kernel(device, program, "gathered", types) for program in programs]
-            adding = (None, *_AT * 2, np.int32, np.int32, np.uint64, np.uint64)
-            self._add = Kernel(device, programs[2], "add_pieces", adding)
-            unfolding = (*_AT, None, *(np.int32,) * 8, np.uint64, np.int32)
+            self._passes = [Kernel(device, program, "gathered", types) for program in programs]
+            reduce_types = (None, *_BUFFER * 2, np.int32, np.int32, np.uint64, np.uint64)
+            self._reduce = Kernel(device, programs[2], "add_pieces", reduce_types)
+            pad_types = (*_BUFFER, None, *(np.int32,) * 8, np.uint64, np.int32)
             text = source("common.cl", "unfold.cl")
-            self._unfold = Kernel(device, device.build(text, {}), "unfold", unfolding)
+            self._pad = Kernel(device, device.build(text, {}), "unfold", pad_types)
 
-    def _laid_out(self, shape: ConvolutionShape, layout: ConvolutionLayout, x: Located) -> Located:
-        if not layout.unfolded:
+    def _padded_input(
+        self, shape: ConvolutionShape, layout: ConvolutionLayout, x: BufferRef
+    ) -> BufferRef:
+        if not layout.padded:
             return x
         planes = shape.batch * shape.channels
-        to = self._x.of(planes * layout.plane)
-        self._unfold((planes,), None, *x, to, *layout.folding, planes, 1)
-        return to, 0
+        destination = self._x.get(planes * layout.plane)
+        self._pad((planes,), None, *x, destination, *layout.geometry, planes, 1)
+        return destination, 0
 
     def _run(
         self, kernel: Kernel, shape: ConvolutionShape, sums: tuple[int, int, int], *args: Any
     ) -> None:
         m, n, total = sums
-        *arrays, piece = args
-        layout, _, _ = self._tables.of(shape)
-        (oh, ow), window = shape.places, shape.window
-        grid = (-(-n // SPAN) * 16, -(-m // SPAN) * 16, -(-total // piece))
+        *arrays, split_size = args
+        layout, _, _ = self._layouts.get(shape)
+        (oh, ow), window = shape.output_size, shape.window
+        grid = (-(-n // GROUP_TILE) * 16, -(-m // GROUP_TILE) * 16, -(-total // split_size))
         kernel(
             grid,
             (16, 16, 1),
             *arrays,
-            piece,
+            split_size,
             m,
             n,
             total,
@@ -86,54 +88,54 @@ class GpuConvolution(ConvolutionKernels):
     def forward(
         self,
         shape: ConvolutionShape,
-        x: Located,
-        w: Located,
-        out: Located,
-        epilogue: Epilogue[Located],
+        x: BufferRef,
+        w: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
     ) -> None:
-        """Enqueue the output."""
+        """Enqueue the forward pass."""
         bias = epilogue.bias
-        layout, taps, bases = self._tables.of(shape)
-        x = self._laid_out(shape, layout, x)
+        layout, taps, bases = self._layouts.get(shape)
+        x = self._padded_input(shape, layout, x)
         sums = (shape.filters, shape.batch * layout.groups, shape.k)
         arrays = (*w, *x, *out, *(bias or out), taps, bases)
-        numbers = (int(bias is not None), epilogue.codes[0])
-        self._run(self._parts[0], shape, sums, *arrays, *numbers, shape.k)
+        scalars = (int(bias is not None), epilogue.codes[0])
+        self._run(self._passes[0], shape, sums, *arrays, *scalars, shape.k)
 
-    def input_gradient(
+    def backward_data(
         self,
         shape: ConvolutionShape,
-        delta: Located,
-        w: Located,
-        out: Located,
-        epilogue: Epilogue[Located],
+        grad_output: BufferRef,
+        w: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
     ) -> None:
-        """Enqueue the gradient by the input."""
-        _, taps, bases = self._tables.of(shape)
+        """Enqueue the gradient with respect to the input."""
+        _, taps, bases = self._layouts.get(shape)
         total = shape.filters * shape.window.taps
         sums = (shape.channels, shape.batch * shape.plane[0] * shape.plane[1], total)
-        arrays = (*w, *delta, *out, *(epilogue.y or out), taps, bases, 0, epilogue.codes[1])
-        self._run(self._parts[1], shape, sums, *arrays, total)
+        arrays = (*w, *grad_output, *out, *(epilogue.y or out), taps, bases, 0, epilogue.codes[1])
+        self._run(self._passes[1], shape, sums, *arrays, total)
 
-    def weights_gradient(
+    def backward_filter(
         self,
         shape: ConvolutionShape,
-        x: Located,
-        delta: Located,
-        out: Located,
-        sums: Located | None,
+        x: BufferRef,
+        grad_output: BufferRef,
+        out: BufferRef,
+        sums: BufferRef | None,
     ) -> None:
-        """Enqueue the gradient by the weights."""
-        layout, taps, bases = self._tables.of(shape)
-        x = self._laid_out(shape, layout, x)
+        """Enqueue the gradient with respect to the weights and bias."""
+        layout, taps, bases = self._layouts.get(shape)
+        x = self._padded_input(shape, layout, x)
         size = shape.filters * shape.k
-        tiles = -(-shape.filters // SPAN) * -(-shape.k // SPAN)
-        images = -(-shape.batch // max(1, min(shape.batch, PIECES // tiles)))
+        tiles = -(-shape.filters // GROUP_TILE) * -(-shape.k // GROUP_TILE)
+        images = -(-shape.batch // max(1, min(shape.batch, MAX_SPLITS // tiles)))
         count = -(-shape.batch // images)
         items = size if sums is None else size + shape.filters
-        pieces = self._pieces.of(count * items)
+        partials = self._partials.get(count * items)
         extents = (shape.filters, shape.k, shape.batch * layout.groups)
-        arrays = (*delta, *x, pieces, 0, *out, taps, bases, int(sums is not None), 0)
-        self._run(self._parts[2], shape, extents, *arrays, images * layout.groups)
-        numbers = (count, shape.filters, size, items)
-        self._add((items,), None, pieces, *out, *(sums or out), *numbers)
+        arrays = (*grad_output, *x, partials, 0, *out, taps, bases, int(sums is not None), 0)
+        self._run(self._passes[2], shape, extents, *arrays, images * layout.groups)
+        scalars = (count, shape.filters, size, items)
+        self._reduce((items,), None, partials, *out, *(sums or out), *scalars)

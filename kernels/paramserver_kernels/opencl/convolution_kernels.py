@@ -1,43 +1,43 @@
-"""The signature that every family of convolution kernels has."""
+"""The interface that every family of convolution kernels implements."""
 
 from __future__ import annotations
 
 from typing import Protocol
 
-from paramserver_kernels.device.device import Located
+from paramserver_kernels.device.device import BufferRef
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.opencl.convolution_layout import ConvolutionShape
 
 
 class ConvolutionKernels(Protocol):
-    """The three products of a convolution; arguments as in `Engine`, already checked."""
+    """The three passes of a convolution; arguments are as in `Engine` and already validated."""
 
     def forward(
         self,
         shape: ConvolutionShape,
-        x: Located,
-        w: Located,
-        out: Located,
-        epilogue: Epilogue[Located],
+        x: BufferRef,
+        w: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
     ) -> None:
-        """Enqueue the output, with the epilogue's bias and activation."""
+        """Enqueue the forward pass, fused with the epilogue's bias and activation."""
 
-    def input_gradient(
+    def backward_data(
         self,
         shape: ConvolutionShape,
-        delta: Located,
-        w: Located,
-        out: Located,
-        epilogue: Epilogue[Located],
+        grad_output: BufferRef,
+        w: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
     ) -> None:
-        """Enqueue the gradient by the input, with the epilogue's derivative."""
+        """Enqueue the input gradient, fused with the epilogue's derivative."""
 
-    def weights_gradient(
+    def backward_filter(
         self,
         shape: ConvolutionShape,
-        x: Located,
-        delta: Located,
-        out: Located,
-        sums: Located | None,
+        x: BufferRef,
+        grad_output: BufferRef,
+        out: BufferRef,
+        grad_bias: BufferRef | None,
     ) -> None:
-        """Enqueue the gradient by the weights, and delta's sums by filter if they are wanted."""
+        """Enqueue the weight gradient, and the bias gradient unless `grad_bias` is None."""

@@ -1,4 +1,4 @@
-"""The OpenCL engine: arrays as (buffer, offset), operations enqueued in one in-order queue."""
+"""`OpenCLEngine`: the `Engine` implementation that enqueues OpenCL kernels in order."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -7,17 +7,17 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.device.device import DeviceContext, Located
+from paramserver_kernels.device.device import BufferRef, DeviceContext
 from paramserver_kernels.device.kernel import RecordedLaunches, recording
-from paramserver_kernels.device.memory import host_bytes
+from paramserver_kernels.device.memory import allocate_host
 from paramserver_kernels.engine.checks import (
+    check_backward_data,
+    check_backward_filter,
     check_convolve,
-    check_convolve_input,
-    check_convolve_weights,
+    check_copy,
+    check_map_host,
     check_matmul,
-    check_mirror,
     check_optimizer,
-    check_pair,
     check_view,
 )
 from paramserver_kernels.engine.device_info import POCL, DeviceInfo
@@ -36,16 +36,16 @@ from paramserver_kernels.errors import KernelError
 from paramserver_kernels.opencl.convolution import Convolution
 from paramserver_kernels.opencl.convolution_layout import ConvolutionShape
 from paramserver_kernels.opencl.gemm import Gemm
-from paramserver_kernels.opencl.host_memory import SharedArray, SharedMirror
+from paramserver_kernels.opencl.host_memory import DeviceMappedArray, DeviceStagingArray
 from paramserver_kernels.opencl.operations import Operations
 from paramserver_kernels.opencl.optimizer import OptimizerProgram
 from paramserver_kernels.opencl.tuning import TuningResult, prepare, tune
 
 
 class DeviceArray:
-    """A contiguous array in a device's memory: a buffer, and an offset into it in elements.
+    """A contiguous device array: an OpenCL buffer and an element offset into it.
 
-    Views share the buffer. Sub-buffers would need the device's alignment; an offset does not.
+    Views share the buffer. An offset is used because OpenCL sub-buffers have alignment constraints.
     """
 
     __slots__ = ("buffer", "dtype", "offset", "owner", "shape", "size")
@@ -75,10 +75,9 @@ class DeviceArray:
 
 
 class OpenCLEngine:
-    """Operations on one OpenCL device; see `Engine` for what each does.
+    """An `Engine` on one OpenCL device; see `open_engine` for the arguments.
 
-    Everything is enqueued in order; only `wait` waits. The engine belongs to one thread at a time:
-    kernel objects keep their arguments, so two threads would mix them.
+    Not thread-safe, because OpenCL kernel objects store their arguments.
     """
 
     def __init__(
@@ -89,64 +88,65 @@ class OpenCLEngine:
         autotune: bool = False,
         on_progress: ProgressCallback = lambda _: None,
     ) -> None:
-        """Open a device, with `memory` as the limit of its arrays: see `DeviceContext`."""
         self.info = info
         self.waits = 0
         self.device = DeviceContext(info, memory, on_progress)
         self._operations = Operations(self.device)
         self._gemm = Gemm(self.device)
-        prepare(self.device, self._gemm, first_use=autotune)
+        prepare(self.device, self._gemm, autotune=autotune)
         self._convolution: Convolution | None = None
         self.zero_copy = info.type == "cpu"
 
-    def _at(self, array: Array) -> Located:
+    def _ref(self, array: Array) -> BufferRef:
         if not isinstance(array, DeviceArray) or array.owner is not self:
             raise KernelError(f"{array!r} does not belong to this engine on {self.info.name}")
         return array.buffer, array.offset
 
     def empty(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> Array:
-        """Return an uninitialized array in the device's memory."""
-        of = np.dtype(dtype)
-        buffer = self.device.buffer(math.prod(shape) * of.itemsize)
-        return DeviceArray(self, buffer, 0, tuple(shape), of)
+        """Allocate an uninitialized array in device memory."""
+        element_type = np.dtype(dtype)
+        buffer = self.device.buffer(math.prod(shape) * element_type.itemsize)
+        return DeviceArray(self, buffer, 0, tuple(shape), element_type)
 
     def map_host(self, host: np.ndarray, *, writable: bool = True) -> MappedArray:
-        """Return a mirror of a host array; see `Engine.map_host`."""
-        check_mirror(host, writable=writable)
+        """Map a host array into the device without copying it; see `Engine.map_host`."""
+        check_map_host(host, writable=writable)
         if not self.zero_copy:
-            raise KernelError(f"{self.info.name} does not compute in the host's memory")
+            raise KernelError(f"{self.info.name} does not support zero-copy access to host memory")
         buffer = self.device.host_buffer(host, writable=writable)
         array = DeviceArray(self, buffer, 0, host.shape, host.dtype)
-        return SharedMirror(self.device, buffer, array, writable=writable)
+        return DeviceMappedArray(self.device, buffer, array, writable=writable)
 
-    def staging(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> SharedArray:
-        """Return an uninitialized array that host and device exchange; see `Engine.staging`."""
-        of, device = np.dtype(dtype), self.device
-        nbytes = math.prod(shape) * of.itemsize
-        if one := self.zero_copy and self.info.platform == POCL:
+    def staging(
+        self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32
+    ) -> DeviceStagingArray:
+        """Allocate an uninitialized staging array; see `Engine.staging`."""
+        element_type, device = np.dtype(dtype), self.device
+        nbytes = math.prod(shape) * element_type.itemsize
+        if unified := self.zero_copy and self.info.platform == POCL:
             buffer, raw = device.shared_buffer(nbytes)
         else:
-            buffer, raw = device.buffer(nbytes), host_bytes(self.info, nbytes)
-        host = raw[:nbytes].view(of).reshape(shape)
-        array = DeviceArray(self, buffer, 0, tuple(shape), of)
-        return SharedArray(device, buffer, array, host, one=one)
+            buffer, raw = device.buffer(nbytes), allocate_host(self.info, nbytes)
+        host = raw[:nbytes].view(element_type).reshape(shape)
+        array = DeviceArray(self, buffer, 0, tuple(shape), element_type)
+        return DeviceStagingArray(device, buffer, array, host, unified=unified)
 
     def upload(self, target: Array, host: np.ndarray) -> None:
-        """Enqueue a copy to the device; `host` must stay unchanged until the next `wait`."""
-        check_pair(target, host)
-        buffer, offset = self._at(target)
+        """Enqueue a host-to-device copy; `host` must not be modified until the next `wait`."""
+        check_copy(target, host)
+        buffer, offset = self._ref(target)
         if host.size:
             self.device.copy_in(buffer, offset * host.itemsize, host)
 
     def download(self, source: Array, host: np.ndarray) -> None:
-        """Enqueue a copy to `host`, which is valid after the next `wait`."""
-        check_pair(source, host)
-        buffer, offset = self._at(source)
+        """Enqueue a device-to-host copy; `host` is valid after the next `wait`."""
+        check_copy(source, host)
+        buffer, offset = self._ref(source)
         if host.size:
             self.device.copy_out(buffer, offset * host.itemsize, host)
 
     def wait(self) -> None:
-        """Finish everything enqueued, counted in `waits`."""
+        """Block until all enqueued operations have finished."""
         self.waits += 1
         self.device.finish()
 
@@ -164,14 +164,14 @@ class OpenCLEngine:
         layout: GemmLayout = "nn",
         column_sums: Array | None = None,
     ) -> None:
-        """Enqueue a product with its epilogue.
+        """Enqueue a matrix multiplication; see `Engine.matmul`.
 
-        A row's result depends on neither the number of rows nor the tiling.
+        A row's result is independent of the batch size and of the tiling.
         """
         m, n, k = check_matmul(a, b, out, epilogue, layout, column_sums)
-        arrays = (self._at(a), self._at(b), self._at(out))
-        sums = None if column_sums is None else self._at(column_sums)
-        self._gemm(*arrays, epilogue.map(self._at), layout=layout, m=m, n=n, k=k, column_sums=sums)
+        arrays = (self._ref(a), self._ref(b), self._ref(out))
+        sums = None if column_sums is None else self._ref(column_sums)
+        self._gemm(*arrays, epilogue.map(self._ref), layout=layout, m=m, n=n, k=k, column_sums=sums)
 
     def convolve(
         self,
@@ -183,42 +183,42 @@ class OpenCLEngine:
     ) -> None:
         """Enqueue a convolution; see `Engine.convolve`."""
         check_convolve(x, weights, out, window, epilogue)
-        arrays = (self._at(x), self._at(weights), self._at(out))
+        arrays = (self._ref(x), self._ref(weights), self._ref(out))
         shape = _convolution_shape(x, weights, window)
-        self._convolutions().forward(shape, *arrays, epilogue.map(self._at))
+        self._convolutions().forward(shape, *arrays, epilogue.map(self._ref))
 
     def convolve_backward_data(
         self,
-        delta: Array,
+        grad_output: Array,
         weights: Array,
         out: Array,
         window: Window,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
     ) -> None:
-        """Enqueue a convolution's gradient by its input; see `Engine.convolve_backward_data`."""
-        check_convolve_input(delta, weights, out, window, epilogue)
-        arrays = (self._at(delta), self._at(weights), self._at(out))
+        """Enqueue a convolution's input gradient; see `Engine.convolve_backward_data`."""
+        check_backward_data(grad_output, weights, out, window, epilogue)
+        arrays = (self._ref(grad_output), self._ref(weights), self._ref(out))
         shape = _convolution_shape(out, weights, window)
-        self._convolutions().input_gradient(shape, *arrays, epilogue.map(self._at))
+        self._convolutions().backward_data(shape, *arrays, epilogue.map(self._ref))
 
     def convolve_backward_filter(
         self,
         x: Array,
-        delta: Array,
+        grad_output: Array,
         out: Array,
         window: Window,
         *,
         grad_bias: Array | None = None,
     ) -> None:
-        """Enqueue a convolution's gradient by its weights; see `Engine.convolve_backward_filter`."""
-        check_convolve_weights(x, delta, out, window, grad_bias)
-        arrays = (self._at(x), self._at(delta), self._at(out))
-        sums = None if grad_bias is None else self._at(grad_bias)
+        """Enqueue a convolution's weight gradient; see `Engine.convolve_backward_filter`."""
+        check_backward_filter(x, grad_output, out, window, grad_bias)
+        arrays = (self._ref(x), self._ref(grad_output), self._ref(out))
+        sums = None if grad_bias is None else self._ref(grad_bias)
         shape = _convolution_shape(x, out, window)
-        self._convolutions().weights_gradient(shape, *arrays, sums)
+        self._convolutions().backward_filter(shape, *arrays, sums)
 
     def _convolutions(self) -> Convolution:
-        """Return the kernels of convolutions, built at the first use."""
+        """Return the convolution dispatcher, creating it on first use."""
         if self._convolution is None:
             self._convolution = Convolution(self.device)
         return self._convolution
@@ -227,17 +227,17 @@ class OpenCLEngine:
         self,
         operation: Operation,
         arrays: Sequence[Array | None],
-        numbers: Sequence[float] = (),
+        scalars: Sequence[float] = (),
         *,
         items: int,
         grain: int = 1,
     ) -> None:
-        """Enqueue an operation over its items; see `Engine.run`."""
-        at = [(None, 0) if array is None else self._at(array) for array in arrays]
-        self._operations.run(operation, at, numbers, items, grain)
+        """Enqueue an operation's kernel; see `Engine.run`."""
+        refs = [(None, 0) if array is None else self._ref(array) for array in arrays]
+        self._operations.run(operation, refs, scalars, items, grain)
 
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
-        """Return an optimizer over arrays of this engine, its kernel built and warm."""
+        """Compile an optimizer that updates this engine's arrays."""
         program = OptimizerProgram(self.device, spec)
         states = state_count(spec.name)
 
@@ -252,13 +252,13 @@ class OpenCLEngine:
             step: int,
             momentum: float | None = None,
         ) -> None:
-            self.device.only_now()
+            self.device.check_not_recording()
             size = check_optimizer(spec.name, states, weights, out, gradient, state)
             program.enqueue(
-                self._at(weights),
-                self._at(out),
-                self._at(gradient),
-                [self._at(array) for array in state],
+                self._ref(weights),
+                self._ref(out),
+                self._ref(gradient),
+                [self._ref(array) for array in state],
                 size,
                 coefficients(spec, scale, rate, step, momentum),
             )
@@ -266,17 +266,18 @@ class OpenCLEngine:
         return apply
 
     def tune(self) -> Iterator[TuningResult]:
-        """Yield the findings of a long search for each class of products, then keep them on disk.
+        """Autotune GEMM for up to `tuning.FULL_TIMEOUT` seconds and cache the results on disk.
 
-        It takes at most `paramserver_kernels.opencl.tuning.LONG` seconds.
+        Yields:
+            The result for each shape class as it is measured; nothing on non-CPU devices.
 
         Raises:
-            OSError, DeviceError: the findings cannot be kept.
+            OSError, DeviceError: The results cannot be saved.
         """
         return tune(self.device, self._gemm)
 
     def close(self) -> None:
-        """Finish, and release the queue and the context."""
+        """Wait for enqueued operations, then release the queues and the context."""
         self.device.close()
 
 

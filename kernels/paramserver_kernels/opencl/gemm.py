@@ -1,9 +1,8 @@
-"""The matrix product of the OpenCL engine: programs, panels and the tiling into work-items.
+"""GEMM for the OpenCL engine: program generation, tiling and launch.
 
-On a CPU each work-item packs the panels of B that it needs, block by block, in the core's own cache.
-A packed copy in memory would have to be written and read once more, and a training step uses each
-version of the weights once in each form. So nothing is packed in advance, and a product needs no
-workspace.
+On a CPU each work-item packs the panels of B that it needs, block by block, in its core's cache.
+Prepacking B in memory would cost an extra write and read, and a training step uses each version of
+the weights only once per layout. So GEMM needs no workspace.
 """
 
 import os
@@ -13,59 +12,59 @@ from typing import Any
 import numpy as np
 from pyopencl import cltypes
 
-from paramserver_kernels.device.device import DeviceContext, Located, define, source
+from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.device_info import INTEL, POCL
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.interface import GemmLayout
 from paramserver_kernels.opencl.tiling import (
-    DEPTH,
-    FORMS,
-    HEIGHT,
-    NARROW,
-    SPAN,
-    WIDE,
-    Choice,
+    AVX2_TILE,
+    AVX512_TILE,
+    BLOCK_K,
+    BLOCK_M,
+    GROUP_TILE,
+    LAYOUTS,
     ShapeClass,
     Tile,
     Tiling,
+    TuningConfig,
     best_tiling,
     shape_class,
 )
 
-AHEAD = 2
-"""Tiles of each panel during which the next block of B is prefetched; fewer prefetch too fast."""
-PRODUCTS = 50
-"""Multiply-adds of a core in a nanosecond, about."""
+PREFETCH_TILES = 2
+"""Tiles per panel over which prefetching the next block of B is spread; fewer would be too bursty."""
+FMAS_PER_NS = 50
+"""Approximate multiply-adds per core per nanosecond."""
 
-PREFETCHING = (POCL, INTEL)
-"""Platforms whose compiler has clang's prefetch builtin; Oclgrind compiles it and cannot run it."""
+PREFETCH_PLATFORMS = (POCL, INTEL)
+"""Platforms that support clang's `__builtin_prefetch`; Oclgrind compiles it but cannot run it."""
 
-_NOTHING: tuple[Any, int] = (None, 0)
+_NULL: tuple[Any, int] = (None, 0)
 
 
 class Gemm:
-    """Products in the three forms; a measured choice gives their tiling, or else the model."""
+    """The GEMM kernels of all three layouts, tiled by autotuned `configs` or by the cost model."""
 
     def __init__(self, device: DeviceContext) -> None:
-        self.choices: Mapping[ShapeClass, Choice] = {}
+        self.configs: Mapping[ShapeClass, TuningConfig] = {}
         self._units = device.info.compute_units
         self._tiled = device.info.type == "cpu"
-        self._tile = tile_of(device)
-        self._products: dict[GemmLayout, Kernel] = {}
+        self._tile = register_tile(device)
+        self._kernels: dict[GemmLayout, Kernel] = {}
         sources = gemm_sources(device)
-        # Processes of a host begin with different forms, so each finds the others' forms built.
-        first = os.getpid() % len(FORMS)
-        for layout in (*FORMS[first:], *FORMS[:first]):
-            with device.building([sources[layout]]):
+        # Processes on a host start with different layouts, so they compile them in parallel.
+        first = os.getpid() % len(LAYOUTS)
+        for layout in (*LAYOUTS[first:], *LAYOUTS[:first]):
+            with device.build_lock([sources[layout]]):
                 program = device.build(sources[layout], {})
-                self._products[layout] = Kernel(
+                self._kernels[layout] = Kernel(
                     device, program, "product", (*(None,) * 5, cltypes.long16)
                 )
-                self._warm(device, layout)
+                self._warm_up(device, layout)
 
-    def _warm(self, device: DeviceContext, layout: GemmLayout) -> None:
-        """Run a product once: many devices compile at the first launch."""
+    def _warm_up(self, device: DeviceContext, layout: GemmLayout) -> None:
+        """Run a kernel once, since many drivers compile on the first launch."""
         a, b, out = ((device.buffer(4), 0) for _ in range(3))
         for buffer, _ in (a, b):
             device.copy_in(buffer, 0, np.ones(1, np.float32))
@@ -75,54 +74,54 @@ class Gemm:
 
     def __call__(
         self,
-        a: Located,
-        b: Located,
-        out: Located,
-        epilogue: Epilogue[Located] = NO_EPILOGUE,
+        a: BufferRef,
+        b: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef] = NO_EPILOGUE,
         *,
         layout: GemmLayout,
         m: int,
         n: int,
         k: int,
-        column_sums: Located | None = None,
+        column_sums: BufferRef | None = None,
     ) -> None:
-        """Enqueue one product; arguments as in `Engine.matmul`, already checked."""
+        """Enqueue one GEMM; arguments are as in `Engine.matmul` and already validated."""
         bias = epilogue.bias
-        arrays = (a, b, out, bias or column_sums or _NOTHING, epilogue.y or _NOTHING)
-        numbers = np.zeros(16, np.int64)
-        numbers[:5] = [offset for _, offset in arrays]
-        numbers[5] = (bias is not None) | (column_sums is not None) << 1
-        numbers[6:8] = epilogue.codes
-        numbers[8:11] = m, n, k
+        arrays = (a, b, out, bias or column_sums or _NULL, epilogue.y or _NULL)
+        scalars = np.zeros(16, np.int64)
+        scalars[:5] = [offset for _, offset in arrays]
+        scalars[5] = (bias is not None) | (column_sums is not None) << 1
+        scalars[6:8] = epilogue.codes
+        scalars[8:11] = m, n, k
         if self._tiled:
-            choice = self.choices.get(shape_class(layout, m, n, k)) if self.choices else None
-            tiling = self.tiling_by(choice, layout, m, n, k)
-            numbers[11:14] = tiling.columns, tiling.rows, block_of(k)
+            config = self.configs.get(shape_class(layout, m, n, k)) if self.configs else None
+            tiling = self.tiling_for(config, layout, m, n, k)
+            scalars[11:14] = tiling.columns, tiling.rows, k_block_size(k)
             grid, group = tiling.grid(m, n), (1, 1)
         else:
-            grid, group = (-(-n // SPAN) * 16, -(-m // SPAN) * 16), (16, 16)
-        work = m * n * k / PRODUCTS
-        self._products[layout](grid, group, *(buffer for buffer, _ in arrays), numbers, work=work)
+            grid, group = (-(-n // GROUP_TILE) * 16, -(-m // GROUP_TILE) * 16), (16, 16)
+        work = m * n * k / FMAS_PER_NS
+        self._kernels[layout](grid, group, *(buffer for buffer, _ in arrays), scalars, work=work)
 
-    def tiling_by(
-        self, choice: Choice | None, layout: GemmLayout, m: int, n: int, k: int
+    def tiling_for(
+        self, config: TuningConfig | None, layout: GemmLayout, m: int, n: int, k: int
     ) -> Tiling:
-        """Return the tiling of a product by a choice, or by the model if there is none."""
-        if choice:
-            return choice.tiling(m, n, self._units, self._tile)
+        """Return the tiling that `config` gives for a shape, or the cost model's if it is None."""
+        if config:
+            return config.tiling(m, n, self._units, self._tile)
         return best_tiling(layout, m, n, k, self._units, self._tile)
 
 
-def tile_of(device: DeviceContext) -> Tile:
-    """Choose the register tile that the device's registers hold."""
-    return WIDE if device.wide else NARROW
+def register_tile(device: DeviceContext) -> Tile:
+    """Return the largest register tile that fits the device's vector registers."""
+    return AVX512_TILE if device.has_avx512 else AVX2_TILE
 
 
 def gemm_sources(device: DeviceContext) -> dict[GemmLayout, str]:
-    """Return each form's program: register tiles on a CPU, else tiles in local memory."""
-    tile = tile_of(device) if device.info.type == "cpu" else None
-    prefetch = device.info.platform in PREFETCHING
-    return {layout: _source(layout, tile, prefetch) for layout in FORMS}
+    """Return the program source per layout: register tiling on CPUs, local-memory tiling elsewhere."""
+    tile = register_tile(device) if device.info.type == "cpu" else None
+    prefetch = device.info.platform in PREFETCH_PLATFORMS
+    return {layout: _source(layout, tile, prefetch) for layout in LAYOUTS}
 
 
 def _source(layout: GemmLayout, tile: Tile | None, prefetch: bool) -> str:
@@ -135,12 +134,12 @@ def _source(layout: GemmLayout, tile: Tile | None, prefetch: bool) -> str:
         "A_PACKED": int(packed),
         "TILE_A": "" if packed else "__global",
         "TILE_OUT": "__global",
-        "DEPTH": DEPTH,
-        "HEIGHT": HEIGHT,
+        "BLOCK_K": BLOCK_K,
+        "BLOCK_M": BLOCK_M,
         "PANEL": tile.panel,
         "GROUP": tile.group,
         "PREFETCH": int(prefetch),
-        "AHEAD": AHEAD,
+        "PREFETCH_TILES": PREFETCH_TILES,
     }
     tails = _tiles("tails_##lanes", 4, tile.panel)
     ahead = _tiles("ahead_##lanes", tile.rows, tile.panel, ahead=True)
@@ -150,7 +149,7 @@ def _source(layout: GemmLayout, tile: Tile | None, prefetch: bool) -> str:
 
 
 def _tiles(name: str, rows: int, panel: int, *, ahead: bool = False) -> str:
-    """Return the functions for tiles of `rows` rows, one for each width up to a panel's."""
+    """Return the source of the microkernels with `rows` rows, one per width up to the panel width."""
     each_row = " ".join(f"X({row})" for row in range(rows))
     head = define({"TILE_ROWS": rows, "TILE_AHEAD": int(ahead)})
     head += f"#undef EACH_ROW\n#define EACH_ROW(X) {each_row}\n"
@@ -159,7 +158,7 @@ def _tiles(name: str, rows: int, panel: int, *, ahead: bool = False) -> str:
     return head + "".join(define({"TILE_LANES": w}) + source("gemm_tile.cl") for w in widths)
 
 
-def block_of(k: int) -> int:
-    """Return the steps over K packed at a time: DEPTH at most, in blocks of equal size."""
-    blocks = max(1, -(-k // DEPTH))
+def k_block_size(k: int) -> int:
+    """Return the block size along K: a multiple of 16, at most `BLOCK_K`, balanced across blocks."""
+    blocks = max(1, -(-k // BLOCK_K))
     return max(1, -(-k // (blocks * 16))) * 16

@@ -1,22 +1,22 @@
-"""Run operations on an OpenCL device; a kernel is built at its first use."""
+"""Launch the kernel of an `Operation`, compiling it on first use."""
 
 from collections.abc import Sequence
 
 import numpy as np
 
-from paramserver_kernels.device.device import DeviceContext, Located, source
+from paramserver_kernels.device.device import BufferRef, DeviceContext, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.operation import Operation
 
-ITEMS_A_UNIT = 4
-"""Work-items for each compute unit of a CPU, if the grain allows so many: enough for an even load."""
+WORK_ITEMS_PER_UNIT = 4
+"""Work-items per CPU compute unit, if the grain size allows; enough for load balancing."""
 
-GRAIN_TIME = 2000.0
-"""Nanoseconds that a grain of items takes, about."""
+GRAIN_NS = 2000.0
+"""Approximate nanoseconds to process one grain of items."""
 
 
 class Operations:
-    """The kernels of the operations used so far."""
+    """Compiles, caches and launches the kernels of operations."""
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
@@ -27,8 +27,8 @@ class Operations:
     def run(
         self,
         operation: Operation,
-        arrays: Sequence[Located],
-        numbers: Sequence[float],
+        arrays: Sequence[BufferRef],
+        scalars: Sequence[float],
         items: int,
         grain: int,
     ) -> None:
@@ -36,31 +36,35 @@ class Operations:
         if items <= 0:
             return
         kernel = self._kernels.get(operation.name) or self._prepare(operation)
-        share = max(grain, -(-items // (ITEMS_A_UNIT * self._device.info.compute_units)))
+        per_thread = max(
+            grain, -(-items // (WORK_ITEMS_PER_UNIT * self._device.info.compute_units))
+        )
         if not self._cpu:
-            share = 1
-        located = (part for at in arrays for part in at)
-        # Groups of one on CPUs: PoCL compiles a kernel again for each other size of a group.
+            per_thread = 1
+        refs = (part for at in arrays for part in at)
+        # Work-group size 1 on CPUs: PoCL recompiles a kernel for every work-group size.
         group = (1,) if self._cpu else None
-        work = GRAIN_TIME * items / grain
-        kernel((-(-items // share),), group, *located, *numbers, items, share, work=work)
+        work = GRAIN_NS * items / grain
+        kernel((-(-items // per_thread),), group, *refs, *scalars, items, per_thread, work=work)
 
     def _prepare(self, operation: Operation) -> Kernel:
-        """Build an operation's kernel, and run it over no items: many devices compile only then."""
+        """Compile an operation's kernel and launch it with zero items, since many drivers
+        compile lazily.
+        """
         device = self._device
         text = source("common.cl", operation.source)
-        with device.building([text, operation.name]):
+        with device.build_lock([text, operation.name]):
             program = self._programs.get(operation.source)
             if program is None:
                 program = self._programs[operation.source] = device.build(text, {})
             at = (None, np.uint64) * operation.arrays
-            types = (*at, *operation.numbers, np.uint64, np.int32)
+            types = (*at, *operation.scalars, np.uint64, np.int32)
             kernel = Kernel(device, program, operation.name, types)
-            nowhere = [part for _ in range(operation.arrays) for part in (device.buffer(4), 0)]
-            numbers = [1 for _ in operation.numbers]
-            with device.unrecorded(), device.on_each_queue() as rounds:
+            dummies = [part for _ in range(operation.arrays) for part in (device.buffer(4), 0)]
+            scalars = [1 for _ in operation.scalars]
+            with device.recording_paused(), device.on_each_queue() as rounds:
                 for _ in rounds:
                     group = (1,) if self._cpu else None
-                    kernel((1,), group, *nowhere, *numbers, 0, 1, work=0.0)
+                    kernel((1,), group, *dummies, *scalars, 0, 1, work=0.0)
         self._kernels[operation.name] = kernel
         return kernel

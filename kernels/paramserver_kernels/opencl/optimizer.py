@@ -1,36 +1,36 @@
-"""The fused kernel of an optimizer, over a device's arrays or over the host's memory."""
+"""The fused optimizer kernel, for device arrays and for host memory."""
 
 from collections.abc import Callable, Sequence
 
 import numpy as np
 from pyopencl import cltypes
 
-from paramserver_kernels.device.device import DeviceContext, Located, define, source
+from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.optimizer import (
     OPTIMIZERS,
+    CoefficientCache,
     Coefficients,
-    KnownCoefficients,
     OptimizerSpec,
     Update,
     state_count,
 )
 
-SHARE = 16384
-"""Elements of one work-item on CPUs."""
+ELEMENTS_PER_WORK_ITEM = 16384
+"""Elements per work-item on CPUs."""
 
 LARGE = 1 << 30
-MOVING = 0.025
-"""Nanoseconds of a core to move a byte."""
-ALONE = 3
-"""The wait after an update costs as much as so many kernels in a sequence."""
+NS_PER_BYTE = 0.025
+"""Approximate nanoseconds for one core to read or write a byte."""
+WAIT_COST_IN_LAUNCHES = 3
+"""Cost of an update and the synchronization after it, in pipelined kernel launches."""
 
-_NOWHERE: Located = (None, 0)
+_NULL: BufferRef = (None, 0)
 
 
 class OptimizerDevice:
-    """A device opened for optimizers only; like an engine, it belongs to one thread at a time."""
+    """An `OptimizerBackend` that opens a device without compiling GEMM. Not thread-safe."""
 
     def __init__(self, info: DeviceInfo) -> None:
         self.info = info
@@ -40,16 +40,16 @@ class OptimizerDevice:
         return f"<OptimizerDevice {self.info}>"
 
     def wait(self) -> None:
-        """Finish everything enqueued."""
+        """Block until all enqueued operations have finished."""
         self.device.finish()
 
     def close(self) -> None:
-        """Finish, and release the queue and the context."""
+        """Wait for enqueued operations, then release the queues and the context."""
         self.device.close()
 
 
 class OptimizerProgram:
-    """The kernel of one optimizer on one device."""
+    """The compiled kernel of one optimizer on one device."""
 
     def __init__(self, device: DeviceContext, spec: OptimizerSpec) -> None:
         self._device = device
@@ -63,16 +63,16 @@ class OptimizerProgram:
         self._bytes = 4 * (3 + 2 * self._states)
         self._constants: Coefficients | None = None
         self._floats = np.zeros(16, np.float32)
-        with device.building([text]):
+        with device.build_lock([text]):
             self._kernel = Kernel(device, device.build(text, {}), "apply_optimizer", types)
-            self._warm()
+            self._warm_up()
 
-    def _warm(self) -> None:
-        """Run once: many devices compile at the first launch."""
-        weights, gradient, one, two = (self._device.buffer(4) for _ in range(4))
+    def _warm_up(self) -> None:
+        """Run the kernel once, since many drivers compile on the first launch."""
+        weights, gradient, first, second = (self._device.buffer(4) for _ in range(4))
         constants = Coefficients(*(np.float32(1),) * len(Coefficients._fields))
-        state = [(one, 0), (two, 0)][: self._states]
-        for size in (1, LARGE):  # on each of the device's queues
+        state = [(first, 0), (second, 0)][: self._states]
+        for size in (1, LARGE):  # once on each queue
             self.enqueue(
                 (weights, 0),
                 (weights, 0),
@@ -80,97 +80,96 @@ class OptimizerProgram:
                 state,
                 min(size, 1),
                 constants,
-                weight=size,
+                cost_size=size,
             )
             self._device.finish()
 
     def enqueue(
         self,
-        weights: Located,
-        out: Located,
-        gradient: Located,
-        state: Sequence[Located],
+        weights: BufferRef,
+        out: BufferRef,
+        gradient: BufferRef,
+        state: Sequence[BufferRef],
         size: int,
         constants: Coefficients,
         *,
-        largest: Located = _NOWHERE,
-        weight: int | None = None,
+        max_magnitudes: BufferRef = _NULL,
+        cost_size: int | None = None,
     ) -> None:
-        """Enqueue one update of `size` elements; `out` may be `weights`.
+        """Enqueue one update of `size` elements; `out` may alias `weights`.
 
-        On a CPU, ``largest`` gets one uint32 for each `SHARE` elements: the bits of the largest
-        magnitude written there. ``weight`` replaces `size` in the decision which queue computes it.
+        On a CPU, `max_magnitudes` receives one uint32 per work-item: the bit pattern of the largest
+        magnitude it wrote. `cost_size` replaces `size` when choosing the queue.
         """
         if size == 0:
             return
-        share = SHARE if self._cpu else 1
-        arrays = (weights, out, gradient, *state, *(_NOWHERE,) * (2 - self._states), largest)
-        numbers = np.array((*(offset for _, offset in arrays), size, share), np.uint64)
-        # A launch costs more with each argument, so all numbers go in two vectors.
+        per_thread = ELEMENTS_PER_WORK_ITEM if self._cpu else 1
+        arrays = (weights, out, gradient, *state, *(_NULL,) * (2 - self._states), max_magnitudes)
+        scalars = np.array((*(offset for _, offset in arrays), size, per_thread), np.uint64)
+        # Each argument adds launch overhead, so the scalars are packed into two vectors.
         if constants is not self._constants:
             self._constants = constants
             self._floats = np.zeros(16, np.float32)
             self._floats[: len(constants)] = constants
         self._kernel(
-            (-(-size // share),),
+            (-(-size // per_thread),),
             (1,) if self._cpu else None,
             *(buffer for buffer, _ in arrays),
-            numbers,
+            scalars,
             self._floats,
-            work=MOVING * self._bytes * (size if weight is None else weight),
-            kernels=ALONE,
+            work=NS_PER_BYTE * self._bytes * (size if cost_size is None else cost_size),
+            kernels=WAIT_COST_IN_LAUNCHES,
         )
 
 
 class OptimizerKernel:
-    """The fused kernel of one optimizer over buffers that use the host's memory."""
+    """Runs the fused optimizer kernel directly on host arrays, through zero-copy buffers."""
 
     def __init__(self, device: DeviceContext, spec: OptimizerSpec) -> None:
         self._device = device
-        self._coefficients = KnownCoefficients(spec)
+        self._coefficients = CoefficientCache(spec)
         self._program = OptimizerProgram(device, spec)
         self._buffers: list[object] = []
-        self._largest = np.zeros(0, np.uint32)
-        self._largest_buffer: object = None
+        self._max_magnitudes = np.zeros(0, np.uint32)
+        self._max_buffer: object = None
 
     def apply(self, updates: Sequence[Update], wait: Callable[[], None]) -> int:
-        """Apply updates, and ``wait`` once for the device to finish all.
-
-        Return the bits of the largest magnitude that they wrote.
+        """Enqueue all updates and call `wait` once; return the bits of the largest magnitude
+        written.
         """
         device, mapped = self._device, None
-        shares = [-(-update.weights.size // SHARE) for update in updates]
-        total = sum(shares)
-        if total > self._largest.size:
-            self._largest = np.zeros(2 * total, np.uint32)
-            self._largest_buffer = device.host_buffer(self._largest, kept=True)
+        work_items = [-(-update.weights.size // ELEMENTS_PER_WORK_ITEM) for update in updates]
+        total = sum(work_items)
+        if total > self._max_magnitudes.size:
+            self._max_magnitudes = np.zeros(2 * total, np.uint32)
+            self._max_buffer = device.host_buffer(self._max_magnitudes, caller_owned=True)
         try:
             start = 0
-            for update, count in zip(updates, shares, strict=True):
+            for update, count in zip(updates, work_items, strict=True):
                 self._enqueue(update, start)
                 start += count
             if total:
-                mapped = device.map_for_host(self._largest_buffer, total)
+                mapped = device.map_for_host(self._max_buffer, total)
         finally:
             try:
-                wait()  # for the updates enqueued before one that failed
+                wait()  # also after a failure, since earlier updates may be in flight
             finally:
                 self._buffers.clear()
-        found: int = max(self._largest[:total].tolist(), default=0)
+        max_bits: int = max(self._max_magnitudes[:total].tolist(), default=0)
         device.unmap(mapped)
-        return found
+        return max_bits
 
     def _enqueue(self, update: Update, start: int) -> None:
-        """Enqueue one update; its magnitudes go to ``start`` and on."""
+        """Enqueue one update, which writes its maximum magnitudes from index `start`."""
         size = update.weights.size
         if size == 0:
             return
         device = self._device
-        in_place = update.out is update.weights or _same(update.out, update.weights)
-        weights = device.host_buffer(update.weights, writable=in_place, kept=True)
-        out = weights if in_place else device.host_buffer(update.out, kept=True)
-        gradient = device.host_buffer(update.gradient, writable=False, kept=True)
-        state = [device.host_buffer(array, kept=True) for array in update.state]
+        in_place = update.out is update.weights or _same_address(update.out, update.weights)
+        weights = device.host_buffer(update.weights, writable=in_place, caller_owned=True)
+        out = weights if in_place else device.host_buffer(update.out, caller_owned=True)
+        gradient = device.host_buffer(update.gradient, writable=False, caller_owned=True)
+        state = [device.host_buffer(array, caller_owned=True) for array in update.state]
         self._program.enqueue(
             (weights, 0),
             (out, 0),
@@ -178,12 +177,12 @@ class OptimizerKernel:
             [(buffer, 0) for buffer in state],
             size,
             self._coefficients(update.scale, update.rate, update.step, update.momentum),
-            largest=(self._largest_buffer, start),
+            max_magnitudes=(self._max_buffer, start),
         )
         for buffer in (out, *state):
             device.map_for_host(buffer, size)
         self._buffers += [weights, out, gradient, *state]
 
 
-def _same(a: np.ndarray, b: np.ndarray) -> bool:
+def _same_address(a: np.ndarray, b: np.ndarray) -> bool:
     return bool(a.__array_interface__["data"][0] == b.__array_interface__["data"][0])

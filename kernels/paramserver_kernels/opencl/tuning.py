@@ -1,7 +1,7 @@
-"""Measure which tilings of products are the fastest on a device, and keep them on disk.
+"""Autotune GEMM tilings on a device and cache the best ones on disk.
 
-A choice changes no bit of a result, see `paramserver_kernels.opencl.tiling`. It is kept for one device, driver,
-number of compute units and text of the kernels. Other busy processes disturb the search.
+Tuning never changes numerical results; see `paramserver_kernels.opencl.tiling`. The cache is keyed by
+device, driver, compute units and kernel source. Other busy processes distort the timings.
 """
 
 import json
@@ -14,27 +14,29 @@ from pathlib import Path
 
 import numpy as np
 
-from paramserver_kernels.device.build_lock import building, key_of
-from paramserver_kernels.device.cache import kernel_cache_directory, write_whole
-from paramserver_kernels.device.device import DeviceContext, Located
+from paramserver_kernels.device.build_lock import build_lock, cache_key
+from paramserver_kernels.device.cache import kernel_cache_directory, write_atomic
+from paramserver_kernels.device.device import BufferRef, DeviceContext
 from paramserver_kernels.device.kernel import RecordedLaunches, recording
 from paramserver_kernels.engine.device_info import POCL
 from paramserver_kernels.errors import DeviceError
 from paramserver_kernels.opencl.gemm import Gemm, gemm_sources
-from paramserver_kernels.opencl.tiling import CLASSES, Choice, ShapeClass
+from paramserver_kernels.opencl.tiling import SHAPE_CLASSES, ShapeClass, TuningConfig
 
-FORMAT = 1
-SHORT, LONG = 10.0, 90.0
-"""Most seconds of a search: at first use, and on request."""
-ROUND = 0.002
-"""Seconds of a choice in one round."""
+FORMAT_VERSION = 1
+QUICK_TIMEOUT, FULL_TIMEOUT = 10.0, 90.0
+"""Time budgets in seconds for autotuning on first use and on request."""
+ROUND_DURATION = 0.002
+"""Seconds for which one configuration is timed per round."""
 ROUNDS = 3
-BETTER = 1.05
-"""A choice replaces the model's tiling if it is at least so many times as fast."""
+MIN_SPEEDUP = 1.05
+"""Speedup over the cost model's tiling that a configuration needs in order to replace it."""
 
-QUICK_CHOICES = tuple(Choice(columns, items) for columns in (32, 64, 128) for items in (1, 2, 4, 8))
-ALL_CHOICES = tuple(
-    Choice(columns, items)
+QUICK_CONFIGS = tuple(
+    TuningConfig(columns, items) for columns in (32, 64, 128) for items in (1, 2, 4, 8)
+)
+ALL_CONFIGS = tuple(
+    TuningConfig(columns, items)
     for columns in (16, 32, 48, 64, 96, 128)
     for items in (1, 2, 3, 4, 6, 8, 16)
 )
@@ -42,174 +44,181 @@ ALL_CHOICES = tuple(
 
 @dataclass(frozen=True)
 class TuningResult:
-    """A search's result for one class: ``speedup`` is the model's time divided by the choice's.
+    """The autotuning result for one shape class.
 
-    If no choice was better, ``config`` is None and ``speedup`` is 1.
+    Attributes:
+        shape: The shape class.
+        config: The best configuration, or None if none beat the cost model.
+        speedup: The cost model's time divided by that of `config`; 1 if `config` is None.
     """
 
     shape: ShapeClass
-    config: Choice | None
+    config: TuningConfig | None
     speedup: float
 
 
-def tunable(device: DeviceContext) -> bool:
-    """Return True if a device has tilings to choose from; the kernels for GPUs have one."""
+def is_tunable(device: DeviceContext) -> bool:
+    """Return True for CPU devices; the GPU kernels have a fixed tiling."""
     return device.info.type == "cpu"
 
 
-def shipped(device: DeviceContext) -> bool:
-    """Return True if the model's figures were measured on this kind of device: PoCL's."""
+def is_pretuned(device: DeviceContext) -> bool:
+    """Return True if the cost model was calibrated on this device's platform (PoCL)."""
     return device.info.platform == POCL
 
 
-def path_of(device: DeviceContext) -> Path:
-    """Return the file of a device's choices. Raises DeviceError, see `kernel_cache_directory`."""
+def cache_path(device: DeviceContext) -> Path:
+    """Return the path of a device's autotuning cache; raises NoWritableDirectory."""
     info = device.info
-    key = key_of(info, str(info.compute_units), str(FORMAT), *gemm_sources(device).values())
+    key = cache_key(
+        info, str(info.compute_units), str(FORMAT_VERSION), *gemm_sources(device).values()
+    )
     return kernel_cache_directory() / f"{key}.tuned"
 
 
-def load(device: DeviceContext) -> dict[ShapeClass, Choice] | None:
-    """Return the choices kept for a device; None if there are none or the file is damaged."""
+def load(device: DeviceContext) -> dict[ShapeClass, TuningConfig] | None:
+    """Return a device's cached configurations, or None if the file is missing or corrupt."""
     try:
-        kept = json.loads(path_of(device).read_text(encoding="utf-8"))
-        names = {str(shape): shape for shape in CLASSES}
-        choices = {names[name]: Choice(*numbers) for name, numbers in kept.items()}
+        saved = json.loads(cache_path(device).read_text(encoding="utf-8"))
+        names = {str(shape): shape for shape in SHAPE_CLASSES}
+        configs = {names[name]: TuningConfig(*scalars) for name, scalars in saved.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError, DeviceError):
         return None
-    whole = all(type(x) is int for one in choices.values() for x in (one.columns, one.items))
-    return choices if whole else None
+    valid = all(type(x) is int for one in configs.values() for x in (one.columns, one.items))
+    return configs if valid else None
 
 
-def save(device: DeviceContext, choices: Mapping[ShapeClass, Choice]) -> Path:
-    """Write a device's choices to disk, in one step. Raises OSError, DeviceError."""
-    path = path_of(device)
-    kept = {str(shape): [config.columns, config.items] for shape, config in choices.items()}
-    write_whole(path, json.dumps(kept).encode())
+def save(device: DeviceContext, configs: Mapping[ShapeClass, TuningConfig]) -> Path:
+    """Write a device's configurations to the cache atomically; raises OSError or DeviceError."""
+    path = cache_path(device)
+    saved = {str(shape): [config.columns, config.items] for shape, config in configs.items()}
+    write_atomic(path, json.dumps(saved).encode())
     return path
 
 
-def prepare(device: DeviceContext, gemm: Gemm, *, first_use: bool) -> None:
-    """Use the tilings that were found for the device.
+def prepare(device: DeviceContext, gemm: Gemm, *, autotune: bool) -> None:
+    """Load the device's cached configurations into `gemm`.
 
-    If there are none yet, ``first_use`` allows a short search now, except on devices with shipped
-    figures.
+    If there are none, `autotune` is set and the device is not pretuned, run a quick search first.
     """
-    if not tunable(device):
+    if not is_tunable(device):
         return
-    kept = load(device)
-    if kept is None and first_use and not shipped(device):
-        # One process of a host searches at a time: others would disturb it, so they wait.
-        with building(device.info, ["search", *gemm_sources(device).values()]):
-            kept = load(device)
-            if kept is None:
+    saved = load(device)
+    if saved is None and autotune and not is_pretuned(device):
+        # Only one process per host tunes at a time, since others would distort its timings.
+        with build_lock(device.info, ["search", *gemm_sources(device).values()]):
+            saved = load(device)
+            if saved is None:
                 device.on_progress(
-                    f"searching for the fastest tilings of products on device {device.info}: "
-                    f"{SHORT:.0f} s at most, once (device.tune = false leaves it out)"
+                    f"autotuning matmul on device {device.info} (first use only, "
+                    f"up to {QUICK_TIMEOUT:.0f} s; set device.tune = false to skip)"
                 )
-                with suppress(OSError, DeviceError):  # the next process then searches again
-                    kept = chosen(search(device, gemm, QUICK_CHOICES, SHORT))
-                    save(device, kept)
-    gemm.choices = kept or {}
+                with suppress(OSError, DeviceError):  # the next process tunes again
+                    saved = _best_configs(search(device, gemm, QUICK_CONFIGS, QUICK_TIMEOUT))
+                    save(device, saved)
+    gemm.configs = saved or {}
 
 
 def tune(device: DeviceContext, gemm: Gemm) -> Iterator[TuningResult]:
-    """Search long, yield each class's finding, and then keep all of them.
+    """Run the full search, yielding each shape class's result, then apply and cache the results.
 
     Raises:
-        OSError, DeviceError: they cannot be kept.
+        OSError, DeviceError: The results cannot be saved.
     """
-    if not tunable(device):
+    if not is_tunable(device):
         return
     found = []
-    for one in search(device, gemm, ALL_CHOICES, LONG):
+    for one in search(device, gemm, ALL_CONFIGS, FULL_TIMEOUT):
         found.append(one)
         yield one
-    gemm.choices = chosen(found)
-    save(device, gemm.choices)
+    gemm.configs = _best_configs(found)
+    save(device, gemm.configs)
 
 
-def chosen(found: Iterable[TuningResult]) -> dict[ShapeClass, Choice]:
-    """Return the choices that were better than the model's tilings."""
+def _best_configs(found: Iterable[TuningResult]) -> dict[ShapeClass, TuningConfig]:
+    """Return the configurations that beat the cost model, by shape class."""
     return {one.shape: one.config for one in found if one.config is not None}
 
 
 def search(
-    device: DeviceContext, gemm: Gemm, among: Sequence[Choice], seconds: float
+    device: DeviceContext, gemm: Gemm, candidates: Sequence[TuningConfig], seconds: float
 ) -> Iterator[TuningResult]:
-    """Yield each class's finding, until all are measured or the time is over."""
-    end = time.monotonic() + seconds
-    m, n, k = (max(getattr(shape, name) for shape in CLASSES) for name in ("m", "n", "k"))
+    """Yield the result for each shape class until all are done or `seconds` have passed."""
+    deadline = time.monotonic() + seconds
+    m, n, k = (max(getattr(shape, name) for shape in SHAPE_CLASSES) for name in ("m", "n", "k"))
     arrays = [(device.buffer(4 * size), 0) for size in (m * k, n * k, m * n)]
-    for buffer, _ in arrays[:2]:  # uninitialized values may be slow to compute with
+    for buffer, _ in arrays[:2]:  # uninitialized memory may hold slow denormals
         device.copy_in(buffer, 0, np.full(buffer.size // 4, 0.5, np.float32))
-    kept = gemm.choices
+    saved = gemm.configs
     try:
-        for shape in CLASSES:
-            found = _search_class(device, gemm, shape, arrays, among, end)
+        for shape in SHAPE_CLASSES:
+            found = _search_class(device, gemm, shape, arrays, candidates, deadline)
             if found is None:
                 return
             yield found
     finally:
-        gemm.choices = kept
+        gemm.configs = saved
 
 
 def _search_class(
     device: DeviceContext,
     gemm: Gemm,
     shape: ShapeClass,
-    arrays: Sequence[Located],
-    among: Sequence[Choice],
-    end: float,
+    arrays: Sequence[BufferRef],
+    candidates: Sequence[TuningConfig],
+    deadline: float,
 ) -> TuningResult | None:
-    """Return a class's finding, or None if the time is over first."""
-    # Choices that give the same tiling are measured once; None is the model's.
+    """Time the candidates for one shape class; return None if the deadline passes first."""
+    # Configurations with the same tiling are timed once; None stands for the cost model.
     tilings = {
-        gemm.tiling_by(one, shape.layout, shape.m, shape.n, shape.k): one for one in (*among, None)
+        gemm.tiling_for(one, shape.layout, shape.m, shape.n, shape.k): one
+        for one in (*candidates, None)
     }
     replays = [
-        (config, _replay(device, gemm, shape, arrays, config)) for config in tilings.values()
+        (config, _record(device, gemm, shape, arrays, config)) for config in tilings.values()
     ]
-    once = min(_seconds(device, replay, 1) for _, replay in replays)
-    count = max(1, round(ROUND / once))
-    times: dict[Choice | None, list[float]] = {config: [] for config in tilings.values()}
+    single = min(_time_per_call(device, replay, 1) for _, replay in replays)
+    count = max(1, round(ROUND_DURATION / single))
+    times: dict[TuningConfig | None, list[float]] = {config: [] for config in tilings.values()}
     for _ in range(ROUNDS):
         for config, replay in replays:
-            times[config].append(_seconds(device, replay, count))
-            if time.monotonic() > end:
+            times[config].append(_time_per_call(device, replay, count))
+            if time.monotonic() > deadline:
                 return None
     best = min(times, key=lambda config: min(times[config]))
     if best is None:
         return TuningResult(shape, None, 1.0)
-    # The fastest of many was also lucky: compare it with the model's tiling once more.
+    # The winner may have benefited from noise, so time it against the cost model again.
     pair = [replay for config, replay in replays if config in (best, None)]
-    mine = [config for config, _ in replays if config in (best, None)]
-    again: dict[Choice | None, list[float]] = {config: [] for config in mine}
+    finalists = [config for config, _ in replays if config in (best, None)]
+    retimed: dict[TuningConfig | None, list[float]] = {config: [] for config in finalists}
     for _ in range(2 * ROUNDS + 1):
-        for config, replay in zip(mine, pair, strict=True):
-            again[config].append(_seconds(device, replay, count))
-    speedup = statistics.median(again[None]) / statistics.median(again[best])
+        for config, replay in zip(finalists, pair, strict=True):
+            retimed[config].append(_time_per_call(device, replay, count))
+    speedup = statistics.median(retimed[None]) / statistics.median(retimed[best])
     return (
-        TuningResult(shape, best, speedup) if speedup >= BETTER else TuningResult(shape, None, 1.0)
+        TuningResult(shape, best, speedup)
+        if speedup >= MIN_SPEEDUP
+        else TuningResult(shape, None, 1.0)
     )
 
 
-def _replay(
+def _record(
     device: DeviceContext,
     gemm: Gemm,
     shape: ShapeClass,
-    arrays: Sequence[Located],
-    config: Choice | None,
+    arrays: Sequence[BufferRef],
+    config: TuningConfig | None,
 ) -> RecordedLaunches:
-    gemm.choices = {} if config is None else {shape: config}
+    gemm.configs = {} if config is None else {shape: config}
     a, b, out = arrays
     with recording(device) as replay:
         gemm(a, b, out, layout=shape.layout, m=shape.m, n=shape.n, k=shape.k)
     return replay
 
 
-def _seconds(device: DeviceContext, replay: RecordedLaunches, count: int) -> float:
-    """Return the mean time of pipelined runs with one wait at the end."""
+def _time_per_call(device: DeviceContext, replay: RecordedLaunches, count: int) -> float:
+    """Return seconds per replay over `count` replays, synchronizing once at the end."""
     start = time.perf_counter()
     for _ in range(count):
         replay()

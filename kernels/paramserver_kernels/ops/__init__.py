@@ -1,1 +1,6 @@
-"""Operations of every engine, by family: each checks shapes and runs a kernel or its reference."""
+"""Engine-independent operations, one family per module.
+
+Each public function validates its arguments, raising KernelError on a shape or dtype mismatch, and
+enqueues its kernels on `engine`. Arrays are float32 unless noted, and results are written to arrays
+that the caller provides. The `*_reference` functions are the kernels' NumPy equivalents.
+"""

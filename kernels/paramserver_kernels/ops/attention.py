@@ -1,10 +1,9 @@
-"""Scaled dot-product self-attention with several heads.
+"""Multi-head scaled dot-product self-attention.
 
 Source: Vaswani et al. 2017, "Attention is all you need", section 3.2.
 
-It works on one array of queries, keys and values, as one product makes them. A position may look at
-every position, or with `causal` at itself and those before, and never at one whose mask is 0. Where it
-may look at none, its output is zeros.
+The input is one packed QKV array, as produced by a single projection. A query attends to every
+unmasked position, or with `causal` only to those up to its own. A fully masked query outputs zeros.
 """
 
 from __future__ import annotations
@@ -13,19 +12,19 @@ import math
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_floats, check_same
+from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 
 TILE = 64
-"""Positions of a head are counted up to a multiple of this, as in attention.cl."""
+"""The sequence length is padded to a multiple of this when counting items; see attention.cl."""
 GRAIN = 1 << 16
-"""Products of two numbers that are worth a work-item."""
+"""Minimum multiply-adds per work-item on a CPU."""
 
 
 def attention_saved_size(batch: int, steps: int, heads: int) -> int:
-    """Return the number of elements that `attention` keeps for its gradient."""
+    """Return the number of elements that `attention` saves for the backward pass."""
     return batch * heads * steps
 
 
@@ -33,75 +32,83 @@ def attention(
     engine: Engine,
     qkv: Array,
     out: Array,
-    kept: Array,
+    saved: Array,
     *,
     heads: int,
     causal: bool,
     mask: Array | None = None,
 ) -> None:
-    """Compute `softmax(q k^T / sqrt(width)) v` of each head into out[B,T,D].
+    """Compute `softmax(q k^T / sqrt(head_dim)) v` for each head.
 
     Args:
-        engine: where to compute.
-        qkv: [B,T,3D], queries, keys and values side by side; each has its heads side by side, of
-            D / heads elements.
-        out: [B,T,D], written.
-        kept: float32[`attention_saved_size`], written.
-        heads: a divisor of D.
-        causal: if a position looks at none after itself.
-        mask: float32[B,T], 0 where no position may look; what lies there must be finite.
+        engine: The engine to run on.
+        qkv: [B,T,3D]: queries, keys and values concatenated, each split into heads of D / heads.
+        out: [B,T,D]; receives the output.
+        saved: [`attention_saved_size`]; receives each query's log-sum-exp for the backward pass.
+        heads: Number of heads; must divide D.
+        causal: Whether to apply a causal mask.
+        mask: [B,T] key padding mask, 0 at positions to ignore; `qkv` must be finite there too.
     """
-    numbers, items, grain = _check("attention", qkv, out, kept, heads, causal, mask)
-    engine.run(ATTENTION, (qkv, mask, out, kept), numbers, items=items, grain=grain)
+    scalars, items, grain = _check("attention", qkv, out, saved, heads, causal, mask)
+    engine.run(ATTENTION, (qkv, mask, out, saved), scalars, items=items, grain=grain)
 
 
 def attention_gradient(
     engine: Engine,
-    delta: Array,
+    grad_output: Array,
     qkv: Array,
     out: Array,
-    kept: Array,
-    by_qkv: Array,
+    saved: Array,
+    grad_qkv: Array,
     *,
     heads: int,
     causal: bool,
     mask: Array | None = None,
 ) -> None:
-    """Compute the gradient by qkv[B,T,3D] from delta[B,T,D], the gradient by `out`.
+    """Compute the gradient of `attention` with respect to `qkv`.
 
-    `out` and `kept` are as `attention` left them.
+    Args:
+        engine: The engine to run on.
+        grad_output: [B,T,D].
+        qkv: [B,T,3D], the forward input.
+        out: [B,T,D], the forward output.
+        saved: As written by `attention`.
+        grad_qkv: [B,T,3D]; receives the gradient.
+        heads: As in the forward pass.
+        causal: As in the forward pass.
+        mask: As in the forward pass.
     """
-    what = "attention_gradient"
-    numbers, items, grain = _check(what, qkv, out, kept, heads, causal, mask)
-    check_same(what, (delta, out.shape), (by_qkv, qkv.shape))
-    check_floats(what, delta, by_qkv)
-    arrays = (delta, qkv, mask, out, kept, by_qkv)
-    engine.run(ATTENTION_GRADIENT, arrays, numbers, items=items, grain=max(1, grain // 2))
+    op_name = "attention_gradient"
+    scalars, items, grain = _check(op_name, qkv, out, saved, heads, causal, mask)
+    check_shapes(op_name, (grad_output, out.shape), (grad_qkv, qkv.shape))
+    check_float32(op_name, grad_output, grad_qkv)
+    arrays = (grad_output, qkv, mask, out, saved, grad_qkv)
+    engine.run(ATTENTION_GRADIENT, arrays, scalars, items=items, grain=max(1, grain // 2))
 
 
 def _check(
-    what: str, qkv: Array, out: Array, kept: Array, heads: int, causal: bool, mask: Array | None
+    op_name: str, qkv: Array, out: Array, saved: Array, heads: int, causal: bool, mask: Array | None
 ) -> tuple[tuple[float, ...], int, int]:
-    """Return the kernels' numbers, the items and the grain."""
+    """Validate the shapes; return the kernel's scalars, item count and grain size."""
     if len(out.shape) != 3 or 0 in out.shape:
-        raise KernelError(f"{what} takes sequences [B,T,D], got {list(out.shape)}")
+        raise KernelError(f"{op_name}: expected shape [B,T,D], got {list(out.shape)}")
     batch, steps, features = out.shape
     if heads < 1 or features % heads:
-        raise KernelError(f"{what}: {heads} heads cannot share {features} features equally")
-    check_same(what, (qkv, (batch, steps, 3 * features)))
-    check_same(what, (kept, (attention_saved_size(batch, steps, heads),)))
-    check_floats(what, qkv, out, kept)
+        raise KernelError(f"{op_name}: {features} features are not divisible by {heads} heads")
+    check_shapes(op_name, (qkv, (batch, steps, 3 * features)))
+    check_shapes(op_name, (saved, (attention_saved_size(batch, steps, heads),)))
+    check_float32(op_name, qkv, out, saved)
     if mask is not None:
-        check_same(what, (mask, (batch, steps)))
-        check_floats(what, mask)
+        check_shapes(op_name, (mask, (batch, steps)))
+        check_float32(op_name, mask)
     width = features // heads
-    numbers = (steps, heads, width, int(causal), int(mask is not None), 1 / math.sqrt(width))
+    scalars = (steps, heads, width, int(causal), int(mask is not None), 1 / math.sqrt(width))
     items = batch * heads * -(-steps // TILE) * TILE
-    return numbers, items, max(1, GRAIN // (steps * width))
+    return scalars, items, max(1, GRAIN // (steps * width))
 
 
-def _heads(array: np.ndarray, heads: int, parts: int) -> list[np.ndarray]:
-    """Return the parts of array[B,T,parts * D] as views [B,heads,T,width]."""
+def _split_heads(array: np.ndarray, heads: int, parts: int) -> list[np.ndarray]:
+    """Split array[B,T,parts * D] into `parts` views of shape [B,heads,T,head_dim]."""
     split = array.reshape(*array.shape[:2], parts, heads, -1)
     return [split[:, :, part].transpose(0, 2, 1, 3) for part in range(parts)]
 
@@ -109,7 +116,7 @@ def _heads(array: np.ndarray, heads: int, parts: int) -> list[np.ndarray]:
 def _scores(
     q: np.ndarray, k: np.ndarray, mask: np.ndarray | None, causal: int, scale: float
 ) -> np.ndarray:
-    """Return the scores [B,heads,T,T], -infinity where a query does not look."""
+    """Return the attention scores [B,heads,T,T], with -infinity at masked positions."""
     scores: np.ndarray = q @ k.swapaxes(2, 3) * q.dtype.type(scale)
     steps = scores.shape[-1]
     if causal:
@@ -123,7 +130,7 @@ def attention_reference(
     qkv: np.ndarray,
     mask: np.ndarray | None,
     out: np.ndarray,
-    kept: np.ndarray,
+    saved: np.ndarray,
     steps: int,
     heads: int,
     width: int,
@@ -131,26 +138,26 @@ def attention_reference(
     masked: int,
     scale: float,
 ) -> None:
-    """Compute attention with all scores at once."""
-    q, k, v = _heads(qkv, heads, 3)
+    """Compute attention, materializing the full score matrix."""
+    q, k, v = _split_heads(qkv, heads, 3)
     scores = _scores(q, k, mask, causal, scale)
-    highest = np.maximum(scores.max(axis=3, keepdims=True), np.finfo(scores.dtype).min)
-    chances = np.exp(scores - highest)
-    totals = chances.sum(axis=3, keepdims=True)
-    blind = totals == 0
-    chances /= np.where(blind, 1, totals)
-    _heads(out, heads, 1)[0][...] = chances @ v
-    sums = np.where(blind, np.inf, highest + np.log(np.where(blind, 1, totals)))
-    kept[...] = sums.reshape(-1)
+    row_max = np.maximum(scores.max(axis=3, keepdims=True), np.finfo(scores.dtype).min)
+    probabilities = np.exp(scores - row_max)
+    totals = probabilities.sum(axis=3, keepdims=True)
+    fully_masked = totals == 0
+    probabilities /= np.where(fully_masked, 1, totals)
+    _split_heads(out, heads, 1)[0][...] = probabilities @ v
+    logsumexp = np.where(fully_masked, np.inf, row_max + np.log(np.where(fully_masked, 1, totals)))
+    saved[...] = logsumexp.reshape(-1)
 
 
 def attention_gradient_reference(
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     qkv: np.ndarray,
     mask: np.ndarray | None,
     out: np.ndarray,
-    kept: np.ndarray,
-    by_qkv: np.ndarray,
+    saved: np.ndarray,
+    grad_qkv: np.ndarray,
     steps: int,
     heads: int,
     width: int,
@@ -158,20 +165,20 @@ def attention_gradient_reference(
     masked: int,
     scale: float,
 ) -> None:
-    """Compute the gradient with all probabilities at once."""
-    q, k, v = _heads(qkv, heads, 3)
-    by_q, by_k, by_v = _heads(by_qkv, heads, 3)
-    (given,), (found,) = _heads(delta, heads, 1), _heads(out, heads, 1)
-    chances = np.exp(_scores(q, k, mask, causal, scale) - kept.reshape(*q.shape[:3], 1))
-    drift = (given * found).sum(axis=3, keepdims=True)
-    slopes = chances * (given @ v.swapaxes(2, 3) - drift) * q.dtype.type(scale)
-    np.matmul(slopes, k, out=by_q)
-    np.matmul(slopes.swapaxes(2, 3), q, out=by_k)
-    np.matmul(chances.swapaxes(2, 3), given, out=by_v)
+    """Compute the attention gradient, materializing the full probability matrix."""
+    q, k, v = _split_heads(qkv, heads, 3)
+    grad_q, grad_k, grad_v = _split_heads(grad_qkv, heads, 3)
+    (grad_out,), (output,) = _split_heads(grad_output, heads, 1), _split_heads(out, heads, 1)
+    probabilities = np.exp(_scores(q, k, mask, causal, scale) - saved.reshape(*q.shape[:3], 1))
+    row_dot = (grad_out * output).sum(axis=3, keepdims=True)
+    grad_scores = probabilities * (grad_out @ v.swapaxes(2, 3) - row_dot) * q.dtype.type(scale)
+    np.matmul(grad_scores, k, out=grad_q)
+    np.matmul(grad_scores.swapaxes(2, 3), q, out=grad_k)
+    np.matmul(probabilities.swapaxes(2, 3), grad_out, out=grad_v)
 
 
-_NUMBERS = (np.int32, np.int32, np.int32, np.int32, np.int32, np.float32)
-ATTENTION = Operation("attention", "attention.cl", 4, _NUMBERS, attention_reference)
+_SCALARS = (np.int32, np.int32, np.int32, np.int32, np.int32, np.float32)
+ATTENTION = Operation("attention", "attention.cl", 4, _SCALARS, attention_reference)
 ATTENTION_GRADIENT = Operation(
-    "attention_gradient", "attention.cl", 6, _NUMBERS, attention_gradient_reference
+    "attention_gradient", "attention.cl", 6, _SCALARS, attention_gradient_reference
 )

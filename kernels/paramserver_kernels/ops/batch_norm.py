@@ -1,12 +1,12 @@
-"""Batch normalization, of matrices [B,C] and of images [B,C,H,W].
+"""Batch normalization of matrices [B,C] and images [B,C,H,W].
 
 Source: Ioffe and Szegedy 2015, "Batch normalization: accelerating deep network training by reducing
 internal covariate shift".
 
-Every sum's order depends on shapes alone. `moments` keeps mean and 1 / deviation for the gradients.
+The summation order depends only on the shapes.
 
-The running mean and variance that inference uses are part of a model: `running[2,C]`, which begins as
-zeros and ones. Training reads them only, and `running_stats_update` says how they change.
+The running mean and variance used for inference are model parameters, `running[2,C]`, initialized to
+zeros and ones. Training never writes them directly: `running_stats_update` computes their change.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ import math
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_floats, check_same
+from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.reductions import column_sum
 
 GRAIN = 4096
-"""Elements that are worth a work-item."""
+"""Minimum elements per work-item on a CPU (the grain size)."""
 
 EPSILON = 1e-5
-"""Added to a variance, so that a constant input does not divide by zero."""
+"""Added to the variance to avoid division by zero."""
 
 
 def batch_norm(
@@ -35,29 +35,42 @@ def batch_norm(
     bias: Array,
     out: Array,
     moments: Array,
-    sums: Array,
+    workspace: Array,
     *,
     epsilon: float = EPSILON,
 ) -> None:
-    """Normalize each channel of x, [B,C] or [B,C,H,W], by its own mean and variance: for training.
+    """Normalize each channel with the minibatch's mean and variance (training mode).
 
-    `gain[C]`, `bias[C]`; `moments[2,C]` is written; `sums[2,B,C]` is scratch, empty for a matrix. `out`
-    may be x, unless the gradient is wanted.
+    Args:
+        engine: The engine to run on.
+        x: [B,C] or [B,C,H,W].
+        gain: [C], the scale (gamma).
+        bias: [C], the shift (beta).
+        out: Shaped like `x`; may alias it unless the backward pass is needed.
+        moments: [2,C]; receives the mean and inverse standard deviation for the backward pass.
+        workspace: [2,B,C] scratch; may be empty if `x` has no spatial dimensions.
+        epsilon: Added to the variance.
     """
-    what = "batch_norm"
-    batch, channels, size = _check_planes(what, x, gain, moments, sums)
-    check_same(what, (bias, (channels,)), (out, x.shape))
-    check_floats(what, bias, out)
+    op_name = "batch_norm"
+    batch, channels, size = _check_planes(op_name, x, gain, moments, workspace)
+    check_shapes(op_name, (bias, (channels,)), (out, x.shape))
+    check_float32(op_name, bias, out)
     planes, count, geometry = batch * channels, batch * size, (channels, size)
-    grain, across = max(1, GRAIN // size), max(16, GRAIN // batch)
+    grain, column_grain = max(1, GRAIN // size), max(16, GRAIN // batch)
     if size == 1:
-        engine.run(COLUMN_MOMENTS, (x, moments), (batch, epsilon), items=channels, grain=across)
+        engine.run(
+            COLUMN_MOMENTS, (x, moments), (batch, epsilon), items=channels, grain=column_grain
+        )
     else:
-        engine.run(PLANE_SUMS, (x, sums), (size,), items=planes, grain=grain)
-        engine.run(CHANNEL_MEANS, (sums, moments), (batch, count), items=channels, grain=across)
-        engine.run(PLANE_SQUARES, (x, moments, sums), geometry, items=planes, grain=grain)
-        numbers = (batch, count, epsilon)
-        engine.run(CHANNEL_DEVIATIONS, (sums, moments), numbers, items=channels, grain=across)
+        engine.run(PLANE_SUMS, (x, workspace), (size,), items=planes, grain=grain)
+        engine.run(
+            CHANNEL_MEANS, (workspace, moments), (batch, count), items=channels, grain=column_grain
+        )
+        engine.run(PLANE_SQUARES, (x, moments, workspace), geometry, items=planes, grain=grain)
+        scalars = (batch, count, epsilon)
+        engine.run(
+            CHANNEL_DEVIATIONS, (workspace, moments), scalars, items=channels, grain=column_grain
+        )
     _normalize(engine, x, gain, bias, moments, out, geometry)
 
 
@@ -71,28 +84,28 @@ def running_stats_update(
     momentum: float = 0.1,
     epsilon: float = EPSILON,
 ) -> None:
-    """Compute the change of the running moments by a minibatch, times its examples: (old - new) B.
+    """Compute a minibatch's update to the running statistics as a pseudo-gradient, (old - new) * B.
 
-    Mean and unbiased variance move by the share `momentum` towards the minibatch's. So the mean over
-    all examples of a step moves them by all of its minibatches.
+    The new values move toward the minibatch's mean and unbiased variance by `momentum`. Scaling by B
+    lets the shards average the updates of a step over all its examples, like a gradient.
 
     Args:
-        engine: where to compute.
-        running: float32[2,C], which is not changed.
-        moments: from `batch_norm`.
-        out: float32[2,C].
-        shape: the shape of `batch_norm`'s x.
-        momentum: the share, 0 to 1.
-        epsilon: `batch_norm`'s.
+        engine: The engine to run on.
+        running: [2,C], the running mean and variance; not modified.
+        moments: As written by `batch_norm`.
+        out: [2,C]; receives the update.
+        shape: The shape of the input to `batch_norm`.
+        momentum: Weight of the minibatch's statistics, 0 to 1.
+        epsilon: As in `batch_norm`.
     """
-    what = "running_stats_update"
+    op_name = "running_stats_update"
     examples, channels, *extent = shape
     count = examples * math.prod(extent)
-    check_same(what, *((array, (2, channels)) for array in (running, moments, out)))
-    check_floats(what, running, moments, out)
-    numbers = (momentum * examples, count / max(count - 1, 1), epsilon)
+    check_shapes(op_name, *((array, (2, channels)) for array in (running, moments, out)))
+    check_float32(op_name, running, moments, out)
+    scalars = (momentum * examples, count / max(count - 1, 1), epsilon)
     arrays = (running, moments, out)
-    engine.run(RUNNING_GRADIENT, arrays, numbers, items=channels, grain=GRAIN)
+    engine.run(RUNNING_STATS_UPDATE, arrays, scalars, items=channels, grain=GRAIN)
 
 
 def batch_norm_inference(
@@ -106,48 +119,68 @@ def batch_norm_inference(
     *,
     epsilon: float = EPSILON,
 ) -> None:
-    """Normalize each channel of x, [B,C] or [B,C,H,W], by the running moments; `out` may be x."""
-    what = "batch_norm_inference"
-    _, channels, size = _check_planes(what, x, gain, moments, None)
-    check_same(what, (bias, (channels,)), (running, (2, channels)), (out, x.shape))
-    check_floats(what, bias, running, out)
+    """Normalize each channel with the running mean and variance (evaluation mode).
+
+    Args:
+        engine: The engine to run on.
+        x: [B,C] or [B,C,H,W].
+        gain: [C], the scale (gamma).
+        bias: [C], the shift (beta).
+        running: [2,C], the running mean and variance.
+        out: Shaped like `x`; may alias it.
+        moments: [2,C] scratch.
+        epsilon: Added to the variance.
+    """
+    op_name = "batch_norm_inference"
+    _, channels, size = _check_planes(op_name, x, gain, moments, None)
+    check_shapes(op_name, (bias, (channels,)), (running, (2, channels)), (out, x.shape))
+    check_float32(op_name, bias, running, out)
     engine.run(RUNNING_MOMENTS, (running, moments), (epsilon,), items=channels, grain=GRAIN)
     _normalize(engine, x, gain, bias, moments, out, (channels, size))
 
 
 def batch_norm_gradient(
     engine: Engine,
-    delta: Array,
+    grad_output: Array,
     x: Array,
     gain: Array,
     moments: Array,
-    sums: Array,
+    workspace: Array,
     out: Array,
-    by_gain: Array,
-    by_bias: Array,
+    grad_gain: Array,
+    grad_bias: Array,
 ) -> None:
-    """Compute the gradients of `batch_norm` by x into `out`, which may be delta, by gain and bias.
+    """Compute the gradients of `batch_norm` with respect to its input, gain and bias.
 
-    `moments` is `batch_norm`'s; `sums` is scratch again.
+    Args:
+        engine: The engine to run on.
+        grad_output: Shaped like `x`.
+        x: The forward input.
+        gain: [C].
+        moments: As written by `batch_norm`.
+        workspace: Scratch, as in `batch_norm`.
+        out: Receives the input gradient; may alias `grad_output`.
+        grad_gain: [C]; receives the gain gradient.
+        grad_bias: [C]; receives the bias gradient.
     """
-    what = "batch_norm_gradient"
-    batch, channels, size = _check_planes(what, x, gain, moments, sums)
-    check_same(what, (delta, x.shape), (out, x.shape))
-    check_same(what, (by_gain, (channels,)), (by_bias, (channels,)))
-    check_floats(what, delta, out, by_gain, by_bias)
+    op_name = "batch_norm_gradient"
+    batch, channels, size = _check_planes(op_name, x, gain, moments, workspace)
+    check_shapes(op_name, (grad_output, x.shape), (out, x.shape))
+    check_shapes(op_name, (grad_gain, (channels,)), (grad_bias, (channels,)))
+    check_float32(op_name, grad_output, out, grad_gain, grad_bias)
     planes, geometry = batch * channels, (channels, size)
     if size == 1:
-        across = max(16, GRAIN // batch)
-        columns = (delta, x, moments, by_gain, by_bias)
-        engine.run(COLUMN_PRODUCTS, columns, (batch,), items=channels, grain=across)
+        column_grain = max(16, GRAIN // batch)
+        columns = (grad_output, x, moments, grad_gain, grad_bias)
+        engine.run(COLUMN_PRODUCTS, columns, (batch,), items=channels, grain=column_grain)
     else:
-        arrays, grain = (delta, x, moments, sums), max(1, GRAIN // size)
+        arrays, grain = (grad_output, x, moments, workspace), max(1, GRAIN // size)
         engine.run(PLANE_PRODUCTS, arrays, geometry, items=planes, grain=grain)
-        column_sum(engine, sums.view(0, (batch, channels)), by_bias)
-        column_sum(engine, sums.view(planes, (batch, channels)), by_gain)
-    back = (delta, x, gain, moments, by_gain, by_bias, out)
-    numbers = (*geometry, batch * size)
-    engine.run(BATCH_NORMALIZE_GRADIENT, back, numbers, items=x.size, grain=GRAIN)
+        column_sum(engine, workspace.view(0, (batch, channels)), grad_bias)
+        column_sum(engine, workspace.view(planes, (batch, channels)), grad_gain)
+    backward_arrays = (grad_output, x, gain, moments, grad_gain, grad_bias, out)
+    scalars = (*geometry, batch * size)
+    engine.run(BATCH_NORMALIZE_GRADIENT, backward_arrays, scalars, items=x.size, grain=GRAIN)
 
 
 def _normalize(
@@ -164,70 +197,72 @@ def _normalize(
 
 
 def _check_planes(
-    what: str, x: Array, gain: Array, moments: Array, sums: Array | None
+    op_name: str, x: Array, gain: Array, moments: Array, workspace: Array | None
 ) -> tuple[int, int, int]:
-    """Return (B, C, elements of a plane) of x."""
+    """Validate the shapes; return (B, C, H * W)."""
     if len(x.shape) not in (2, 4) or 0 in x.shape:
-        raise KernelError(f"{what} takes [B,C] or [B,C,H,W], got {list(x.shape)}")
+        raise KernelError(f"{op_name}: expected shape [B,C] or [B,C,H,W], got {list(x.shape)}")
     batch, channels, *extent = x.shape
-    check_same(what, (gain, (channels,)), (moments, (2, channels)))
-    check_floats(what, x, gain, moments)
-    if sums is not None and math.prod(extent) > 1:
-        check_same(f"{what}'s workspace", (sums, (2, batch, channels)))
-        check_floats(what, sums)
+    check_shapes(op_name, (gain, (channels,)), (moments, (2, channels)))
+    check_float32(op_name, x, gain, moments)
+    if workspace is not None and math.prod(extent) > 1:
+        check_shapes(f"{op_name}'s workspace", (workspace, (2, batch, channels)))
+        check_float32(op_name, workspace)
     return batch, channels, math.prod(extent)
 
 
 def column_moments_reference(x: np.ndarray, moments: np.ndarray, rows: int, epsilon: float) -> None:
-    """Compute a matrix's moments by columns, from the first row to the last."""
-    rows_of = x.reshape(rows, -1)
-    moments[0] = np.add.reduce(rows_of, axis=0) / rows
-    squares = np.add.reduce(np.square(rows_of - moments[0]), axis=0)
+    """Compute the mean and inverse standard deviation of each column, summing rows in order."""
+    matrix = x.reshape(rows, -1)
+    moments[0] = np.add.reduce(matrix, axis=0) / rows
+    squares = np.add.reduce(np.square(matrix - moments[0]), axis=0)
     moments[1] = 1 / np.sqrt(squares / rows + x.dtype.type(epsilon))
 
 
 def column_products_reference(
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     x: np.ndarray,
     moments: np.ndarray,
-    by_gain: np.ndarray,
-    by_bias: np.ndarray,
+    grad_gain: np.ndarray,
+    grad_bias: np.ndarray,
     rows: int,
 ) -> None:
-    """Sum delta, and delta times the normalized input, from the first row to the last."""
-    mean, inverse = moments
-    given = delta.reshape(rows, -1)
-    np.add.reduce(given * ((x.reshape(given.shape) - mean) * inverse), axis=0, out=by_gain)
-    np.add.reduce(given, axis=0, out=by_bias)
+    """Compute the gain and bias gradients for a matrix, summing rows in order."""
+    mean, inv_std = moments
+    grad = grad_output.reshape(rows, -1)
+    np.add.reduce(grad * ((x.reshape(grad.shape) - mean) * inv_std), axis=0, out=grad_gain)
+    np.add.reduce(grad, axis=0, out=grad_bias)
 
 
-def plane_sums_reference(x: np.ndarray, sums: np.ndarray, size: int) -> None:
-    """Sum planes."""
-    sums[0] = x.reshape(*x.shape[:2], size).sum(axis=2)
+def plane_sums_reference(x: np.ndarray, workspace: np.ndarray, size: int) -> None:
+    """Sum each feature map over its spatial dimensions."""
+    workspace[0] = x.reshape(*x.shape[:2], size).sum(axis=2)
 
 
-def channel_means_reference(sums: np.ndarray, moments: np.ndarray, rows: int, count: float) -> None:
-    """Compute channels' means from the sums of planes, the first of sums[2,B,C]."""
-    moments[0] = np.add.reduce(sums[0], axis=0) / count
+def channel_means_reference(
+    workspace: np.ndarray, moments: np.ndarray, rows: int, count: float
+) -> None:
+    """Compute each channel's mean from the per-feature-map sums in workspace[0]."""
+    moments[0] = np.add.reduce(workspace[0], axis=0) / count
 
 
 def plane_squares_reference(
-    x: np.ndarray, moments: np.ndarray, sums: np.ndarray, channels: int, size: int
+    x: np.ndarray, moments: np.ndarray, workspace: np.ndarray, channels: int, size: int
 ) -> None:
-    """Sum the squared differences from channels' means over planes."""
-    centred = x.reshape(-1, channels, size) - moments[0, :, None]
-    sums[0] = np.square(centred).sum(axis=2)
+    """Sum each feature map's squared deviations from its channel's mean."""
+    centered = x.reshape(-1, channels, size) - moments[0, :, None]
+    workspace[0] = np.square(centered).sum(axis=2)
 
 
 def channel_deviations_reference(
-    sums: np.ndarray, moments: np.ndarray, rows: int, count: float, epsilon: float
+    workspace: np.ndarray, moments: np.ndarray, rows: int, count: float, epsilon: float
 ) -> None:
-    """Compute channels' 1 / deviation."""
-    squares = np.add.reduce(sums[0], axis=0)
-    moments[1] = 1 / np.sqrt(squares / count + sums.dtype.type(epsilon))
+    """Compute each channel's inverse standard deviation."""
+    squares = np.add.reduce(workspace[0], axis=0)
+    moments[1] = 1 / np.sqrt(squares / count + workspace.dtype.type(epsilon))
 
 
-def running_gradient_reference(
+def running_stats_update_reference(
     running: np.ndarray,
     moments: np.ndarray,
     out: np.ndarray,
@@ -235,14 +270,14 @@ def running_gradient_reference(
     unbiased: float,
     epsilon: float,
 ) -> None:
-    """Compute what is to be subtracted from the running moments."""
+    """Compute the amount to subtract from the running statistics."""
     variance = np.maximum(moments[1] ** -2 - moments.dtype.type(epsilon), 0)
-    found = np.stack((moments[0], variance * moments.dtype.type(unbiased)))
-    np.multiply(running - found, moments.dtype.type(scale), out=out)
+    result = np.stack((moments[0], variance * moments.dtype.type(unbiased)))
+    np.multiply(running - result, moments.dtype.type(scale), out=out)
 
 
 def running_moments_reference(running: np.ndarray, moments: np.ndarray, epsilon: float) -> None:
-    """Compute mean and 1 / deviation from the running moments."""
+    """Compute the mean and inverse standard deviation from the running statistics."""
     moments[0] = running[0]
     moments[1] = 1 / np.sqrt(np.maximum(running[1], 0) + running.dtype.type(epsilon))
 
@@ -256,50 +291,50 @@ def batch_normalize_reference(
     channels: int,
     size: int,
 ) -> None:
-    """Normalize channels."""
-    mean, inverse = moments[..., None]
-    found = (x.reshape(-1, channels, size) - mean) * (inverse * gain[:, None]) + bias[:, None]
-    out[...] = found.reshape(out.shape)
+    """Normalize, scale and shift each channel."""
+    mean, inv_std = moments[..., None]
+    result = (x.reshape(-1, channels, size) - mean) * (inv_std * gain[:, None]) + bias[:, None]
+    out[...] = result.reshape(out.shape)
 
 
 def plane_products_reference(
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     x: np.ndarray,
     moments: np.ndarray,
-    sums: np.ndarray,
+    workspace: np.ndarray,
     channels: int,
     size: int,
 ) -> None:
-    """Sum over planes delta, and delta times the normalized input."""
-    mean, inverse = moments[..., None]
-    given = delta.reshape(-1, channels, size)
-    sums[0] = given.sum(axis=2)
-    sums[1] = (given * ((x.reshape(given.shape) - mean) * inverse)).sum(axis=2)
+    """Sum grad_output, and grad_output times the normalized input, over each feature map."""
+    mean, inv_std = moments[..., None]
+    grad = grad_output.reshape(-1, channels, size)
+    workspace[0] = grad.sum(axis=2)
+    workspace[1] = (grad * ((x.reshape(grad.shape) - mean) * inv_std)).sum(axis=2)
 
 
 def batch_normalize_gradient_reference(
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     x: np.ndarray,
     gain: np.ndarray,
     moments: np.ndarray,
-    by_gain: np.ndarray,
-    by_bias: np.ndarray,
+    grad_gain: np.ndarray,
+    grad_bias: np.ndarray,
     out: np.ndarray,
     channels: int,
     size: int,
     count: float,
 ) -> None:
-    """Compute the gradient by the input."""
-    mean, inverse = moments[..., None]
-    given = delta.reshape(-1, channels, size)
-    normal = (x.reshape(given.shape) - mean) * inverse
-    slope, drift = by_gain[:, None] / count, by_bias[:, None] / count
-    found = gain[:, None] * inverse * (given - drift - normal * slope)
-    out[...] = found.reshape(out.shape)
+    """Compute the gradient with respect to the input."""
+    mean, inv_std = moments[..., None]
+    grad = grad_output.reshape(-1, channels, size)
+    normalized = (x.reshape(grad.shape) - mean) * inv_std
+    mean_grad_gain, mean_grad = grad_gain[:, None] / count, grad_bias[:, None] / count
+    result = gain[:, None] * inv_std * (grad - mean_grad - normalized * mean_grad_gain)
+    out[...] = result.reshape(out.shape)
 
 
 _SOURCE = "normalize.cl"
-_PLANES = (np.uint64, np.uint64)  # channels, elements of a plane
+_PLANES = (np.uint64, np.uint64)  # channels, H * W
 COLUMN_MOMENTS = Operation(
     "column_moments", _SOURCE, 2, (np.int32, np.float32), column_moments_reference
 )
@@ -316,8 +351,8 @@ CHANNEL_DEVIATIONS = Operation(
     (np.int32, np.float32, np.float32),
     channel_deviations_reference,
 )
-RUNNING_GRADIENT = Operation(
-    "running_gradient", _SOURCE, 3, (np.float32,) * 3, running_gradient_reference
+RUNNING_STATS_UPDATE = Operation(
+    "running_gradient", _SOURCE, 3, (np.float32,) * 3, running_stats_update_reference
 )
 RUNNING_MOMENTS = Operation("running_moments", _SOURCE, 2, (np.float32,), running_moments_reference)
 BATCH_NORMALIZE = Operation("batch_normalize", _SOURCE, 5, _PLANES, batch_normalize_reference)

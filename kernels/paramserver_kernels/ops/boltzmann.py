@@ -1,65 +1,66 @@
-"""What restricted Boltzmann machines need besides products and samples."""
+"""Operations specific to restricted Boltzmann machines (RBMs)."""
 
 from __future__ import annotations
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_same, check_type, check_whole
+from paramserver_kernels.engine.checks import check_dtype, check_same_size, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 
 GRAIN = 4096
-"""Elements that are worth a work-item."""
+"""Minimum elements per work-item on a CPU (the grain size)."""
 
 
 def binarize(engine: Engine, x: Array, out: Array) -> None:
-    """Compute 1 for each element above 1/2, else 0; `out` may be x."""
-    size = check_whole("binarize", x, out)
-    engine.run(BINARISE, (x, out), items=size, grain=GRAIN)
+    """Threshold at 0.5: `out = x > 0.5`, with NaN for non-finite x; `out` may alias x."""
+    size = check_same_size("binarize", x, out)
+    engine.run(BINARIZE, (x, out), items=size, grain=GRAIN)
 
 
 def pseudo_likelihood(
     engine: Engine,
     x: Array,
-    before: Array,
+    preactivation: Array,
     weights: Array,
     bias: Array,
     rng_state: Array,
     out: Array,
 ) -> None:
-    """Estimate the logarithm of each row's pseudo-likelihood, times -1, by one bit that is flipped.
+    """Estimate each row's negative log-pseudo-likelihood under a binary RBM by flipping one bit.
 
-    It is `inputs * log(1 + exp(F(x) - F(x with the bit flipped)))` with the free energy F of a machine
-    whose units are binary, as in the Theano tutorials; the bit goes round with the row's place in its
-    epoch. In the mean over all bits it is the sum of -log P(bit | the others).
+    The estimate is `inputs * log(1 + exp(F(x) - F(x with the bit flipped)))`, where F is the free
+    energy, as in the Theano tutorials. The flipped bit rotates with the epoch and the row's position
+    in it. Averaged over all bits, this is the sum of -log P(bit | other bits).
 
     Args:
-        x: [rows, inputs], zeros and ones.
-        before: [rows, units], what the hidden units are given: x times the weights, and their bias.
+        engine: The engine to run on.
+        x: [rows, inputs] of zeros and ones.
+        preactivation: [rows, units], `x @ weights` plus the hidden bias.
         weights: [inputs, units].
-        bias: [inputs], the visible units'.
-        stream: as `paramserver_kernels.ops.random` has it.
-        out: [rows].
+        bias: [inputs], the visible bias.
+        rng_state: int32[4], from `paramserver_kernels.ops.random.rng_state`.
+        out: [rows]; receives the estimates.
     """
-    (rows, inputs), units = x.shape, before.shape[1]
-    check_same(
+    (rows, inputs), units = x.shape, preactivation.shape[1]
+    check_shapes(
         "pseudo_likelihood",
-        (before, (rows, units)),
+        (preactivation, (rows, units)),
         (weights, (inputs, units)),
         (bias, (inputs,)),
         (rng_state, (4,)),
         (out, (rows,)),
     )
-    for array in (x, before, weights, bias, out):
-        check_type("pseudo_likelihood", array, np.float32)
-    check_type("pseudo_likelihood's stream", rng_state, np.int32)
-    arrays = (x, before, weights, bias, rng_state, out)
+    for array in (x, preactivation, weights, bias, out):
+        check_dtype("pseudo_likelihood", array, np.float32)
+    check_dtype("pseudo_likelihood's rng_state", rng_state, np.int32)
+    arrays = (x, preactivation, weights, bias, rng_state, out)
     grain = max(1, GRAIN // (8 * units))
     engine.run(PSEUDO_LIKELIHOOD, arrays, (inputs, units), items=rows, grain=grain)
 
 
 def binarize_reference(x: np.ndarray, out: np.ndarray) -> None:
-    """Round to 0 or 1, and keep what is not finite from vanishing."""
+    """Threshold at 0.5, mapping non-finite values to NaN."""
     flat = x.reshape(-1)
     with np.errstate(invalid="ignore"):
         out.reshape(-1)[...] = (flat > 0.5) + (flat - flat)
@@ -67,7 +68,7 @@ def binarize_reference(x: np.ndarray, out: np.ndarray) -> None:
 
 def pseudo_likelihood_reference(
     x: np.ndarray,
-    before: np.ndarray,
+    preactivation: np.ndarray,
     weights: np.ndarray,
     bias: np.ndarray,
     rng_state: np.ndarray,
@@ -76,16 +77,18 @@ def pseudo_likelihood_reference(
     units: int,
 ) -> None:
     """Flip one bit of each row, and compare the free energies."""
-    epoch, place = (int(word) for word in rng_state.view(np.uint32)[2:])
+    epoch, position = (int(word) for word in rng_state.view(np.uint32)[2:])
     rows = np.arange(len(x))
-    bits = ((place + rows + epoch) & 0xFFFFFFFF) % inputs
+    bits = ((position + rows + epoch) & 0xFFFFFFFF) % inputs
     flip = 1 - 2 * x[rows, bits]
-    after = before + flip[:, None] * weights[bits]
-    change = flip * bias[bits] + (np.logaddexp(0, after) - np.logaddexp(0, before)).sum(axis=1)
+    flipped = preactivation + flip[:, None] * weights[bits]
+    change = flip * bias[bits] + (np.logaddexp(0, flipped) - np.logaddexp(0, preactivation)).sum(
+        axis=1
+    )
     out[...] = inputs * np.logaddexp(0, change)
 
 
-BINARISE = Operation("binarize", "boltzmann.cl", 2, (), binarize_reference)
+BINARIZE = Operation("binarize", "boltzmann.cl", 2, (), binarize_reference)
 PSEUDO_LIKELIHOOD = Operation(
     "pseudo_likelihood", "boltzmann.cl", 6, (np.uint32, np.uint32), pseudo_likelihood_reference
 )

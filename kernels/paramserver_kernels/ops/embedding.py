@@ -1,76 +1,84 @@
-"""Embedding: rows of a table by their ids (Bengio et al. 2003).
+"""Embedding lookup (Bengio et al. 2003).
 
-Ids are whole numbers as float32, since they come as features; all are exact up to 2^24.
+IDs are passed as float32, like all input features; integers up to 2^24 are exact.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_floats, check_same
+from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
-"""Elements that are worth a work-item."""
+"""Minimum elements per work-item on a CPU (the grain size)."""
 MAX_ROWS = 1 << 24
-"""Rows of a table: float32 has no larger ids without gaps."""
+"""Maximum vocabulary size: float32 cannot represent every larger integer."""
 
 
 def embedding(engine: Engine, table: Array, ids: Array, out: Array) -> None:
-    """Look up `out[...,D] = table[ids]` of table[V,D] and ids of any shape, e.g. [B,T].
+    """Look up embeddings: `out = table[ids]`.
 
-    An id that is not one of 0..V-1 gives a row of NaN.
+    Args:
+        engine: The engine to run on.
+        table: [V,D].
+        ids: Any shape, e.g. [B,T]. An ID outside 0..V-1 gives a row of NaN.
+        out: [*ids.shape, D].
     """
     rows, columns = _check("embedding", table, ids, out)
     grain = max(1, GRAIN // columns)
     engine.run(EMBEDDING, (table, ids, out), (rows, columns), items=ids.size, grain=grain)
 
 
-def embedding_gradient(engine: Engine, delta: Array, ids: Array, by_table: Array) -> None:
-    """Compute the gradient by the table, by_table[V,D], from delta[...,D], that by the lookup.
+def embedding_gradient(engine: Engine, grad_output: Array, ids: Array, grad_table: Array) -> None:
+    """Compute the dense gradient of `embedding` with respect to the table.
 
-    All of `by_table` is written: a row is the sum of delta's rows with its id in their order, or zeros.
+    Args:
+        engine: The engine to run on.
+        grad_output: [*ids.shape, D].
+        ids: As in the forward pass.
+        grad_table: [V,D]; fully overwritten. Gradients of repeated IDs are summed in input order.
     """
-    _, columns = _check("embedding_gradient", by_table, ids, delta)
-    numbers = (ids.size, columns)
-    arrays = (delta, ids, by_table)
-    engine.run(EMBEDDING_GRADIENT, arrays, numbers, items=by_table.size, grain=GRAIN)
+    _, columns = _check("embedding_gradient", grad_table, ids, grad_output)
+    scalars = (ids.size, columns)
+    arrays = (grad_output, ids, grad_table)
+    engine.run(EMBEDDING_GRADIENT, arrays, scalars, items=grad_table.size, grain=GRAIN)
 
 
-def _check(what: str, table: Array, ids: Array, rows_of: Array) -> tuple[int, int]:
-    """Return (V, D) of table[V,D]."""
+def _check(op_name: str, table: Array, ids: Array, embedded: Array) -> tuple[int, int]:
+    """Validate the shapes; return (V, D)."""
     if len(table.shape) != 2 or 0 in table.shape or table.shape[0] > MAX_ROWS:
         raise KernelError(
-            f"{what} takes a table [V,D] of 1 to {MAX_ROWS} rows, got {list(table.shape)}"
+            f"{op_name}: expected a table [V,D] with 1 to {MAX_ROWS} rows, got {list(table.shape)}"
         )
     rows, columns = table.shape
-    check_same(what, (rows_of, (*ids.shape, columns)))
-    check_floats(what, table, ids, rows_of)
+    check_shapes(op_name, (embedded, (*ids.shape, columns)))
+    check_float32(op_name, table, ids, embedded)
     return rows, columns
 
 
 def embedding_reference(
     table: np.ndarray, ids: np.ndarray, out: np.ndarray, rows: int, columns: int
 ) -> None:
-    """Look rows up."""
-    known = (ids >= 0) & (ids < rows) & (ids == np.floor(ids))
-    out[...] = np.where(known[..., None], table[np.where(known, ids, 0).astype(np.int64)], np.nan)
+    """Gather the table's rows; invalid IDs give NaN."""
+    valid = (ids >= 0) & (ids < rows) & (ids == np.floor(ids))
+    out[...] = np.where(valid[..., None], table[np.where(valid, ids, 0).astype(np.int64)], np.nan)
 
 
 def embedding_gradient_reference(
-    delta: np.ndarray, ids: np.ndarray, by_table: np.ndarray, count: int, columns: int
+    grad_output: np.ndarray, ids: np.ndarray, grad_table: np.ndarray, count: int, columns: int
 ) -> None:
-    """Sum the rows of each id, in their order."""
+    """Scatter-add the rows of grad_output by ID, in input order."""
     flat = ids.reshape(-1)
-    known = (flat >= 0) & (flat < len(by_table)) & (flat == np.floor(flat))
-    by_table[...] = 0
-    np.add.at(by_table, flat[known].astype(np.int64), delta.reshape(-1, columns)[known])
+    valid = (flat >= 0) & (flat < len(grad_table)) & (flat == np.floor(flat))
+    grad_table[...] = 0
+    np.add.at(grad_table, flat[valid].astype(np.int64), grad_output.reshape(-1, columns)[valid])
 
 
-_NUMBERS = (np.int32, np.int32)
-EMBEDDING = Operation("embedding", "embedding.cl", 3, _NUMBERS, embedding_reference)
+_SCALARS = (np.int32, np.int32)
+EMBEDDING = Operation("embedding", "embedding.cl", 3, _SCALARS, embedding_reference)
 EMBEDDING_GRADIENT = Operation(
-    "embedding_gradient", "embedding.cl", 3, _NUMBERS, embedding_gradient_reference
+    "embedding_gradient", "embedding.cl", 3, _SCALARS, embedding_gradient_reference
 )

@@ -2,23 +2,23 @@
 
 Source: Ba, Kiros and Hinton 2016, "Layer normalization".
 
-Every sum's order depends on shapes alone. `moments` keeps mean and 1 / deviation for the gradient.
+The summation order depends only on the shapes.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_floats, check_same
+from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
-"""Elements that are worth a work-item."""
+"""Minimum elements per work-item on a CPU (the grain size)."""
 
 EPSILON = 1e-5
-"""Added to a variance, so that a constant input does not divide by zero."""
+"""Added to the variance to avoid division by zero."""
 
 
 def layer_norm(
@@ -31,52 +31,67 @@ def layer_norm(
     *,
     epsilon: float = EPSILON,
 ) -> None:
-    """Normalize each row of x[B,C]: `out = (x - mean) / sqrt(variance + epsilon) * gain + bias`.
+    """Normalize each row: `out = (x - mean) / sqrt(variance + epsilon) * gain + bias`.
 
-    `gain[C]`, `bias[C]`; `moments[2,B]` is written. `out` may be x, unless the gradient is wanted.
+    Args:
+        engine: The engine to run on.
+        x: [B,C].
+        gain: [C], the scale (gamma).
+        bias: [C], the shift (beta).
+        out: [B,C]; may alias `x` unless the backward pass is needed.
+        moments: [2,B]; receives the mean and inverse standard deviation for the backward pass.
+        epsilon: Added to the variance.
     """
     rows, columns = _check_rows("layer_norm", x, gain, moments)
-    check_same("layer_norm", (bias, (columns,)), (out, x.shape))
-    check_floats("layer_norm", bias, out)
-    numbers = (columns, epsilon)
+    check_shapes("layer_norm", (bias, (columns,)), (out, x.shape))
+    check_float32("layer_norm", bias, out)
+    scalars = (columns, epsilon)
     grain = max(1, GRAIN // columns)
-    engine.run(LAYER_NORM, (x, gain, bias, out, moments), numbers, items=rows, grain=grain)
+    engine.run(LAYER_NORM, (x, gain, bias, out, moments), scalars, items=rows, grain=grain)
 
 
 def layer_norm_gradient(
     engine: Engine,
-    delta: Array,
+    grad_output: Array,
     x: Array,
     gain: Array,
     moments: Array,
     out: Array,
-    by_gain: Array,
-    by_bias: Array,
+    grad_gain: Array,
+    grad_bias: Array,
 ) -> None:
-    """Compute the gradients by x[B,C] into `out`, which may be delta, and by gain and bias.
+    """Compute the gradients of `layer_norm` with respect to its input, gain and bias.
 
-    `moments` is `layer_norm`'s.
+    Args:
+        engine: The engine to run on.
+        grad_output: [B,C].
+        x: [B,C], the forward input.
+        gain: [C].
+        moments: As written by `layer_norm`.
+        out: [B,C]; receives the input gradient and may alias `grad_output`.
+        grad_gain: [C]; receives the gain gradient.
+        grad_bias: [C]; receives the bias gradient.
     """
-    what = "layer_norm_gradient"
-    rows, columns = _check_rows(what, x, gain, moments)
-    check_same(what, (delta, x.shape), (out, x.shape))
-    check_same(what, (by_gain, (columns,)), (by_bias, (columns,)))
-    check_floats(what, delta, out, by_gain, by_bias)
-    arrays = (delta, x, moments, by_gain, by_bias)
-    across = max(16, GRAIN // rows)
-    engine.run(LAYER_NORM_PRODUCTS, arrays, (rows,), items=columns, grain=across)
+    op_name = "layer_norm_gradient"
+    rows, columns = _check_rows(op_name, x, gain, moments)
+    check_shapes(op_name, (grad_output, x.shape), (out, x.shape))
+    check_shapes(op_name, (grad_gain, (columns,)), (grad_bias, (columns,)))
+    check_float32(op_name, grad_output, out, grad_gain, grad_bias)
+    arrays = (grad_output, x, moments, grad_gain, grad_bias)
+    column_grain = max(16, GRAIN // rows)
+    engine.run(LAYER_NORM_PRODUCTS, arrays, (rows,), items=columns, grain=column_grain)
     grain = max(1, GRAIN // columns)
-    back = (delta, x, gain, moments, out)
-    engine.run(LAYER_NORM_GRADIENT, back, (columns,), items=rows, grain=grain)
+    backward_arrays = (grad_output, x, gain, moments, out)
+    engine.run(LAYER_NORM_GRADIENT, backward_arrays, (columns,), items=rows, grain=grain)
 
 
-def _check_rows(what: str, x: Array, gain: Array, moments: Array) -> tuple[int, int]:
-    """Return (B, C) of x[B,C]."""
+def _check_rows(op_name: str, x: Array, gain: Array, moments: Array) -> tuple[int, int]:
+    """Validate the shapes; return (B, C)."""
     if len(x.shape) != 2 or 0 in x.shape:
-        raise KernelError(f"{what} takes a matrix with rows, got {list(x.shape)}")
+        raise KernelError(f"{op_name}: expected a non-empty matrix, got {list(x.shape)}")
     rows, columns = x.shape
-    check_same(what, (gain, (columns,)), (moments, (2, rows)))
-    check_floats(what, x, gain, moments)
+    check_shapes(op_name, (gain, (columns,)), (moments, (2, rows)))
+    check_float32(op_name, x, gain, moments)
     return rows, columns
 
 
@@ -89,42 +104,42 @@ def layer_norm_reference(
     columns: int,
     epsilon: float,
 ) -> None:
-    """Normalize rows."""
+    """Normalize, scale and shift each row."""
     moments[0] = x.mean(axis=1)
-    centred = x - moments[0, :, None]
-    moments[1] = 1 / np.sqrt(np.square(centred).mean(axis=1) + x.dtype.type(epsilon))
-    np.multiply(centred * moments[1, :, None], gain, out=out)
+    centered = x - moments[0, :, None]
+    moments[1] = 1 / np.sqrt(np.square(centered).mean(axis=1) + x.dtype.type(epsilon))
+    np.multiply(centered * moments[1, :, None], gain, out=out)
     out += bias
 
 
 def layer_norm_gradient_reference(
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     x: np.ndarray,
     gain: np.ndarray,
     moments: np.ndarray,
     out: np.ndarray,
     columns: int,
 ) -> None:
-    """Compute the gradient by rows."""
-    mean, inverse = moments[..., None]
-    given, normal = delta * gain, (x - mean) * inverse
-    drift = given.mean(axis=1, keepdims=True)
-    slope = (given * normal).mean(axis=1, keepdims=True)
-    np.multiply(inverse, given - drift - normal * slope, out=out)
+    """Compute the gradient with respect to the input."""
+    mean, inv_std = moments[..., None]
+    grad, normalized = grad_output * gain, (x - mean) * inv_std
+    mean_grad = grad.mean(axis=1, keepdims=True)
+    mean_projection = (grad * normalized).mean(axis=1, keepdims=True)
+    np.multiply(inv_std, grad - mean_grad - normalized * mean_projection, out=out)
 
 
 def layer_norm_products_reference(
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     x: np.ndarray,
     moments: np.ndarray,
-    by_gain: np.ndarray,
-    by_bias: np.ndarray,
+    grad_gain: np.ndarray,
+    grad_bias: np.ndarray,
     rows: int,
 ) -> None:
-    """Compute the gradients by gain and bias, from the first row to the last."""
-    mean, inverse = moments[..., None]
-    np.add.reduce(delta * ((x - mean) * inverse), axis=0, out=by_gain)
-    np.add.reduce(delta, axis=0, out=by_bias)
+    """Compute the gain and bias gradients, summing rows in order."""
+    mean, inv_std = moments[..., None]
+    np.add.reduce(grad_output * ((x - mean) * inv_std), axis=0, out=grad_gain)
+    np.add.reduce(grad_output, axis=0, out=grad_bias)
 
 
 _SOURCE = "normalize.cl"

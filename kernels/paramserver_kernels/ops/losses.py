@@ -1,14 +1,18 @@
-"""Losses of a minibatch, each with its gradient.
+"""Loss functions, each fused with its gradient.
 
-All have one form: `loss(engine, output, target, delta, stats, rows, weight=1.0)`. `output[B,C]` is the
-model's output; `target` is labels[B] or float32[B,C], as each loss says. `delta[B,C]` is the gradient
-of each example's loss by output, not divided by B. `stats[2]` is (sum of the examples' losses, number
-of correct examples). `weight` multiplies losses and gradient, not that number. `rows` is from
-`workspace`, and may be used again at once.
+All share the signature `loss(engine, output, target, grad, stats, rows, weight=1.0)`:
 
-Labels are whole numbers 0..C-1, in int32 or float32. An example labelled -1 (a place of a sequence
-without an answer) has no loss and no gradient, and is not correct. Any other label gives NaN, and so
-does a NaN in the output of another example.
+- `output`: [B,C], the model's output.
+- `target`: labels [B] or float32 targets [B,C], depending on the loss.
+- `grad`: [B,C]; receives the gradient of each example's loss with respect to `output`, not divided
+  by B.
+- `stats`: [2]; receives the sum of the losses and the number of correct predictions.
+- `rows`: Scratch from `workspace`; the next loss may reuse it.
+- `weight`: Multiplies the loss and the gradient, but not the count of correct predictions.
+
+Labels are integers 0..C-1, stored as int32 or float32. An example labeled -1 (e.g. padding) is
+ignored: it has no loss or gradient and does not count as correct. Any other label gives NaN, as does
+a NaN in the output of an example that is not ignored.
 """
 
 from __future__ import annotations
@@ -17,17 +21,17 @@ from collections.abc import Callable
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_same, check_type
+from paramserver_kernels.engine.checks import check_dtype, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 512
-"""Elements of output that are worth a work-item."""
+"""Minimum output elements per work-item on a CPU."""
 
 
 def workspace(engine: Engine, rows: int) -> Array:
-    """Return a workspace for the losses of up to `rows` examples."""
+    """Allocate the scratch array for a loss over up to `rows` examples."""
     return engine.empty((2, rows))
 
 
@@ -35,82 +39,87 @@ def softmax_cross_entropy(
     engine: Engine,
     logits: Array,
     labels: Array,
-    delta: Array,
+    grad: Array,
     stats: Array,
     rows: Array,
     weight: float = 1.0,
 ) -> None:
-    """Compute -log(softmax(logits)[label]); `delta = softmax - onehot`.
+    """Compute -log(softmax(logits)[label]), with `grad = softmax - onehot`.
 
-    An example is correct if its largest logit is the label's.
+    A prediction is correct if the argmax is the label. See the module docstring for the arguments.
     """
-    _run(engine, SOFTMAX_CROSS_ENTROPY, logits, labels, delta, stats, rows, weight, labelled=True)
+    _run(engine, SOFTMAX_CROSS_ENTROPY, logits, labels, grad, stats, rows, weight, labeled=True)
 
 
 def mean_squared_error(
     engine: Engine,
     output: Array,
     target: Array,
-    delta: Array,
+    grad: Array,
     stats: Array,
     rows: Array,
     weight: float = 1.0,
 ) -> None:
-    """Compute the mean over C of (output - target)^2, of target[B,C].
+    """Compute the mean over C of (output - target)^2.
 
-    An example is correct if output and target are largest in the same column.
+    A prediction is correct if output and target have the same argmax. See the module docstring for
+    the arguments.
     """
-    _run(engine, MEAN_SQUARED_ERROR, output, target, delta, stats, rows, weight)
+    _run(engine, MEAN_SQUARED_ERROR, output, target, grad, stats, rows, weight)
 
 
 def binary_cross_entropy(
     engine: Engine,
     logits: Array,
     target: Array,
-    delta: Array,
+    grad: Array,
     stats: Array,
     rows: Array,
     weight: float = 1.0,
 ) -> None:
-    """Compute the mean over C of the cross-entropy of sigmoid(logits) with target[B,C] in 0..1.
+    """Compute the mean over C of the binary cross-entropy of sigmoid(logits) and targets in [0, 1].
 
-    An example is correct if each logit is above 0 exactly where its target is over 1/2.
+    A prediction is correct if `(logits > 0) == (target > 0.5)` in every column. See the module
+    docstring for the arguments.
     """
-    _run(engine, BINARY_CROSS_ENTROPY, logits, target, delta, stats, rows, weight)
+    _run(engine, BINARY_CROSS_ENTROPY, logits, target, grad, stats, rows, weight)
 
 
 def mean_absolute_error(
     engine: Engine,
     output: Array,
     target: Array,
-    delta: Array,
+    grad: Array,
     stats: Array,
     rows: Array,
     weight: float = 1.0,
 ) -> None:
-    """Compute the mean over C of |output - target|, of target[B,C]; its gradient at 0 is 0.
+    """Compute the mean over C of |output - target|; the subgradient at 0 is 0.
 
-    An example is correct if output and target are largest in the same column.
+    A prediction is correct if output and target have the same argmax. See the module docstring for
+    the arguments.
     """
-    _run(engine, MEAN_ABSOLUTE_ERROR, output, target, delta, stats, rows, weight)
+    _run(engine, MEAN_ABSOLUTE_ERROR, output, target, grad, stats, rows, weight)
 
 
 def hinge(
     engine: Engine,
     output: Array,
     labels: Array,
-    delta: Array,
+    grad: Array,
     stats: Array,
     rows: Array,
     weight: float = 1.0,
 ) -> None:
-    """Compute max(0, 1 + the largest other score - the label's score), of labels[B].
+    """Compute the multiclass hinge loss, max(0, 1 + best other score - the label's score).
+
+    Ties go to the first class. A prediction is correct if the argmax is the label. See the module
+    docstring for the arguments.
 
     Source: Crammer and Singer 2001, "On the algorithmic implementation of multiclass kernel-based
-    vector machines", the form of scikit-learn and Keras. Among equal scores the first counts. An
-    example is correct if its largest score is the label's.
+    vector machines", as in scikit-learn and Keras.
     """
-    _run(engine, HINGE, output, labels, delta, stats, rows, weight, labelled=True)
+    _run(engine, HINGE, output, labels, grad, stats, rows, weight, labeled=True)
 
 
 def _run(
@@ -118,109 +127,109 @@ def _run(
     operation: Operation,
     output: Array,
     target: Array,
-    delta: Array,
+    grad: Array,
     stats: Array,
     rows: Array,
     weight: float,
     *,
-    labelled: bool = False,
+    labeled: bool = False,
 ) -> None:
-    """Check the arrays, and compute a loss by labels or by a target for each output."""
+    """Validate the arrays, then enqueue the per-example loss and its reduction."""
     if len(output.shape) != 2 or 0 in output.shape:
-        raise KernelError(f"a loss takes a matrix with rows, got {list(output.shape)}")
+        raise KernelError(f"loss: expected a non-empty matrix, got {list(output.shape)}")
     count, columns = output.shape
-    check_same(
-        "a loss",
-        (target, (count,) if labelled else (count, columns)),
-        (delta, (count, columns)),
+    check_shapes(
+        "loss",
+        (target, (count,) if labeled else (count, columns)),
+        (grad, (count, columns)),
         (stats, (2,)),
     )
-    floats = target.dtype == np.float32
-    for array in (output, delta, stats, rows, *(() if labelled and not floats else (target,))):
-        check_type("a loss", array, np.float32)
-    if labelled and not floats:
-        check_type("a loss's labels", target, np.int32)
+    float_labels = target.dtype == np.float32
+    for array in (output, grad, stats, rows, *(() if labeled and not float_labels else (target,))):
+        check_dtype("loss", array, np.float32)
+    if labeled and not float_labels:
+        check_dtype("loss labels", target, np.int32)
     if rows.size < 2 * count:
         raise KernelError(
-            f"a loss of {count} rows needs a workspace of as many, got one of {rows.size // 2}"
+            f"loss: the workspace holds {rows.size // 2} rows, but {count} are needed"
         )
-    numbers = (columns, weight, floats)
+    scalars = (columns, weight, float_labels)
     grain = max(1, GRAIN // columns)
-    engine.run(operation, (output, target, delta, rows), numbers, items=count, grain=grain)
+    engine.run(operation, (output, target, grad, rows), scalars, items=count, grain=grain)
     engine.run(SUM_ROWS, (rows, stats), (count,), items=1)
 
 
 def softmax_cross_entropy_reference(
-    logits: np.ndarray, labels: np.ndarray, delta: np.ndarray, rows: np.ndarray, classes: int
+    logits: np.ndarray, labels: np.ndarray, grad: np.ndarray, rows: np.ndarray, classes: int
 ) -> None:
-    """Compute loss and gradient of softmax with cross-entropy, shifted by each row's maximum."""
-    every = np.arange(len(labels))
-    known = (labels >= 0) & (labels < classes)
-    safe = np.where(known, labels, 0)
-    np.subtract(logits, logits.max(axis=1, keepdims=True), out=delta)
-    picked = delta[every, safe]
-    np.exp(delta, out=delta)
-    total = delta.sum(axis=1, keepdims=True)
-    delta /= total
-    delta[every, safe] -= 1
-    delta[~known] = np.nan
-    losses = np.where(known, np.log(total[:, 0]) - picked, np.nan)
-    _keep(rows, losses, logits.argmax(axis=1) == labels)
+    """Compute softmax cross-entropy and its gradient, subtracting each row's maximum for stability."""
+    indices = np.arange(len(labels))
+    valid = (labels >= 0) & (labels < classes)
+    safe = np.where(valid, labels, 0)
+    np.subtract(logits, logits.max(axis=1, keepdims=True), out=grad)
+    picked = grad[indices, safe]
+    np.exp(grad, out=grad)
+    total = grad.sum(axis=1, keepdims=True)
+    grad /= total
+    grad[indices, safe] -= 1
+    grad[~valid] = np.nan
+    losses = np.where(valid, np.log(total[:, 0]) - picked, np.nan)
+    _store_rows(rows, losses, logits.argmax(axis=1) == labels)
 
 
 def mean_squared_error_reference(
-    output: np.ndarray, target: np.ndarray, delta: np.ndarray, rows: np.ndarray, columns: int
+    output: np.ndarray, target: np.ndarray, grad: np.ndarray, rows: np.ndarray, columns: int
 ) -> None:
-    """Compute the mean over columns of the squared difference, and its gradient by output."""
-    np.subtract(output, target, out=delta)
-    losses = np.square(delta).sum(axis=1) / columns
-    delta *= 2 / columns
-    _keep(rows, losses, output.argmax(axis=1) == target.argmax(axis=1))
+    """Compute the mean squared error of each row and its gradient."""
+    np.subtract(output, target, out=grad)
+    losses = np.square(grad).sum(axis=1) / columns
+    grad *= 2 / columns
+    _store_rows(rows, losses, output.argmax(axis=1) == target.argmax(axis=1))
 
 
 def binary_cross_entropy_reference(
-    logits: np.ndarray, target: np.ndarray, delta: np.ndarray, rows: np.ndarray, columns: int
+    logits: np.ndarray, target: np.ndarray, grad: np.ndarray, rows: np.ndarray, columns: int
 ) -> None:
-    """Compute loss and gradient of sigmoid with cross-entropy."""
+    """Compute binary cross-entropy from logits, and its gradient."""
     small = np.exp(-np.abs(logits))
     losses = np.maximum(logits, 0) - logits * target + np.log1p(small)
-    np.divide(np.where(logits < 0, small, 1), 1 + small, out=delta)
-    delta -= target
-    delta /= columns
-    _keep(rows, losses.sum(axis=1) / columns, ((logits > 0) == (target > 0.5)).all(axis=1))
+    np.divide(np.where(logits < 0, small, 1), 1 + small, out=grad)
+    grad -= target
+    grad /= columns
+    _store_rows(rows, losses.sum(axis=1) / columns, ((logits > 0) == (target > 0.5)).all(axis=1))
 
 
 def mean_absolute_error_reference(
-    output: np.ndarray, target: np.ndarray, delta: np.ndarray, rows: np.ndarray, columns: int
+    output: np.ndarray, target: np.ndarray, grad: np.ndarray, rows: np.ndarray, columns: int
 ) -> None:
-    """Compute the mean over columns of the difference's size, and its gradient by output."""
-    np.subtract(output, target, out=delta)
-    losses = np.abs(delta).sum(axis=1) / columns
-    np.sign(delta, out=delta)
-    delta /= columns
-    _keep(rows, losses, output.argmax(axis=1) == target.argmax(axis=1))
+    """Compute the mean absolute error of each row and its gradient."""
+    np.subtract(output, target, out=grad)
+    losses = np.abs(grad).sum(axis=1) / columns
+    np.sign(grad, out=grad)
+    grad /= columns
+    _store_rows(rows, losses, output.argmax(axis=1) == target.argmax(axis=1))
 
 
 def hinge_reference(
-    output: np.ndarray, labels: np.ndarray, delta: np.ndarray, rows: np.ndarray, columns: int
+    output: np.ndarray, labels: np.ndarray, grad: np.ndarray, rows: np.ndarray, columns: int
 ) -> None:
     """Compute the multi-class hinge loss and a subgradient."""
-    every = np.arange(len(labels))
-    known = (labels >= 0) & (labels < columns) & ~np.isnan(output).any(axis=1)
-    safe = np.where(known, labels, 0)
+    indices = np.arange(len(labels))
+    valid = (labels >= 0) & (labels < columns) & ~np.isnan(output).any(axis=1)
+    safe = np.where(valid, labels, 0)
     others = output.copy()
-    others[every, safe] = -np.inf
-    wrong = others.argmax(axis=1)
-    margin = np.maximum(1 + others[every, wrong] - output[every, safe], 0)
-    delta[...] = 0
-    delta[every, wrong] = margin > 0
-    delta[every, safe] = np.where(margin > 0, -1, 0)
-    delta[~known] = np.nan
-    _keep(rows, np.where(known, margin, np.nan), output.argmax(axis=1) == labels)
+    others[indices, safe] = -np.inf
+    runner_up = others.argmax(axis=1)
+    margin = np.maximum(1 + others[indices, runner_up] - output[indices, safe], 0)
+    grad[...] = 0
+    grad[indices, runner_up] = margin > 0
+    grad[indices, safe] = np.where(margin > 0, -1, 0)
+    grad[~valid] = np.nan
+    _store_rows(rows, np.where(valid, margin, np.nan), output.argmax(axis=1) == labels)
 
 
-def _keep(rows: np.ndarray, losses: np.ndarray, hits: np.ndarray) -> None:
-    """Write each row's loss and hit to the workspace."""
+def _store_rows(rows: np.ndarray, losses: np.ndarray, hits: np.ndarray) -> None:
+    """Write each example's loss and correctness flag to the workspace."""
     count = len(losses)
     flat = rows.reshape(-1)
     flat[:count] = losses
@@ -228,43 +237,43 @@ def _keep(rows: np.ndarray, losses: np.ndarray, hits: np.ndarray) -> None:
 
 
 def sum_rows_reference(rows: np.ndarray, stats: np.ndarray, count: int) -> None:
-    """Add up losses and hits, with what rounding would lose."""
+    """Sum the per-example losses and correctness flags in float64."""
     pairs = rows.reshape(-1)[: 2 * count].reshape(2, count)
     stats[...] = pairs.sum(axis=1, dtype=np.float64)
 
 
-def _loss(name: str, by_output: Callable[..., None], *, labelled: bool = False) -> Operation:
-    """Describe a loss by the reference that computes it with weight 1, of int32 labels if of any."""
+def _loss(name: str, unweighted: Callable[..., None], *, labeled: bool = False) -> Operation:
+    """Create a loss `Operation`, adding weighting and label handling to the `unweighted` reference."""
 
     def reference(
         output: np.ndarray,
         target: np.ndarray,
-        delta: np.ndarray,
+        grad: np.ndarray,
         rows: np.ndarray,
         columns: int,
         weight: float,
-        floats: int,
+        float_labels: int,
     ) -> None:
-        if labelled and floats:
-            whole = (target >= -1) & (target < 1 << 24) & (target == np.floor(target))
-            target = np.where(whole, target, columns).astype(np.int32)
-        by_output(output, target, delta, rows, columns)
+        if labeled and float_labels:
+            integral = (target >= -1) & (target < 1 << 24) & (target == np.floor(target))
+            target = np.where(integral, target, columns).astype(np.int32)
+        unweighted(output, target, grad, rows, columns)
         count = len(output)
         losses, hits = rows.reshape(-1)[: 2 * count].reshape(2, count)
         losses *= losses.dtype.type(weight)
-        delta *= delta.dtype.type(weight)
-        if labelled:
-            nothing = target == -1
-            delta[nothing] = losses[nothing] = hits[nothing] = 0
+        grad *= grad.dtype.type(weight)
+        if labeled:
+            ignored = target == -1
+            grad[ignored] = losses[ignored] = hits[ignored] = 0
 
     return Operation(name, "losses.cl", 4, (np.int32, np.float32, np.int32), reference)
 
 
 SOFTMAX_CROSS_ENTROPY = _loss(
-    "softmax_cross_entropy", softmax_cross_entropy_reference, labelled=True
+    "softmax_cross_entropy", softmax_cross_entropy_reference, labeled=True
 )
 BINARY_CROSS_ENTROPY = _loss("binary_cross_entropy", binary_cross_entropy_reference)
 MEAN_SQUARED_ERROR = _loss("mean_squared_error", mean_squared_error_reference)
 MEAN_ABSOLUTE_ERROR = _loss("mean_absolute_error", mean_absolute_error_reference)
-HINGE = _loss("hinge", hinge_reference, labelled=True)
+HINGE = _loss("hinge", hinge_reference, labeled=True)
 SUM_ROWS = Operation("sum_rows", "losses.cl", 2, (np.int32,), sum_rows_reference)

@@ -1,13 +1,13 @@
-"""Long short-term memory over whole sequences, forward and backward.
+"""Forward and backward pass of an LSTM over whole sequences.
 
 Sources: Hochreiter and Schmidhuber 1997, "Long short-term memory"; the forget gate, Gers,
-Schmidhuber and Cummins 2000, "Learning to forget". Gates stand in PyTorch's order: input i, forget
+Schmidhuber and Cummins 2000, "Learning to forget". Gates are in PyTorch's order: input i, forget
 f, candidate g, output o.
 
     i, f, o = sigmoid(...), g = tanh(...) of x W + h U + b
     c' = f c + i g        h' = o tanh(c')
 
-The first state is zeros. What does not depend on the state is computed for all steps by one product.
+The initial state is zero. The input projection x W + b is computed for all steps in one matmul.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_floats, check_same
+from paramserver_kernels.engine.checks import check_float32, check_shapes
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
@@ -24,28 +24,31 @@ from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.merge import transpose
 
 GRAIN = 512
-"""Elements of the state that are worth a work-item."""
+"""Minimum state elements per work-item on a CPU."""
 
 
 @dataclass(frozen=True)
 class LstmWeights:
-    """The weights, or their gradients: I inputs, H hidden units."""
+    """The weights of an LSTM with I inputs and H hidden units, or their gradients.
 
-    by_input: Array
-    """W[I,4H]."""
-    by_hidden: Array
-    """U[H,4H]."""
+    Attributes:
+        weight_ih: W[I,4H], the input-to-hidden weights.
+        weight_hh: U[H,4H], the hidden-to-hidden weights.
+        bias: b[4H].
+    """
+
+    weight_ih: Array
+    weight_hh: Array
     bias: Array
-    """b[4H]."""
 
 
 def lstm_saved_size(batch: int, steps: int, units: int) -> int:
-    """Return the number of elements that `lstm` keeps for its gradient."""
+    """Return the number of elements that `lstm` saves for the backward pass."""
     return 6 * batch * steps * units
 
 
 def lstm_workspace_size(batch: int, units: int) -> int:
-    """Return the number of elements that `lstm` and its gradient need for a while."""
+    """Return the number of scratch elements that `lstm` and `lstm_gradient` need."""
     return 7 * batch * units + 4 * units * units
 
 
@@ -54,115 +57,125 @@ def lstm(
     weights: LstmWeights,
     x: Array,
     out: Array,
-    kept: Array,
-    scratch: Array,
+    saved: Array,
+    workspace: Array,
     *,
     mask: Array | None = None,
 ) -> None:
-    """Compute the hidden state after each step, out[B,T,H], from x[B,T,I].
+    """Compute the hidden state after each time step.
 
     Args:
-        engine: where to compute.
+        engine: The engine to run on.
         weights: W, U and b.
-        x: float32[B,T,I].
-        out: float32[B,T,H], written.
-        kept: float32[`lstm_saved_size`], written, for the gradient.
-        scratch: float32[`lstm_workspace_size`], written.
-        mask: float32[B,T]; where it is 0, the state stays and `out` repeats it. Even there x must
-            be finite.
+        x: [B,T,I].
+        out: [B,T,H]; receives the hidden states.
+        saved: [`lstm_saved_size`]; receives the activations for the backward pass.
+        workspace: [`lstm_workspace_size`] scratch.
+        mask: [B,T]. Where it is 0 the state is carried over unchanged and repeated in `out`; `x`
+            must be finite there too.
     """
-    batch, steps, units = _check("lstm", weights, x, out, kept, scratch, mask)
-    gates, cells, before = _kept(kept, batch, steps, units)
-    hidden = scratch.view(0, (batch, units))
-    recurrent = scratch.view(hidden.size, (batch, 4 * units))
+    batch, steps, units = _check("lstm", weights, x, out, saved, workspace, mask)
+    gates, cells, before = _split_saved(saved, batch, steps, units)
+    hidden = workspace.view(0, (batch, units))
+    recurrent = workspace.view(hidden.size, (batch, 4 * units))
     rows = x.view(0, (batch * steps, x.shape[2]))
-    engine.matmul(rows, weights.by_input, gates, Epilogue(weights.bias))
+    engine.matmul(rows, weights.weight_ih, gates, Epilogue(weights.bias))
     arrays = (gates, recurrent, mask, cells, before, hidden, out)
     for step in range(steps):
         if step:
-            engine.matmul(hidden, weights.by_hidden, recurrent)
-        numbers = (units, steps, step, int(mask is not None))
-        engine.run(LSTM_STEP, arrays, numbers, items=hidden.size, grain=GRAIN)
+            engine.matmul(hidden, weights.weight_hh, recurrent)
+        scalars = (units, steps, step, int(mask is not None))
+        engine.run(LSTM_STEP, arrays, scalars, items=hidden.size, grain=GRAIN)
 
 
 def lstm_gradient(
     engine: Engine,
     weights: LstmWeights,
-    delta: Array,
+    grad_output: Array,
     x: Array,
-    kept: Array,
-    scratch: Array,
+    saved: Array,
+    workspace: Array,
     gradients: LstmWeights | None,
     *,
     grad_input: Array | None = None,
     mask: Array | None = None,
 ) -> None:
-    """Compute the gradients by the weights and by x[B,T,I], each unless its place is None.
+    """Compute the gradients of `lstm` by backpropagation through time.
 
-    `delta[B,T,H]` is the gradient by `lstm`'s output. `kept` is as `lstm` left it, and is used up;
-    `scratch` may have been used for anything since.
+    Args:
+        engine: The engine to run on.
+        weights: W, U and b.
+        grad_output: [B,T,H].
+        x: [B,T,I], the forward input.
+        saved: As written by `lstm`; overwritten by this call.
+        workspace: [`lstm_workspace_size`] scratch; need not be preserved since the forward pass.
+        gradients: Receives the weight gradients; None skips them.
+        grad_input: [B,T,I]; receives the input gradient. None skips it.
+        mask: As in the forward pass.
     """
-    what = "lstm_gradient"
-    batch, steps, units = _check(what, weights, x, delta, kept, scratch, mask)
-    gates, cells, before = _kept(kept, batch, steps, units)
-    by_sums = scratch.view(0, (batch, 4 * units))
-    by_hidden, passed, by_cell = (
-        scratch.view(place * batch * units, (batch, units)) for place in (4, 5, 6)
+    op_name = "lstm_gradient"
+    batch, steps, units = _check(op_name, weights, x, grad_output, saved, workspace, mask)
+    gates, cells, before = _split_saved(saved, batch, steps, units)
+    grad_gates = workspace.view(0, (batch, 4 * units))
+    grad_hidden, grad_skip, grad_cell = (
+        workspace.view(index * batch * units, (batch, units)) for index in (4, 5, 6)
     )
-    # A product packs a matrix faster as it lies than transposed, and every step has this product.
-    across = scratch.view(7 * batch * units, (4 * units, units))
-    recurrent = weights.by_hidden.view(0, (1, units, 4 * units))
-    transpose(engine, recurrent, across.view(0, (1, 4 * units, units)))
-    arrays = (delta, gates, mask, cells, by_hidden, passed, by_cell, by_sums)
+    # Transpose U once: every step multiplies by it, and "nn" packs faster than "nt".
+    transposed = workspace.view(7 * batch * units, (4 * units, units))
+    recurrent = weights.weight_hh.view(0, (1, units, 4 * units))
+    transpose(engine, recurrent, transposed.view(0, (1, 4 * units, units)))
+    arrays = (grad_output, gates, mask, cells, grad_hidden, grad_skip, grad_cell, grad_gates)
     for step in reversed(range(steps)):
-        numbers = (units, steps, step, int(mask is not None))
-        engine.run(LSTM_STEP_GRADIENT, arrays, numbers, items=by_cell.size, grain=GRAIN)
+        scalars = (units, steps, step, int(mask is not None))
+        engine.run(LSTM_STEP_GRADIENT, arrays, scalars, items=grad_cell.size, grain=GRAIN)
         if step:
-            engine.matmul(by_sums, across, by_hidden)
+            engine.matmul(grad_gates, transposed, grad_hidden)
     shape = (batch * steps, x.shape[2])
     rows = x.view(0, shape)
     if gradients is not None:
-        engine.matmul(rows, gates, gradients.by_input, layout="tn", column_sums=gradients.bias)
-        engine.matmul(before, gates, gradients.by_hidden, layout="tn")
+        engine.matmul(rows, gates, gradients.weight_ih, layout="tn", column_sums=gradients.bias)
+        engine.matmul(before, gates, gradients.weight_hh, layout="tn")
     if grad_input is not None:
-        check_same(what, (grad_input, x.shape))
-        engine.matmul(gates, weights.by_input, grad_input.view(0, shape), layout="nt")
+        check_shapes(op_name, (grad_input, x.shape))
+        engine.matmul(gates, weights.weight_ih, grad_input.view(0, shape), layout="nt")
 
 
 def _check(
-    what: str,
+    op_name: str,
     weights: LstmWeights,
     x: Array,
     out: Array,
-    kept: Array,
-    scratch: Array,
+    saved: Array,
+    workspace: Array,
     mask: Array | None,
 ) -> tuple[int, int, int]:
-    """Return (B, T, H)."""
+    """Validate the shapes; return (B, T, H)."""
     if len(out.shape) != 3 or 0 in out.shape or len(x.shape) != 3:
-        raise KernelError(f"{what} takes sequences, got {list(x.shape)} and {list(out.shape)}")
+        raise KernelError(
+            f"{op_name}: expected 3-D arrays, got {list(x.shape)} and {list(out.shape)}"
+        )
     batch, steps, units = out.shape
-    check_same(
-        what,
+    check_shapes(
+        op_name,
         (x, (batch, steps, x.shape[2])),
-        (weights.by_hidden, (units, 4 * units)),
-        (kept, (lstm_saved_size(batch, steps, units),)),
-        (scratch, (lstm_workspace_size(batch, units),)),
+        (weights.weight_hh, (units, 4 * units)),
+        (saved, (lstm_saved_size(batch, steps, units),)),
+        (workspace, (lstm_workspace_size(batch, units),)),
     )
-    check_floats(what, x, out, kept, scratch)
+    check_float32(op_name, x, out, saved, workspace)
     if mask is not None:
-        check_same(what, (mask, (batch, steps)))
-        check_floats(what, mask)
+        check_shapes(op_name, (mask, (batch, steps)))
+        check_float32(op_name, mask)
     return batch, steps, units
 
 
-def _kept(kept: Array, batch: int, steps: int, units: int) -> tuple[Array, Array, Array]:
-    """Return the gates, the cells after each step, and the hidden state before it, as rows [BT,...]."""
+def _split_saved(saved: Array, batch: int, steps: int, units: int) -> tuple[Array, Array, Array]:
+    """Split `saved` into gates [BT,4H], new cell states [BT,H] and previous hidden states [BT,H]."""
     rows = batch * steps
     return (
-        kept.view(0, (rows, 4 * units)),
-        kept.view(4 * rows * units, (rows, units)),
-        kept.view(5 * rows * units, (rows, units)),
+        saved.view(0, (rows, 4 * units)),
+        saved.view(4 * rows * units, (rows, units)),
+        saved.view(5 * rows * units, (rows, units)),
     )
 
 
@@ -179,7 +192,7 @@ def lstm_step_reference(
     step: int,
     masked: int,
 ) -> None:
-    """Activate a step's gates and move the state."""
+    """Apply the gate activations of one time step and update the cell and hidden state."""
     sums, state, old = (_by_step(array, steps) for array in (gates, cells, before))
     if step:
         sums[:, step] += recurrent
@@ -190,55 +203,55 @@ def lstm_step_reference(
     for part in (parts[0], parts[1], parts[3]):
         part[...] = 0.5 * np.tanh(0.5 * part) + 0.5  # the sigmoid, in a form that cannot overflow
     last = state[:, step - 1] if step else np.zeros_like(hidden)
-    moves = True if mask is None else mask[:, step, None] != 0
+    active = True if mask is None else mask[:, step, None] != 0
     old[:, step] = hidden
-    state[:, step] = np.where(moves, parts[1] * last + parts[0] * candidate, last)
-    hidden[...] = np.where(moves, parts[3] * np.tanh(state[:, step]), hidden)
+    state[:, step] = np.where(active, parts[1] * last + parts[0] * candidate, last)
+    hidden[...] = np.where(active, parts[3] * np.tanh(state[:, step]), hidden)
     out[:, step] = hidden
 
 
 def lstm_step_gradient_reference(
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     gates: np.ndarray,
     mask: np.ndarray | None,
     cells: np.ndarray,
-    by_hidden: np.ndarray,
-    passed: np.ndarray,
-    by_cell: np.ndarray,
-    by_sums: np.ndarray,
+    grad_hidden: np.ndarray,
+    grad_skip: np.ndarray,
+    grad_cell: np.ndarray,
+    grad_gates: np.ndarray,
     units: int,
     steps: int,
     step: int,
     masked: int,
 ) -> None:
-    """Compute the gradients by a step's gates, and by the cell before it."""
+    """Compute the gradients of one time step's gate preactivations and of the previous cell state."""
     sums, states = _by_step(gates, steps), _by_step(cells, steps)
     if step == steps - 1:
-        by_hidden[...] = passed[...] = by_cell[...] = 0
+        grad_hidden[...] = grad_skip[...] = grad_cell[...] = 0
     input_gate, forget, candidate, output = np.split(sums[:, step], 4, axis=1)
-    before = states[:, step - 1] if step else np.zeros_like(by_cell)
+    before = states[:, step - 1] if step else np.zeros_like(grad_cell)
     state = np.tanh(states[:, step])
-    given = delta[:, step] + by_hidden + passed
-    by_state = by_cell + given * output * (1 - state * state)
+    grad = grad_output[:, step] + grad_hidden + grad_skip
+    grad_state = grad_cell + grad * output * (1 - state * state)
     parts = (
-        by_state * candidate * input_gate * (1 - input_gate),
-        by_state * before * forget * (1 - forget),
-        by_state * input_gate * (1 - candidate * candidate),
-        given * state * output * (1 - output),
+        grad_state * candidate * input_gate * (1 - input_gate),
+        grad_state * before * forget * (1 - forget),
+        grad_state * input_gate * (1 - candidate * candidate),
+        grad * state * output * (1 - output),
     )
-    moves = True if mask is None else mask[:, step, None] != 0
-    by_cell[...] = np.where(moves, by_state * forget, by_cell)
-    passed[...] = np.where(moves, 0, given)
-    by_sums[...] = np.where(moves, np.concatenate(parts, axis=1), 0)
-    sums[:, step] = by_sums
+    active = True if mask is None else mask[:, step, None] != 0
+    grad_cell[...] = np.where(active, grad_state * forget, grad_cell)
+    grad_skip[...] = np.where(active, 0, grad)
+    grad_gates[...] = np.where(active, np.concatenate(parts, axis=1), 0)
+    sums[:, step] = grad_gates
 
 
 def _by_step(rows: np.ndarray, steps: int) -> np.ndarray:
     return rows.reshape(-1, steps, rows.shape[-1])
 
 
-_NUMBERS = (np.uint64, np.int32, np.int32, np.int32)
-LSTM_STEP = Operation("lstm_step", "lstm.cl", 7, _NUMBERS, lstm_step_reference)
+_SCALARS = (np.uint64, np.int32, np.int32, np.int32)
+LSTM_STEP = Operation("lstm_step", "lstm.cl", 7, _SCALARS, lstm_step_reference)
 LSTM_STEP_GRADIENT = Operation(
-    "lstm_step_gradient", "lstm.cl", 8, _NUMBERS, lstm_step_gradient_reference
+    "lstm_step_gradient", "lstm.cl", 8, _SCALARS, lstm_step_gradient_reference
 )

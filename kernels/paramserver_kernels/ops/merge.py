@@ -1,4 +1,4 @@
-"""What vertices of a graph do between layers: combine equal arrays, copy parts, compare rows."""
+"""Operations for merge and reshape layers: combine, concatenate, transpose, normalize, distance."""
 
 from __future__ import annotations
 
@@ -8,55 +8,66 @@ from typing import Any, Literal, get_args
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_floats, check_same, check_whole
+from paramserver_kernels.engine.checks import check_float32, check_same_size, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
-"""Elements that are worth a work-item."""
+"""Minimum elements per work-item on a CPU (the grain size)."""
 
 MAX_OPERANDS = 8
-"""The most arrays that are combined at once."""
+"""Maximum number of arrays that `combine` accepts."""
 
 Combination = Literal["add", "multiply", "average", "max"]
 
 _MULTIPLY, _MAX = 1, 2
 _KINDS: dict[str, int] = {"add": 0, "multiply": _MULTIPLY, "average": 0, "max": _MAX}
-"""The kernel's kinds: MULTIPLY and MAX in vertices.cl, and else a sum."""
+"""The kernel's code for each combination: MULTIPLY and MAX in merge.cl, and 0 for a sum."""
 
 
 def combine(engine: Engine, kind: Combination, arrays: Sequence[Array], out: Array) -> None:
-    """Combine 2 to 8 arrays of one size element by element; `out` may be one of them."""
-    size = check_whole("combine", out, *arrays)
-    eight, numbers = _combined(kind, arrays)
-    engine.run(COMBINE, (*eight, out), numbers, items=size, grain=GRAIN)
+    """Add, multiply, average or take the maximum of 2 to 8 arrays of equal size, elementwise.
+
+    `out` may alias one of the inputs.
+    """
+    size = check_same_size("combine", out, *arrays)
+    operands, scalars = _combine_arguments(kind, arrays)
+    engine.run(COMBINE, (*operands, out), scalars, items=size, grain=GRAIN)
 
 
 def combine_gradient(
     engine: Engine,
     kind: Combination,
-    delta: Array,
+    grad_output: Array,
     arrays: Sequence[Array],
-    by: int,
+    index: int,
     out: Array,
 ) -> None:
-    """Compute the gradient of `combine` by `arrays[by]`; `out` may be delta.
+    """Compute the gradient of `combine` with respect to one of its inputs.
 
-    Of equal elements that are the largest, the first has the whole gradient of "max".
+    Args:
+        engine: The engine to run on.
+        kind: As in the forward pass. For "max", ties go to the first input.
+        grad_output: As large as each input.
+        arrays: The forward inputs.
+        index: Which input to differentiate with respect to.
+        out: Receives the gradient; may alias `grad_output`.
     """
-    size = check_whole("combine_gradient", delta, out, *arrays)
-    eight, numbers = _combined(kind, arrays)
-    if not 0 <= by < len(arrays):
-        raise KernelError(f"combine_gradient takes one of {len(arrays)} arrays, not number {by}")
-    numbers = (*numbers, by)
-    engine.run(COMBINE_GRADIENT, (*eight, delta, out), numbers, items=size, grain=GRAIN)
+    size = check_same_size("combine_gradient", grad_output, out, *arrays)
+    operands, scalars = _combine_arguments(kind, arrays)
+    if not 0 <= index < len(arrays):
+        raise KernelError(
+            f"combine_gradient: index {index} is out of range for {len(arrays)} arrays"
+        )
+    scalars = (*scalars, index)
+    engine.run(COMBINE_GRADIENT, (*operands, grad_output, out), scalars, items=size, grain=GRAIN)
 
 
-def _combined(
+def _combine_arguments(
     kind: Combination, arrays: Sequence[Array]
 ) -> tuple[tuple[Array | None, ...], tuple[float, ...]]:
-    """Return the kernels' eight arrays, and kind, count and scale."""
+    """Return `arrays` padded with None to `MAX_OPERANDS`, and the scalars (kind, count, scale)."""
     if kind not in get_args(Combination):
         raise KernelError(
             f"unknown combination {kind!r}: use one of {', '.join(get_args(Combination))}"
@@ -68,115 +79,126 @@ def _combined(
     return (*arrays, *(None,) * (MAX_OPERANDS - count)), (_KINDS[kind], count, scale)
 
 
-def copy_columns(engine: Engine, source: Array, out: Array, at: int) -> None:
-    """Copy columns between matrices [R,A] and [R,W]: all of the narrower one.
+def copy_columns(engine: Engine, source: Array, out: Array, offset: int) -> None:
+    """Copy a narrow matrix into a column range of a wider one, or the reverse (concat and split).
 
-    `at` is their first column in the wider one, whose other columns are not touched.
+    Args:
+        engine: The engine to run on.
+        source: [R,A].
+        out: [R,W]; if it is the wider matrix, its other columns are left unchanged.
+        offset: The first column of the range in the wider matrix.
     """
-    what = "copy_columns"
+    op_name = "copy_columns"
     if not len(source.shape) == len(out.shape) == 2 or source.shape[0] != out.shape[0]:
         raise KernelError(
-            f"{what} takes matrices with as many rows, got {list(source.shape)} and "
+            f"{op_name}: expected matrices with equal row counts, got {list(source.shape)} and "
             f"{list(out.shape)}"
         )
-    check_floats(what, source, out)
-    rows, given = source.shape
-    taken = out.shape[1]
-    columns, widest = min(given, taken), max(given, taken)
-    if not 0 <= at <= widest - columns:
-        raise KernelError(f"{what}: {columns} columns from {at} on leave a matrix of {widest}")
-    places = (given, at, taken, 0) if given > taken else (given, 0, taken, at)
-    numbers = (columns, *places)
-    engine.run(COPY_COLUMNS, (source, out), numbers, items=rows * columns, grain=GRAIN)
+    check_float32(op_name, source, out)
+    rows, source_width = source.shape
+    out_width = out.shape[1]
+    columns, widest = min(source_width, out_width), max(source_width, out_width)
+    if not 0 <= offset <= widest - columns:
+        raise KernelError(f"{op_name}: {columns} columns at offset {offset} exceed width {widest}")
+    extents = (
+        (source_width, offset, out_width, 0)
+        if source_width > out_width
+        else (source_width, 0, out_width, offset)
+    )
+    scalars = (columns, *extents)
+    engine.run(COPY_COLUMNS, (source, out), scalars, items=rows * columns, grain=GRAIN)
 
 
 def transpose(engine: Engine, x: Array, out: Array) -> None:
-    """Transpose each matrix of x[B,R,C] into out[B,C,R], which is not x."""
+    """Transpose each matrix of x[B,R,C] into out[B,C,R], which must not alias x."""
     if len(x.shape) != 3:
-        raise KernelError(f"transpose takes [B,R,C], got {list(x.shape)}")
+        raise KernelError(f"transpose: expected shape [B,R,C], got {list(x.shape)}")
     batch, rows, columns = x.shape
-    check_same("transpose", (out, (batch, columns, rows)))
-    check_floats("transpose", x, out)
+    check_shapes("transpose", (out, (batch, columns, rows)))
+    check_float32("transpose", x, out)
     engine.run(TRANSPOSE, (x, out), (rows, columns), items=x.size, grain=GRAIN)
 
 
 def l2_normalize(engine: Engine, x: Array, out: Array) -> None:
-    """Divide each row of x[B,F] by its L2 norm; a row of zeros stays. `out` may be x."""
+    """Divide each row of x[B,F] by its L2 norm; zero rows stay zero. `out` may alias x."""
     rows, columns = _check_rows("l2_normalize", x, out)
     grain = max(1, GRAIN // columns)
-    engine.run(UNIT_ROWS, (x, out), (columns,), items=rows, grain=grain)
+    engine.run(L2_NORMALIZE, (x, out), (columns,), items=rows, grain=grain)
 
 
-def l2_normalize_gradient(engine: Engine, delta: Array, x: Array, out: Array) -> None:
-    """Compute the gradient of `l2_normalize` by x, 0 for a row of zeros; `out` may be delta."""
-    rows, columns = _check_rows("l2_normalize_gradient", x, delta, out)
-    grain, numbers = max(1, GRAIN // columns), (columns,)
-    engine.run(UNIT_ROWS_GRADIENT, (delta, x, out), numbers, items=rows, grain=grain)
+def l2_normalize_gradient(engine: Engine, grad_output: Array, x: Array, out: Array) -> None:
+    """Compute the gradient of `l2_normalize` with respect to x[B,F]; it is 0 for a zero row.
+
+    `out` may alias `grad_output`.
+    """
+    rows, columns = _check_rows("l2_normalize_gradient", x, grad_output, out)
+    grain, scalars = max(1, GRAIN // columns), (columns,)
+    engine.run(L2_NORMALIZE_GRADIENT, (grad_output, x, out), scalars, items=rows, grain=grain)
 
 
 def distance(engine: Engine, a: Array, b: Array, out: Array) -> None:
-    """Compute the L2 distance of each row of a[B,F] from that of b[B,F], into out[B,1]."""
+    """Compute the L2 distance between corresponding rows of a[B,F] and b[B,F] into out[B,1]."""
     rows, columns = _check_rows("distance", a, b)
-    check_same("distance", (out, (rows, 1)))
-    check_floats("distance", out)
+    check_shapes("distance", (out, (rows, 1)))
+    check_float32("distance", out)
     grain = max(1, GRAIN // columns)
     engine.run(ROW_DISTANCES, (a, b, out), (columns,), items=rows, grain=grain)
 
 
-def distance_gradient(engine: Engine, delta: Array, a: Array, b: Array, out: Array) -> None:
-    """Compute the gradient of `distance` by a, from delta[B,1]; 0 where the rows are equal.
+def distance_gradient(engine: Engine, grad_output: Array, a: Array, b: Array, out: Array) -> None:
+    """Compute the gradient of `distance` with respect to a[B,F], given grad_output[B,1].
 
-    For the gradient by b exchange a and b.
+    It is 0 where the rows are equal. Swap `a` and `b` for the gradient with respect to `b`.
     """
     rows, columns = _check_rows("distance_gradient", a, b, out)
-    check_same("distance_gradient", (delta, (rows, 1)))
-    check_floats("distance_gradient", delta)
-    grain, numbers = max(1, GRAIN // columns), (columns,)
-    engine.run(ROW_DISTANCES_GRADIENT, (delta, a, b, out), numbers, items=rows, grain=grain)
+    check_shapes("distance_gradient", (grad_output, (rows, 1)))
+    check_float32("distance_gradient", grad_output)
+    grain, scalars = max(1, GRAIN // columns), (columns,)
+    engine.run(ROW_DISTANCES_GRADIENT, (grad_output, a, b, out), scalars, items=rows, grain=grain)
 
 
-def _check_rows(what: str, x: Array, *others: Array) -> tuple[int, int]:
-    """Return (B, F) of x[B,F]."""
+def _check_rows(op_name: str, x: Array, *others: Array) -> tuple[int, int]:
+    """Validate the shapes; return (B, F)."""
     if len(x.shape) != 2 or 0 in x.shape:
-        raise KernelError(f"{what} takes a matrix with rows, got {list(x.shape)}")
-    check_same(what, *((other, x.shape) for other in others))
-    check_floats(what, x, *others)
+        raise KernelError(f"{op_name}: expected a non-empty matrix, got {list(x.shape)}")
+    check_shapes(op_name, *((other, x.shape) for other in others))
+    check_float32(op_name, x, *others)
     rows, columns = x.shape
     return rows, columns
 
 
 def combine_reference(*arguments: Any) -> None:
-    """Combine the first `count` of eight arrays."""
-    *eight, out, kind, count, scale = arguments
-    by = {_MULTIPLY: np.multiply, _MAX: np.maximum}.get(kind, np.add)
-    flat = [array.reshape(-1) for array in eight[:count]]
-    out.reshape(-1)[...] = reduce(by, flat) * out.dtype.type(scale)
+    """Combine the first `count` operands elementwise."""
+    *operands, out, kind, count, scale = arguments
+    ufunc = {_MULTIPLY: np.multiply, _MAX: np.maximum}.get(kind, np.add)
+    flat = [array.reshape(-1) for array in operands[:count]]
+    out.reshape(-1)[...] = reduce(ufunc, flat) * out.dtype.type(scale)
 
 
 def combine_gradient_reference(*arguments: Any) -> None:
-    """Compute the gradient by one of eight arrays."""
-    *eight, delta, out, kind, count, scale, by = arguments
-    flat = [array.reshape(-1) for array in eight[:count]]
-    factor = np.full(delta.size, scale, delta.dtype)
+    """Compute the gradient with respect to the operand at `index`."""
+    *operands, grad_output, out, kind, count, scale, index = arguments
+    flat = [array.reshape(-1) for array in operands[:count]]
+    factor = np.full(grad_output.size, scale, grad_output.dtype)
     for i, other in enumerate(flat):
-        if kind == _MULTIPLY and i != by:
+        if kind == _MULTIPLY and i != index:
             factor *= other
-        elif kind == _MAX and i != by:
-            factor[other >= flat[by] if i < by else other > flat[by]] = 0
-    out.reshape(-1)[...] = delta.reshape(-1) * factor
+        elif kind == _MAX and i != index:
+            factor[other >= flat[index] if i < index else other > flat[index]] = 0
+    out.reshape(-1)[...] = grad_output.reshape(-1) * factor
 
 
 def copy_columns_reference(
     source: np.ndarray,
     out: np.ndarray,
     columns: int,
-    given: int,
+    source_width: int,
     first: int,
-    taken: int,
-    at: int,
+    out_width: int,
+    offset: int,
 ) -> None:
     """Copy columns."""
-    out[:, at : at + columns] = source[:, first : first + columns]
+    out[:, offset : offset + columns] = source[:, first : first + columns]
 
 
 def transpose_reference(x: np.ndarray, out: np.ndarray, rows: int, columns: int) -> None:
@@ -184,43 +206,43 @@ def transpose_reference(x: np.ndarray, out: np.ndarray, rows: int, columns: int)
     out[...] = x.transpose(0, 2, 1)
 
 
-def _inverse_lengths(x: np.ndarray) -> np.ndarray:
-    """Return 1 / length of each row, and 0 for a row of zeros."""
+def _inverse_norms(x: np.ndarray) -> np.ndarray:
+    """Return 1 / L2 norm of each row, or 0 for a zero row."""
     squares = np.square(x).sum(axis=1, keepdims=True)
     with np.errstate(divide="ignore"):
         return np.where(squares == 0, 0, 1 / np.sqrt(squares))
 
 
-def unit_rows_reference(x: np.ndarray, out: np.ndarray, columns: int) -> None:
-    """Divide rows by their length."""
-    np.multiply(x, _inverse_lengths(x), out=out)
+def l2_normalize_reference(x: np.ndarray, out: np.ndarray, columns: int) -> None:
+    """Divide each row by its L2 norm."""
+    np.multiply(x, _inverse_norms(x), out=out)
 
 
-def unit_rows_gradient_reference(
-    delta: np.ndarray, x: np.ndarray, out: np.ndarray, columns: int
+def l2_normalize_gradient_reference(
+    grad_output: np.ndarray, x: np.ndarray, out: np.ndarray, columns: int
 ) -> None:
-    """Take from delta what lies along x, and divide by the length."""
-    inverse = _inverse_lengths(x)
+    """Remove the component of grad_output parallel to x, and divide by the norm of x."""
+    inverse = _inverse_norms(x)
     unit = x * inverse
-    along = (delta * unit).sum(axis=1, keepdims=True)
-    out[...] = (delta - unit * along) * inverse
+    projection = (grad_output * unit).sum(axis=1, keepdims=True)
+    out[...] = (grad_output - unit * projection) * inverse
 
 
 def row_distances_reference(a: np.ndarray, b: np.ndarray, out: np.ndarray, columns: int) -> None:
-    """Compute the distances of rows."""
+    """Compute the L2 distance between corresponding rows."""
     np.sqrt(np.square(a - b).sum(axis=1, keepdims=True), out=out)
 
 
 def row_distances_gradient_reference(
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     a: np.ndarray,
     b: np.ndarray,
     out: np.ndarray,
     columns: int,
 ) -> None:
-    """Multiply delta by the unit vector from b to a."""
-    away = a - b
-    out[...] = away * (delta * _inverse_lengths(away))
+    """Multiply grad_output by the unit vector from b to a."""
+    difference = a - b
+    out[...] = difference * (grad_output * _inverse_norms(difference))
 
 
 _SOURCE = "vertices.cl"
@@ -236,9 +258,9 @@ COMBINE_GRADIENT = Operation(
 )
 COPY_COLUMNS = Operation("copy_columns", _SOURCE, 2, _COLUMNS, copy_columns_reference)
 TRANSPOSE = Operation("transpose", _SOURCE, 2, (np.uint64, np.uint64), transpose_reference)
-UNIT_ROWS = Operation("unit_rows", _SOURCE, 2, (np.int32,), unit_rows_reference)
-UNIT_ROWS_GRADIENT = Operation(
-    "unit_rows_gradient", _SOURCE, 3, (np.int32,), unit_rows_gradient_reference
+L2_NORMALIZE = Operation("unit_rows", _SOURCE, 2, (np.int32,), l2_normalize_reference)
+L2_NORMALIZE_GRADIENT = Operation(
+    "unit_rows_gradient", _SOURCE, 3, (np.int32,), l2_normalize_gradient_reference
 )
 ROW_DISTANCES = Operation("row_distances", _SOURCE, 3, (np.int32,), row_distances_reference)
 ROW_DISTANCES_GRADIENT = Operation(

@@ -1,7 +1,8 @@
-"""Pooling of planes: the largest or the mean element of each window.
+"""2-D max pooling and average pooling.
 
-Sources: LeCun et al. 1998, "Gradient-based learning applied to document recognition"; Lin et al. 2013,
-"Network in network" (global pooling: a window as large as the plane).
+Sources: LeCun et al. 1998, "Gradient-based learning applied to document recognition"; Lin et al.
+2013,
+"Network in network" (global pooling: a window as large as the input).
 """
 
 from __future__ import annotations
@@ -11,9 +12,8 @@ from typing import Literal
 
 import numpy as np
 
-from paramserver_kernels.engine.activations import BY_CODE
-from paramserver_kernels.engine.activations import activation as find_activation
-from paramserver_kernels.engine.checks import check_same, check_whole
+from paramserver_kernels.engine.activations import ACTIVATIONS_BY_CODE, get_activation
+from paramserver_kernels.engine.checks import check_same_size, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.window import Window
@@ -23,10 +23,14 @@ Pooling = Literal["max", "mean"]
 
 
 def pool(engine: Engine, kind: Pooling, x: Array, out: Array, window: Window) -> None:
-    """Pool x[B,C,H,W] into out[B,C,OH,OW].
+    """Apply 2-D pooling.
 
-    The mean is taken over the elements inside the plane, without its padding. A NaN is larger than
-    every number.
+    Args:
+        engine: The engine to run on.
+        kind: "max", which propagates NaN, or "mean", which excludes the padding from the average.
+        x: [B,C,H,W].
+        out: [B,C,OH,OW].
+        window: No dilation, and padding of at most half its size.
     """
     engine.run(
         {"max": MAX_POOL, "mean": MEAN_POOL}[kind],
@@ -40,52 +44,58 @@ def pool(engine: Engine, kind: Pooling, x: Array, out: Array, window: Window) ->
 def pool_gradient(
     engine: Engine,
     kind: Pooling,
-    delta: Array,
+    grad_output: Array,
     x: Array,
     out: Array,
     window: Window,
     *,
     derivative: str = "identity",
 ) -> None:
-    """Compute the gradient by x[B,C,H,W] into `out`, from delta[B,C,OH,OW].
+    """Compute the gradient of `pool` with respect to its input.
 
-    If several elements of a window are its maximum, the first receives the gradient. `derivative`
-    names the activation whose output x is; the gradient is multiplied by its derivative.
+    Args:
+        engine: The engine to run on.
+        kind: As in the forward pass. For "max", ties go to the first element of the window.
+        grad_output: [B,C,OH,OW].
+        x: [B,C,H,W], the forward input.
+        out: [B,C,H,W]; receives the gradient.
+        window: As in the forward pass.
+        derivative: The activation that produced `x`; its derivative is fused into the result.
     """
-    check_same("pool_gradient", (out, x.shape))
+    check_shapes("pool_gradient", (out, x.shape))
     engine.run(
         {"max": MAX_POOL_GRADIENT, "mean": MEAN_POOL_GRADIENT}[kind],
-        (delta, x, out),
-        (*_geometry(x, delta, window), find_activation(derivative).code),
+        (grad_output, x, out),
+        (*_geometry(x, grad_output, window), get_activation(derivative).code),
         items=x.shape[0] * x.shape[1],
         grain=_grain(x),
     )
 
 
-def _geometry(x: Array, small: Array, window: Window) -> tuple[int, ...]:
+def _geometry(x: Array, pooled: Array, window: Window) -> tuple[int, ...]:
     if len(x.shape) != 4:
-        raise KernelError(f"pooling takes [B,C,H,W], got {list(x.shape)}")
+        raise KernelError(f"pooling: expected shape [B,C,H,W], got {list(x.shape)}")
     if window.dilation != (1, 1) or any(
         2 * pad > size for pad, size in zip(window.padding, window.size, strict=True)
     ):
         raise KernelError(
-            f"pooling takes no dilation, and padding up to half the window, not {window}"
+            f"pooling: expected no dilation and padding of at most half the window, got {window}"
         )
     h, w = x.shape[2:]
-    places = window.output_size((h, w))
-    check_same("pooling", (small, (*x.shape[:2], *places)))
-    for array in (x, small):
-        check_whole("pooling", array)
-    return (h, w, *places, *window.size, *window.stride, *window.padding)
+    output_size = window.output_size((h, w))
+    check_shapes("pooling", (pooled, (*x.shape[:2], *output_size)))
+    for array in (x, pooled):
+        check_same_size("pooling", array)
+    return (h, w, *output_size, *window.size, *window.stride, *window.padding)
 
 
 def _grain(x: Array) -> int:
-    """Return the planes that are worth a work-item."""
+    """Return the minimum number of feature maps per work-item on a CPU."""
     return max(1, 4096 // max(1, x.shape[2] * x.shape[3]))
 
 
 def _windows(geometry: tuple[int, ...]) -> Iterator[tuple[int, int, slice, slice]]:
-    """Yield each window's place and the part of the plane that it covers."""
+    """Yield each output position with the input rows and columns that its window covers."""
     h, w, oh, ow, window_y, window_x, stride_y, stride_x, pad_y, pad_x = geometry
     for oy in range(oh):
         for ox in range(ow):
@@ -95,43 +105,43 @@ def _windows(geometry: tuple[int, ...]) -> Iterator[tuple[int, int, slice, slice
 
 
 def max_pool_reference(x: np.ndarray, out: np.ndarray, *geometry: int) -> None:
-    """Take each window's largest element."""
+    """Compute the maximum of each window."""
     for oy, ox, rows, columns in _windows(geometry):
         np.max(x[:, :, rows, columns], axis=(2, 3), out=out[:, :, oy, ox])
 
 
 def max_pool_gradient_reference(
-    delta: np.ndarray, x: np.ndarray, out: np.ndarray, *numbers: int
+    grad_output: np.ndarray, x: np.ndarray, out: np.ndarray, *scalars: int
 ) -> None:
-    """Give each window's gradient to its first largest element."""
-    *geometry, derivative = numbers
+    """Route each window's gradient to its first maximum."""
+    *geometry, derivative = scalars
     out[...] = 0
     for oy, ox, rows, columns in _windows(tuple(geometry)):
         part = x[:, :, rows, columns]
         flat = part.reshape(*part.shape[:2], -1)
         is_best = flat == flat.max(axis=2, keepdims=True)
         first = is_best & (np.cumsum(is_best, axis=2) == 1)
-        given = first.reshape(part.shape) * delta[:, :, oy, ox, None, None]
-        out[:, :, rows, columns] += given.astype(out.dtype)
-    BY_CODE[derivative].derive(out, x)
+        grad = first.reshape(part.shape) * grad_output[:, :, oy, ox, None, None]
+        out[:, :, rows, columns] += grad.astype(out.dtype)
+    ACTIVATIONS_BY_CODE[derivative].backward(out, x)
 
 
 def mean_pool_reference(x: np.ndarray, out: np.ndarray, *geometry: int) -> None:
-    """Take each window's mean."""
+    """Compute the mean of each window."""
     for oy, ox, rows, columns in _windows(geometry):
         np.mean(x[:, :, rows, columns], axis=(2, 3), out=out[:, :, oy, ox])
 
 
 def mean_pool_gradient_reference(
-    delta: np.ndarray, x: np.ndarray, out: np.ndarray, *numbers: int
+    grad_output: np.ndarray, x: np.ndarray, out: np.ndarray, *scalars: int
 ) -> None:
     """Divide each window's gradient among its elements."""
-    *geometry, derivative = numbers
+    *geometry, derivative = scalars
     out[...] = 0
     for oy, ox, rows, columns in _windows(tuple(geometry)):
         part = out[:, :, rows, columns]
-        part += delta[:, :, oy, ox, None, None] / (part.shape[2] * part.shape[3])
-    BY_CODE[derivative].derive(out, x)
+        part += grad_output[:, :, oy, ox, None, None] / (part.shape[2] * part.shape[3])
+    ACTIVATIONS_BY_CODE[derivative].backward(out, x)
 
 
 _GEOMETRY = (np.int32,) * 10

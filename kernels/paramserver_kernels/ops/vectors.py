@@ -1,4 +1,4 @@
-"""Operations on whole arrays, whatever their shape: fill, difference, scale and shift, clipping."""
+"""Elementwise operations on arrays of any shape: fill, difference, scale and shift, clipping."""
 
 from __future__ import annotations
 
@@ -6,33 +6,33 @@ import math
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_same, check_whole
+from paramserver_kernels.engine.checks import check_same_size, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
 from paramserver_kernels.ops.reductions import square_sum
 
 GRAIN = 16384
-"""Elements that are worth a work-item."""
+"""Minimum elements per work-item on a CPU (the grain size)."""
 
 
 def fill(engine: Engine, a: Array, value: float) -> None:
-    """Set every element of `a`."""
-    size = check_whole("fill", a)
+    """Set every element of `a` to `value`."""
+    size = check_same_size("fill", a)
     engine.run(FILL, (a,), (value,), items=size, grain=GRAIN)
 
 
 def difference(engine: Engine, a: Array, b: Array, out: Array, *, factor: float = 1.0) -> None:
     """Compute `out = (a - b) * factor`; `out` may be `a` or `b`."""
-    size = check_whole("difference", a, b, out)
+    size = check_same_size("difference", a, b, out)
     engine.run(DIFFERENCE, (a, b, out), (factor,), items=size, grain=GRAIN)
 
 
 def add_row(engine: Engine, a: Array, row: Array, out: Array) -> None:
     """Add `row[N]` to every row of a[M,N]; `out` may be `a`."""
-    check_whole("add_row", a, out)
+    check_same_size("add_row", a, out)
     rows, columns = a.shape
-    check_same("add_row", (row, (columns,)))
+    check_shapes("add_row", (row, (columns,)))
     grain = max(1, GRAIN // columns)
     engine.run(ADD_ROW, (a, row, out), (columns,), items=rows, grain=grain)
 
@@ -47,40 +47,45 @@ def affine(
     accumulate: bool = False,
 ) -> None:
     """Compute `out = x * scale + shift`, or with `accumulate` add it to `out`; `out` may be x."""
-    size = check_whole("affine", x, out)
+    size = check_same_size("affine", x, out)
     engine.run(AFFINE, (x, out), (scale, shift, accumulate), items=size, grain=GRAIN)
 
 
 def clip_value(engine: Engine, a: Array, limit: float) -> None:
-    """Clip every element of `a` to -limit..limit.
+    """Clamp `a` to [-limit, limit] in place.
 
-    A NaN stays NaN and an infinity becomes NaN, so that the check of finiteness finds them.
+    NaN and infinity both become NaN, so that clipping cannot hide them from the finiteness check.
     """
-    size = check_whole("clip_value", a)
+    size = check_same_size("clip_value", a)
     _check_limit("clip_value", limit)
     engine.run(CLIP_VALUE, (a,), (limit,), items=size, grain=GRAIN)
 
 
 def clip_norm(engine: Engine, a: Array, limit: float, sums: Array) -> None:
-    """Scale `a` down to an L2 norm of `limit`, if its norm is larger.
+    """Rescale `a` in place so that its L2 norm is at most `limit`.
 
-    `sums` is from `reductions.workspace`. The squares are summed in float32, in an order that depends
-    on the size alone. If `a` has a NaN or an infinity, it has a NaN afterwards. A norm over 1e19
-    limits is infinite in float32, and `a` becomes zeros.
+    Squares are summed in float32, in an order that depends only on the size. If `a` contains NaN or
+    infinity, the result contains NaN. A norm above 1e19 * limit overflows, and `a` becomes zero.
+
+    Args:
+        engine: The engine to run on.
+        a: An array of any shape.
+        limit: The maximum norm; positive and finite.
+        sums: Scratch from `reductions.workspace`.
     """
-    size = check_whole("clip_norm", a)
+    size = check_same_size("clip_norm", a)
     _check_limit("clip_norm", limit)
     squares = square_sum(engine, a, sums, factor=1 / limit)
     engine.run(CLIP_NORM, (a, squares), items=size, grain=GRAIN)
 
 
-def _check_limit(what: str, limit: float) -> None:
+def _check_limit(op_name: str, limit: float) -> None:
     if not 0 < limit < math.inf:
-        raise KernelError(f"{what}: the limit must be positive and finite, not {limit}")
+        raise KernelError(f"{op_name}: the limit must be positive and finite, not {limit}")
 
 
 def fill_reference(a: np.ndarray, value: float) -> None:
-    """Set every element of `a`."""
+    """Set every element of `a` to `value`."""
     a[...] = value
 
 
@@ -100,22 +105,22 @@ def affine_reference(
     x: np.ndarray, out: np.ndarray, scale: float, shift: float, accumulate: int
 ) -> None:
     """Write or add x * scale + shift."""
-    found = x.reshape(-1) * x.dtype.type(scale) + x.dtype.type(shift)
+    result = x.reshape(-1) * x.dtype.type(scale) + x.dtype.type(shift)
     flat = out.reshape(-1)
-    flat[...] = flat + found if accumulate else found
+    flat[...] = flat + result if accumulate else result
 
 
 def clip_value_reference(a: np.ndarray, limit: float) -> None:
     """Clip every element of `a` to -limit..limit; infinities become NaN."""
     with np.errstate(invalid="ignore"):
-        nothing = a - a  # 0, and NaN for a NaN and for infinities
+        nan_if_not_finite = a - a  # 0 for finite elements
     bound = a.dtype.type(limit)
     np.clip(a, -bound, bound, out=a)
-    a += nothing
+    a += nan_if_not_finite
 
 
 def clip_norm_reference(a: np.ndarray, squares: np.ndarray) -> None:
-    """Scale `a` down to norm 1 if its square is larger."""
+    """Divide `a` by sqrt(squares) if `squares`, the squared ratio of norm to limit, exceeds 1."""
     (square,) = squares
     if square > 1:
         with np.errstate(all="ignore"):

@@ -1,1 +1,1 @@
-"""The engine that computes in numpy; every kernel is compared with it."""
+"""The NumPy engine: the reference implementation that every kernel is tested against."""

@@ -1,4 +1,4 @@
-"""The numpy engine: the references behind the engine's interface."""
+"""`NumpyEngine`: the `Engine` implementation that runs the NumPy references."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 
 from paramserver_kernels.engine.checks import (
+    check_backward_data,
+    check_backward_filter,
     check_convolve,
-    check_convolve_input,
-    check_convolve_weights,
+    check_copy,
+    check_map_host,
     check_matmul,
-    check_mirror,
     check_optimizer,
-    check_pair,
     check_put,
     check_view,
 )
@@ -49,8 +49,8 @@ class HostArray:
         return f"HostArray({self.dtype}{list(self.shape)})"
 
 
-class HostMirror:
-    """A mirror of a host array, which is the same array for this engine."""
+class HostMappedArray:
+    """The NumPy engine's `MappedArray`: the host array itself."""
 
     def __init__(self, array: HostArray) -> None:
         self.array = array
@@ -62,8 +62,8 @@ class HostMirror:
         """Do nothing: the memory is the same."""
 
 
-class HostShared:
-    """An array of this engine, whose memory the host uses too."""
+class HostStagingArray:
+    """The NumPy engine's `StagingArray`: one array shared by host and engine."""
 
     def __init__(self, engine: "NumpyEngine", array: HostArray) -> None:
         self._engine = engine
@@ -71,18 +71,18 @@ class HostShared:
         self.host = array.data
 
     def put(self, values: np.ndarray) -> None:
-        """Copy at once."""
+        """Copy `values` into the first rows synchronously."""
         check_put(self.array, values)
-        self._engine.only_now()
+        self._engine.check_not_recording()
         self.host.reshape(-1)[: values.size] = values.reshape(-1)
 
     def fetch(self) -> None:
         """Do nothing: the memory is the same."""
-        self._engine.only_now()
+        self._engine.check_not_recording()
 
 
 class RecordedOperations:
-    """Recorded operations in their order; each call runs all of them."""
+    """A recorded sequence of NumPy operations; call it to replay them."""
 
     def __init__(self) -> None:
         self.operations: list[Callable[[], None]] = []
@@ -91,22 +91,22 @@ class RecordedOperations:
         return f"<RecordedOperations of {len(self.operations)}>"
 
     def __call__(self) -> None:
-        """Run all of them."""
+        """Run all recorded operations in order."""
         for operation in self.operations:
             operation()
 
 
 def _data(array: Array) -> np.ndarray:
     if not isinstance(array, HostArray):
-        raise KernelError(f"{array!r} belongs to another engine, not to numpy's")
+        raise KernelError(f"{array!r} belongs to another engine, not the numpy engine")
     return array.data
 
 
 class NumpyEngine:
-    """Run every operation at once with numpy; `wait` only counts.
+    """An `Engine` that runs every operation synchronously with NumPy.
 
-    Products use numpy's BLAS. It does not promise that a row's result is independent of the number of
-    rows; the OpenCL engine does.
+    Matmuls use NumPy's BLAS, so unlike on the OpenCL engine a row's result may depend on the batch
+    size.
     """
 
     def __init__(self, info: DeviceInfo) -> None:
@@ -117,9 +117,9 @@ class NumpyEngine:
 
     @contextmanager
     def recording(self) -> Iterator[RecordedOperations]:
-        """Record the context's operations; see `Engine.recording`."""
+        """Record the block's operations; see `Engine.recording`."""
         if self._recorded is not None:
-            raise KernelError("another recording is open: close it first")
+            raise KernelError("a recording is already active")
         replay = RecordedOperations()
         self._recorded = replay.operations
         try:
@@ -127,18 +127,18 @@ class NumpyEngine:
         finally:
             self._recorded = None
 
-    def _do(self, operation: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Run an operation, or record it in an open recording."""
+    def _dispatch(self, operation: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run an operation, or record it if a recording is active."""
         if self._recorded is None:
             operation(*args, **kwargs)
         else:
             self._recorded.append(partial(operation, *args, **kwargs))
 
-    def only_now(self) -> None:
-        """Raise KernelError if a recording is open: the caller cannot be recorded."""
+    def check_not_recording(self) -> None:
+        """Raise KernelError if a recording is active; for operations that cannot be recorded."""
         if self._recorded is not None:
             raise KernelError(
-                "copies, waits and optimizers cannot be recorded: do them around the replay"
+                "copies, waits and optimizers cannot be recorded: call them outside the recording"
             )
 
     def empty(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> HostArray:
@@ -150,30 +150,32 @@ class NumpyEngine:
                 f"device {self.info} is out of memory ({error}): use a smaller model or minibatch"
             ) from error
 
-    def map_host(self, host: np.ndarray, *, writable: bool = True) -> HostMirror:
-        """Return a mirror of a host array; see `Engine.map_host`."""
-        check_mirror(host, writable=writable)
-        return HostMirror(HostArray(host))
+    def map_host(self, host: np.ndarray, *, writable: bool = True) -> HostMappedArray:
+        """Wrap a host array without copying it; see `Engine.map_host`."""
+        check_map_host(host, writable=writable)
+        return HostMappedArray(HostArray(host))
 
-    def staging(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> HostShared:
-        """Return an array whose memory host and engine share."""
-        return HostShared(self, self.empty(shape, dtype))
+    def staging(
+        self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32
+    ) -> HostStagingArray:
+        """Allocate a staging array; see `Engine.staging`."""
+        return HostStagingArray(self, self.empty(shape, dtype))
 
     def upload(self, target: Array, host: np.ndarray) -> None:
-        """Copy from `host` at once."""
-        self.only_now()
-        check_pair(target, host)
+        """Copy from `host` synchronously."""
+        self.check_not_recording()
+        check_copy(target, host)
         _data(target).reshape(-1)[:] = host.reshape(-1)
 
     def download(self, source: Array, host: np.ndarray) -> None:
-        """Copy to `host` at once."""
-        self.only_now()
-        check_pair(source, host)
+        """Copy to `host` synchronously."""
+        self.check_not_recording()
+        check_copy(source, host)
         host[...] = _data(source).reshape(host.shape)
 
     def wait(self) -> None:
-        """Count a wait; there is nothing to finish."""
-        self.only_now()
+        """Increment `waits`; all operations have already finished."""
+        self.check_not_recording()
         self.waits += 1
 
     def matmul(
@@ -190,7 +192,9 @@ class NumpyEngine:
         check_matmul(a, b, out, epilogue, layout, column_sums)
         arrays = (_data(a), _data(b), _data(out))
         sums = None if column_sums is None else _data(column_sums)
-        self._do(matmul_conv.matmul, *arrays, epilogue.map(_data), layout=layout, column_sums=sums)
+        self._dispatch(
+            matmul_conv.matmul, *arrays, epilogue.map(_data), layout=layout, column_sums=sums
+        )
 
     def convolve(
         self,
@@ -200,44 +204,44 @@ class NumpyEngine:
         window: Window,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
     ) -> None:
-        """Convolve planes; see `Engine.convolve`."""
+        """Compute a 2-D convolution; see `Engine.convolve`."""
         check_convolve(x, weights, out, window, epilogue)
         arrays = (_data(x), _data(weights), _data(out))
-        self._do(matmul_conv.convolve, *arrays, window, epilogue.map(_data))
+        self._dispatch(matmul_conv.convolve, *arrays, window, epilogue.map(_data))
 
     def convolve_backward_data(
         self,
-        delta: Array,
+        grad_output: Array,
         weights: Array,
         out: Array,
         window: Window,
         epilogue: Epilogue[Array] = NO_EPILOGUE,
     ) -> None:
-        """Compute the gradient by the input; see `Engine.convolve_backward_data`."""
-        check_convolve_input(delta, weights, out, window, epilogue)
-        arrays = (_data(delta), _data(weights), _data(out))
-        self._do(matmul_conv.convolve_backward_data, *arrays, window, epilogue.map(_data))
+        """Compute a convolution's input gradient; see `Engine.convolve_backward_data`."""
+        check_backward_data(grad_output, weights, out, window, epilogue)
+        arrays = (_data(grad_output), _data(weights), _data(out))
+        self._dispatch(matmul_conv.convolve_backward_data, *arrays, window, epilogue.map(_data))
 
     def convolve_backward_filter(
         self,
         x: Array,
-        delta: Array,
+        grad_output: Array,
         out: Array,
         window: Window,
         *,
         grad_bias: Array | None = None,
     ) -> None:
-        """Compute the gradient by the weights; see `Engine.convolve_backward_filter`."""
-        check_convolve_weights(x, delta, out, window, grad_bias)
-        arrays = (_data(x), _data(delta), _data(out))
+        """Compute a convolution's weight gradient; see `Engine.convolve_backward_filter`."""
+        check_backward_filter(x, grad_output, out, window, grad_bias)
+        arrays = (_data(x), _data(grad_output), _data(out))
         sums = None if grad_bias is None else _data(grad_bias)
-        self._do(matmul_conv.convolve_backward_filter, *arrays, window, grad_bias=sums)
+        self._dispatch(matmul_conv.convolve_backward_filter, *arrays, window, grad_bias=sums)
 
     def run(
         self,
         operation: Operation,
         arrays: Sequence[Array | None],
-        numbers: Sequence[float] = (),
+        scalars: Sequence[float] = (),
         *,
         items: int,
         grain: int = 1,
@@ -245,10 +249,10 @@ class NumpyEngine:
         """Call an operation's reference; see `Engine.run`."""
         if items:
             data = [None if array is None else _data(array) for array in arrays]
-            self._do(operation.reference, *data, *numbers)
+            self._dispatch(operation.reference, *data, *scalars)
 
     def optimizer(self, spec: OptimizerSpec) -> DeviceOptimizer:
-        """Return an optimizer over arrays of this engine: its reference."""
+        """Return the reference optimizer, adapted to this engine's arrays."""
         reference = ReferenceOptimizer(spec)
         states = state_count(spec.name)
 
@@ -263,14 +267,13 @@ class NumpyEngine:
             step: int,
             momentum: float | None = None,
         ) -> None:
-            self.only_now()
+            self.check_not_recording()
             check_optimizer(spec.name, states, weights, out, gradient, state)
             arrays = tuple(_data(array) for array in state)
-            of, to, by = _data(weights), _data(out), _data(gradient)
-            update = Update(of, to, arrays, by, scale, rate, step, momentum=momentum)
-            reference.apply(update)
+            old, new, grad = _data(weights), _data(out), _data(gradient)
+            reference.apply(Update(old, new, arrays, grad, scale, rate, step, momentum=momentum))
 
         return apply
 
     def close(self) -> None:
-        """Do nothing: numpy holds no device."""
+        """Do nothing: there is no device to release."""

@@ -1,4 +1,4 @@
-"""An engine in float64, on the host: for predictions and as the measure of float32."""
+"""A float64 NumPy engine, used for inference and as ground truth for the float32 kernels."""
 
 from __future__ import annotations
 
@@ -6,46 +6,46 @@ import numpy as np
 
 from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.interface import Array
-from paramserver_kernels.reference.engine import HostArray, HostMirror, NumpyEngine
+from paramserver_kernels.reference.engine import HostArray, HostMappedArray, NumpyEngine
 
 
-class Precise(HostArray):
-    """An array in float64 that passes for float32 where types are checked."""
+class Float64Array(HostArray):
+    """A float64 array that reports dtype float32, so that it passes the operations' dtype checks."""
 
     def __init__(self, data: np.ndarray) -> None:
         super().__init__(data)
         if data.dtype == np.float64:
             self.dtype = np.dtype(np.float32)
 
-    def view(self, offset: int, shape: tuple[int, ...]) -> Precise:
+    def view(self, offset: int, shape: tuple[int, ...]) -> Float64Array:
         """Return a contiguous view that starts `offset` elements in and shares the memory."""
-        return Precise(super().view(offset, shape).data)
+        return Float64Array(super().view(offset, shape).data)
 
 
 class Float64Engine(NumpyEngine):
-    """The references in float64; arrays of any float type are copied to it and from it."""
+    """A `NumpyEngine` that computes in float64; uploads and downloads convert the dtype."""
 
     def __init__(self) -> None:
         super().__init__(DeviceInfo(-1, "float64", "numpy", "numpy", 1, 0, np.__version__))
 
     def empty(self, shape: tuple[int, ...], dtype: type[np.generic] = np.float32) -> HostArray:
-        """Return an uninitialized array, in float64 in place of float32."""
-        return Precise(np.empty(shape, np.float64 if dtype is np.float32 else dtype))
+        """Allocate an uninitialized array, substituting float64 for float32."""
+        return Float64Array(np.empty(shape, np.float64 if dtype is np.float32 else dtype))
 
-    def map_host(self, host: np.ndarray, *, writable: bool = True) -> HostMirror:
-        """Return a mirror of a host array of any float type."""
-        return HostMirror(Precise(host))
+    def map_host(self, host: np.ndarray, *, writable: bool = True) -> HostMappedArray:
+        """Wrap a host array of any float dtype without copying it."""
+        return HostMappedArray(Float64Array(host))
 
     def upload(self, target: Array, host: np.ndarray) -> None:
-        """Copy from `host` at once."""
-        plain(target).reshape(-1)[...] = host.reshape(-1)
+        """Copy from `host` synchronously, converting the dtype."""
+        as_numpy(target).reshape(-1)[...] = host.reshape(-1)
 
     def download(self, source: Array, host: np.ndarray) -> None:
-        """Copy to `host` at once."""
-        host[...] = plain(source).reshape(host.shape)
+        """Copy to `host` synchronously, converting the dtype."""
+        host[...] = as_numpy(source).reshape(host.shape)
 
 
-def plain(array: Array) -> np.ndarray:
-    """Return what an array of numpy's engines holds, in place."""
+def as_numpy(array: Array) -> np.ndarray:
+    """Return the NumPy array behind a NumPy engine's `Array`, without copying it."""
     assert isinstance(array, HostArray)
     return array.data

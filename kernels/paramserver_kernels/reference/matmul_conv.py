@@ -1,18 +1,18 @@
-"""The numpy references of products and convolutions: the tests' oracle and the numpy engine's body.
+"""NumPy references of matmul and convolution, used by the NumPy engine and as the test oracle.
 
-They compute in the arrays' own float type, so that float64 passes finite-difference checks that
-float32 could not. Arguments are as in `paramserver_kernels.engine.interface.Engine`.
+They compute in the arrays' dtype, so gradients can be checked by finite differences in float64.
+Arguments are as in `paramserver_kernels.engine.interface.Engine`.
 """
 
 import numpy as np
 
-from paramserver_kernels.engine.activations import activation as find_activation
+from paramserver_kernels.engine.activations import get_activation
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
 from paramserver_kernels.engine.interface import GemmLayout
 from paramserver_kernels.engine.window import Window
 
-AT_ONCE = 1 << 22
-"""Elements of patches that a convolution copies at a time."""
+MAX_PATCH_ELEMENTS = 1 << 22
+"""Maximum number of im2col elements that a convolution materializes at a time."""
 
 
 def matmul(
@@ -24,14 +24,14 @@ def matmul(
     layout: GemmLayout = "nn",
     column_sums: np.ndarray | None = None,
 ) -> None:
-    """Multiply matrices in one of the three forms and apply the epilogue to `out[M,N]`."""
+    """Compute `out[M,N] = epilogue(op(a) @ op(b))`."""
     right = b.T if layout == "nt" else b
     np.matmul(a.T if layout == "tn" else a, right, out=out)
     if column_sums is not None:
         np.sum(right, axis=0, out=column_sums)
     if epilogue.bias is not None:
         out += epilogue.bias
-    _finish(out, epilogue)
+    _apply_epilogue(out, epilogue)
 
 
 def convolve(
@@ -41,57 +41,59 @@ def convolve(
     window: Window,
     epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
 ) -> None:
-    """Convolve planes and apply the epilogue to `out[B,F,OH,OW]`."""
+    """Compute `out[B,F,OH,OW] = epilogue(conv2d(x, weights))`."""
     patches = _patches(_padded(x, window), window)
-    # The product copies its patches, which are many times as large as x: so take some images at a time.
-    some = max(1, AT_ONCE // (patches.size // len(x)))
-    for start in range(0, len(x), some):
-        part = np.tensordot(patches[start : start + some], weights, ((1, 4, 5), (1, 2, 3)))
-        out[start : start + some] = part.transpose(0, 3, 1, 2)
+    # tensordot copies the patches, which are many times larger than x, so process the batch in chunks.
+    images = max(1, MAX_PATCH_ELEMENTS // (patches.size // len(x)))
+    for start in range(0, len(x), images):
+        part = np.tensordot(patches[start : start + images], weights, ((1, 4, 5), (1, 2, 3)))
+        out[start : start + images] = part.transpose(0, 3, 1, 2)
     if epilogue.bias is not None:
         out += epilogue.bias[:, None, None]
-    _finish(out, epilogue)
+    _apply_epilogue(out, epilogue)
 
 
 def convolve_backward_data(
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     weights: np.ndarray,
     out: np.ndarray,
     window: Window,
     epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
 ) -> None:
-    """Compute a convolution's gradient by its input into `out[B,C,H,W]`."""
+    """Compute a convolution's gradient with respect to its input into `out[B,C,H,W]`."""
     (pad_y, pad_x), (h, w) = window.padding, out.shape[2:]
     padded = np.zeros((*out.shape[:2], h + 2 * pad_y, w + 2 * pad_x), out.dtype)
-    # Views of the padded planes, one for each tap: a patch's gradient is added where it was read.
+    # col2im: accumulate each patch's gradient at the input positions it was read from.
     patches = _patches(padded, window)
     for y, x in np.ndindex(*window.size):
-        patches[..., y, x] += np.tensordot(delta, weights[:, :, y, x], (1, 0)).transpose(0, 3, 1, 2)
+        patches[..., y, x] += np.tensordot(grad_output, weights[:, :, y, x], (1, 0)).transpose(
+            0, 3, 1, 2
+        )
     out[...] = padded[:, :, pad_y : pad_y + h, pad_x : pad_x + w]
-    _finish(out, epilogue)
+    _apply_epilogue(out, epilogue)
 
 
 def convolve_backward_filter(
     x: np.ndarray,
-    delta: np.ndarray,
+    grad_output: np.ndarray,
     out: np.ndarray,
     window: Window,
     *,
     grad_bias: np.ndarray | None = None,
 ) -> None:
-    """Compute a convolution's gradient by its weights into `out[F,C,h,w]`."""
+    """Compute a convolution's gradient with respect to its weights into `out[F,C,h,w]`."""
     if grad_bias is not None:
-        np.sum(delta, axis=(0, 2, 3), out=grad_bias)
+        np.sum(grad_output, axis=(0, 2, 3), out=grad_bias)
     patches = _patches(_padded(x, window), window)
-    out[...] = np.tensordot(delta, patches, ((0, 2, 3), (0, 2, 3)))
+    out[...] = np.tensordot(grad_output, patches, ((0, 2, 3), (0, 2, 3)))
 
 
-def _finish(out: np.ndarray, epilogue: Epilogue[np.ndarray]) -> None:
+def _apply_epilogue(out: np.ndarray, epilogue: Epilogue[np.ndarray]) -> None:
     """Apply an epilogue's activation and derivative."""
-    find_activation(epilogue.activation).apply(out)
+    get_activation(epilogue.activation).apply(out)
     if epilogue.derivative is not None:
         name, y = epilogue.derivative
-        find_activation(name).derive(out, y)
+        get_activation(name).backward(out, y)
 
 
 def _padded(x: np.ndarray, window: Window) -> np.ndarray:
@@ -99,8 +101,11 @@ def _padded(x: np.ndarray, window: Window) -> np.ndarray:
 
 
 def _patches(padded: np.ndarray, window: Window) -> np.ndarray:
-    """Return a writable view [B,C,OH,OW,h,w] of the elements under the window at each place."""
-    spans = [(size - 1) * far + 1 for size, far in zip(window.size, window.dilation, strict=True)]
-    every = np.lib.stride_tricks.sliding_window_view(padded, spans, (2, 3), writeable=True)
-    (stride_y, stride_x), (far_y, far_x) = window.stride, window.dilation
-    return every[:, :, ::stride_y, ::stride_x, ::far_y, ::far_x]
+    """Return a writable im2col view [B,C,OH,OW,h,w] of the input patch at each output position."""
+    spans = [
+        (size - 1) * dilation + 1
+        for size, dilation in zip(window.size, window.dilation, strict=True)
+    ]
+    windows = np.lib.stride_tricks.sliding_window_view(padded, spans, (2, 3), writeable=True)
+    (stride_y, stride_x), (dilation_y, dilation_x) = window.stride, window.dilation
+    return windows[:, :, ::stride_y, ::stride_x, ::dilation_y, ::dilation_x]

@@ -12,15 +12,15 @@ import numpy as np
 from numpy import multiply, subtract
 
 from paramserver_kernels.engine.optimizer import (
+    CoefficientCache,
     Coefficients,
-    KnownCoefficients,
     OptimizerSpec,
     Update,
-    is_plain,
+    is_plain_sgd,
 )
 
 CHUNK = 65536
-"""Elements of one chunk: its scratch and five arrays stay in a core's cache."""
+"""Elements processed at a time, so that the scratch and five arrays fit in a core's cache."""
 
 
 def _sgd(c: Coefficients, w: np.ndarray, out: np.ndarray, g: np.ndarray, t: np.ndarray) -> None:
@@ -36,7 +36,7 @@ def _momentum(
     t: np.ndarray,
     velocity: np.ndarray,
 ) -> None:
-    velocity *= c.one
+    velocity *= c.beta1
     velocity += g
     multiply(velocity, c.rate, out=t)
     subtract(w, t, out=out)
@@ -50,9 +50,9 @@ def _nesterov(
     t: np.ndarray,
     velocity: np.ndarray,
 ) -> None:
-    velocity *= c.one
+    velocity *= c.beta1
     velocity += g
-    multiply(velocity, c.one, out=t)
+    multiply(velocity, c.beta1, out=t)
     t += g
     t *= c.rate
     subtract(w, t, out=out)
@@ -63,20 +63,20 @@ def _adagrad(
 ) -> None:
     multiply(g, g, out=t)
     sums += t
-    _divided(c, w, out, g, t, sums)
+    _adaptive_step(c, w, out, g, t, sums)
 
 
 def _rmsprop(
     c: Coefficients, w: np.ndarray, out: np.ndarray, g: np.ndarray, t: np.ndarray, mean: np.ndarray
 ) -> None:
     multiply(g, g, out=t)
-    t *= c.rest_one
-    mean *= c.one
+    t *= c.one_minus_beta1
+    mean *= c.beta1
     mean += t
-    _divided(c, w, out, g, t, mean)
+    _adaptive_step(c, w, out, g, t, mean)
 
 
-def _divided(
+def _adaptive_step(
     c: Coefficients,
     w: np.ndarray,
     out: np.ndarray,
@@ -100,12 +100,12 @@ def _adam(
     mean: np.ndarray,
     square: np.ndarray,
 ) -> None:
-    multiply(g, c.rest_one, out=t)
-    mean *= c.one
+    multiply(g, c.one_minus_beta1, out=t)
+    mean *= c.beta1
     mean += t
     g *= g
-    g *= c.rest_two
-    square *= c.two
+    g *= c.one_minus_beta2
+    square *= c.beta2
     square += g
     np.sqrt(square, out=t)
     t *= c.correction
@@ -126,59 +126,60 @@ _STEPS: dict[str, Callable[..., None]] = {
 }
 
 
-class _Faults:
-    """Notes that an operation overflowed, divided by zero or was invalid.
+class _FloatErrorFlag:
+    """Records floating-point overflow, division by zero and invalid operations.
 
-    Only so do finite numbers become others. The processor notes it on its own, and numpy asks it after
-    each operation, so that no pass over the result is needed.
+    These are the only ways for finite inputs to produce non-finite results. NumPy reads the CPU's
+    exception flags after each operation, so no extra pass over the result is needed.
     """
 
     def __init__(self) -> None:
-        self.seen = False
+        self.raised = False
 
-    def watch(self) -> None:
-        """Have numpy note faults here, in the present context, instead of warning of them."""
+    def install(self) -> None:
+        """Make NumPy report floating-point errors to this flag instead of warning, in this context."""
         np.seterr(over="call", divide="call", invalid="call", under="ignore")
-        np.seterrcall(self._note)
+        np.seterrcall(self._record)
 
-    def _note(self, kind: str, flag: int) -> None:
-        self.seen = True
+    def _record(self, kind: str, flag: int) -> None:
+        self.raised = True
 
 
 class ReferenceOptimizer:
-    """An optimizer in numpy, one cache-sized chunk at a time, with scratch that is kept and reused.
+    """An optimizer in NumPy that processes cache-sized chunks and reuses its scratch buffers.
 
-    It belongs to one thread at a time.
+    Not thread-safe.
     """
 
     def __init__(self, spec: OptimizerSpec) -> None:
-        self._coefficients = KnownCoefficients(spec)
+        self._coefficients = CoefficientCache(spec)
         self._run = _STEPS[spec.name]
         self._decoupled = spec.name == "adamw"
-        self._scaled = not is_plain(spec)
+        self._scaled = not is_plain_sgd(spec)
         self._scratch = np.empty((3, CHUNK), np.float32)
         self._rows = tuple(self._scratch)
-        self._faults = _Faults()
-        # To enter a prepared context is faster than to call `errstate` each time.
-        self._watched = copy_context()
-        self._watched.run(self._faults.watch)
-        self._here = self._apply
+        self._errors = _FloatErrorFlag()
+        # Reusing a prepared context is faster than calling `np.errstate` on every step.
+        self._context = copy_context()
+        self._context.run(self._errors.install)
+        self._bound_apply = self._apply
 
     def apply(self, update: Update) -> bool:
-        """Apply one update, already checked; bit-equal to the kernel by IEEE 754's rounding.
+        """Apply an already validated update; bit-identical to the kernel under IEEE 754 rounding.
 
-        Return True only if finite weights, state and gradient gave finite weights and state.
+        Returns:
+            True if no floating-point error occurred, so that finite inputs gave finite results.
         """
-        faults = self._faults
-        faults.seen = False
-        self._watched.run(self._here, update)
-        return self._coefficients.finite and not faults.seen
+        errors = self._errors
+        errors.raised = False
+        self._context.run(self._bound_apply, update)
+        return self._coefficients.finite and not errors.raised
 
     def _apply(self, update: Update) -> None:
         c = self._coefficients(update.scale, update.rate, update.step, update.momentum)
         weights = update.weights
         if not self._scaled and weights.size == self._rows[0].size and weights.ndim == 1:
-            # Plain sgd on a slice as large as the last one: its cost is mostly Python's overhead.
+            # Fast path for plain SGD with an unchanged size, where Python overhead dominates.
             scratch = self._rows[0]
             multiply(update.gradient, c.rate, scratch)
             subtract(weights, scratch, update.out)
@@ -205,13 +206,13 @@ class ReferenceOptimizer:
     ) -> None:
         if self._rows[0].size != size:
             self._rows = tuple(self._scratch[:, :size])
-        g, t, kept = self._rows
+        g, t, decayed = self._rows
         if self._scaled:
             multiply(gradient, c.scale, g)
         else:
             g = gradient
         if self._decoupled:
-            w = multiply(w, c.keep, kept)
+            w = multiply(w, c.decay_factor, decayed)
         elif c.decay != 0:
             multiply(w, c.decay, t)
             g += t

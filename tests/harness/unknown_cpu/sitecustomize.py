@@ -29,19 +29,19 @@ class Unknown(importlib.abc.MetaPathFinder):
 
         def run_and_change(module: ModuleType) -> None:
             run(module)
-            own_name: Any = module.own_name
+            detected_cpu: Any = module.detected_cpu
 
             def forget(device: Any) -> str:
-                found: str = own_name(device)
+                found: str = detected_cpu(device)
                 if "PoCL 3.0-rc2" in device.platform.version:
                     field = ctypes.cast(
-                        device.int_ptr + module.FIELD, ctypes.POINTER(ctypes.c_char_p)
+                        device.int_ptr + module.CPU_NAME_OFFSET, ctypes.POINTER(ctypes.c_char_p)
                     )
                     if field[0] == found.encode():
                         field[0] = b"generic"
                 return found
 
-            module.own_name = forget  # type: ignore[attr-defined]
+            module.detected_cpu = forget  # type: ignore[attr-defined]
 
         spec.loader.exec_module = run_and_change  # type: ignore[method-assign]
         return spec

@@ -1,4 +1,4 @@
-"""Where a user's files lie, with a home and without one."""
+"""Per-user cache and state directories, with and without a home directory."""
 
 import errno
 import fcntl
@@ -12,26 +12,26 @@ import pytest
 
 from paramserver_kernels.device import cache
 from paramserver_kernels.device.cache import (
-    GIVEN,
+    ORIGINAL_CACHE_VARIABLE,
     kernel_cache_directory,
     preferred_directory,
     user_directory,
-    writable_folder,
+    writable_directory,
 )
 from paramserver_kernels.errors import DeviceError, NoWritableDirectory
 
-NOWHERE = Path("/proc/nothing")
-"""What not even root can make."""
+UNCREATABLE = Path("/proc/nothing")
+"""A path that not even root can create."""
 
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A home that can be written to; TMPDIR lies beside it."""
+    """A writable home directory, with TMPDIR next to it."""
     home = tmp_path / "home"
     home.mkdir()
     (tmp_path / "tmp").mkdir()
-    for name in ("XDG_CACHE_HOME", "XDG_STATE_HOME", GIVEN):
-        monkeypatch.setenv(name, "")  # what is set meanwhile is undone
+    for name in ("XDG_CACHE_HOME", "XDG_STATE_HOME", ORIGINAL_CACHE_VARIABLE):
+        monkeypatch.setenv(name, "")  # so that monkeypatch restores it afterwards
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
@@ -40,7 +40,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def private(home: Path) -> Path:
-    """The private folder, which is not there yet."""
+    """The path of the private fallback directory, which does not exist yet."""
     return home.parent / "tmp" / f"paramserver-{os.geteuid()}"
 
 
@@ -52,10 +52,10 @@ def no_entry(_user: int) -> pwd.struct_passwd:
     raise KeyError("no such user")
 
 
-# Where a folder belongs
+# Preferred locations
 
 
-def test_folders_belong_where_the_xdg_specification_puts_them(
+def test_directories_follow_xdg_specification(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert preferred_directory("cache", "kernels") == home / ".cache/paramserver/kernels"
@@ -67,51 +67,51 @@ def test_folders_belong_where_the_xdg_specification_puts_them(
         assert preferred_directory("cache", "kernels") == home / ".cache/paramserver/kernels"
 
 
-@pytest.mark.parametrize("given", ["", "/", "//", "relative", "~", "/nowhere/at/all"])
-def test_what_is_no_home_is_not_used(
-    home: Path, given: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("value", ["", "/", "//", "relative", "~", "/nowhere/at/all"])
+def test_invalid_home_is_ignored(
+    home: Path, value: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(home)
     Path("relative").mkdir()
-    monkeypatch.setenv("HOME", given)
+    monkeypatch.setenv("HOME", value)
     assert preferred_directory("cache", "kernels") is None
     assert preferred_directory("state", "runs") is None
 
 
-def test_a_user_without_an_entry_has_no_home(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_without_passwd_entry_has_no_home(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("HOME")
     monkeypatch.setattr(pwd, "getpwuid", no_entry)
     assert preferred_directory("cache", "kernels") is None
 
 
-# Whether it can be written
+# Writability and the fallback
 
 
-def test_a_folder_that_can_be_written_is_made_and_used(home: Path, private: Path) -> None:
-    folder = writable_folder(home / "a" / "b", "x")
-    assert folder == home / "a" / "b"
-    assert mode(folder) == 0o700
-    assert list(folder.iterdir()) == []
+def test_writable_directory_is_created(home: Path, private: Path) -> None:
+    directory = writable_directory(home / "a" / "b", "x")
+    assert directory == home / "a" / "b"
+    assert mode(directory) == 0o700
+    assert list(directory.iterdir()) == []
     assert not private.exists()
 
 
-@pytest.mark.parametrize("wanted", [None, NOWHERE, Path("/proc/self"), Path("/dev/null/x")])
-def test_else_one_in_the_private_folder_is(home: Path, private: Path, wanted: Path | None) -> None:
-    folder = writable_folder(wanted, "state/runs")
-    assert folder == private / "state/runs"
+@pytest.mark.parametrize("preferred", [None, UNCREATABLE, Path("/proc/self"), Path("/dev/null/x")])
+def test_unwritable_directory_falls_back_to_private(home: Path, private: Path, preferred: Path | None) -> None:
+    directory = writable_directory(preferred, "state/runs")
+    assert directory == private / "state/runs"
     assert mode(private) == 0o700
-    assert writable_folder(wanted, "state/runs") == folder
+    assert writable_directory(preferred, "state/runs") == directory
 
 
-def test_permissions_count_where_they_bind(home: Path, private: Path) -> None:
+def test_read_only_home_falls_back_to_private(home: Path, private: Path) -> None:
     if os.geteuid() == 0:
-        pytest.skip("root passes over permissions")
+        pytest.skip("root ignores permissions")
     home.chmod(0o500)
-    assert writable_folder(home / "a", "a") == private / "a"
+    assert writable_directory(home / "a", "a") == private / "a"
     home.chmod(0o700)
 
 
-def test_a_disk_without_locks_is_not_used(
+def test_file_system_without_locks_is_not_used(
     home: Path, private: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = fcntl.flock
@@ -125,36 +125,36 @@ def test_a_disk_without_locks_is_not_used(
     assert kernel_cache_directory() == private / "cache/paramserver/kernels"
 
 
-def test_processes_may_make_it_at_once(home: Path, private: Path) -> None:
-    with ThreadPoolExecutor(8) as pool:  # to the system, threads are as good as processes
-        found = set(pool.map(lambda _: writable_folder(None, "cache/kernels"), range(64)))
+def test_concurrent_creation_of_private_directory(home: Path, private: Path) -> None:
+    with ThreadPoolExecutor(8) as pool:  # threads race on the file system like processes
+        found = set(pool.map(lambda _: writable_directory(None, "cache/kernels"), range(64)))
     assert found == {private / "cache/kernels"}
 
 
-def test_nowhere_to_write_is_one_line_with_a_remedy(
+def test_no_writable_directory_error_suggests_fix(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("TMPDIR", str(NOWHERE))
+    monkeypatch.setenv("TMPDIR", str(UNCREATABLE))
     with pytest.raises(
-        NoWritableDirectory, match=r"^/proc/nothing/paramserver-\d+ cannot be made \(No such f.*"
+        NoWritableDirectory, match=r"^cannot create /proc/nothing/paramserver-\d+ \(No such f.*"
     ):
-        writable_folder(None, "x")
-    with pytest.raises(DeviceError, match="set XDG_CACHE_HOME or TMPDIR to a folder that you may"):
-        writable_folder(NOWHERE, "x")
+        writable_directory(None, "x")
+    with pytest.raises(DeviceError, match="set XDG_CACHE_HOME or TMPDIR to a writable directory"):
+        writable_directory(UNCREATABLE, "x")
 
 
-def test_the_temporary_folder_is_never_the_current_one(
+def test_temp_directory_is_never_working_directory(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for given in ("", "relative", "."):
-        monkeypatch.setenv("TMPDIR", given)
-        assert cache.temporary_folder() == Path("/tmp")
+    for value in ("", "relative", "."):
+        monkeypatch.setenv("TMPDIR", value)
+        assert cache.temp_directory() == Path("/tmp")
 
 
-# Whether it is private
+# Privacy of the fallback
 
 
-def test_a_folder_of_another_user_is_refused(
+def test_directory_of_another_user_is_rejected(
     home: Path, private: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours = os.geteuid()
@@ -162,44 +162,44 @@ def test_a_folder_of_another_user_is_refused(
     theirs = private.with_name(f"paramserver-{ours + 1}")
     theirs.mkdir(mode=0o700)
     with pytest.raises(
-        NoWritableDirectory, match=f"not a folder of your own .it belongs to user {ours}.: remove"
+        NoWritableDirectory, match=f"not a private directory .it belongs to user {ours}.: remove"
     ):
-        writable_folder(None, "x")
+        writable_directory(None, "x")
     assert list(theirs.iterdir()) == []
     monkeypatch.undo()
 
 
-def test_what_is_no_folder_is_refused_wherever_it_leads(home: Path, private: Path) -> None:
-    (home / "folder").mkdir(mode=0o700)
+def test_symlink_or_file_is_rejected(home: Path, private: Path) -> None:
+    (home / "directory").mkdir(mode=0o700)
     (home / "file").touch()
-    for target in ("folder", "file", "nothing"):
+    for target in ("directory", "file", "nothing"):
         private.symlink_to(home / target)
-        with pytest.raises(NoWritableDirectory, match="it is no folder"):
-            writable_folder(None, "x")
+        with pytest.raises(NoWritableDirectory, match="it is not a directory"):
+            writable_directory(None, "x")
         private.unlink()
     private.touch()
-    with pytest.raises(NoWritableDirectory, match="it is no folder"):
-        writable_folder(None, "x")
-    assert list((home / "folder").iterdir()) == []
+    with pytest.raises(NoWritableDirectory, match="it is not a directory"):
+        writable_directory(None, "x")
+    assert list((home / "directory").iterdir()) == []
 
 
-def test_what_others_might_have_written_to_is_refused_and_what_they_read_is_closed(
+def test_shared_writable_directory_is_rejected_and_readable_is_restricted(
     home: Path, private: Path
 ) -> None:
     private.mkdir()
     for open_to in (0o777, 0o1777, 0o720):
         private.chmod(open_to)
-        with pytest.raises(NoWritableDirectory, match="others may write to it"):
-            writable_folder(None, "x")
+        with pytest.raises(NoWritableDirectory, match="other users can write to it"):
+            writable_directory(None, "x")
     private.chmod(0o755)
-    writable_folder(None, "x")
+    writable_directory(None, "x")
     assert mode(private) == 0o700
 
 
-def test_a_path_into_the_private_folder_is_checked_too(
+def test_inherited_path_into_private_directory_is_checked(
     home: Path, private: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # As a child has it from its parent, which may live longer than what lies in a temporary folder.
+    # A child inherits this from its parent, which may outlive the temporary directory's contents.
     monkeypatch.setenv("XDG_CACHE_HOME", str(private / "cache"))
     assert user_directory("cache", "mnist") == private / "cache/paramserver/mnist"
     assert mode(private) == 0o700
@@ -208,9 +208,9 @@ def test_a_path_into_the_private_folder_is_checked_too(
         user_directory("cache", "mnist")
 
 
-def test_it_is_locked_against_sweepers_of_temporary_files(home: Path, private: Path) -> None:
-    for _ in range(2):  # also one that was removed and made again
-        writable_folder(None, "x")
+def test_private_directory_is_locked_against_tmpfiles_cleanup(home: Path, private: Path) -> None:
+    for _ in range(2):  # also after it was removed and recreated
+        writable_directory(None, "x")
         sweeper = os.open(private, os.O_RDONLY)
         with pytest.raises(BlockingIOError):
             fcntl.flock(sweeper, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -218,15 +218,15 @@ def test_it_is_locked_against_sweepers_of_temporary_files(home: Path, private: P
         shutil.rmtree(private)
 
 
-# The folder for kernels
+# The kernel cache
 
 
-def test_libraries_look_in_the_users_cache_as_ever(home: Path) -> None:
+def test_default_cache_leaves_environment_unchanged(home: Path) -> None:
     assert kernel_cache_directory() == home / ".cache/paramserver/kernels"
     assert "XDG_CACHE_HOME" not in os.environ
 
 
-def test_without_a_home_libraries_look_where_ours_lie(
+def test_missing_home_redirects_xdg_cache_home(
     home: Path, private: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", "/")
@@ -235,7 +235,7 @@ def test_without_a_home_libraries_look_where_ours_lie(
         assert os.environ["XDG_CACHE_HOME"] == str(private / "cache")
 
 
-def test_a_relative_variable_misleads_no_library(
+def test_relative_xdg_cache_home_is_replaced(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(home)
@@ -245,7 +245,7 @@ def test_a_relative_variable_misleads_no_library(
     assert not Path("relative").exists()
 
 
-def test_a_cache_that_pyopencl_cannot_use_is_not_used(home: Path, private: Path) -> None:
+def test_cache_unusable_by_pyopencl_is_not_used(home: Path, private: Path) -> None:
     (home / ".cache").mkdir()
     (home / ".cache/pytools").touch()
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""Kernels compute in single precision: some devices have no other."""
+"""Kernels use only single precision, because some devices do not support double."""
 
 import re
 from importlib.resources import files
@@ -9,10 +9,10 @@ SOURCES = sorted(path.name for path in (files("paramserver_kernels") / "cl").ite
 
 
 @pytest.mark.parametrize("name", SOURCES)
-def test_no_kernel_asks_for_double_precision(name: str) -> None:
+def test_no_kernel_uses_double_precision(name: str) -> None:
     text = (files("paramserver_kernels") / "cl" / name).read_text(encoding="utf-8")
     code = re.sub(r"/\*.*?\*/|//[^\n]*", "", text, flags=re.DOTALL)
     assert not re.search(r"\bdouble", code)
-    # Without its `f` a number is a double, and all that is computed with it.
+    # A literal without the `f` suffix is a double and promotes the whole expression.
     numbers = re.findall(r"(?<![\w.])(?:\d+\.\d*|\.\d+|\d+(?=e[-+]?\d))(?:e[-+]?\d+)?f?", code)
     assert [number for number in numbers if not number.endswith("f")] == []

@@ -1,4 +1,4 @@
-"""What a device needs on this host, and how much of its memory it gives at once."""
+"""Host requirements of a device, and its per-buffer memory limit."""
 
 from types import SimpleNamespace
 
@@ -10,7 +10,7 @@ from paramserver_kernels.engine.device_info import NVIDIA, POCL, DeviceInfo
 from paramserver_kernels.errors import DeviceError
 
 
-def test_a_missing_linker_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_linker_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     found = [entry for entry in discovery.devices() if entry.platform == POCL]
     if not found:
         pytest.skip("PoCL is not installed here")
@@ -19,8 +19,10 @@ def test_a_missing_linker_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         device.DeviceContext(found[0])
 
 
-@pytest.mark.parametrize(("platform", "largest"), [(NVIDIA, 8 << 30), ("A platform", 2 << 30)])
-def test_nvidia_gives_more_at_once_than_its_driver_says(platform: str, largest: int) -> None:
+@pytest.mark.parametrize(("platform", "max_buffer_size"), [(NVIDIA, 8 << 30), ("A platform", 2 << 30)])
+def test_nvidia_per_buffer_limit_is_total_memory(
+    platform: str, max_buffer_size: int
+) -> None:
     info = DeviceInfo(0, "A card", platform, "gpu", 4, 8 << 30, "1.0")
     memory = DeviceMemory(info, None, SimpleNamespace(max_mem_alloc_size=2 << 30))
-    assert memory.largest == largest
+    assert memory.max_buffer_size == max_buffer_size

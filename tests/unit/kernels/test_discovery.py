@@ -1,10 +1,10 @@
-"""Devices are searched for late, and a host without pyopencl has none."""
+"""pyopencl is imported lazily, and a host without it has no devices."""
 
 import subprocess
 import sys
 
 
-def test_pyopencl_is_not_imported_before_devices_are_searched_for() -> None:
+def test_pyopencl_is_imported_lazily() -> None:
     code = (
         "import sys; import paramserver_kernels.device.discovery\n"
         "import paramserver_kernels.factory; paramserver_kernels.factory.open_engine('numpy')\n"

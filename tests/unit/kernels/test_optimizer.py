@@ -1,4 +1,4 @@
-"""The optimizers' names and constants stand once: tables and recipes take them from the kernels."""
+"""Optimizer names and defaults are defined once, and shared by tables and recipes."""
 
 import pytest
 
@@ -9,14 +9,14 @@ from paramserver_kernels.optimizer import OPTIMIZERS, OptimizerSpec, state_count
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_a_table_and_a_recipe_know_every_optimizer_with_its_constants(name: str) -> None:
+def test_tables_and_recipes_share_optimizer_defaults(name: str) -> None:
     spec = OptimizerSpec(name)
     assert optimizer_spec(Optimizer.model_validate({"name": name})) == spec
     config = TrainConfig.model_validate({"optimizer": name})
     assert optimizer_spec(config.build_optimizer()) == spec
 
 
-def test_state_counts_follow_the_names() -> None:
+def test_state_counts() -> None:
     counts = {name: state_count(name) for name in OPTIMIZERS}
     assert counts == {
         "sgd": 0,
@@ -29,6 +29,6 @@ def test_state_counts_follow_the_names() -> None:
     }
 
 
-def test_an_unknown_optimizer_is_refused_with_the_known_names() -> None:
+def test_unknown_optimizer_error_lists_valid_names() -> None:
     with pytest.raises(KernelError, match="unknown optimizer 'lion': use one of sgd, momentum"):
         OptimizerSpec("lion")

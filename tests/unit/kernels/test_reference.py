@@ -18,12 +18,12 @@ def numeric(loss: Loss, x: np.ndarray) -> np.ndarray:
     """Return the gradient of `loss` at x by central differences."""
     gradient = np.empty_like(x)
     for index in np.ndindex(x.shape):
-        kept = x[index]
-        x[index] = kept + STEP
+        original = x[index]
+        x[index] = original + STEP
         above = loss(x)
-        x[index] = kept - STEP
+        x[index] = original - STEP
         below = loss(x)
-        x[index] = kept
+        x[index] = original
         gradient[index] = (above - below) / (2 * STEP)
     return gradient
 
@@ -35,46 +35,50 @@ def assert_close(analytic: np.ndarray, differences: np.ndarray) -> None:
 
 @pytest.mark.parametrize("activation", ACTIVATIONS)
 @pytest.mark.parametrize("loss_name", ["softmax_cross_entropy", "mean_squared_error"])
-def test_a_network_s_gradients(activation: str, loss_name: str) -> None:
+def test_network_gradients_match_finite_differences(activation: str, loss_name: str) -> None:
     random = np.random.default_rng(3)
     x, first, bias = (random.standard_normal(shape) for shape in ((7, 5), (5, 6), (6,)))
     second = random.standard_normal((6, 4))
     labels, target = random.integers(0, 4, 7), random.standard_normal((7, 4))
-    hidden, output, delta = np.empty((7, 6)), np.empty((7, 4)), np.empty((7, 4))
+    hidden, output, grad_output = np.empty((7, 6)), np.empty((7, 4)), np.empty((7, 4))
     rows = np.empty((2, 7))
 
     def loss(_: np.ndarray) -> float:
         reference.matmul(x, first, hidden, Epilogue(bias, activation))
         reference.matmul(hidden, second, output)
         if loss_name == "softmax_cross_entropy":
-            losses.softmax_cross_entropy_reference(output, labels, delta, rows, 4)
+            losses.softmax_cross_entropy_reference(output, labels, grad_output, rows, 4)
         else:
-            losses.mean_squared_error_reference(output, target, delta, rows, 4)
+            losses.mean_squared_error_reference(output, target, grad_output, rows, 4)
         return float(rows[0].sum())
 
     differences = [numeric(loss, parameter) for parameter in (x, first, bias, second)]
     loss(x)
-    back, by_x = np.empty((7, 6)), np.empty((7, 5))
-    by_first, by_bias, by_second = np.empty((5, 6)), np.empty(6), np.empty((6, 4))
-    reference.matmul(hidden, delta, by_second, layout="tn")
-    reference.matmul(delta, second, back, Epilogue(derivative=(activation, hidden)), layout="nt")
-    reference.matmul(x, back, by_first, layout="tn", column_sums=by_bias)
-    reference.matmul(back, first, by_x, layout="nt")
-    for analytic, difference in zip((by_x, by_first, by_bias, by_second), differences, strict=True):
+    grad_hidden, grad_x = np.empty((7, 6)), np.empty((7, 5))
+    grad_first, grad_bias, grad_second = np.empty((5, 6)), np.empty(6), np.empty((6, 4))
+    reference.matmul(hidden, grad_output, grad_second, layout="tn")
+    reference.matmul(
+        grad_output, second, grad_hidden, Epilogue(derivative=(activation, hidden)), layout="nt"
+    )
+    reference.matmul(x, grad_hidden, grad_first, layout="tn", column_sums=grad_bias)
+    reference.matmul(grad_hidden, first, grad_x, layout="nt")
+    for analytic, difference in zip(
+        (grad_x, grad_first, grad_bias, grad_second), differences, strict=True
+    ):
         assert_close(analytic, difference)
 
 
 def test_softmax_is_stable() -> None:
     logits = np.array([[1e4, 0.0], [-1e4, 0.0]], np.float32)
-    delta, rows = np.empty((2, 2), np.float32), np.empty((2, 2), np.float32)
-    losses.softmax_cross_entropy_reference(logits, np.array([0, 1]), delta, rows, 2)
-    assert delta.tolist() == [[0, 0], [0, 0]]
+    grad_output, rows = np.empty((2, 2), np.float32), np.empty((2, 2), np.float32)
+    losses.softmax_cross_entropy_reference(logits, np.array([0, 1]), grad_output, rows, 2)
+    assert grad_output.tolist() == [[0, 0], [0, 0]]
     assert rows.tolist() == [[0, 0], [1, 1]]
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("name", ACTIVATIONS)
-def test_activations_keep_the_type_and_do_not_overflow(name: str, dtype: type) -> None:
+def test_activations_preserve_dtype_and_do_not_overflow(name: str, dtype: type) -> None:
     x = np.array([-1e4, -1, 0, 1, 1e4], dtype)
     ACTIVATIONS[name].apply(x)
     assert x.dtype == dtype

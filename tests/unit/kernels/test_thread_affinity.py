@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from paramserver_kernels.device.thread_affinity import spreading
+from paramserver_kernels.device.thread_affinity import pin_driver_threads
 from paramserver_kernels.engine.device_info import POCL
 
 CORES = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
@@ -15,7 +15,7 @@ CORES = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
 
 @contextmanager
 def started(count: int, platform: str) -> Iterator[list[set[int]]]:
-    """Start threads as a driver would; give the cores that each may use then."""
+    """Start threads the way a driver would; yield each one's CPU affinity."""
     done = threading.Event()
     found: queue.Queue[int] = queue.Queue()
     ended = [threading.Lock() for _ in range(count)]
@@ -26,10 +26,10 @@ def started(count: int, platform: str) -> Iterator[list[set[int]]]:
         lock.release()
 
     try:
-        with spreading(platform):
+        with pin_driver_threads(platform):
             for lock in ended:
                 lock.acquire()
-                _thread.start_new_thread(wait, (lock,))  # Python does not know it as its own
+                _thread.start_new_thread(wait, (lock,))  # invisible to `threading.enumerate`
             natives = [found.get(timeout=10) for _ in range(count)]
         yield [os.sched_getaffinity(native) for native in natives]
     finally:
@@ -38,31 +38,31 @@ def started(count: int, platform: str) -> Iterator[list[set[int]]]:
             assert lock.acquire(timeout=10)
 
 
-@pytest.mark.skipif(len(CORES) < 2, reason="one core, or a system that does not tell")
-def test_as_many_threads_as_cores_get_one_each() -> None:
+@pytest.mark.skipif(len(CORES) < 2, reason="needs two cores and sched_getaffinity")
+def test_one_thread_per_core_is_pinned() -> None:
     with started(len(CORES), POCL) as found:
         assert sorted(found, key=min) == [{core} for core in sorted(CORES)]
     assert os.sched_getaffinity(0) == CORES
 
 
-@pytest.mark.skipif(not CORES, reason="a system that does not tell its cores")
+@pytest.mark.skipif(not CORES, reason="needs sched_getaffinity")
 @pytest.mark.parametrize(("more", "platform"), [(1, POCL), (0, "another")])
-def test_other_threads_stay_where_they_may_be(more: int, platform: str) -> None:
+def test_other_threads_are_not_pinned(more: int, platform: str) -> None:
     with started(len(CORES) + more, platform) as found:
         assert all(cores == CORES for cores in found)
 
 
-@pytest.mark.skipif(not CORES, reason="a system that does not tell its cores")
-def test_a_failure_passes_through() -> None:
-    with pytest.raises(ValueError, match="no driver"), spreading(POCL):
+@pytest.mark.skipif(not CORES, reason="needs sched_getaffinity")
+def test_exception_propagates() -> None:
+    with pytest.raises(ValueError, match="no driver"), pin_driver_threads(POCL):
         raise ValueError("no driver")
 
 
-@pytest.mark.skipif(not CORES, reason="a system that does not tell its cores")
-def test_a_thread_of_python_s_is_left_alone() -> None:
+@pytest.mark.skipif(not CORES, reason="needs sched_getaffinity")
+def test_python_threads_are_not_pinned() -> None:
     done = threading.Event()
     threads = [threading.Thread(target=done.wait) for _ in range(len(CORES))]
-    with spreading(POCL):
+    with pin_driver_threads(POCL):
         for thread in threads:
             thread.start()
     try:

@@ -1,4 +1,4 @@
-"""The choice of a device by what a person writes and by what trials find."""
+"""Device selection from the `device.select` setting and the probe results."""
 
 from dataclasses import replace
 
@@ -28,25 +28,25 @@ BAD = ProbeResult(False, "error: unknown target CPU 'generic'")
 
 
 class Machine:
-    """Devices as they are found, and what trials find; ``mended`` ones work when tried again."""
+    """Fake devices and probe results; `repaired` devices work when they are probed again."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.found: list[DeviceInfo] = []
-        self.trials: dict[DeviceInfo, ProbeResult] = {}
-        self.mended: set[DeviceInfo] = set()
-        self.told: list[str] = []
+        self.devices: list[DeviceInfo] = []
+        self.probes: dict[DeviceInfo, ProbeResult] = {}
+        self.repaired: set[DeviceInfo] = set()
+        self.messages: list[str] = []
         monkeypatch.setattr(selection, "check_drivers", lambda on_progress: None)
-        monkeypatch.setattr(selection, "devices", lambda target: self.found)
+        monkeypatch.setattr(selection, "devices", lambda target: self.devices)
         monkeypatch.setattr(selection, "probe_device", self.probe_device)
         monkeypatch.setattr(selection, "pocl_wheel_unavailable", lambda: False)
 
     def probe_device(
         self, info: DeviceInfo, on_progress: object, since: float | None = None
     ) -> ProbeResult:
-        return GOOD if since is not None and info in self.mended else self.trials.get(info, GOOD)
+        return GOOD if since is not None and info in self.repaired else self.probes.get(info, GOOD)
 
     def select_device(self, select: str) -> DeviceInfo:
-        return select_device(select, on_progress=self.told.append)
+        return select_device(select, on_progress=self.messages.append)
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 @pytest.fixture
 def three(machine: Machine) -> Machine:
-    machine.found = [CPU, GPU, OTHER]
+    machine.devices = [CPU, GPU, OTHER]
     return machine
 
 
@@ -73,28 +73,28 @@ def three(machine: Machine) -> Machine:
         ("a platform", GPU),
     ],
 )
-def test_a_device_is_chosen_by_what_a_person_writes(
+def test_selector_picks_device(
     three: Machine, select: str, chosen: DeviceInfo
 ) -> None:
     assert three.select_device(select) == chosen
-    assert not three.told
+    assert not three.messages
 
 
 @pytest.mark.parametrize("select", ["7", "", "radeon", "-1"])
-def test_an_unknown_selection_names_the_choices(three: Machine, select: str) -> None:
-    with pytest.raises(DeviceError, match=r"names no device.*0: Some CPU.*1: Big GPU.*numpy"):
+def test_unknown_selector_lists_devices(three: Machine, select: str) -> None:
+    with pytest.raises(DeviceError, match=r"matches no device.*0: Some CPU.*1: Big GPU.*numpy"):
         three.select_device(select)
 
 
-def test_a_device_that_fails_is_not_used_and_the_reason_told(three: Machine) -> None:
-    three.trials[GPU] = BAD
+def test_failing_device_is_skipped_and_reported(three: Machine) -> None:
+    three.probes[GPU] = BAD
     assert three.select_device("auto") == CPU
-    (line,) = three.told
-    assert line == f"device {GPU} fails and is not used: {BAD.reason}"
+    (line,) = three.messages
+    assert line == f"skipping device {GPU}, which failed its self-test: {BAD.reason}"
 
 
-def test_if_none_works_each_reason_is_named_in_one_line(three: Machine) -> None:
-    three.trials = {CPU: BAD, GPU: ProbeResult(False, "it hangs"), OTHER: BAD}
+def test_error_lists_every_failure_in_one_line(three: Machine) -> None:
+    three.probes = {CPU: BAD, GPU: ProbeResult(False, "it hangs"), OTHER: BAD}
     with pytest.raises(
         DeviceError, match=r"no OpenCL device works: .*GPU.*it hangs.*'generic'.*pip"
     ):
@@ -105,43 +105,43 @@ def test_if_none_works_each_reason_is_named_in_one_line(three: Machine) -> None:
     assert "generic" not in str(failure.value)
 
 
-def test_what_failed_before_is_tried_again_before_a_run_is_refused(three: Machine) -> None:
-    three.trials = {CPU: BAD, GPU: BAD, OTHER: BAD}
-    three.mended = {CPU}
+def test_cached_failures_are_probed_again_before_giving_up(three: Machine) -> None:
+    three.probes = {CPU: BAD, GPU: BAD, OTHER: BAD}
+    three.repaired = {CPU}
     assert three.select_device("auto") == CPU
 
 
-def test_of_two_cpu_devices_the_compiler_that_knows_the_cpu_wins(machine: Machine) -> None:
+def test_cpu_devices_are_ranked_by_simd_width_then_version(machine: Machine) -> None:
     old = info(0, "pthread", "cpu", "3.0-rc2", POCL)
     new = info(1, "pthread", "cpu", "3.1+debian", POCL)
     newest = info(2, "pthread", "cpu", "10.2", POCL)
     foreign = info(3, "CPU", "cpu", "99", "Intel(R) OpenCL")
-    machine.found = [foreign, new, old, newest]
+    machine.devices = [foreign, new, old, newest]
     assert machine.select_device("auto") == newest
-    machine.trials[old] = ProbeResult(True, width=16)
+    machine.probes[old] = ProbeResult(True, width=16)
     assert machine.select_device("auto") == old
-    machine.trials = {newest: BAD, old: BAD}
+    machine.probes = {newest: BAD, old: BAD}
     assert machine.select_device("cpu") == new
 
 
-def test_a_card_comes_before_the_gpu_inside_the_cpu(machine: Machine) -> None:
-    inside = replace(info(0, "UHD Graphics", "gpu"), dedicated_memory=False)
+def test_discrete_gpu_is_preferred_to_integrated(machine: Machine) -> None:
+    integrated = replace(info(0, "UHD Graphics", "gpu"), dedicated_memory=False)
     card, second = info(1, "GeForce", "gpu"), info(2, "GeForce", "gpu")
-    machine.found = [inside, card, second]
+    machine.devices = [integrated, card, second]
     assert machine.select_device("auto") == machine.select_device("gpu") == card
-    assert machine.select_device("uhd") == inside
-    machine.trials = {card: BAD, second: BAD}
-    assert machine.select_device("auto") == inside
+    assert machine.select_device("uhd") == integrated
+    machine.probes = {card: BAD, second: BAD}
+    assert machine.select_device("auto") == integrated
 
 
-def test_workers_share_the_gpus_of_the_kind_that_is_chosen(
+def test_select_gpus_returns_working_gpus_of_one_kind(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selection, "driver_files", lambda: ["a driver"])
+    monkeypatch.setattr(selection, "icd_files", lambda: ["a driver"])
     first, other, second, broken = (
         info(index, name, "gpu") for index, name in enumerate(["A", "B", "A", "A"])
     )
-    machine.found, machine.trials = [first, other, second, broken, CPU], {broken: BAD}
+    machine.devices, machine.probes = [first, other, second, broken, CPU], {broken: BAD}
     assert selection.select_gpus("auto") == selection.select_gpus("a") == [first, second]
     assert selection.select_gpus("b") == [other]
     assert selection.select_gpus("2") == [second]
@@ -157,7 +157,7 @@ def test_workers_share_the_gpus_of_the_kind_that_is_chosen(
     ("driver", "numbers"), [("3.0-rc2", (3, 0)), ("10.2.1+x", (10, 2, 1)), ("v7", ()), ("", ())]
 )
 def test_versions_are_compared_as_numbers(driver: str, numbers: tuple[int, ...]) -> None:
-    assert selection.version_of(driver) == numbers
+    assert selection.parse_version(driver) == numbers
 
 
 @pytest.mark.parametrize("select", ["0", "gpu", "auto"])
@@ -166,19 +166,19 @@ def test_without_a_device_the_error_says_what_to_install(machine: Machine, selec
         machine.select_device(select)
 
 
-def test_numpy_is_chosen_by_itself_only_if_pip_has_no_device(
+def test_auto_falls_back_to_numpy_only_without_pocl_wheel(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selection, "pocl_wheel_unavailable", lambda: True)
     assert machine.select_device("auto").type == "numpy"
     with pytest.raises(DeviceError):
         machine.select_device("cpu")
-    machine.found, machine.trials = [CPU], {CPU: BAD}
+    machine.devices, machine.probes = [CPU], {CPU: BAD}
     with pytest.raises(DeviceError, match="no OpenCL device works"):
         machine.select_device("auto")
 
 
-def test_numpy_is_explicit() -> None:
+def test_numpy_can_be_selected() -> None:
     engine = open_engine("numpy")
     assert engine.info.type == "numpy"
     assert str(engine.info).startswith("numpy ")

@@ -1,4 +1,4 @@
-"""Make arrays, and carry them to an engine and back."""
+"""Create test arrays and copy them to and from an engine."""
 
 import math
 
@@ -22,7 +22,7 @@ def get(engine: Engine, array: Array) -> np.ndarray:
 
 
 def batch_sums(engine: Engine, shape: tuple[int, ...]) -> Array:
-    """Return the scratch of a batch normalization of x with this shape."""
+    """Allocate the batch normalization workspace for an input of `shape`."""
     return engine.empty((2, *shape[:2]) if math.prod(shape[2:]) > 1 else (0,))
 
 

@@ -1,4 +1,4 @@
-"""Vertices: combinations of arrays, copies of parts, and rows' lengths and distances."""
+"""Merge operations: combine, column copies, transpose, L2 normalization and distance."""
 
 from functools import reduce
 from typing import Any, get_args
@@ -10,8 +10,8 @@ from paramserver_kernels.errors import KernelError
 from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.ops import merge, vectors
 from paramserver_kernels.ops.merge import Combination
-from paramserver_kernels.reference.float64 import Float64Engine, plain
-from tests.device.exchange import get, normal, put
+from paramserver_kernels.reference.float64 import Float64Engine, as_numpy
+from tests.device.arrays import get, normal, put
 from tests.device.gradients import assert_gradient
 
 KINDS: tuple[Combination, ...] = get_args(Combination)
@@ -20,7 +20,7 @@ ROWS = [(1, 1), (5, 16), (37, 17), (3, 300)]
 
 
 def combined(kind: Combination, arrays: list[np.ndarray]) -> np.ndarray:
-    """Return what a combination is."""
+    """Return the expected result of `combine`."""
     if kind == "average":
         return np.asarray(np.mean(arrays, axis=0))
     by = {"add": np.add, "multiply": np.multiply, "max": np.maximum}[kind]
@@ -36,48 +36,48 @@ def test_arrays_are_combined(
     hosts = [normal(seed, *shape) for seed in range(count)]
     arrays, out = [put(engine, host) for host in hosts], engine.empty(shape)
     merge.combine(engine, kind, arrays, out)
-    wanted = combined(kind, hosts)
-    np.testing.assert_allclose(get(engine, out), wanted, rtol=1e-6, atol=1e-6)
+    expected = combined(kind, hosts)
+    np.testing.assert_allclose(get(engine, out), expected, rtol=1e-6, atol=1e-6)
     merge.combine(engine, kind, arrays, arrays[-1])
     np.testing.assert_array_equal(get(engine, arrays[-1]), get(engine, out))
 
 
 @pytest.mark.parametrize("count", [2, 3, 8])
 @pytest.mark.parametrize("kind", KINDS)
-def test_gradients_of_combinations(engine: Engine, kind: Combination, count: int) -> None:
+def test_combine_gradient(engine: Engine, kind: Combination, count: int) -> None:
     exact = Float64Engine()
     hosts = [normal(seed, 5, 21) for seed in range(count + 1)]
-    *arrays, delta = (put(engine, host) for host in hosts)
-    *doubles, by_out = (put(exact, host) for host in hosts)
-    value, found, added = exact.empty((5, 21)), exact.empty((5, 21)), engine.empty((5, 21))
+    *arrays, grad_output = (put(engine, host) for host in hosts)
+    *doubles, exact_grad = (put(exact, host) for host in hosts)
+    value, actual, added = exact.empty((5, 21)), exact.empty((5, 21)), engine.empty((5, 21))
 
     def objective() -> float:
         merge.combine(exact, kind, doubles, value)
-        return float((plain(value) * plain(by_out)).sum())
+        return float((as_numpy(value) * as_numpy(exact_grad)).sum())
 
     for by in range(count):
-        merge.combine_gradient(exact, kind, by_out, doubles, by, found)
-        assert_gradient(objective, plain(doubles[by]), plain(found))
-        merge.combine_gradient(engine, kind, delta, arrays, by, added)
-        np.testing.assert_allclose(get(engine, added), plain(found), rtol=1e-5, atol=1e-6)
+        merge.combine_gradient(exact, kind, exact_grad, doubles, by, actual)
+        assert_gradient(objective, as_numpy(doubles[by]), as_numpy(actual))
+        merge.combine_gradient(engine, kind, grad_output, arrays, by, added)
+        np.testing.assert_allclose(get(engine, added), as_numpy(actual), rtol=1e-5, atol=1e-6)
 
 
-def test_of_equal_largest_elements_one_has_the_gradient(engine: Engine) -> None:
+def test_max_gradient_ties_go_to_first_input(engine: Engine) -> None:
     hosts = np.array([[0, 2, 1, 3], [0, 2, 3, 1], [0, 1, 3, 3]], np.float32)
     hosts = np.tile(hosts, (1, 5))
     arrays, ones = [put(engine, host) for host in hosts], put(engine, np.ones(20, np.float32))
-    found = []
+    actual = []
     for by in range(3):
         out = engine.empty((20,))
         merge.combine_gradient(engine, "max", ones, arrays, by, out)
-        found.append(get(engine, out)[:4].tolist())
-    assert found == [[1, 1, 0, 1], [0, 0, 1, 0], [0, 0, 0, 0]]
+        actual.append(get(engine, out)[:4].tolist())
+    assert actual == [[1, 1, 0, 1], [0, 0, 1, 0], [0, 0, 0, 0]]
 
 
-def test_a_nan_stays_in_a_combination(engine: Engine) -> None:
-    for place in (0, 1):
+def test_combine_propagates_nan(engine: Engine) -> None:
+    for index in (0, 1):
         hosts = np.zeros((2, 37), np.float32)
-        hosts[place, 3], hosts[place, 36] = np.nan, np.nan
+        hosts[index, 3], hosts[index, 36] = np.nan, np.nan
         arrays, out = [put(engine, host) for host in hosts], engine.empty((37,))
         for kind in KINDS:
             merge.combine(engine, kind, arrays, out)
@@ -85,7 +85,7 @@ def test_a_nan_stays_in_a_combination(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize(("narrow", "wide", "at"), [(1, 1, 0), (3, 7, 2), (40, 100, 60), (5, 5, 0)])
-def test_parts_are_copied_both_ways(engine: Engine, narrow: int, wide: int, at: int) -> None:
+def test_copy_columns_in_both_directions(engine: Engine, narrow: int, wide: int, at: int) -> None:
     part, whole = normal(1, 9, narrow), normal(2, 9, wide)
     columns = slice(at, at + narrow)
     out = put(engine, whole)
@@ -107,7 +107,7 @@ def test_matrices_are_transposed(engine: Engine, shape: tuple[int, int, int]) ->
 
 
 @pytest.mark.parametrize("size", [1, 17, 4097])
-def test_an_array_is_scaled_and_shifted(engine: Engine, size: int) -> None:
+def test_affine(engine: Engine, size: int) -> None:
     x, before = normal(1, size), normal(2, size)
     array, out = put(engine, x), put(engine, before)
     vectors.affine(engine, array, out, accumulate=True)
@@ -117,80 +117,78 @@ def test_an_array_is_scaled_and_shifted(engine: Engine, size: int) -> None:
 
 
 class Pair:
-    """Rows a and b on an engine; a row of a is zeros, and one is equal to b's."""
+    """Matrices a and b on an engine; one row of a is zero and another equals b's."""
 
     def __init__(self, engine: Engine, shape: tuple[int, int]) -> None:
         a, b = normal(1, *shape), normal(2, *shape)
         if shape[0] > 2:
             a[1], a[2] = 0, b[2]
         self.engine, self.a, self.b = engine, put(engine, a), put(engine, b)
-        self.delta, self.by_distance = (
+        self.grad_output, self.grad_distance = (
             put(engine, normal(3, *shape)),
             put(engine, normal(4, shape[0], 1)),
         )
         self.unit, self.distance = engine.empty(shape), engine.empty((shape[0], 1))
-        self.by_a, self.by_b, self.by_x = (put(engine, normal(5, *shape)) for _ in range(3))
+        self.grad_a, self.grad_b, self.grad_x = (put(engine, normal(5, *shape)) for _ in range(3))
 
     def forward(self) -> None:
         merge.l2_normalize(self.engine, self.a, self.unit)
         merge.distance(self.engine, self.a, self.b, self.distance)
 
-    def back(self) -> None:
-        engine, by = self.engine, self.by_distance
-        merge.l2_normalize_gradient(engine, self.delta, self.a, self.by_x)
-        merge.distance_gradient(engine, by, self.a, self.b, self.by_a)
-        merge.distance_gradient(engine, by, self.b, self.a, self.by_b)
+    def backward(self) -> None:
+        engine, by = self.engine, self.grad_distance
+        merge.l2_normalize_gradient(engine, self.grad_output, self.a, self.grad_x)
+        merge.distance_gradient(engine, by, self.a, self.b, self.grad_a)
+        merge.distance_gradient(engine, by, self.b, self.a, self.grad_b)
 
 
 @pytest.mark.parametrize("shape", ROWS, ids=str)
-def test_lengths_and_distances_are_what_float64_computes(
-    engine: Engine, shape: tuple[int, int]
-) -> None:
-    found, exact = Pair(engine, shape), Pair(Float64Engine(), shape)
-    for pair in (found, exact):
+def test_l2_normalize_and_distance_match_float64(engine: Engine, shape: tuple[int, int]) -> None:
+    actual, exact = Pair(engine, shape), Pair(Float64Engine(), shape)
+    for pair in (actual, exact):
         pair.forward()
-        pair.back()
-    for name in ("unit", "distance", "by_x", "by_a", "by_b"):
-        got, wanted = get(engine, getattr(found, name)), plain(getattr(exact, name))
-        np.testing.assert_allclose(got, wanted, rtol=1e-5, atol=2e-6, err_msg=name)
+        pair.backward()
+    for name in ("unit", "distance", "grad_x", "grad_a", "grad_b"):
+        got, expected = get(engine, getattr(actual, name)), as_numpy(getattr(exact, name))
+        np.testing.assert_allclose(got, expected, rtol=1e-5, atol=2e-6, err_msg=name)
     if shape[0] > 2:
-        assert (get(engine, found.unit)[1] == 0).all()
-        assert (get(engine, found.by_x)[1] == 0).all()
-        assert (get(engine, found.by_a)[2] == 0).all()
+        assert (get(engine, actual.unit)[1] == 0).all()
+        assert (get(engine, actual.grad_x)[1] == 0).all()
+        assert (get(engine, actual.grad_a)[2] == 0).all()
 
 
-def test_gradients_of_lengths_and_distances_match_finite_differences() -> None:
+def test_l2_normalize_and_distance_gradients_match_finite_differences() -> None:
     pair = Pair(Float64Engine(), (2, 5))
 
     def of_unit() -> float:
         pair.forward()
-        return float((plain(pair.unit) * plain(pair.delta)).sum())
+        return float((as_numpy(pair.unit) * as_numpy(pair.grad_output)).sum())
 
     def of_distance() -> float:
         pair.forward()
-        return float((plain(pair.distance) * plain(pair.by_distance)).sum())
+        return float((as_numpy(pair.distance) * as_numpy(pair.grad_distance)).sum())
 
-    pair.back()
-    assert_gradient(of_unit, plain(pair.a), plain(pair.by_x))
-    assert_gradient(of_distance, plain(pair.a), plain(pair.by_a))
-    assert_gradient(of_distance, plain(pair.b), plain(pair.by_b))
+    pair.backward()
+    assert_gradient(of_unit, as_numpy(pair.a), as_numpy(pair.grad_x))
+    assert_gradient(of_distance, as_numpy(pair.a), as_numpy(pair.grad_a))
+    assert_gradient(of_distance, as_numpy(pair.b), as_numpy(pair.grad_b))
 
 
 @pytest.mark.integration
-def test_gradients_are_those_of_pytorch(engine: Engine) -> None:
+def test_gradients_match_pytorch(engine: Engine) -> None:
     torch = pytest.importorskip("torch")
     pair = Pair(engine, (2, 40))
     pair.forward()
-    pair.back()
-    arrays = (pair.a, pair.b, pair.delta, pair.by_distance)
-    a, b, delta, by = (torch.tensor(get(engine, array)) for array in arrays)
+    pair.backward()
+    arrays = (pair.a, pair.b, pair.grad_output, pair.grad_distance)
+    a, b, grad_output, by = (torch.tensor(get(engine, array)) for array in arrays)
     a.requires_grad_()
     b.requires_grad_()
-    (of_unit,) = torch.autograd.grad((torch.nn.functional.normalize(a) * delta).sum(), a)
+    (of_unit,) = torch.autograd.grad((torch.nn.functional.normalize(a) * grad_output).sum(), a)
     distances = torch.linalg.vector_norm(a - b, dim=1, keepdim=True)
     of_a, of_b = torch.autograd.grad((distances * by).sum(), (a, b))
-    for found, wanted in ((pair.by_x, of_unit), (pair.by_a, of_a), (pair.by_b, of_b)):
-        np.testing.assert_allclose(get(engine, found), wanted.numpy(), rtol=1e-5, atol=1e-5)
+    for actual, expected in ((pair.grad_x, of_unit), (pair.grad_a, of_a), (pair.grad_b, of_b)):
+        np.testing.assert_allclose(get(engine, actual), expected.numpy(), rtol=1e-5, atol=1e-5)
     out = engine.empty((2, 40))
     combinations: dict[Combination, Any] = {
         "multiply": a * b,
@@ -198,12 +196,12 @@ def test_gradients_are_those_of_pytorch(engine: Engine) -> None:
         "average": (a + b) / 2,
     }
     for kind, value in combinations.items():
-        for place, of in enumerate(torch.autograd.grad((value * delta).sum(), (a, b))):
-            merge.combine_gradient(engine, kind, pair.delta, (pair.a, pair.b), place, out)
+        for index, of in enumerate(torch.autograd.grad((value * grad_output).sum(), (a, b))):
+            merge.combine_gradient(engine, kind, pair.grad_output, (pair.a, pair.b), index, out)
             np.testing.assert_allclose(get(engine, out), of.numpy(), rtol=1e-5, atol=1e-6)
 
 
-def test_what_does_not_fit_is_refused(engine: Engine) -> None:
+def test_invalid_arguments_are_rejected(engine: Engine) -> None:
     def make(*shape: int) -> Array:
         return engine.empty(shape)
 
@@ -214,19 +212,19 @@ def test_what_does_not_fit_is_refused(engine: Engine) -> None:
         merge.combine(engine, "add", [x], x)
     with pytest.raises(KernelError, match="unknown combination 'sub': use one of add, multiply"):
         merge.combine(engine, "sub", [x, x], x)  # type: ignore[arg-type]
-    with pytest.raises(KernelError, match="arrays of 12 and 8 elements"):
+    with pytest.raises(KernelError, match="size mismatch, 12 vs 8"):
         merge.combine(engine, "add", [x, make(2, 4)], x)
-    with pytest.raises(KernelError, match="one of 2 arrays, not number 2"):
+    with pytest.raises(KernelError, match="index 2 is out of range for 2 arrays"):
         merge.combine_gradient(engine, "add", x, [x, x], 2, x)
-    with pytest.raises(KernelError, match="2 columns from 3 on leave a matrix of 4"):
+    with pytest.raises(KernelError, match="2 columns at offset 3 exceed width 4"):
         merge.copy_columns(engine, make(3, 2), x, 3)
-    with pytest.raises(KernelError, match="matrices with as many rows"):
+    with pytest.raises(KernelError, match="matrices with equal row counts"):
         merge.copy_columns(engine, make(2, 2), x, 0)
     with pytest.raises(KernelError, match=r"expected shape \[2, 4, 3\]"):
         merge.transpose(engine, make(2, 3, 4), make(2, 3, 4))
-    with pytest.raises(KernelError, match=r"takes \[B,R,C\]"):
+    with pytest.raises(KernelError, match=r"expected shape \[B,R,C\]"):
         merge.transpose(engine, x, x)
     with pytest.raises(KernelError, match=r"expected shape \[3, 1\]"):
         merge.distance(engine, x, x, make(3))
-    with pytest.raises(KernelError, match="takes a matrix with rows"):
+    with pytest.raises(KernelError, match="expected a non-empty matrix"):
         merge.l2_normalize(engine, make(0, 4), make(0, 4))

@@ -9,9 +9,9 @@ from paramserver_kernels.errors import KernelError
 from paramserver_kernels.factory import Engine, GemmLayout
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference import matmul_conv as reference
-from tests.device.exchange import get, normal, put
+from tests.device.arrays import get, normal, put
 
-FORMS: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
+LAYOUTS: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
 SHAPES = [
     (1, 1, 1),
     (3, 17, 33),
@@ -33,9 +33,9 @@ def operands(layout: GemmLayout, m: int, n: int, k: int) -> tuple[np.ndarray, np
     return (a.T.copy() if layout == "tn" else a), (b.T.copy() if layout == "nt" else b)
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: "x".join(map(str, shape)))
-def test_a_product_is_within_the_bound_of_its_sums(
+def test_matmul_is_within_rounding_error_bound(
     engine: Engine, layout: GemmLayout, shape: tuple[int, int, int]
 ) -> None:
     m, n, k = shape
@@ -49,7 +49,7 @@ def test_a_product_is_within_the_bound_of_its_sums(
     assert (np.abs(get(engine, out) - exact) <= bound).all()
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(
     ("activation", "derivative"),
     [
@@ -61,7 +61,7 @@ def test_a_product_is_within_the_bound_of_its_sums(
 @pytest.mark.parametrize(
     "shape", [(5, 37, 20), pytest.param((40, 96, 300), marks=pytest.mark.heavy)], ids=str
 )
-def test_the_epilogue_agrees_with_its_reference(
+def test_epilogue_matches_reference(
     engine: Engine,
     layout: GemmLayout,
     activation: str,
@@ -74,21 +74,21 @@ def test_the_epilogue_agrees_with_its_reference(
     bias, y = normal(3, n), np.tanh(normal(4, m, n))
     expected = np.empty((m, n))
     wide = [array.astype(float) for array in (a, b, bias, y)]
-    by = None if derivative is None else (derivative, wide[3])
-    reference.matmul(*wide[:2], expected, Epilogue(wide[2], activation, by), layout=layout)
+    host_derivative = None if derivative is None else (derivative, wide[3])
+    reference.matmul(*wide[:2], expected, Epilogue(wide[2], activation, host_derivative), layout=layout)
     out = engine.empty((m, n))
-    derived = None if derivative is None else (derivative, put(engine, y))
-    epilogue = Epilogue(put(engine, bias), activation, derived)
+    device_derivative = None if derivative is None else (derivative, put(engine, y))
+    epilogue = Epilogue(put(engine, bias), activation, device_derivative)
     engine.matmul(put(engine, a), put(engine, b), out, epilogue, layout=layout)
     np.testing.assert_allclose(get(engine, out), expected, rtol=2e-5, atol=2e-5)
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("form", FORMS)
-def test_a_row_depends_on_neither_the_number_of_rows_nor_its_place(
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_row_is_independent_of_batch_size_and_position(
     opencl: OpenCLEngine, layout: GemmLayout
 ) -> None:
-    # The numpy engine does not promise this: its product is that of numpy's BLAS.
+    # The numpy engine does not guarantee this, because it uses BLAS.
     n, k = 77, 600
     a, b = normal(1, 200, k), normal(2, k, n)
     right = put(opencl, b.T if layout == "nt" else b)
@@ -102,8 +102,8 @@ def test_a_row_depends_on_neither_the_number_of_rows_nor_its_place(
         np.testing.assert_array_equal(result, whole[first : first + m])
 
 
-@pytest.mark.parametrize("form", FORMS)
-def test_rows_at_the_edge_of_a_tile_are_those_of_a_whole_one(
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_partial_tiles_match_full_tiles(
     opencl: OpenCLEngine, layout: GemmLayout
 ) -> None:
     n, k = 17, 300  # two blocks of K
@@ -121,11 +121,11 @@ def test_rows_at_the_edge_of_a_tile_are_those_of_a_whole_one(
 
 
 @pytest.mark.heavy
-def test_a_column_depends_on_neither_the_panel_nor_the_form(opencl: OpenCLEngine) -> None:
+def test_column_is_independent_of_panel_and_layout(opencl: OpenCLEngine) -> None:
     m, k = 19, 700
     a, b = normal(1, m, k), normal(2, k, 130)
     results = {}
-    for n, layout in itertools.product((130, 97, 48, 33, 16, 10, 1), FORMS):
+    for n, layout in itertools.product((130, 97, 48, 33, 16, 10, 1), LAYOUTS):
         right = b[:, :n]
         out = opencl.empty((m, n))
         opencl.matmul(
@@ -139,7 +139,7 @@ def test_a_column_depends_on_neither_the_panel_nor_the_form(opencl: OpenCLEngine
         np.testing.assert_array_equal(result, results[130, "nn"][:, :n])
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(
     "shape",
     [
@@ -151,7 +151,7 @@ def test_a_column_depends_on_neither_the_panel_nor_the_form(opencl: OpenCLEngine
     ],
     ids=str,
 )
-def test_column_sums_are_those_of_b_in_their_order(
+def test_column_sums_are_sequential(
     engine: Engine, layout: GemmLayout, shape: tuple[int, int, int]
 ) -> None:
     a, b = operands(layout, *shape)
@@ -161,20 +161,20 @@ def test_column_sums_are_those_of_b_in_their_order(
     left, right = put(engine, a), put(engine, b)
     engine.matmul(left, right, out, layout=layout, column_sums=around.view(10, (n,)))
     engine.matmul(left, right, alone, layout=layout)
-    found = get(engine, around)
+    actual = get(engine, around)
     summed = np.zeros(n, np.float32)
     for row in b.T if layout == "nt" else b:
         summed += row
     if engine.info.name == "numpy":
-        np.testing.assert_allclose(found[10:-10], summed, rtol=1e-4, atol=1e-5)
+        np.testing.assert_allclose(actual[10:-10], summed, rtol=1e-4, atol=1e-5)
     else:
-        np.testing.assert_array_equal(found[10:-10], summed)
+        np.testing.assert_array_equal(actual[10:-10], summed)
     np.testing.assert_array_equal(get(engine, alone), get(engine, out))
-    assert (found[:10] == 7).all()
-    assert (found[-10:] == 7).all()
+    assert (actual[:10] == 7).all()
+    assert (actual[-10:] == 7).all()
 
 
-def test_views_work_where_they_lie(engine: Engine) -> None:
+def test_views_with_offsets(engine: Engine) -> None:
     flat = normal(5, 3 + 20 * 30 + 30)
     store = put(engine, flat)
     weights, bias = store.view(3, (20, 30)), store.view(603, (30,))
@@ -184,14 +184,14 @@ def test_views_work_where_they_lie(engine: Engine) -> None:
     engine.matmul(left, weights, out, Epilogue(bias, "relu"))
     expected = np.maximum(x @ flat[3:603].reshape(20, 30) + flat[603:], 0)
     np.testing.assert_allclose(get(engine, out), expected, rtol=1e-5, atol=1e-5)
-    by_bias = gradient.view(603, (30,))
-    engine.matmul(left, out, gradient.view(3, (20, 30)), layout="tn", column_sums=by_bias)
+    grad_bias = gradient.view(603, (30,))
+    engine.matmul(left, out, gradient.view(3, (20, 30)), layout="tn", column_sums=grad_bias)
     result = get(engine, gradient)
     np.testing.assert_allclose(result[3:603].reshape(20, 30), x.T @ expected, rtol=1e-4, atol=1e-4)
     np.testing.assert_allclose(result[603:], expected.sum(axis=0), rtol=1e-5, atol=1e-5)
 
 
-def test_a_nan_passes_through_relu(engine: Engine) -> None:
+def test_relu_propagates_nan(engine: Engine) -> None:
     a = np.array([[np.nan, 1], [1, 1]], np.float32)
     out = engine.empty((2, 20))
     ones = put(engine, np.ones((2, 20), np.float32))
@@ -201,27 +201,27 @@ def test_a_nan_passes_through_relu(engine: Engine) -> None:
     assert (result[1] == 2).all()
 
 
-def test_shapes_that_do_not_fit_are_named(engine: Engine) -> None:
+def test_invalid_arguments_are_rejected(engine: Engine) -> None:
     a, b, out = engine.empty((3, 4)), engine.empty((4, 5)), engine.empty((3, 5))
-    with pytest.raises(KernelError, match=r"form nt: \[3, 4\] by \[4, 5\]"):
+    with pytest.raises(KernelError, match=r"layout nt: \[3, 4\] x \[4, 5\]"):
         engine.matmul(a, b, out, layout="nt")
     with pytest.raises(KernelError, match="bias"):
         engine.matmul(a, b, out, Epilogue(engine.empty((4,))))
     with pytest.raises(KernelError, match=r"column_sums \[4\]"):
         engine.matmul(a, b, out, column_sums=engine.empty((4,)))
-    with pytest.raises(KernelError, match="a bias or column_sums"):
+    with pytest.raises(KernelError, match="mutually exclusive"):
         engine.matmul(a, b, out, Epilogue(engine.empty((5,))), column_sums=engine.empty((5,)))
     with pytest.raises(KernelError, match="unknown activation 'gelu'"):
         engine.matmul(a, b, out, Epilogue(activation="gelu"))
-    with pytest.raises(KernelError, match="leaves its array"):
+    with pytest.raises(KernelError, match="out of bounds"):
         a.view(10, (3,))
-    with pytest.raises(KernelError, match="not int32"):
+    with pytest.raises(KernelError, match="got int32"):
         engine.matmul(a, engine.empty((4, 5), np.int32), out)
 
 
 @pytest.mark.parametrize("activation", ACTIVATIONS)
-@pytest.mark.parametrize("n", [9, 48])  # by single elements, and by vectors
-def test_activations_bear_extremes_and_keep_a_nan(engine: Engine, activation: str, n: int) -> None:
+@pytest.mark.parametrize("n", [9, 48])  # the scalar path and the vector path
+def test_activations_handle_extremes_and_propagate_nan(engine: Engine, activation: str, n: int) -> None:
     values = np.array([-1e4, -90, -1, -1e-4, 0, 1e-4, 1, 90, 1e4], np.float32)
     x = np.resize(values, (1, n))
     expected = x.astype(float)

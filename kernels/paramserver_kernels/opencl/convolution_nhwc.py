@@ -1,0 +1,301 @@
+"""Channels-last (NHWC) convolution for AVX-512 CPUs, vectorized over filters."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
+from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
+from paramserver_kernels.engine.window import Window
+from paramserver_kernels.opencl.convolution_kernels import ConvolutionKernels
+from paramserver_kernels.opencl.convolution_layout import ConvolutionShape, Workspace
+
+TILE_ROWS_BY_WIDTH = {8: 12, 16: 12, 24: 12, 32: 12, 40: 8, 48: 8, 56: 6, 64: 6}
+"""Rows of the register tile for each tile width; most combinations use 24 accumulator registers."""
+CHUNK = 24
+"""Weights per chunk in the weight gradient; a work-item processes one or more chunks."""
+MIN_CHANNELS = 8
+"""Minimum input channels (filters, for the input gradient) for which these kernels are used."""
+MIN_LANE_UTILIZATION = 0.75
+"""Minimum fraction of vector lanes that a shape must fill for these kernels to be used."""
+MAX_INPUT_TO_OUTPUT_RATIO = 1.2
+"""Largest (H * W) / (OH * OW) at which the forward kernel computes the input gradient."""
+STRIP_ELEMENTS = 40 << 10
+"""Approximate input elements converted to NHWC at a time (one strip of rows), sized for L2 cache."""
+BLOCK_POSITIONS = 64
+"""Approximate positions of grad_output per block, sized to stay in L1 cache across all weights."""
+MAX_SPLITS = 16
+"""Maximum number of minibatch splits in the weight gradient; their partial sums are reduced last."""
+MAX_PARTIAL_ELEMENTS = 2 << 20
+"""Approximate cap on the size of the partial sums: large layers use fewer splits, but at least 4."""
+WORK_ITEMS_PER_UNIT = 8
+"""Maximum work-items per compute unit; enough for load balancing."""
+
+
+class NhwcConvolution(ConvolutionKernels):
+    """Launches the kernels of convolution_nhwc*.cl."""
+
+    def __init__(self, device: DeviceContext) -> None:
+        self._device = device
+        self._packed, self._sums = Workspace(device), Workspace(device)
+        self._workspace = Workspace(device)
+        ints = (np.int32,)
+        at = (None, np.uint64)
+        shared = (np.uint64, np.int32)
+        types: dict[str, tuple[Any, ...]] = {
+            "pack_weights": (*at, None, *ints * 7, *shared),
+            "pack_runs": (*at, None, None, np.int32, *shared),
+            "convolve_wide": (None,) * 8,
+            "input_wide": (None,) * 8,
+            "weights_wide": (None,) * 6,
+            "add_pieces": (None, *at * 2, *ints * 5, *shared),
+        }
+        text = _source()
+        with device.build_lock([text]):
+            program = device.build(text, {})
+            self._kernels = {
+                name: Kernel(device, program, name, args) for name, args in types.items()
+            }
+            with device.recording_paused():
+                self._warm_up()
+
+    def _warm_up(self) -> None:
+        """Run every kernel once, since many drivers compile on the first launch."""
+        shape = ConvolutionShape(1, 1, (1, 1), 1, Window((1, 1)))
+        x, w, out = ((self._device.buffer(64), 0) for _ in range(3))
+        self.forward(shape, x, w, out, NO_EPILOGUE)
+        self._backward_data_by_rows(shape, x, w, out, NO_EPILOGUE)
+        self.backward_filter(shape, x, w, out, None)
+        self._device.finish()
+
+    def _launch(self, name: str, items: int, *args: Any) -> None:
+        """Launch a kernel with `items` items divided evenly among the work-items."""
+        per_thread = -(-items // (4 * self._device.info.compute_units))
+        self._kernels[name]((-(-items // per_thread),), (1,), *args, items, per_thread)
+
+    def forward(
+        self,
+        shape: ConvolutionShape,
+        x: BufferRef,
+        w: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
+    ) -> None:
+        """Enqueue the forward pass."""
+        taps = shape.window.taps
+        weight_strides = (shape.k, taps, 0)
+        self._convolve(shape, x, w, weight_strides, out, epilogue)
+
+    def backward_data(
+        self,
+        shape: ConvolutionShape,
+        grad_output: BufferRef,
+        w: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
+    ) -> None:
+        """Enqueue the gradient with respect to the input."""
+        if not use_forward_kernel(shape):
+            self._backward_data_by_rows(shape, grad_output, w, out, epilogue)
+            return
+        window = shape.window
+        sides = zip(window.size, window.dilation, window.padding, strict=True)
+        pad_y, pad_x = ((size - 1) * dilation - pad for size, dilation, pad in sides)
+        transposed = ConvolutionShape(
+            shape.batch,
+            shape.filters,
+            shape.output_size,
+            shape.channels,
+            replace(window, padding=(pad_y, pad_x)),
+        )
+        weight_strides = (window.taps, shape.k, 1)
+        self._convolve(transposed, grad_output, w, weight_strides, out, epilogue)
+
+    def _backward_data_by_rows(
+        self,
+        shape: ConvolutionShape,
+        grad_output: BufferRef,
+        w: BufferRef,
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
+    ) -> None:
+        """Enqueue the input gradient as a scatter-add, one filter row at a time."""
+        y = epilogue.y or out
+        window, (h, width), (oh, ow) = shape.window, shape.plane, shape.output_size
+        panel = panel_width(shape.channels)
+        groups = -(-shape.channels // panel)
+        run = _contiguous_taps(window) * min(panel, shape.channels)
+        lanes, runs = panel_width(run), window.taps // _contiguous_taps(window)
+        vector = _pack_shape(shape, min(panel, shape.channels))
+        steps = groups * runs * shape.filters
+        packed = self._packed.get(steps * _round_up_16(run))
+        self._launch("pack_runs", steps, *w, packed, vector, lanes)
+        grad_size = _round_up_16(shape.filters * oh * ow)
+        padded = (h + 2 * window.padding[0]) * (width + 2 * window.padding[1])
+        size = grad_size + _round_up_16(padded * min(panel, shape.channels))
+        per_thread = -(-shape.batch // (WORK_ITEMS_PER_UNIT * self._device.info.compute_units))
+        grid = (-(-shape.batch // per_thread), groups)
+        workspace = self._workspace.get(grid[0] * groups * size)
+        args = np.zeros(16, np.int64)
+        args[:6] = grad_output[1], out[1], 0, y[1], size, grad_size
+        args[7:12] = epilogue.codes[1], shape.batch, lanes, 0, per_thread
+        buffers = (grad_output[0], packed, out[0], y[0], workspace)
+        pointwise = ConvolutionShape(shape.batch, shape.filters, (oh, ow), run, Window((1, 1)))
+        vectors = (vector, _pack_shape(pointwise, lanes))
+        self._kernels["input_wide"](grid, (1, 1), *buffers, args, *vectors)
+
+    def _convolve(
+        self,
+        shape: ConvolutionShape,
+        x: BufferRef,
+        w: BufferRef,
+        weight_strides: tuple[int, int, int],
+        out: BufferRef,
+        epilogue: Epilogue[BufferRef],
+    ) -> None:
+        """Pack the weights and enqueue the forward kernel.
+
+        `weight_strides` is (stride between filters, stride between channels, 1 to flip the filters).
+        """
+        bias, y = epilogue.bias or out, epilogue.y or out
+        panel, taps = panel_width(shape.filters), shape.window.taps
+        packed = self._packed.get(shape.k * _round_up_16(shape.filters))
+        scalars = (shape.filters, panel, shape.channels, taps, *weight_strides)
+        self._launch("pack_weights", shape.k, *w, packed, *scalars)
+        rows, strips, size = strip_layout(shape)
+        units = shape.batch * strips
+        per_thread = -(-units // (WORK_ITEMS_PER_UNIT * self._device.info.compute_units))
+        items = -(-units // per_thread)
+        workspace = self._workspace.get(items * size)
+        args = np.zeros(16, np.int64)
+        refs = (x, out, bias, y)
+        args[:4] = [offset for _, offset in refs]
+        args[4:8] = size, epilogue.bias is not None, *epilogue.codes
+        args[8:12] = shape.batch, strips, rows, per_thread
+        buffers = (x[0], packed, out[0], bias[0], y[0], workspace)
+        self._kernels["convolve_wide"]((items,), (1,), *buffers, args, _pack_shape(shape, panel))
+
+    def backward_filter(
+        self,
+        shape: ConvolutionShape,
+        x: BufferRef,
+        grad_output: BufferRef,
+        out: BufferRef,
+        grad_bias: BufferRef | None,
+    ) -> None:
+        """Enqueue the gradient with respect to the weights and bias."""
+        panel = panel_width(shape.filters)
+        filters, (oh, ow) = _round_up_16(shape.filters), shape.output_size
+        splits = min(MAX_SPLITS, max(4, MAX_PARTIAL_ELEMENTS // (shape.k * filters)))
+        images = -(-shape.batch // splits)
+        splits = -(-shape.batch // images)
+        rows, strips, size = strip_layout(shape)
+        images_per_block = max(1, min(images, BLOCK_POSITIONS // (oh * ow))) if strips == 1 else 1
+        grad_size, size = images_per_block * rows * ow * filters, images_per_block * size
+        run = _contiguous_taps(shape.window) * shape.channels
+        chunks = shape.k // run * -(-run // CHUNK)
+        units = self._device.info.compute_units
+        per_thread = -(-chunks // min(chunks, -(-2 * units // splits)))
+        chunk_groups = -(-chunks // per_thread)
+        workspace = self._workspace.get(splits * chunk_groups * (size + grad_size))
+        partial = self._sums.get(splits * (shape.k + 1) * filters)
+        args = np.zeros(16, np.int64)
+        args[:5] = x[1], grad_output[1], 0, grad_size, size + grad_size
+        args[5:8] = images, grad_bias is not None, max(1, BLOCK_POSITIONS // ow)
+        args[8:13] = shape.batch, strips, rows, per_thread, images_per_block
+        buffers = (x[0], grad_output[0], partial, workspace)
+        grid = (chunk_groups, splits)
+        self._kernels["weights_wide"](grid, (1, 1), *buffers, args, _pack_shape(shape, panel))
+        scalars = (splits, shape.filters, shape.channels, shape.window.taps, panel)
+        steps = shape.k + (grad_bias is not None)
+        self._launch("add_pieces", steps, partial, *out, *(grad_bias or out), *scalars)
+
+
+def prefers_nhwc(in_channels: int, lanes: int, row: int = 0) -> bool:
+    """Return True if the NHWC kernels are the best choice for these channel counts.
+
+    They vectorize over `lanes` output channels in multiples of 8, and need enough input channels to
+    keep their inner loop long. The other kernels vectorize over an output row of width `row`, which
+    may use the vector lanes better.
+    """
+    return in_channels >= MIN_CHANNELS and _lane_utilization(lanes) >= max(
+        MIN_LANE_UTILIZATION, _lane_utilization(row)
+    )
+
+
+def _lane_utilization(count: int) -> float:
+    """Return the fraction of lanes in use when `count` is padded to a multiple of 8."""
+    return count / (-(-count // 8) * 8) if count else 0.0
+
+
+def use_forward_kernel(shape: ConvolutionShape) -> bool:
+    """Return True if the forward kernel should compute the input gradient.
+
+    Requires stride 1, padding <= dilation * (kernel - 1), and an input not much larger than the
+    output, since the forward kernel applies the whole filter even where it mostly covers padding.
+    """
+    window, (h, w), (oh, ow) = shape.window, shape.plane, shape.output_size
+    sides = zip(window.size, window.dilation, window.padding, strict=True)
+    fits = all((size - 1) * dilation >= pad for size, dilation, pad in sides)
+    return fits and window.stride == (1, 1) and h * w <= MAX_INPUT_TO_OUTPUT_RATIO * oh * ow
+
+
+def panel_width(filters: int) -> int:
+    """Return the filters per packed panel: a multiple of 16, at most 64, balanced across panels."""
+    sixteens = -(-filters // 16)
+    panels = -(-sixteens // 4)
+    return -(-sixteens // panels) * 16
+
+
+def strip_layout(shape: ConvolutionShape) -> tuple[int, int, int]:
+    """Return (output rows per strip, strips per image, input elements per strip)."""
+    window, (_, w) = shape.window, shape.plane
+    oh = shape.output_size[0]
+    span = (window.size[0] - 1) * window.dilation[0] + 1
+    row = (w + 2 * window.padding[1]) * shape.channels
+    max_rows = max(1, (STRIP_ELEMENTS // row - span) // window.stride[0] + 1)
+    strips = -(-oh // max_rows)
+    rows = -(-oh // strips)
+    return rows, -(-oh // rows), _round_up_16(((rows - 1) * window.stride[0] + span) * row + 16)
+
+
+def _contiguous_taps(window: Window) -> int:
+    """Return how many filter taps read contiguous memory in the NHWC layout."""
+    return window.size[1] if window.dilation[1] == 1 else 1
+
+
+def _round_up_16(count: int) -> int:
+    return -(-count // 16) * 16
+
+
+def _pack_shape(shape: ConvolutionShape, panel: int) -> np.ndarray:
+    """Pack a shape into the int16 vector that UNPACK_SHAPE in convolution_nhwc_common.cl reads."""
+    window = shape.window
+    vector = np.zeros(16, np.int32)
+    vector[:9] = shape.channels, *shape.plane, *window.padding, *window.stride, *window.dilation
+    vector[9:15] = *window.size, shape.filters, *shape.output_size, panel
+    return vector
+
+
+def _source() -> str:
+    """Return the program source: the tile functions for every width, followed by the kernels."""
+    head = source("common.cl", "convolution_wide_head.cl")
+    head += "#define PLACES_BY_(width) places_##width\n#define PLACES_BY(width) PLACES_BY_(width)\n"
+    head += "#define WEIGHTS_BY_(width) weights_##width\n"
+    head += "#define WEIGHTS_BY(width) WEIGHTS_BY_(width)\n"
+    for width, rows in TILE_ROWS_BY_WIDTH.items():
+        each_row = " ".join(f"X({row})" for row in range(rows))
+        head += define({"TILE_WIDTH": width, "TILE_ROWS": rows})
+        head += f"#undef EACH_ROW\n#define EACH_ROW(X) {each_row}\n" + source(
+            "convolution_wide_tile.cl"
+        )
+    each = " ".join(f"X({width // 8}, {width})" for width in TILE_ROWS_BY_WIDTH)
+    return (
+        head
+        + f"#define EACH_WIDTH(X) {each}\n"
+        + source("convolution_wide.cl", "convolution_wide_input.cl", "convolution_wide_weights.cl")
+    )
