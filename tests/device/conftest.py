@@ -25,7 +25,9 @@ HOST = [] if OCLGRIND else ["numpy"]
 
 
 def pytest_report_header() -> list[str]:
-    return [f"OpenCL device {info}; driver {info.driver}" for info in DEVICES] or ["no OpenCL device"]
+    return [f"OpenCL device {info}; driver {info.driver}" for info in DEVICES] or [
+        "no OpenCL device"
+    ]
 
 
 @pytest.hookimpl(wrapper=True)

@@ -67,7 +67,11 @@ def test_convolution_and_its_gradients(
     np.testing.assert_array_equal(get(engine, alone), get(engine, grad_w))
 
     xs, ws, grad64 = x.astype(float), w.astype(float), grad_output.astype(float)
-    expected_out, expected_x, expected_w = np.empty(grad_output.shape), np.empty(shape), np.empty(w.shape)
+    expected_out, expected_x, expected_w = (
+        np.empty(grad_output.shape),
+        np.empty(shape),
+        np.empty(w.shape),
+    )
     expected_bias = np.empty(filters)
     reference.convolve(xs, ws, expected_out, window, Epilogue(bias.astype(float), "tanh"))
     reference.convolve_backward_data(
@@ -76,9 +80,15 @@ def test_convolution_and_its_gradients(
     reference.convolve_backward_filter(xs, grad64, expected_w, window, grad_bias=expected_bias)
     np.testing.assert_array_equal(expected_bias, grad64.sum(axis=(0, 2, 3)))
     np.testing.assert_allclose(get(engine, out), expected_out, rtol=1e-4, atol=2e-5)
-    for actual, expected in ((grad_x, expected_x), (grad_w, expected_w), (grad_bias, expected_bias)):
+    for actual, expected in (
+        (grad_x, expected_x),
+        (grad_w, expected_w),
+        (grad_bias, expected_bias),
+    ):
         scale = float(np.abs(expected).max())
-        np.testing.assert_allclose(get(engine, actual), expected, rtol=1e-4, atol=1e-5 * scale + 1e-6)
+        np.testing.assert_allclose(
+            get(engine, actual), expected, rtol=1e-4, atol=1e-5 * scale + 1e-6
+        )
 
 
 @pytest.mark.parametrize(("shape", "filters", "window"), CASES[3:7], ids=str)
@@ -119,7 +129,11 @@ def test_result_is_independent_of_other_images_in_batch(
     x, w = normal(1, 9, channels, 14, 14), normal(2, filters, channels, 3, 3)
     output_shape = (filters, *window.output_size((14, 14)))
     grad_output = normal(3, 9, *output_shape)
-    weights, whole, grad_whole = put(opencl, w), opencl.empty((9, *output_shape)), opencl.empty(x.shape)
+    weights, whole, grad_whole = (
+        put(opencl, w),
+        opencl.empty((9, *output_shape)),
+        opencl.empty(x.shape),
+    )
     opencl.convolve(put(opencl, x), weights, whole, window)
     opencl.convolve_backward_data(put(opencl, grad_output), weights, grad_whole, window)
     one, grad_one = opencl.empty((1, *output_shape)), opencl.empty((1, *x.shape[1:]))

@@ -43,7 +43,9 @@ def test_idle_device_runs_small_work_inline(
 def test_inline_threshold_grows_with_kernel_count(inline: OpenCLEngine) -> None:
     device = inline.device
     units = device.info.compute_units
-    threshold = device_module.THREAD_WAKE_NS / (1 - 1 / units) if units > 1 else device_module.MAX_INLINE_NS
+    threshold = (
+        device_module.THREAD_WAKE_NS / (1 - 1 / units) if units > 1 else device_module.MAX_INLINE_NS
+    )
     assert device.should_run_inline(0.9 * threshold)
     if units > 1:
         assert not device.should_run_inline(1.1 * threshold)

@@ -41,7 +41,11 @@ def test_lookup_and_gradient_of_repeated_ids(
 
 def test_gradient_matches_finite_differences() -> None:
     table, ids = normal(1, 4, 3).astype(float), np.array([[0, 2], [2, 2], [1, 0]], float)
-    grad_output, out, actual = normal(2, 3, 2, 3).astype(float), np.empty((3, 2, 3)), np.empty((4, 3))
+    grad_output, out, actual = (
+        normal(2, 3, 2, 3).astype(float),
+        np.empty((3, 2, 3)),
+        np.empty((4, 3)),
+    )
 
     def objective() -> float:
         embedding_reference(table, ids, out, 4, 3)

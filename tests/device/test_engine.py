@@ -46,7 +46,9 @@ class Step:
         losses.softmax_cross_entropy(
             engine, self.logits, self.labels, self.grad_output, self.stats, self.rows
         )
-        losses.mean_squared_error(engine, self.hidden, self.noise, self.grad_hidden, self.stats, self.rows)
+        losses.mean_squared_error(
+            engine, self.hidden, self.noise, self.grad_hidden, self.stats, self.rows
+        )
         last: Array = gradient.view(630, (30, 10))
         engine.matmul(self.hidden, self.grad_output, last, layout="tn")
         derived = Epilogue(derivative=("tanh", self.hidden))
@@ -87,9 +89,7 @@ def test_operations_do_not_block(opencl: OpenCLEngine, monkeypatch: pytest.Monke
     assert get(opencl, step.flag)[0] == 1
 
 
-def test_warm_step_allocates_nothing(
-    opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_warm_step_allocates_nothing(opencl: OpenCLEngine, monkeypatch: pytest.MonkeyPatch) -> None:
     step = Step(opencl)
     step.run()
     opencl.wait()

@@ -51,7 +51,9 @@ def run_loss(
     return get(engine, grad_output), get(engine, stats)
 
 
-def reference_result(name: str, output: np.ndarray, target: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def reference_result(
+    name: str, output: np.ndarray, target: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
     """Return the float64 reference's gradient, and each example's loss and correctness flag."""
     grad_output, rows = np.empty(output.shape), np.empty((2, len(output)))
     reference: Callable[..., None] = getattr(losses, f"{name}_reference")
@@ -127,9 +129,7 @@ def test_out_of_range_label_gives_nan(engine: Engine, name: str) -> None:
 
 @pytest.mark.parametrize("kind", [np.int32, np.float32])
 @pytest.mark.parametrize("name", LABELED)
-def test_label_minus_one_is_ignored(
-    engine: Engine, name: str, kind: type[np.generic]
-) -> None:
+def test_label_minus_one_is_ignored(engine: Engine, name: str, kind: type[np.generic]) -> None:
     output, labels = example(name, (33, 5), 1.0)
     some = np.arange(33) % 3 > 0
     known = run_loss(engine, name, output[some], labels[some])
@@ -189,9 +189,7 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
         labeled(engine, logits, engine.empty((4,), np.int32), logits, stats, rows)
     with pytest.raises(KernelError, match="labels: expected int32"):
         labeled(engine, logits, engine.empty((3,), np.uint32), logits, stats, rows)
-    with pytest.raises(
-        KernelError, match="workspace holds 2 rows, but 3 are needed"
-    ):
+    with pytest.raises(KernelError, match="workspace holds 2 rows, but 3 are needed"):
         labeled(engine, logits, labels, logits, stats, losses.workspace(engine, 2))
     with pytest.raises(KernelError, match=r"expected shape \[3, 4\]"):
         dense(engine, logits, engine.empty((3, 3)), logits, stats, rows)

@@ -75,7 +75,9 @@ def test_epilogue_matches_reference(
     expected = np.empty((m, n))
     wide = [array.astype(float) for array in (a, b, bias, y)]
     host_derivative = None if derivative is None else (derivative, wide[3])
-    reference.matmul(*wide[:2], expected, Epilogue(wide[2], activation, host_derivative), layout=layout)
+    reference.matmul(
+        *wide[:2], expected, Epilogue(wide[2], activation, host_derivative), layout=layout
+    )
     out = engine.empty((m, n))
     device_derivative = None if derivative is None else (derivative, put(engine, y))
     epilogue = Epilogue(put(engine, bias), activation, device_derivative)
@@ -103,9 +105,7 @@ def test_row_is_independent_of_batch_size_and_position(
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_partial_tiles_match_full_tiles(
-    opencl: OpenCLEngine, layout: GemmLayout
-) -> None:
+def test_partial_tiles_match_full_tiles(opencl: OpenCLEngine, layout: GemmLayout) -> None:
     n, k = 17, 300  # two blocks of K
     a, b = normal(1, 90, k), normal(2, k, n)
     right = put(opencl, b.T if layout == "nt" else b)
@@ -221,7 +221,9 @@ def test_invalid_arguments_are_rejected(engine: Engine) -> None:
 
 @pytest.mark.parametrize("activation", ACTIVATIONS)
 @pytest.mark.parametrize("n", [9, 48])  # the scalar path and the vector path
-def test_activations_handle_extremes_and_propagate_nan(engine: Engine, activation: str, n: int) -> None:
+def test_activations_handle_extremes_and_propagate_nan(
+    engine: Engine, activation: str, n: int
+) -> None:
     values = np.array([-1e4, -90, -1, -1e-4, 0, 1e-4, 1, 90, 1e4], np.float32)
     x = np.resize(values, (1, n))
     expected = x.astype(float)

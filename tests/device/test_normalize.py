@@ -61,9 +61,7 @@ CASES = [("rows", shape) for shape in ROWS] + [("channels", shape) for shape in 
 
 @pytest.mark.parametrize(("by", "shape"), CASES, ids=str)
 @pytest.mark.parametrize("offset", [0.0, 300.0])
-def test_matches_float64(
-    engine: Engine, by: str, shape: tuple[int, ...], offset: float
-) -> None:
+def test_matches_float64(engine: Engine, by: str, shape: tuple[int, ...], offset: float) -> None:
     actual, exact = Case(engine, shape, by, offset), Case(Float64Engine(), shape, by, offset)
     for case in (actual, exact):
         case.forward()
@@ -76,7 +74,9 @@ def test_matches_float64(
         scale = max(1.0, float(np.abs(expected).max()))
         got = get(engine, getattr(actual, name))
         if shape[0] * np.prod(shape[2:]) > 1 or name != "grad_x":
-            np.testing.assert_allclose(got, expected, atol=tolerance * scale, rtol=1e-5, err_msg=name)
+            np.testing.assert_allclose(
+                got, expected, atol=tolerance * scale, rtol=1e-5, err_msg=name
+            )
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,9 @@ def test_gradients_match_finite_differences(by: str, shape: tuple[int, ...]) -> 
 
 
 @pytest.mark.parametrize("shape", [(40, 19), (6, 5, 4, 3)], ids=str)
-def test_batch_norm_standardizes_and_updates_running_stats(engine: Engine, shape: tuple[int, ...]) -> None:
+def test_batch_norm_standardizes_and_updates_running_stats(
+    engine: Engine, shape: tuple[int, ...]
+) -> None:
     x = normal(5, *shape) * 3 + 7
     channels, others = shape[1], (0, *range(2, len(shape)))
     ones, zeros = np.ones(channels, np.float32), np.zeros(channels, np.float32)
@@ -126,7 +128,9 @@ def test_batch_norm_standardizes_and_updates_running_stats(engine: Engine, shape
 
 
 @pytest.mark.parametrize(("by", "shape"), [("rows", (3, 18)), ("channels", (3, 18))], ids=str)
-def test_nan_affects_only_its_row_or_channel(engine: Engine, by: str, shape: tuple[int, ...]) -> None:
+def test_nan_affects_only_its_row_or_channel(
+    engine: Engine, by: str, shape: tuple[int, ...]
+) -> None:
     case = Case(engine, shape, by, 0.0)
     x = normal(1, *shape)
     x[1, 17] = np.nan

@@ -61,7 +61,9 @@ def test_pooling_and_its_gradient(
         engine, kind, put(engine, grad_output), put(engine, y), result, window, derivative="tanh"
     )
     code = get_activation("tanh").code
-    backward(grad_output.astype(float), y.astype(float), expected, *geometry_of(shape, window), code)
+    backward(
+        grad_output.astype(float), y.astype(float), expected, *geometry_of(shape, window), code
+    )
     np.testing.assert_allclose(get(engine, result), expected, rtol=1e-5, atol=1e-6)
 
 
@@ -91,14 +93,14 @@ def test_gradients_match_finite_differences(kind: Pooling, window: Window) -> No
 
 
 @pytest.mark.parametrize("window", [Window((2, 2), (2, 2)), Window((3, 3), (1, 1), (1, 1))])
-def test_max_pool_ties_go_to_first_and_nan_propagates(
-    engine: Engine, window: Window
-) -> None:
+def test_max_pool_ties_go_to_first_and_nan_propagates(engine: Engine, window: Window) -> None:
     shape = (1, 1, 4, 4)
     output_shape = (1, 1, *window.output_size((4, 4)))
     out, result = engine.empty(output_shape), engine.empty(shape)
     ones = put(engine, np.ones(shape, np.float32))
-    pool_gradient(engine, "max", put(engine, np.ones(output_shape, np.float32)), ones, result, window)
+    pool_gradient(
+        engine, "max", put(engine, np.ones(output_shape, np.float32)), ones, result, window
+    )
     expected_out = np.empty(shape)
     numbers = geometry_of(shape, window)
     max_pool_gradient_reference(np.ones(output_shape), np.ones(shape), expected_out, *numbers, 0)

@@ -54,9 +54,7 @@ def probabilities(*shape: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
-def test_counter_is_column_row_epoch_and_stream_id(
-    engine: Engine, shape: tuple[int, ...]
-) -> None:
+def test_counter_is_column_row_epoch_and_stream_id(engine: Engine, shape: tuple[int, ...]) -> None:
     half = np.full(shape, 0.5, np.float32)
     columns = half.size // shape[0]
     position, epoch, stream_id = 2**32 - 2, 9, 2**32 - 1
@@ -176,9 +174,7 @@ def test_noisy_relu_has_sigmoid_variance(engine: Engine) -> None:
 
 @pytest.mark.parametrize("x", [0, 1e-30, 1e-5, 1e-3, 0.01, 0.4999, 0.5, 3, 30, 1e4, 1e30])
 @pytest.mark.parametrize("sign", [1, -1])
-def test_truncated_exponential_distribution(
-    engine: Engine, x: float, sign: int
-) -> None:
+def test_truncated_exponential_distribution(engine: Engine, x: float, sign: int) -> None:
     a = np.full((50, 200), sign * x, np.float32)
     actual = draw_on(engine, random.truncated_exponential, a).astype(float)
     assert actual.min() >= 0

@@ -43,7 +43,9 @@ def device(opencl: OpenCLEngine) -> DeviceContext:
 
 
 @pytest.mark.parametrize("layout", ["nn", "tn", "nt"])
-def test_all_configs_are_bit_identical(opencl: OpenCLEngine, gemm: Gemm, layout: GemmLayout) -> None:
+def test_all_configs_are_bit_identical(
+    opencl: OpenCLEngine, gemm: Gemm, layout: GemmLayout
+) -> None:
     m, n, k = 150, 170, 600
     a, b = normal(1, m, k), normal(2, k, n)
     left = put(opencl, a.T if layout == "tn" else a)
@@ -96,7 +98,8 @@ def test_search_respects_timeout_and_restores_configs(device: DeviceContext, gem
     assert [result.shape for result in results] == list(SHAPE_CLASSES[: len(results)])
     assert len(results) < len(SHAPE_CLASSES)
     assert all(
-        result.speedup >= tuning.MIN_SPEEDUP if result.config else result.speedup == 1 for result in results
+        result.speedup >= tuning.MIN_SPEEDUP if result.config else result.speedup == 1
+        for result in results
     )
     assert gemm.configs is CONFIGS
 

@@ -163,11 +163,11 @@ def test_a_worker_without_its_device_ends_the_run_with_its_words(tmp_path: Path)
 @pytest.mark.skipif(not devices(), reason="no OpenCL device on this host")
 def test_a_model_that_is_more_than_its_memory_names_the_setting(tmp_path: Path) -> None:
     line = fails(2, "train", "digits", "--json", "--set", "device.memory=20000", cwd=tmp_path)
-    assert "may give 20,000 bytes by device.memory = 20000" in line
+    assert "is limited to 20,000 bytes by device.memory = 20000" in line
     line = fails(
         3, *("train", "digits", "--json"), "--set=device.memory=0.5", "--device=numpy", cwd=tmp_path
     )
-    assert "device.memory bounds OpenCL devices" in line
+    assert "device.memory applies only to OpenCL devices" in line
 
 
 def test_nobody_at_the_address_is_said_so(tmp_path: Path) -> None:

@@ -145,7 +145,9 @@ def test_a_driver_that_ends_its_process_is_passed_over_with_its_last_words(
     assert repaired.ok
     assert repaired.width in (4, 8, 16)
     link_by(tmp_path, "exit 1")
-    assert probe.probe_device(cpu, lambda _: None, time.time()) == repaired  # costs nothing any more
+    assert (
+        probe.probe_device(cpu, lambda _: None, time.time()) == repaired
+    )  # costs nothing any more
 
 
 def test_a_driver_that_ends_every_search_for_devices_ends_no_run_without_a_word(

@@ -76,7 +76,7 @@ def test_neither_the_device_nor_a_linker_is_there(tmp_path: Path) -> None:
     assert lines[0].startswith("  fault    not installed: binutils")
     lines = section(done.stdout, "Devices")
     assert lines[0].startswith("  fault    ")
-    assert "device.select = 'abacus' names no device" in joined(lines)
+    assert "device.select = 'abacus' matches no device" in joined(lines)
 
 
 @pytest.mark.skipif(pocl_wheel_unavailable(), reason="no OpenCL device is no fault here")

@@ -143,8 +143,8 @@ def test_anyone_trains_without_a_home(machine: Machine) -> None:
 
 def test_a_folder_that_cannot_be_made_is_one_line_and_code_3(machine: Machine) -> None:
     done = machine.train(OURSELVES, "/", TMPDIR="/proc/nothing")
-    ours = f"/proc/nothing/paramserver-{OURSELVES.uid} cannot be made (No such file or directory)"
-    check_refused(done, f"{ours}: set XDG_CACHE_HOME or TMPDIR to a folder that you may write to")
+    ours = f"cannot create /proc/nothing/paramserver-{OURSELVES.uid} (No such file or directory)"
+    check_refused(done, f"{ours}: set XDG_CACHE_HOME or TMPDIR to a writable directory")
 
 
 def test_a_folder_that_somebody_else_made_is_one_line_and_code_3(machine: Machine) -> None:
@@ -155,7 +155,7 @@ def test_a_folder_that_somebody_else_made_is_one_line_and_code_3(machine: Machin
     else:
         theirs.chmod(0o777)
     done = machine.train(OURSELVES, "/")
-    check_refused(done, f"{theirs} is not a folder of your own (")
+    check_refused(done, f"{theirs} is not a private directory (")
     assert list(theirs.iterdir()) == []
 
 

@@ -1,37 +1,38 @@
-/* What restricted Boltzmann machines need besides products and samples. */
+/* Kernels specific to restricted Boltzmann machines. */
 
-/* 1 above a half, else 0; x - x is 0, but NaN for a NaN and for an infinity, which must not vanish. An
- * item is an element. */
+/* Threshold at 0.5. Adding x - x (normally 0) turns NaN and infinity into NaN, so they stay
+ * detectable. An item is one element. */
 __kernel void binarize(
-  const __global float *x, ulong x_at, __global float *out, ulong out_at, ulong items, int share)
+  const __global float *x, ulong x_off, __global float *out, ulong out_off, ulong items,
+  int per_thread)
 {
-  ELEMENTS
-  x += x_at;
-  out += out_at;
+  ELEMENT_RANGE
+  x += x_off;
+  out += out_off;
   for (ulong i = first; i < end; i++) out[i] = (x[i] > 0.5f ? 1.0f : 0.0f) + (x[i] - x[i]);
 }
 
-/* By how much the energy of a binary example grows if one of its bits is flipped. The bit goes round with
- * the row's place in its epoch, and with the epoch. An item is a row. */
+/* Estimate the negative log-pseudo-likelihood from the change in free energy when one bit is
+ * flipped. The bit rotates with the epoch and the row's position in it. An item is one row. */
 __kernel void pseudo_likelihood(
-  const __global float *x, ulong x_at, const __global float *before, ulong before_at,
-  const __global float *weights, ulong weights_at, const __global float *bias, ulong bias_at,
-  const __global int *stream, ulong stream_at, __global float *out, ulong out_at, uint inputs,
-  uint units, ulong items, int share)
+  const __global float *x, ulong x_off, const __global float *preactivation,
+  ulong preactivation_off, const __global float *weights, ulong weights_off,
+  const __global float *bias, ulong bias_off, const __global int *rng_state, ulong rng_state_off,
+  __global float *out, ulong out_off, uint inputs, uint units, ulong items, int per_thread)
 {
-  const uint epoch = stream[stream_at + 2], place = stream[stream_at + 3];
+  const uint epoch = rng_state[rng_state_off + 2], position = rng_state[rng_state_off + 3];
   EACH_ITEM(row)
   {
-    const uint bit = (place + (uint)row + epoch) % inputs;
-    const float flip = 1 - 2 * x[x_at + row * inputs + bit];
-    const __global float *by = weights + weights_at + (ulong)bit * units;
-    const __global float *from = before + before_at + row * units;
-    float change = flip * bias[bias_at + bit];
+    const uint bit = (position + (uint)row + epoch) % inputs;
+    const float flip = 1 - 2 * x[x_off + row * inputs + bit];
+    const __global float *weight_row = weights + weights_off + (ulong)bit * units;
+    const __global float *from = preactivation + preactivation_off + row * units;
+    float change = flip * bias[bias_off + bit];
     for (uint unit = 0; unit < units; unit++) {
       const float old = from[unit];
-      change += activate_1(old + flip * by[unit], ACTIVATION_SOFTPLUS)
+      change += activate_1(old + flip * weight_row[unit], ACTIVATION_SOFTPLUS)
               - activate_1(old, ACTIVATION_SOFTPLUS);
     }
-    out[out_at + row] = inputs * activate_1(change, ACTIVATION_SOFTPLUS);
+    out[out_off + row] = inputs * activate_1(change, ACTIVATION_SOFTPLUS);
   }
 }

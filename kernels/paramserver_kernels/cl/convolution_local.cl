@@ -1,141 +1,143 @@
-/* Convolution for GPUs: products through local memory, whose operands are gathered.
+/* Convolution for GPUs as an implicit GEMM, tiled in local memory.
  *
- * Built once for each PART. A work-group of 16 x 16 computes 64 x 64; each work-item holds 4 x 4 sums,
- * 16 apart, so that neighboring work-items access neighboring elements. `bases` holds each place's
- * first element in an image of x, `taps` the distance of each tap from there; as on CPUs, with groups
- * of one.
+ * Compiled once per PASS. A 16 x 16 work-group computes a 64 x 64 tile. Each work-item holds 4 x 4
+ * accumulators, 16 apart, so that memory accesses coalesce. `bases` holds each output position's
+ * offset in an image of x, and `taps` each tap's offset from there, as in convolution.cl with a
+ * group size of one.
  *
- *   PART 0: out[f, (b,place)] = sum over k=(c,tap) of w[f,k] * x[b, base + tap]
- *   PART 1: out[c, (b,y,x)]   = sum over (f,tap) of w[f,(c,tap)] * delta[b,f, the place that meets it]
- *   PART 2: out[f, k]         = sum over (b,place) of delta[b,f,place] * x[b, base + tap], in pieces;
- *           followed, with has_bias, by the pieces of delta's sums by filter
+ *   PASS 0: out[f, (b,p)]   = sum over k=(c,tap) of w[f,k] * x[b, base + tap]
+ *   PASS 1: out[c, (b,y,x)] = sum over (f,tap) of w[f,(c,tap)] * grad_output[b,f, p(y,x,tap)]
+ *   PASS 2: out[f, k]       = sum over (b,p) of grad_output[b,f,p] * x[b, base + tap], split-K;
+ *           with has_bias, followed by each split's bias gradient
  *
- * Every element is summed from first to last.
+ * Every element is summed sequentially.
  */
 
-#define SIDE 16
-#define SPAN 64
+#define GROUP_SIDE 16
+#define GROUP_TILE 64
 
 #define SHAPE                                                                                      \
-  int m, int n, int total, int batch, int channels, int filters, int window, int places, int image, \
-    int h, int w, int oh, int ow, int window_x, int stride_y, int stride_x, int pad_y, int pad_x,  \
-    int far_y, int far_x
-#define GIVEN                                                                                      \
-  m, n, total, batch, channels, filters, window, places, image, h, w, oh, ow, window_x, stride_y,  \
-    stride_x, pad_y, pad_x, far_y, far_x
+  int m, int n, int total, int batch, int channels, int filters, int window, int positions,        \
+    int image, int h, int w, int oh, int ow, int window_x, int stride_y, int stride_x, int pad_y,  \
+      int pad_x, int dilation_y, int dilation_x
+#define SHAPE_ARGS                                                                                 \
+  m, n, total, batch, channels, filters, window, positions, image, h, w, oh, ow, window_x,         \
+    stride_y, stride_x, pad_y, pad_x, dilation_y, dilation_x
 
-static inline float left_of(const __global float *a, int row, int step, SHAPE)
+static inline float load_a(const __global float *a, int row, int step, SHAPE)
 {
-#if PART == 0
+#if PASS == 0
   return a[(size_t)row * total + step];
-#elif PART == 1
+#elif PASS == 1
   return a[((size_t)(step / window) * channels + row) * window + step % window];
 #else
-  return a[((size_t)(step / places) * filters + row) * places + step % places];
+  return a[((size_t)(step / positions) * filters + row) * positions + step % positions];
 #endif
 }
 
-static inline float right_of(
-  const __global float *b, const __global int *taps, const __global int *bases, int step, int column,
-  SHAPE)
+static inline float load_b(
+  const __global float *b, const __global int *taps, const __global int *bases, int step,
+  int column, SHAPE)
 {
-#if PART == 0
-  return b[(size_t)(column / places) * image + bases[column % places] + taps[step]];
-#elif PART == 1
+#if PASS == 0
+  return b[(size_t)(column / positions) * image + bases[column % positions] + taps[step]];
+#elif PASS == 1
   const int f = step / window, tap = step % window;
   const int in = column / (h * w), y = column % (h * w) / w, x = column % w;
-  const int from_y = y + pad_y - tap / window_x * far_y, oy = from_y / stride_y;
-  const int from_x = x + pad_x - tap % window_x * far_x, ox = from_x / stride_x;
+  const int from_y = y + pad_y - tap / window_x * dilation_y, oy = from_y / stride_y;
+  const int from_x = x + pad_x - tap % window_x * dilation_x, ox = from_x / stride_x;
   if (from_y < 0 || from_x < 0 || from_y % stride_y || from_x % stride_x || oy >= oh || ox >= ow)
     return 0;
   return b[(((size_t)in * filters + f) * oh + oy) * ow + ox];
 #else
-  return b[(size_t)(step / places) * image + bases[step % places] + taps[column]];
+  return b[(size_t)(step / positions) * image + bases[step % positions] + taps[column]];
 #endif
 }
 
-__kernel __attribute__((reqd_work_group_size(SIDE, SIDE, 1)))
-void gathered(
-  const __global float *a, ulong a_at, const __global float *b, ulong b_at, __global float *out,
-  ulong out_at, const __global float *other, ulong other_at, const __global int *taps,
-  const __global int *bases, int has_bias, int function, int piece, SHAPE)
+__kernel __attribute__((reqd_work_group_size(GROUP_SIDE, GROUP_SIDE, 1)))
+void implicit_gemm(
+  const __global float *a, ulong a_off, const __global float *b, ulong b_off, __global float *out,
+  ulong out_off, const __global float *other, ulong other_off, const __global int *taps,
+  const __global int *bases, int has_bias, int function, int split, SHAPE)
 {
-  a += a_at;
-  b += b_at;
-  out += out_at;
-  other += other_at;
-  /* One column more than needed, so that a column's elements lie in different banks. */
-  __local float tile_a[SIDE][SPAN + 1], tile_b[SIDE][SPAN + 1];
-  const int x = get_local_id(0), y = get_local_id(1), item = y * SIDE + x;
-  const int row = get_group_id(1) * SPAN, column = get_group_id(0) * SPAN;
-  const int begin = get_group_id(2) * piece, end = min(begin + piece, total);
+  a += a_off;
+  b += b_off;
+  out += out_off;
+  other += other_off;
+  /* One column of padding avoids bank conflicts. */
+  __local float tile_a[GROUP_SIDE][GROUP_TILE + 1], tile_b[GROUP_SIDE][GROUP_TILE + 1];
+  const int x = get_local_id(0), y = get_local_id(1), item = y * GROUP_SIDE + x;
+  const int row = get_group_id(1) * GROUP_TILE, column = get_group_id(0) * GROUP_TILE;
+  const int begin = get_group_id(2) * split, end = min(begin + split, total);
   float sum[4][4] = {{0}};
-#if PART == 2
-  const bool sums_here = has_bias && column == 0 && x == 0;
-  float by_filter[4] = {0};
+#if PASS == 2
+  const bool owns_sums = has_bias && column == 0 && x == 0;
+  float grad_bias[4] = {0};
 #endif
 
-  for (int first = begin; first < end; first += SIDE) {
-    for (int i = item; i < SIDE * SPAN; i += SIDE * SIDE) {
-      const int step = first + i / SPAN, at = i % SPAN;
-      tile_a[i / SPAN][at] = row + at < m && step < end ? left_of(a, row + at, step, GIVEN) : 0.0f;
-      tile_b[i / SPAN][at] =
-        column + at < n && step < end ? right_of(b, taps, bases, step, column + at, GIVEN) : 0.0f;
+  for (int first = begin; first < end; first += GROUP_SIDE) {
+    for (int i = item; i < GROUP_SIDE * GROUP_TILE; i += GROUP_SIDE * GROUP_SIDE) {
+      const int step = first + i / GROUP_TILE, at = i % GROUP_TILE;
+      tile_a[i / GROUP_TILE][at] =
+        row + at < m && step < end ? load_a(a, row + at, step, SHAPE_ARGS) : 0.0f;
+      tile_b[i / GROUP_TILE][at] =
+        column + at < n && step < end ? load_b(b, taps, bases, step, column + at, SHAPE_ARGS) : 0.0f;
     }
     barrier(CLK_LOCAL_MEM_FENCE);
-#if PART == 2
-    if (sums_here)
-      for (int step = 0; step < SIDE; step++)
-        for (int i = 0; i < 4; i++) by_filter[i] += tile_a[step][y + i * SIDE];
+#if PASS == 2
+    if (owns_sums)
+      for (int step = 0; step < GROUP_SIDE; step++)
+        for (int i = 0; i < 4; i++) grad_bias[i] += tile_a[step][y + i * GROUP_SIDE];
 #endif
-    for (int step = 0; step < SIDE; step++) {
+    for (int step = 0; step < GROUP_SIDE; step++) {
       float from_a[4], from_b[4];
-      for (int i = 0; i < 4; i++) from_a[i] = tile_a[step][y + i * SIDE];
-      for (int j = 0; j < 4; j++) from_b[j] = tile_b[step][x + j * SIDE];
+      for (int i = 0; i < 4; i++) from_a[i] = tile_a[step][y + i * GROUP_SIDE];
+      for (int j = 0; j < 4; j++) from_b[j] = tile_b[step][x + j * GROUP_SIDE];
       for (int i = 0; i < 4; i++)
         for (int j = 0; j < 4; j++) sum[i][j] += from_a[i] * from_b[j];
     }
     barrier(CLK_LOCAL_MEM_FENCE);
   }
 
-#if PART == 2
+#if PASS == 2
   __global float *totals = out + (size_t)get_num_groups(2) * m * n + (size_t)get_group_id(2) * m;
-  if (sums_here)
+  if (owns_sums)
     for (int i = 0; i < 4; i++)
-      if (row + y + i * SIDE < m) totals[row + y + i * SIDE] = by_filter[i];
+      if (row + y + i * GROUP_SIDE < m) totals[row + y + i * GROUP_SIDE] = grad_bias[i];
 #endif
   for (int i = 0; i < 4; i++)
     for (int j = 0; j < 4; j++) {
-      const int r = row + y + i * SIDE, c = column + x + j * SIDE;
+      const int r = row + y + i * GROUP_SIDE, c = column + x + j * GROUP_SIDE;
       if (r >= m || c >= n) continue;
       float value = sum[i][j];
-#if PART == 0
+#if PASS == 0
       if (has_bias) value += other[r];
-      out[((size_t)(c / places) * filters + r) * places + c % places] = activate_1(value, function);
-#elif PART == 1
+      out[((size_t)(c / positions) * filters + r) * positions + c % positions] =
+        activate_1(value, function);
+#elif PASS == 1
       const size_t to = ((size_t)(c / (h * w)) * channels + r) * h * w + c % (h * w);
-      out[to] = function ? derive_1(value, other[to], function) : value;
+      out[to] = function ? backward_1(value, other[to], function) : value;
 #else
       out[((size_t)get_group_id(2) * m + r) * n + c] = value;
 #endif
     }
 }
 
-#if PART == 2
-/* Add up the pieces of out[size], from first to last, and of sums[filters] if there are more items; an
- * item is an element. */
-__kernel void add_pieces(
-  const __global float *pieces, __global float *out, ulong out_at, __global float *sums,
-  ulong sums_at, int count, int filters, ulong size, ulong items)
+#if PASS == 2
+/* Sum the splits of out[size] in order, and those of the bias gradient sums[filters] if there are
+ * more than `size` items. An item is one element. */
+__kernel void reduce_splits(
+  const __global float *partials, __global float *out, ulong out_off, __global float *sums,
+  ulong sums_off, int count, int filters, ulong size, ulong items)
 {
   const ulong item = get_global_id(0);
   if (item >= items) return;
-  const bool more = item >= size;
-  const ulong stride = more ? filters : size;
-  const __global float *from = more ? pieces + count * size + (item - size) : pieces + item;
+  const bool is_bias = item >= size;
+  const ulong stride = is_bias ? filters : size;
+  const __global float *from = is_bias ? partials + count * size + (item - size) : partials + item;
   float sum = 0;
-  for (int piece = 0; piece < count; piece++) sum += from[piece * stride];
-  if (more) sums[sums_at + item - size] = sum;
-  else out[out_at + item] = sum;
+  for (int split = 0; split < count; split++) sum += from[split * stride];
+  if (is_bias) sums[sums_off + item - size] = sum;
+  else out[out_off + item] = sum;
 }
 #endif

@@ -1,34 +1,35 @@
-/* Rows of a table by their ids, whole numbers as floats, and the gradient by the table. */
+/* Embedding lookup and its gradient. IDs are integers stored as floats. */
 
-/* An item is a row [n] of out; an id that is no row's number gives NaN. */
+/* An item is one row [n] of out. An invalid ID gives NaN. */
 __kernel void embedding(
-  const __global float *table, ulong table_at, const __global float *ids, ulong ids_at,
-  __global float *out, ulong out_at, int rows, int n, ulong items, int share)
+  const __global float *table, ulong table_off, const __global float *ids, ulong ids_off,
+  __global float *out, ulong out_off, int rows, int n, ulong items, int per_thread)
 {
   EACH_ITEM(item)
   {
-    const float id = ids[ids_at + item];
-    const bool known = id >= 0 && id < rows && id == floor(id);
-    const __global float *from = table + table_at + (ulong)(known ? id : 0) * n;
-    __global float *to = out + out_at + item * n;
+    const float id = ids[ids_off + item];
+    const bool valid = id >= 0 && id < rows && id == floor(id);
+    const __global float *from = table + table_off + (ulong)(valid ? id : 0) * n;
+    __global float *to = out + out_off + item * n;
     int x = 0;
-    EACH_16(x, n) STORE16(to + x, known ? LOAD16(from + x) : (float16)NAN);
-    for (; x < n; x++) to[x] = known ? from[x] : NAN;
+    EACH_16(x, n) STORE16(to + x, valid ? LOAD16(from + x) : (float16)NAN);
+    for (; x < n; x++) to[x] = valid ? from[x] : NAN;
   }
 }
 
-/* An item is an element of the table [items / n, n]: the sum of delta's elements whose id is its row, in
- * their order. On a CPU a work-item has whole rows and goes over the ids once for all of them. */
+/* An item is one element of the table [items / n, n]: the sum, in input order, of grad_output over
+ * the occurrences of its row's ID. On a CPU a work-item owns whole rows and scans the IDs only
+ * once. */
 __kernel void embedding_gradient(
-  const __global float *delta, ulong delta_at, const __global float *ids, ulong ids_at,
-  __global float *out, ulong out_at, int count, int n, ulong items, int share)
+  const __global float *grad_output, ulong grad_output_off, const __global float *ids,
+  ulong ids_off, __global float *out, ulong out_off, int count, int n, ulong items, int per_thread)
 {
-  delta += delta_at;
-  ids += ids_at;
-  out += out_at;
+  grad_output += grad_output_off;
+  ids += ids_off;
+  out += out_off;
 #if LANES == 16
-  const ulong whole = ((ulong)share + n - 1) / n * n, first = get_global_id(0) * whole;
-  const ulong end = min(first + whole, items);
+  const ulong span = ((ulong)per_thread + n - 1) / n * n, first = get_global_id(0) * span;
+  const ulong end = min(first + span, items);
   if (first >= end) return;
   ulong at = first;
   EACH_16(at, end) STORE16(out + at, (float16)0);
@@ -36,7 +37,7 @@ __kernel void embedding_gradient(
   const float low = first / n, high = end / n;
   for (int i = 0; i < count; i++) {
     if (!(ids[i] >= low && ids[i] < high && ids[i] == floor(ids[i]))) continue;
-    const __global float *from = delta + (ulong)i * n;
+    const __global float *from = grad_output + (ulong)i * n;
     __global float *to = out + (ulong)ids[i] * n;
     int x = 0;
     EACH_16(x, n) STORE16(to + x, LOAD16(to + x) + LOAD16(from + x));
@@ -48,7 +49,7 @@ __kernel void embedding_gradient(
   const float row = item / n;
   float sum = 0;
   for (int i = 0; i < count; i++)
-    if (ids[i] == row) sum += delta[(ulong)i * n + item % n];
+    if (ids[i] == row) sum += grad_output[(ulong)i * n + item % n];
   out[item] = sum;
 #endif
 }

@@ -1,14 +1,14 @@
-/* Matrix product for CPU devices: one work-item computes `rows` rows of `group` columns.
+/* GEMM for CPU devices. A work-item computes `rows` rows by `group` columns of the output.
  *
- * It packs up to DEPTH rows of its columns of B at a time, in panels of PANEL columns, into private
- * memory, which stays in the core's cache for all rows: the blocking of Goto and van de Geijn, "Anatomy
- * of High-Performance Matrix Multiplication" (2008), with the packing inside. A is read in place: each
- * row of a tile is a stream. In the form "tn" A's rows are columns in memory, and HEIGHT of them at a
- * time are packed too. The first tiles of each panel prefetch the memory that is packed next: else the
- * core would wait for it, and longer the fewer rows there are.
+ * It packs up to BLOCK_K rows of its columns of B at a time, in panels of PANEL columns, into
+ * private memory that stays in cache for all output rows. This is the blocking of Goto and van de
+ * Geijn, "Anatomy of High-Performance Matrix Multiplication" (2008), with packing done per
+ * work-item. A is streamed in place, except in layout "tn", where its rows are strided and BLOCK_M
+ * of them are packed at a time. The first tiles of each panel prefetch the data to be packed next,
+ * which avoids memory stalls that matter most when there are few rows.
  */
 
-/* Pack b[K,N]: `depth` rows of `columns` columns, zero to the next multiple of 16. */
+/* Pack `depth` rows by `columns` columns of b[K,N], zero-padded to a multiple of 16 columns. */
 static inline void pack_straight(
   const __global float *from, float *to, int n, int columns, int width, int depth)
 {
@@ -28,7 +28,7 @@ static inline void pack_straight(
   }
 }
 
-/* Pack b[N,K], transposed. */
+/* Pack b[N,K], transposing it. */
 static inline void pack_transposed(
   const __global float *from, float *to, int k, int columns, int width, int depth)
 {
@@ -50,25 +50,25 @@ static inline void pack_transposed(
   }
 }
 
-/* Pack b[K,N] for all panels of a group at once: a row is read as a whole, because rows a power of two
- * apart evict each other from the cache. */
+/* Pack all of a work-item's panels of b[K,N] in one pass over each row, because rows that are a
+ * power of two apart evict each other from the cache. */
 static inline void pack_group(const __global float *from, float *to, int n, int columns, int depth)
 {
-  const int whole = columns / PANEL * PANEL;
+  const int full = columns / PANEL * PANEL;
   for (int step = 0; step < depth; step++) {
     const __global float *row = from + (size_t)step * n;
-    for (int x = 0; x < columns; x += 16) soon(row + (size_t)8 * n + x);
-    for (int x = 0; x < whole; x += PANEL)
+    for (int x = 0; x < columns; x += 16) prefetch_l1(row + (size_t)8 * n + x);
+    for (int x = 0; x < full; x += PANEL)
 #pragma unroll
       for (int i = 0; i < PANEL; i += 16)
         *(float16 *)(to + x * depth + step * PANEL + i) = LOAD16(row + x + i);
   }
-  const int rest = columns - whole;
-  if (rest) pack_straight(from + whole, to + whole * depth, n, rest, (rest + 15) / 16 * 16, depth);
+  const int rest = columns - full;
+  if (rest) pack_straight(from + full, to + full * depth, n, rest, (rest + 15) / 16 * 16, depth);
 }
 
-/* Return the number of rows in tiles of TILE_ROWS; tiles of 4 take the others. */
-static inline int in_tiles(int rows)
+/* Return how many rows are computed in tiles of TILE_ROWS; tiles of 4 rows handle the remainder. */
+static inline int full_tile_rows(int rows)
 {
   const int rest = rows % TILE_ROWS;
   if (rest == 0 || rest > 4) return rows;
@@ -76,7 +76,7 @@ static inline int in_tiles(int rows)
 }
 
 #if A_PACKED
-/* Pack `tile` columns of a[K,M], zero past the first `columns`. */
+/* Pack `tile` columns of a[K,M], zero-padding after the first `columns`. */
 static inline void pack_tile(
   const __global float *from, float *to, int m, int columns, int tile, int depth)
 {
@@ -84,26 +84,26 @@ static inline void pack_tile(
     for (int i = 0; i < tile; i++) to[i] = i < columns ? from[i] : 0.0f;
 }
 
-/* Pack `rows` columns of a[K,M] into one panel for each tile of rows. */
+/* Pack `rows` columns of a[K,M] into one panel per row tile. */
 static inline void pack_rows(const __global float *from, float *to, int m, int rows, int depth)
 {
-  const int end = in_tiles(rows), whole = end / TILE_ROWS * TILE_ROWS;
-  /* Eight at a time: the next step overwrites the excess. */
+  const int end = full_tile_rows(rows), full = end / TILE_ROWS * TILE_ROWS;
+  /* Copy eight at a time; the next step overwrites the excess. */
   for (int step = 0; step < depth - 1; step++) {
     const __global float *row = from + (size_t)step * m;
-    for (int x = 0; x < whole; x += TILE_ROWS)
-      *(loose8 *)(to + x * depth + step * TILE_ROWS) = LOAD8(row + x);
+    for (int x = 0; x < full; x += TILE_ROWS)
+      *(unaligned8 *)(to + x * depth + step * TILE_ROWS) = LOAD8(row + x);
   }
   const size_t last = depth - 1;
-  for (int x = 0; x < whole; x += TILE_ROWS)
+  for (int x = 0; x < full; x += TILE_ROWS)
     pack_tile(from + last * m + x, to + x * depth + last * TILE_ROWS, m, TILE_ROWS, TILE_ROWS, 1);
-  if (whole < end) pack_tile(from + whole, to + whole * depth, m, end - whole, TILE_ROWS, depth);
+  if (full < end) pack_tile(from + full, to + full * depth, m, end - full, TILE_ROWS, depth);
   for (int x = end; x < rows; x += 4)
     pack_tile(from + x, to + x * depth, m, rows - x, 4, depth);
 }
 #endif
 
-/* Add the packed rows to sums, 16 columns at a time; the panels lie one after another. */
+/* Accumulate the packed rows into the column sums, 16 columns at a time. Panels are contiguous. */
 static inline void add_rows(
   const float *packed, __global float *sums, int columns, int depth, bool resume)
 {
@@ -131,8 +131,8 @@ static inline void add_rows(
   }
 }
 
-/* Apply the epilogue to the stored elements while they are in the cache. */
-static inline void finish(
+/* Apply the epilogue while the output is still in cache. */
+static inline void apply_epilogue(
   __global float *out, const __global float *bias, const __global float *y,
   int has_bias, int activation, int derivative, int n, int first_row, int end_row, int column,
   int columns)
@@ -144,31 +144,31 @@ static inline void finish(
       float16 value = LOAD16(to + x);
       if (has_bias) value += LOAD16(bias + column + x);
       value = activate_16(value, activation);
-      if (derivative) value = derive_16(value, LOAD16(y + (size_t)row * n + column + x), derivative);
+      if (derivative) value = backward_16(value, LOAD16(y + (size_t)row * n + column + x), derivative);
       STORE16(to + x, value);
     }
     for (; x < columns; x++) {
       float value = to[x];
       if (has_bias) value += bias[column + x];
       value = activate_1(value, activation);
-      if (derivative) value = derive_1(value, y[(size_t)row * n + column + x], derivative);
+      if (derivative) value = backward_1(value, y[(size_t)row * n + column + x], derivative);
       to[x] = value;
     }
   }
 }
 
 __kernel __attribute__((reqd_work_group_size(1, 1, 1)))
-void product(ARGUMENTS)
+void gemm(ARGUMENTS)
 {
   UNPACK_ARGUMENTS
-  const int group = numbers.sb, rows = numbers.sc, block = numbers.sd;
+  const int group = scalars.sb, rows = scalars.sc, block = scalars.sd;
   const int first_column = get_global_id(0) * group;
   const int end_column = min(first_column + group, n);
   const int first_row = get_global_id(1) * rows;
   const int end_row = min(first_row + rows, m);
-  float packed[DEPTH * GROUP] __attribute__((aligned(64)));
+  float packed[BLOCK_K * BLOCK_N] __attribute__((aligned(64)));
 #if A_PACKED
-  float left[DEPTH * HEIGHT] __attribute__((aligned(64)));
+  float packed_a[BLOCK_K * BLOCK_M] __attribute__((aligned(64)));
 #endif
 
   for (int k_first = 0; k_first < k; k_first += block) {
@@ -184,31 +184,31 @@ void product(ARGUMENTS)
 #define NEXT_B b + (size_t)next_row * n + next_panel, n
     pack_group(b + (size_t)k_first * n + first_column, packed, n, end_column - first_column, depth);
 #endif
-    if (summed && first_row == 0)
+    if (has_column_sums && first_row == 0)
       add_rows(packed, bias + first_column, end_column - first_column, depth, k_first > 0);
-    /* Prefetch more rows of B for this item, or the columns of the next item. */
-    const bool more = k_first + depth < k, ahead = more || end_column < n;
+    /* Prefetch this work-item's next rows of B, or else the next work-item's columns. */
+    const bool more = k_first + depth < k, has_next = more || end_column < n;
     const int next_row = more ? k_first + depth : 0, next_column = more ? first_column : end_column;
-    for (int row = first_row; row < end_row; row += HEIGHT) {
-      const int high = min(HEIGHT, end_row - row), middle = in_tiles(high);
-      const int first = ahead && row == first_row ? min(middle, AHEAD * TILE_ROWS) : 0;
+    for (int row = first_row; row < end_row; row += BLOCK_M) {
+      const int block_rows = min(BLOCK_M, end_row - row), middle = full_tile_rows(block_rows);
+      const int first = has_next && row == first_row ? min(middle, PREFETCH_TILES * TILE_ROWS) : 0;
       __global float *to = out + (size_t)row * n;
 #if A_PACKED
-      pack_rows(a + (size_t)k_first * m + row, left, m, high, depth);
-#define OF_A left, panel, to, high, n, depth
-#define OF_K 0, depth, k_first > 0
+      pack_rows(a + (size_t)k_first * m + row, packed_a, m, block_rows, depth);
+#define A_ARGS packed_a, panel, to, block_rows, n, depth
+#define K_ARGS 0, depth, k_first > 0
 #else
-#define OF_A a + (size_t)row * k, panel, to, high, n, k
-#define OF_K k_first, depth, k_first > 0
+#define A_ARGS a + (size_t)row * k, panel, to, block_rows, n, k
+#define K_ARGS k_first, depth, k_first > 0
 #endif
       for (int column = first_column; column < end_column; column += PANEL) {
         const int columns = min(PANEL, end_column - column);
         const float *panel = packed + (column - first_column) * depth;
         const int next_panel = next_column + column - first_column;
 #define ROWS(lanes)                                                                                \
-  if (first) ahead_##lanes(OF_A, 0, first, column, columns, OF_K, NEXT_B);                         \
-  tiles_##lanes(OF_A, first, middle, column, columns, OF_K);                                       \
-  tails_##lanes(OF_A, middle, high, column, columns, OF_K);
+  if (first) prefetching_##lanes(A_ARGS, 0, first, column, columns, K_ARGS, NEXT_B);               \
+  tiles_##lanes(A_ARGS, first, middle, column, columns, K_ARGS);                                   \
+  tails_##lanes(A_ARGS, middle, block_rows, column, columns, K_ARGS);
 #if PANEL == 48
         if (columns > 32) {
           ROWS(3)
@@ -224,6 +224,6 @@ void product(ARGUMENTS)
     }
   }
   if (has_bias || activation || derivative)
-    finish(out, bias, y, has_bias, activation, derivative, n, first_row, end_row, first_column,
+    apply_epilogue(out, bias, y, has_bias, activation, derivative, n, first_row, end_row, first_column,
            end_column - first_column);
 }

@@ -1,13 +1,14 @@
-/* Tiles of TILE_ROWS rows by TILE_LANES * 16 columns; included once for each TILE_LANES of 1, 2 and 3.
+/* Microkernel for tiles of TILE_ROWS rows by TILE_LANES * 16 columns; included once for each
+ * TILE_LANES from 1 to 3.
  *
- * The sums stay in registers over one block of K (8 x 48 is 24 of AVX-512's 32 registers, 6 x 16 is 12
- * of AVX2's 16). With `resume` they continue from `out`, so that every element is summed over K from
- * first to last in any tile. Rows past M read the last row and are not stored. Columns past N are zero
- * in `packed`. `out` lies in the address space TILE_OUT, `a` in TILE_A (__global by default). The
- * functions are called tiles_1 to tiles_3, or as TILE_NAME says.
+ * The accumulators stay in registers for one block of K (8 x 48 uses 24 of AVX-512's 32 registers,
+ * 6 x 16 uses 12 of AVX2's 16). With `resume` they start from `out`, so every element is summed
+ * sequentially over K in any tile. Rows past M reread the last row and are not stored. Columns
+ * past N are zero in `packed`. `out` is in address space TILE_OUT and `a` in TILE_A (default
+ * __global). The functions are named by TILE_NAME (default tiles_1 to tiles_3).
  *
- * If TILE_AHEAD is 1, the first AHEAD tiles of a panel also prefetch the next packed block: `next` is
- * its start in B, `stride` the distance between two rows of B.
+ * If TILE_PREFETCH is 1, the first PREFETCH_TILES tiles of a panel also prefetch the next block to
+ * pack: `next` is its start in B, and `stride` is the row stride of B.
  */
 
 #ifndef TILE_A
@@ -17,14 +18,14 @@
 #define TILE_NAME(lanes) tiles_##lanes
 #endif
 
-#undef ASK
+#undef PREFETCH_LINE
 #undef NEXT
-#if TILE_AHEAD
+#if TILE_PREFETCH
 #define NEXT , const __global float *next, int stride
-#define ASK(line) later(LINE_OF_B(next, line, stride));
+#define PREFETCH_LINE(line) prefetch_l2(LINE_OF_B(next, line, stride));
 #else
 #define NEXT
-#define ASK(line)
+#define PREFETCH_LINE(line)
 #endif
 
 #undef EACH_LANE
@@ -45,26 +46,26 @@ static inline void TILES(
   int first_row, int end_row, int column, int columns, int k_first, int depth, bool resume NEXT)
 {
   for (int row = first_row; row < end_row; row += TILE_ROWS) {
-    const bool whole = columns == TILE_LANES * 16 && row + TILE_ROWS <= m;
+    const bool full = columns == TILE_LANES * 16 && row + TILE_ROWS <= m;
     TILE_OUT float *corner = out + (size_t)row * n + column;
 #if A_PACKED
-#define POINT(i) const TILE_A float *a##i = a + (size_t)row * k + (size_t)k_first * TILE_ROWS + i;
+#define POINTER(i) const TILE_A float *a##i = a + (size_t)row * k + (size_t)k_first * TILE_ROWS + i;
 #define A_STEP TILE_ROWS
 #else
-#define POINT(i) const TILE_A float *a##i = a + (size_t)min(row + i, m - 1) * k + k_first;
+#define POINTER(i) const TILE_A float *a##i = a + (size_t)min(row + i, m - 1) * k + k_first;
 #define A_STEP 1
 #endif
-    EACH_ROW(POINT)
+    EACH_ROW(POINTER)
 
 #define START(i, j) float16 sum##i##_##j = 0;
 #define START_ROW(i) EACH_LANE(START, i)
     EACH_ROW(START_ROW)
 
-    /* Indexing the sums themselves would force them out of registers; edges pass through memory. */
+    /* Indexing the accumulators would spill them, so edge tiles go through memory. */
     float edge[TILE_ROWS * TILE_LANES * 16] __attribute__((aligned(64)));
     const int rows = min(TILE_ROWS, m - row);
-    if (resume && whole) {
-#define RESUME(i, j) sum##i##_##j = *(const TILE_OUT loose16 *)(corner + (size_t)i * n + j * 16);
+    if (resume && full) {
+#define RESUME(i, j) sum##i##_##j = *(const TILE_OUT unaligned16 *)(corner + (size_t)i * n + j * 16);
 #define RESUME_ROW(i) EACH_LANE(RESUME, i)
       EACH_ROW(RESUME_ROW)
     } else if (resume) {
@@ -75,25 +76,25 @@ static inline void TILES(
       EACH_ROW(RESUME_EDGE_ROW)
     }
 
-    const int asked = (row - first_row) / TILE_ROWS * (depth / AHEAD);
+    const int first_line = (row - first_row) / TILE_ROWS * (depth / PREFETCH_TILES);
     const float *b = packed;
     for (int step = 0; step < depth; step++, b += TILE_LANES * 16) {
 #define FETCH(i, j) const float16 b##j = *(const float16 *)(b + j * 16);
       EACH_LANE(FETCH, 0)
-      ASK(asked + step / AHEAD)
+      PREFETCH_LINE(first_line + step / PREFETCH_TILES)
 #define ADD(i, j) sum##i##_##j += value##i * b##j;
 #define ADD_ROW(i) const float value##i = a##i[(size_t)step * A_STEP]; EACH_LANE(ADD, i)
       EACH_ROW(ADD_ROW)
     }
 
-    if (whole) {
-#define KEEP(i, j) *(TILE_OUT loose16 *)(corner + (size_t)i * n + j * 16) = sum##i##_##j;
-#define KEEP_ROW(i) EACH_LANE(KEEP, i)
-      EACH_ROW(KEEP_ROW)
+    if (full) {
+#define SAVE(i, j) *(TILE_OUT unaligned16 *)(corner + (size_t)i * n + j * 16) = sum##i##_##j;
+#define SAVE_ROW(i) EACH_LANE(SAVE, i)
+      EACH_ROW(SAVE_ROW)
     } else {
-#define KEEP_EDGE(i, j) *(float16 *)(edge + i * TILE_LANES * 16 + j * 16) = sum##i##_##j;
-#define KEEP_EDGE_ROW(i) EACH_LANE(KEEP_EDGE, i)
-      EACH_ROW(KEEP_EDGE_ROW)
+#define SAVE_EDGE(i, j) *(float16 *)(edge + i * TILE_LANES * 16 + j * 16) = sum##i##_##j;
+#define SAVE_EDGE_ROW(i) EACH_LANE(SAVE_EDGE, i)
+      EACH_ROW(SAVE_EDGE_ROW)
       for (int i = 0; i < rows; i++)
         for (int x = 0; x < columns; x++) corner[(size_t)i * n + x] = edge[i * TILE_LANES * 16 + x];
     }

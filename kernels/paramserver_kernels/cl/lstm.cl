@@ -1,23 +1,22 @@
-/* What an LSTM needs beside products: mostly the elementwise part of a step, whose items are the elements
- * of the state [batch,n].
+/* The elementwise part of an LSTM time step. An item is one element of the state [batch,n].
  *
- * Arrays of all steps are gates[batch,steps,4n], with input, forget, candidate and output gates one after
- * the other in each row, and others [batch,steps,n]. If `masked`, a step whose mask is 0 leaves the state
- * as it was.
+ * `gates` is [batch,steps,4n], with the input, forget, candidate and output gates concatenated;
+ * other per-step arrays are [batch,steps,n]. If `masked`, a step whose mask is 0 leaves the state
+ * unchanged.
  */
 
-/* Go over the elements of a work-item by runs in one row: STATEMENT(SUFFIX, T, LOAD, STORE) has the
- * element's index x in the state and i in an array of all steps, and its input gate's index g in `gates`
- * and h in an array [batch,4n]. On devices with vectors the rest of a row uses one too, so that a result
- * does not depend on the start of its work-item. */
+/* Loop over a work-item's elements, one row segment at a time. STATEMENT(SUFFIX, T, LOAD, STORE)
+ * can use the element's index x in the state and i in a per-step array, and its input gate's index
+ * g in `gates` and h in an array [batch,4n]. On vector devices the remainder of a row is
+ * vectorized too, so results do not depend on where a work-item starts. */
 #if LANES == 16
-#define LOAD_SOME(p) load_some(p, stop - x)
-#define STORE_SOME(p, v) store_some(p, v, stop - x)
+#define LOAD_PARTIAL(p) load_partial(p, stop - x)
+#define STORE_PARTIAL(p, v) store_partial(p, v, stop - x)
 #define ROW(STATEMENT)                                                                             \
   for (; x + 16 <= stop; x += 16, i += 16, g += 16, h += 16) {                                     \
     STATEMENT(16, float16, LOAD16, STORE16)                                                        \
   }                                                                                                \
-  if (x < stop) { STATEMENT(16, float16, LOAD_SOME, STORE_SOME) }
+  if (x < stop) { STATEMENT(16, float16, LOAD_PARTIAL, STORE_PARTIAL) }
 #else
 #define STORE1(p, v) *(p) = v
 #define ROW(STATEMENT)                                                                             \
@@ -25,9 +24,9 @@
 #endif
 #define EACH_ELEMENT(STATEMENT)                                                                    \
   for (ulong start = first; start < end;) {                                                        \
-    const ulong row = start / n, stop = min(end, (row + 1) * n), place = row * steps + step;       \
-    const bool still = masked && mask[place] == 0;                                                 \
-    ulong x = start, i = place * n + start % n, g = place * 4 * n + start % n;                     \
+    const ulong row = start / n, stop = min(end, (row + 1) * n), position = row * steps + step;    \
+    const bool is_masked = masked && mask[position] == 0;                                          \
+    ulong x = start, i = position * n + start % n, g = position * 4 * n + start % n;               \
     ulong h = row * 4 * n + start % n;                                                             \
     ROW(STATEMENT)                                                                                 \
     start = stop;                                                                                  \
@@ -35,22 +34,23 @@
 
 #define SIGMOID(SUFFIX, x) 1 / (1 + EXP_##SUFFIX(-(x)))
 
-/* gates become the activated sums of gates and recurrent[batch,4n]; hidden[batch,n] goes from the state
- * before the step to that after it. The first step has a state of zeros. */
+/* Replace `gates` with the activations of gates + recurrent[batch,4n], and advance hidden[batch,n]
+ * by one step. The initial state is zero. */
 __kernel void lstm_step(
-  __global float *gates, ulong gates_at, const __global float *recurrent, ulong recurrent_at,
-  const __global float *mask, ulong mask_at, __global float *cells, ulong cells_at,
-  __global float *before, ulong before_at, __global float *hidden, ulong hidden_at,
-  __global float *out, ulong out_at, ulong n, int steps, int step, int masked, ulong items, int share)
+  __global float *gates, ulong gates_off, const __global float *recurrent, ulong recurrent_off,
+  const __global float *mask, ulong mask_off, __global float *cells, ulong cells_off,
+  __global float *previous, ulong previous_off, __global float *hidden, ulong hidden_off,
+  __global float *out, ulong out_off, ulong n, int steps, int step, int masked, ulong items,
+  int per_thread)
 {
-  ELEMENTS
-  gates += gates_at;
-  recurrent += recurrent_at;
-  mask += mask_at;
-  cells += cells_at;
-  before += before_at;
-  hidden += hidden_at;
-  out += out_at;
+  ELEMENT_RANGE
+  gates += gates_off;
+  recurrent += recurrent_off;
+  mask += mask_off;
+  cells += cells_off;
+  previous += previous_off;
+  hidden += hidden_off;
+  out += out_off;
 #define GATE(T, LOAD, at) (LOAD(gates + g + at) + (step ? LOAD(recurrent + h + at) : (T)0))
 #define FORWARD(SUFFIX, T, LOAD, STORE)                                                            \
   const T old_state = step ? LOAD(cells + i - n) : (T)0;                                           \
@@ -59,59 +59,61 @@ __kernel void lstm_step(
   const T forget = SIGMOID(SUFFIX, GATE(T, LOAD, n));                                              \
   const T candidate = TANH_##SUFFIX(GATE(T, LOAD, 2 * n));                                         \
   const T output = SIGMOID(SUFFIX, GATE(T, LOAD, 3 * n));                                          \
-  const T state = still ? old_state : forget * old_state + input * candidate;                      \
-  const T now = still ? old_hidden : output * TANH_##SUFFIX(state);                                \
+  const T state = is_masked ? old_state : forget * old_state + input * candidate;                  \
+  const T new_hidden = is_masked ? old_hidden : output * TANH_##SUFFIX(state);                     \
   STORE(gates + g, input);                                                                         \
   STORE(gates + g + n, forget);                                                                    \
   STORE(gates + g + 2 * n, candidate);                                                             \
   STORE(gates + g + 3 * n, output);                                                                \
   STORE(cells + i, state);                                                                         \
-  STORE(before + i, old_hidden);                                                                   \
-  STORE(hidden + x, now);                                                                          \
-  STORE(out + i, now);
+  STORE(previous + i, old_hidden);                                                                 \
+  STORE(hidden + x, new_hidden);                                                                   \
+  STORE(out + i, new_hidden);
   EACH_ELEMENT(FORWARD)
 }
 
-/* gates become the gradients by their sums, which by_sums[batch,4n] receives too. The step after gives the
- * gradient by the hidden state, by_hidden + passed: through its gates, and past them where the mask is 0.
- * It also gives by_cell; `passed` and by_cell are then written for the step before. */
+/* Replace `gates` with the gradients of their preactivations, also written to
+ * grad_gates[batch,4n]. The following step supplies grad_cell and the hidden state's gradient,
+ * grad_hidden + grad_skip: through its gates, and around them where it is masked. grad_skip and
+ * grad_cell are then updated for the preceding step. */
 __kernel void lstm_step_gradient(
-  const __global float *delta, ulong delta_at, __global float *gates, ulong gates_at,
-  const __global float *mask, ulong mask_at, const __global float *cells, ulong cells_at,
-  const __global float *by_hidden, ulong by_hidden_at, __global float *passed, ulong passed_at,
-  __global float *by_cell, ulong by_cell_at, __global float *by_sums, ulong by_sums_at, ulong n,
-  int steps, int step, int masked, ulong items, int share)
+  const __global float *grad_output, ulong grad_output_off, __global float *gates, ulong gates_off,
+  const __global float *mask, ulong mask_off, const __global float *cells, ulong cells_off,
+  const __global float *grad_hidden, ulong grad_hidden_off, __global float *grad_skip,
+  ulong grad_skip_off, __global float *grad_cell, ulong grad_cell_off, __global float *grad_gates,
+  ulong grad_gates_off, ulong n, int steps, int step, int masked, ulong items, int per_thread)
 {
-  ELEMENTS
+  ELEMENT_RANGE
   const bool last = step == steps - 1;
-  delta += delta_at;
-  gates += gates_at;
-  mask += mask_at;
-  cells += cells_at;
-  by_hidden += by_hidden_at;
-  passed += passed_at;
-  by_cell += by_cell_at;
-  by_sums += by_sums_at;
-#define GIVE(STORE, at, value)                                                                     \
+  grad_output += grad_output_off;
+  gates += gates_off;
+  mask += mask_off;
+  cells += cells_off;
+  grad_hidden += grad_hidden_off;
+  grad_skip += grad_skip_off;
+  grad_cell += grad_cell_off;
+  grad_gates += grad_gates_off;
+#define STORE_GRAD(STORE, at, value)                                                               \
   {                                                                                                \
-    const value_type found = still ? (value_type)0 : value;                                        \
-    STORE(gates + g + at, found);                                                                  \
-    STORE(by_sums + h + at, found);                                                                \
+    const value_type result = is_masked ? (value_type)0 : value;                                   \
+    STORE(gates + g + at, result);                                                                 \
+    STORE(grad_gates + h + at, result);                                                            \
   }
-#define BACK(SUFFIX, T, LOAD, STORE)                                                               \
+#define BACKWARD(SUFFIX, T, LOAD, STORE)                                                           \
   typedef T value_type;                                                                            \
   const T input = LOAD(gates + g), forget = LOAD(gates + g + n);                                   \
   const T candidate = LOAD(gates + g + 2 * n), output = LOAD(gates + g + 3 * n);                   \
   const T old_state = step ? LOAD(cells + i - n) : (T)0;                                           \
   const T state = TANH_##SUFFIX(LOAD(cells + i));                                                  \
-  const T given = LOAD(delta + i) + (last ? (T)0 : LOAD(by_hidden + x) + LOAD(passed + x));        \
-  const T later = last ? (T)0 : LOAD(by_cell + x);                                                 \
-  const T by_state = later + given * output * (1 - state * state);                                 \
-  GIVE(STORE, 0, by_state * candidate * input * (1 - input))                                       \
-  GIVE(STORE, n, by_state * old_state * forget * (1 - forget))                                     \
-  GIVE(STORE, 2 * n, by_state * input * (1 - candidate * candidate))                               \
-  GIVE(STORE, 3 * n, given * state * output * (1 - output))                                        \
-  STORE(by_cell + x, still ? later : by_state * forget);                                           \
-  STORE(passed + x, still ? given : (T)0);
-  EACH_ELEMENT(BACK)
+  const T grad =                                                                                   \
+    LOAD(grad_output + i) + (last ? (T)0 : LOAD(grad_hidden + x) + LOAD(grad_skip + x));           \
+  const T grad_next = last ? (T)0 : LOAD(grad_cell + x);                                           \
+  const T grad_state = grad_next + grad * output * (1 - state * state);                            \
+  STORE_GRAD(STORE, 0, grad_state * candidate * input * (1 - input))                               \
+  STORE_GRAD(STORE, n, grad_state * old_state * forget * (1 - forget))                             \
+  STORE_GRAD(STORE, 2 * n, grad_state * input * (1 - candidate * candidate))                       \
+  STORE_GRAD(STORE, 3 * n, grad * state * output * (1 - output))                                   \
+  STORE(grad_cell + x, is_masked ? grad_next : grad_state * forget);                               \
+  STORE(grad_skip + x, is_masked ? grad : (T)0);
+  EACH_ELEMENT(BACKWARD)
 }

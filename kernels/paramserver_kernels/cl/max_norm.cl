@@ -1,14 +1,14 @@
-/* Bounds on the L2 norm of each column of a matrix; an item is a column. */
+/* Max-norm constraint on each column of a matrix. An item is one column. */
 
-/* Write w[rows,items] with columns scaled down to the limit where they are longer. */
+/* Copy w[rows,items], rescaling the columns whose L2 norm exceeds `limit`. */
 __kernel void max_norm(
-  const __global float *w, ulong w_at, __global float *out, ulong out_at, int rows, float limit,
-  ulong items, int share)
+  const __global float *w, ulong w_off, __global float *out, ulong out_off, int rows, float limit,
+  ulong items, int per_thread)
 {
-  ELEMENTS
+  ELEMENT_RANGE
   ulong column = first;
-  w += w_at;
-  out += out_at;
+  w += w_off;
+  out += out_off;
   EACH_16(column, end)
   {
     float16 square = 0;
@@ -32,43 +32,43 @@ __kernel void max_norm(
   }
 }
 
-/* Write the gradient by w from the one by the scaled columns: what lies along a column has no effect. */
+/* The gradient with respect to w. For a rescaled column, the radial component is removed. */
 __kernel void max_norm_gradient(
-  const __global float *delta, ulong delta_at, const __global float *w, ulong w_at,
-  __global float *out, ulong out_at, int rows, float limit, ulong items, int share)
+  const __global float *grad_output, ulong grad_output_off, const __global float *w, ulong w_off,
+  __global float *out, ulong out_off, int rows, float limit, ulong items, int per_thread)
 {
-  ELEMENTS
+  ELEMENT_RANGE
   ulong column = first;
-  delta += delta_at;
-  w += w_at;
-  out += out_at;
+  grad_output += grad_output_off;
+  w += w_off;
+  out += out_off;
   EACH_16(column, end)
   {
-    float16 square = 0, along = 0;
+    float16 square = 0, inner = 0;
     for (int row = 0; row < rows; row++) {
       const float16 x = LOAD16(w + row * items + column);
       square += x * x;
-      along += x * LOAD16(delta + row * items + column);
+      inner += x * LOAD16(grad_output + row * items + column);
     }
     const float16 norm = SQRT_16(square), factor = norm > limit ? limit / norm : (float16)1;
-    const float16 part = norm > limit ? along / square : (float16)0;
+    const float16 projection = norm > limit ? inner / square : (float16)0;
     for (int row = 0; row < rows; row++) {
       const ulong at = row * items + column;
-      STORE16(out + at, (LOAD16(delta + at) - LOAD16(w + at) * part) * factor);
+      STORE16(out + at, (LOAD16(grad_output + at) - LOAD16(w + at) * projection) * factor);
     }
   }
   for (; column < end; column++) {
-    float square = 0, along = 0;
+    float square = 0, inner = 0;
     for (int row = 0; row < rows; row++) {
       const float x = w[row * items + column];
       square += x * x;
-      along += x * delta[row * items + column];
+      inner += x * grad_output[row * items + column];
     }
     const float norm = sqrt(square), factor = norm > limit ? limit / norm : 1;
-    const float part = norm > limit ? along / square : 0;
+    const float projection = norm > limit ? inner / square : 0;
     for (int row = 0; row < rows; row++) {
       const ulong at = row * items + column;
-      out[at] = (delta[at] - w[at] * part) * factor;
+      out[at] = (grad_output[at] - w[at] * projection) * factor;
     }
   }
 }

@@ -1,14 +1,14 @@
-/* Normalization of rows (layer) and of channels (batch).
+/* Layer normalization (of rows) and batch normalization (of channels).
  *
- * A matrix is summed by columns, from the first row to the last. Images are summed by planes into
- * sums[B,C], whose columns are then summed in the same way, so that the order depends on shapes alone.
- * A plane has `size` elements; if it has one, the array is a matrix, and the next element in memory is
- * the next channel's.
+ * A matrix is summed down its columns, sequentially. Images are first summed per plane (feature
+ * map) into sums[B,C], whose columns are then summed the same way, so the order depends only on
+ * the shapes. A plane has `size` elements; with size 1 the array is a matrix, and adjacent
+ * elements belong to different channels.
  */
 
 #define STORE1(p, v) *(p) = v
 
-/* The sum of an expression over 0 <= c < n, by 16 and then one by one. */
+/* Sum an expression over 0 <= c < n: vectorized, with a scalar remainder. */
 #define SUM(n, EXPRESSION)                                                                         \
   float16 sums_16 = 0;                                                                             \
   float sum = 0;                                                                                   \
@@ -17,10 +17,10 @@
   for (; c < n; c++) sum += EXPRESSION(*);                                                         \
   sum += sum_16(sums_16);
 
-#define ITSELF(LOAD) LOAD(x + c)
+#define IDENTITY(LOAD) LOAD(x + c)
 static inline float sum_of(const __global float *x, int n)
 {
-  SUM(n, ITSELF)
+  SUM(n, IDENTITY)
   return sum;
 }
 
@@ -31,7 +31,7 @@ static inline float squares_of(const __global float *x, float mean, int n)
   return sum;
 }
 
-/* Sum delta times the centred input, not yet divided by the deviation. */
+/* Sum grad_output times the centered input, before dividing by the standard deviation. */
 #define PRODUCT(LOAD) LOAD(d + c) * (LOAD(x + c) - mean)
 static inline float products_of(
   const __global float *d, const __global float *x, float mean, int n)
@@ -40,90 +40,90 @@ static inline float products_of(
   return sum;
 }
 
-/* An item is a row [n]; its mean and 1 / deviation go to moments[2,items]. */
+/* An item is one row [n]. Its mean and inverse standard deviation are saved in moments[2,items]. */
 __kernel void layer_norm(
-  const __global float *x, ulong x_at, const __global float *gain, ulong gain_at,
-  const __global float *bias, ulong bias_at, __global float *out, ulong out_at,
-  __global float *moments, ulong moments_at, int n, float epsilon, ulong items, int share)
+  const __global float *x, ulong x_off, const __global float *gain, ulong gain_off,
+  const __global float *bias, ulong bias_off, __global float *out, ulong out_off,
+  __global float *moments, ulong moments_off, int n, float epsilon, ulong items, int per_thread)
 {
-  gain += gain_at;
-  bias += bias_at;
+  gain += gain_off;
+  bias += bias_off;
   EACH_ITEM(row)
   {
-    const __global float *from = x + x_at + row * n;
-    __global float *to = out + out_at + row * n;
+    const __global float *from = x + x_off + row * n;
+    __global float *to = out + out_off + row * n;
     const float mean = sum_of(from, n) / n;
-    const float inverse = 1 / sqrt(squares_of(from, mean, n) / n + epsilon);
+    const float inv_std = 1 / sqrt(squares_of(from, mean, n) / n + epsilon);
     int c = 0;
     EACH_16(c, n)
-    STORE16(to + c, (LOAD16(from + c) - mean) * inverse * LOAD16(gain + c) + LOAD16(bias + c));
-    for (; c < n; c++) to[c] = (from[c] - mean) * inverse * gain[c] + bias[c];
-    moments[moments_at + row] = mean;
-    moments[moments_at + items + row] = inverse;
+    STORE16(to + c, (LOAD16(from + c) - mean) * inv_std * LOAD16(gain + c) + LOAD16(bias + c));
+    for (; c < n; c++) to[c] = (from[c] - mean) * inv_std * gain[c] + bias[c];
+    moments[moments_off + row] = mean;
+    moments[moments_off + items + row] = inv_std;
   }
 }
 
-/* The gradient by a row; `out` may be delta. */
+/* The input gradient. An item is one row; `out` may alias grad_output. */
 __kernel void layer_norm_gradient(
-  const __global float *delta, ulong delta_at, const __global float *x, ulong x_at,
-  const __global float *gain, ulong gain_at, const __global float *moments, ulong moments_at,
-  __global float *out, ulong out_at, int n, ulong items, int share)
+  const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
+  const __global float *gain, ulong gain_off, const __global float *moments, ulong moments_off,
+  __global float *out, ulong out_off, int n, ulong items, int per_thread)
 {
-  const __global float *g = gain + gain_at;
+  const __global float *g = gain + gain_off;
   EACH_ITEM(row)
   {
-    const __global float *d = delta + delta_at + row * n;
-    const __global float *from = x + x_at + row * n;
-    __global float *to = out + out_at + row * n;
-    const float mean = moments[moments_at + row], inverse = moments[moments_at + items + row];
+    const __global float *d = grad_output + grad_output_off + row * n;
+    const __global float *from = x + x_off + row * n;
+    __global float *to = out + out_off + row * n;
+    const float mean = moments[moments_off + row], inv_std = moments[moments_off + items + row];
     float16 first_16 = 0, second_16 = 0;
     float first = 0, second = 0;
     int c = 0;
     EACH_16(c, n)
     {
-      const float16 given = LOAD16(d + c) * LOAD16(g + c);
-      first_16 += given;
-      second_16 += given * (LOAD16(from + c) - mean);
+      const float16 grad = LOAD16(d + c) * LOAD16(g + c);
+      first_16 += grad;
+      second_16 += grad * (LOAD16(from + c) - mean);
     }
     for (; c < n; c++) {
       first += d[c] * g[c];
       second += d[c] * g[c] * (from[c] - mean);
     }
     first = (first + sum_16(first_16)) / n;
-    second = (second + sum_16(second_16)) / n * inverse * inverse;
+    second = (second + sum_16(second_16)) / n * inv_std * inv_std;
     c = 0;
     EACH_16(c, n)
     {
-      const float16 given = LOAD16(d + c) * LOAD16(g + c);
-      STORE16(to + c, inverse * (given - first - (LOAD16(from + c) - mean) * second));
+      const float16 grad = LOAD16(d + c) * LOAD16(g + c);
+      STORE16(to + c, inv_std * (grad - first - (LOAD16(from + c) - mean) * second));
     }
-    for (; c < n; c++) to[c] = inverse * (d[c] * g[c] - first - (from[c] - mean) * second);
+    for (; c < n; c++) to[c] = inv_std * (d[c] * g[c] - first - (from[c] - mean) * second);
   }
 }
 
-/* The gradients by gain and bias of x[rows,items]; an item is a column. The moments are by row or by
- * column. */
+/* The gain and bias gradients for x[rows,items]. An item is one column. The moments are per row
+ * (layer norm) or per column (batch norm). */
 #define COLUMN_PRODUCTS(T, LOAD, STORE, MEAN, INVERSE)                                             \
   T products = 0, sums = 0;                                                                        \
   for (int row = 0; row < rows; row++) {                                                           \
-    const T given = LOAD(delta + row * items + column);                                            \
-    products += given * ((LOAD(x + row * items + column) - MEAN(LOAD)) * INVERSE(LOAD));           \
-    sums += given;                                                                                 \
+    const T grad = LOAD(grad_output + row * items + column);                                       \
+    products += grad * ((LOAD(x + row * items + column) - MEAN(LOAD)) * INVERSE(LOAD));            \
+    sums += grad;                                                                                  \
   }                                                                                                \
-  STORE(by_gain + gain_at + column, products);                                                     \
-  STORE(by_bias + bias_at + column, sums);
+  STORE(grad_gain + gain_off + column, products);                                                  \
+  STORE(grad_bias + bias_off + column, sums);
 
 #define PRODUCTS_KERNEL(NAME, MEAN, INVERSE)                                                       \
   __kernel void NAME(                                                                              \
-    const __global float *delta, ulong delta_at, const __global float *x, ulong x_at,              \
-    const __global float *moments, ulong moments_at, __global float *by_gain, ulong gain_at,       \
-    __global float *by_bias, ulong bias_at, int rows, ulong items, int share)                      \
+    const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,\
+    const __global float *moments, ulong moments_off, __global float *grad_gain, ulong gain_off,   \
+    __global float *grad_bias, ulong bias_off, int rows, ulong items, int per_thread)              \
   {                                                                                                \
-    ELEMENTS                                                                                       \
+    ELEMENT_RANGE                                                                                  \
     ulong column = first;                                                                          \
-    delta += delta_at;                                                                             \
-    x += x_at;                                                                                     \
-    moments += moments_at;                                                                         \
+    grad_output += grad_output_off;                                                                \
+    x += x_off;                                                                                    \
+    moments += moments_off;                                                                        \
     EACH_16(column, end) { COLUMN_PRODUCTS(float16, LOAD16, STORE16, MEAN, INVERSE) }              \
     for (; column < end; column++) { COLUMN_PRODUCTS(float, *, STORE1, MEAN, INVERSE) }            \
   }
@@ -136,16 +136,16 @@ PRODUCTS_KERNEL(layer_norm_products, ROW_MEAN, ROW_INVERSE)
 #define COLUMN_INVERSE(LOAD) LOAD(moments + items + column)
 PRODUCTS_KERNEL(column_products, COLUMN_MEAN, COLUMN_INVERSE)
 
-/* A matrix's moments by columns; an item is a column of x[rows,items]. */
+/* The mean and inverse standard deviation of each column of x[rows,items]. An item is one column. */
 __kernel void column_moments(
-  const __global float *x, ulong x_at, __global float *moments, ulong moments_at, int rows,
-  float epsilon, ulong items, int share)
+  const __global float *x, ulong x_off, __global float *moments, ulong moments_off, int rows,
+  float epsilon, ulong items, int per_thread)
 {
-  ELEMENTS
+  ELEMENT_RANGE
   ulong column = first;
   const float count = rows;
-  x += x_at;
-  moments += moments_at;
+  x += x_off;
+  moments += moments_off;
 #define COLUMN_MOMENTS(T, LOAD, STORE, ROOT)                                                       \
   T sum = 0, squares = 0;                                                                          \
   for (int row = 0; row < rows; row++) sum += LOAD(x + row * items + column);                      \
@@ -160,28 +160,28 @@ __kernel void column_moments(
   for (; column < end; column++) { COLUMN_MOMENTS(float, *, STORE1, sqrt) }
 }
 
-/* An item is a plane. */
+/* Sum each plane. An item is one plane. */
 __kernel void plane_sums(
-  const __global float *x, ulong x_at, __global float *sums, ulong sums_at, int size, ulong items,
-  int share)
+  const __global float *x, ulong x_off, __global float *sums, ulong sums_off, int size, ulong items,
+  int per_thread)
 {
-  EACH_ITEM(plane) sums[sums_at + plane] = sum_of(x + x_at + plane * size, size);
+  EACH_ITEM(plane) sums[sums_off + plane] = sum_of(x + x_off + plane * size, size);
 }
 
-/* The sum of a column of sums[rows,items]. */
+/* Sum one column of sums[rows,items]. */
 #define COLUMN_SUM(T, LOAD)                                                                        \
   T sum = 0;                                                                                       \
   for (int row = 0; row < rows; row++) sum += LOAD(sums + row * items + c);
 
-/* The mean of each channel's `count` elements; an item is a channel. */
+/* The mean of each channel's `count` elements. An item is one channel. */
 __kernel void channel_means(
-  const __global float *sums, ulong sums_at, __global float *moments, ulong moments_at, int rows,
-  float count, ulong items, int share)
+  const __global float *sums, ulong sums_off, __global float *moments, ulong moments_off, int rows,
+  float count, ulong items, int per_thread)
 {
-  ELEMENTS
+  ELEMENT_RANGE
   ulong c = first;
-  sums += sums_at;
-  moments += moments_at;
+  sums += sums_off;
+  moments += moments_off;
 #define MEAN(T, LOAD, STORE)                                                                       \
   COLUMN_SUM(T, LOAD)                                                                              \
   STORE(moments + c, sum / count);
@@ -189,8 +189,8 @@ __kernel void channel_means(
   for (; c < end; c++) { MEAN(float, *, STORE1) }
 }
 
-/* Go over the elements of a work-item by runs of one channel, or of many channels if planes have one
- * element; STATEMENT has the element's index x and its channel c. */
+/* Loop over a work-item's elements in runs of one channel, or of consecutive channels if `size` is
+ * 1. STATEMENT can use the element's index x and its channel c. */
 #define EACH_ELEMENT(first, end, size, STATEMENT)                                                  \
   for (ulong start = first, run; start < end; start += run) {                                      \
     const ulong plane = start / size, channel = plane % channels;                                  \
@@ -207,26 +207,26 @@ __kernel void channel_means(
     }                                                                                              \
   }
 
-/* The sum of squared differences from the channel's mean; an item is a plane. */
+/* The sum of squared deviations from the channel's mean. An item is one plane. */
 __kernel void plane_squares(
-  const __global float *a, ulong a_at, const __global float *moments, ulong moments_at,
-  __global float *sums, ulong sums_at, ulong channels, ulong size, ulong items, int share)
+  const __global float *a, ulong a_off, const __global float *moments, ulong moments_off,
+  __global float *sums, ulong sums_off, ulong channels, ulong size, ulong items, int per_thread)
 {
-  a += a_at;
-  moments += moments_at;
-  sums += sums_at;
+  a += a_off;
+  moments += moments_off;
+  sums += sums_off;
   EACH_ITEM(plane) sums[plane] = squares_of(a + plane * size, moments[plane % channels], size);
 }
 
-/* 1 / deviation of each channel; an item is a channel. */
+/* The inverse standard deviation of each channel. An item is one channel. */
 __kernel void channel_deviations(
-  const __global float *sums, ulong sums_at, __global float *moments, ulong moments_at, int rows,
-  float count, float epsilon, ulong items, int share)
+  const __global float *sums, ulong sums_off, __global float *moments, ulong moments_off, int rows,
+  float count, float epsilon, ulong items, int per_thread)
 {
-  ELEMENTS
+  ELEMENT_RANGE
   ulong c = first;
-  sums += sums_at;
-  moments += moments_at;
+  sums += sums_off;
+  moments += moments_off;
 #define DEVIATION(T, LOAD, STORE, ROOT)                                                            \
   COLUMN_SUM(T, LOAD)                                                                              \
   STORE(moments + items + c, 1 / ROOT(sum / count + epsilon));
@@ -234,96 +234,97 @@ __kernel void channel_deviations(
   for (; c < end; c++) { DEVIATION(float, *, STORE1, sqrt) }
 }
 
-/* What is to be subtracted from the running moments, so that they move towards a
- * minibatch's mean and unbiased variance; an item is a channel. */
-__kernel void running_gradient(
-  const __global float *running, ulong running_at, const __global float *moments, ulong moments_at,
-  __global float *out, ulong out_at, float scale, float unbiased, float epsilon, ulong items,
-  int share)
+/* The amount to subtract from the running statistics to move them toward the minibatch's mean and
+ * unbiased variance. An item is one channel. */
+__kernel void running_stats_update(
+  const __global float *running, ulong running_off, const __global float *moments,
+  ulong moments_off, __global float *out, ulong out_off, float scale, float unbiased, float epsilon,
+  ulong items, int per_thread)
 {
-  running += running_at;
-  moments += moments_at;
-  out += out_at;
+  running += running_off;
+  moments += moments_off;
+  out += out_off;
   EACH_ITEM(c)
   {
-    const float inverse = moments[items + c];
-    const float variance = 1 / (inverse * inverse) - epsilon;
+    const float inv_std = moments[items + c];
+    const float variance = 1 / (inv_std * inv_std) - epsilon;
     out[c] = (running[c] - moments[c]) * scale;
     out[items + c] = (running[items + c] - (variance < 0 ? 0 : variance) * unbiased) * scale;
   }
 }
 
-/* Mean and 1 / deviation from the running moments; an item is a channel. Late changes by many workers can
- * drive a variance below 0 for a while. */
+/* The mean and inverse standard deviation from the running statistics. An item is one channel.
+ * Stale updates from many workers can make a variance temporarily negative, so it is clamped. */
 __kernel void running_moments(
-  const __global float *running, ulong running_at, __global float *moments, ulong moments_at,
-  float epsilon, ulong items, int share)
+  const __global float *running, ulong running_off, __global float *moments, ulong moments_off,
+  float epsilon, ulong items, int per_thread)
 {
   EACH_ITEM(c)
   {
-    const float variance = running[running_at + items + c];
-    moments[moments_at + c] = running[running_at + c];
-    moments[moments_at + items + c] = 1 / sqrt((variance < 0 ? 0 : variance) + epsilon);
+    const float variance = running[running_off + items + c];
+    moments[moments_off + c] = running[running_off + c];
+    moments[moments_off + items + c] = 1 / sqrt((variance < 0 ? 0 : variance) + epsilon);
   }
 }
 
-/* An item is an element. */
+/* Normalize, scale and shift. An item is one element. */
 __kernel void batch_normalize(
-  const __global float *a, ulong a_at, const __global float *gain, ulong gain_at,
-  const __global float *bias, ulong bias_at, const __global float *moments, ulong moments_at,
-  __global float *out, ulong out_at, ulong channels, ulong size, ulong items, int share)
+  const __global float *a, ulong a_off, const __global float *gain, ulong gain_off,
+  const __global float *bias, ulong bias_off, const __global float *moments, ulong moments_off,
+  __global float *out, ulong out_off, ulong channels, ulong size, ulong items, int per_thread)
 {
-  ELEMENTS
-  a += a_at;
-  out += out_at;
-  gain += gain_at;
-  bias += bias_at;
-  moments += moments_at;
+  ELEMENT_RANGE
+  a += a_off;
+  out += out_off;
+  gain += gain_off;
+  bias += bias_off;
+  moments += moments_off;
   EACH_ELEMENT(first, end, size, {
     out[x] = (a[x] - moments[c]) * (moments[channels + c] * gain[c]) + bias[c];
   })
 }
 
-/* The sums of delta and of delta times the normalized input, to sums[2,items]; an item is a plane. */
+/* Sum grad_output, and grad_output times the normalized input, into sums[2,items]. An item is one
+ * plane. */
 __kernel void plane_products(
-  const __global float *delta, ulong delta_at, const __global float *a, ulong a_at,
-  const __global float *moments, ulong moments_at, __global float *sums, ulong sums_at,
-  ulong channels, ulong size, ulong items, int share)
+  const __global float *grad_output, ulong grad_output_off, const __global float *a, ulong a_off,
+  const __global float *moments, ulong moments_off, __global float *sums, ulong sums_off,
+  ulong channels, ulong size, ulong items, int per_thread)
 {
-  delta += delta_at;
-  a += a_at;
-  moments += moments_at;
-  sums += sums_at;
+  grad_output += grad_output_off;
+  a += a_off;
+  moments += moments_off;
+  sums += sums_off;
   EACH_ITEM(plane)
   {
     const ulong c = plane % channels;
-    const __global float *d = delta + plane * size;
+    const __global float *d = grad_output + plane * size;
     sums[plane] = sum_of(d, size);
     sums[items + plane] =
       products_of(d, a + plane * size, moments[c], size) * moments[channels + c];
   }
 }
 
-/* The gradient by the input; `out` may be delta. An item is an element. */
+/* The input gradient. An item is one element; `out` may alias grad_output. */
 __kernel void batch_normalize_gradient(
-  const __global float *delta, ulong delta_at, const __global float *a, ulong a_at,
-  const __global float *gain, ulong gain_at, const __global float *moments, ulong moments_at,
-  const __global float *by_gain, ulong by_gain_at, const __global float *by_bias,
-  ulong by_bias_at, __global float *out, ulong out_at, ulong channels, ulong size, float count,
-  ulong items, int share)
+  const __global float *grad_output, ulong grad_output_off, const __global float *a, ulong a_off,
+  const __global float *gain, ulong gain_off, const __global float *moments, ulong moments_off,
+  const __global float *grad_gain, ulong grad_gain_off, const __global float *grad_bias,
+  ulong grad_bias_off, __global float *out, ulong out_off, ulong channels, ulong size, float count,
+  ulong items, int per_thread)
 {
-  ELEMENTS
-  delta += delta_at;
-  a += a_at;
-  gain += gain_at;
-  moments += moments_at;
-  by_gain += by_gain_at;
-  by_bias += by_bias_at;
-  out += out_at;
+  ELEMENT_RANGE
+  grad_output += grad_output_off;
+  a += a_off;
+  gain += gain_off;
+  moments += moments_off;
+  grad_gain += grad_gain_off;
+  grad_bias += grad_bias_off;
+  out += out_off;
   EACH_ELEMENT(first, end, size, {
-    const float inverse = moments[channels + c];
-    const float drift = by_bias[c] / count;
-    const float slope = by_gain[c] / count * inverse;
-    out[x] = gain[c] * inverse * (delta[x] - drift - (a[x] - moments[c]) * slope);
+    const float inv_std = moments[channels + c];
+    const float mean_grad = grad_bias[c] / count;
+    const float slope = grad_gain[c] / count * inv_std;
+    out[x] = gain[c] * inv_std * (grad_output[x] - mean_grad - (a[x] - moments[c]) * slope);
   })
 }

@@ -1,111 +1,112 @@
-/* One optimizer, fused into one pass; OPTIMIZER, STATES and L1 come from the build.
+/* An optimizer step fused into one pass. OPTIMIZER, STATES and L1 are defined by the host.
  *
- * Contraction is off, so that every operation rounds as IEEE 754 says, and the numpy reference, with
- * the same operations in the same order, is equal bit for bit.
+ * FP contraction is off, so every operation rounds as in IEEE 754 and the result is bit-identical
+ * to the NumPy reference, which performs the same operations in the same order.
  */
 
 #pragma OPENCL FP_CONTRACT OFF
 
 #define DEFINE_OPTIMIZER(SUFFIX, T)                                                                \
   static inline T optimizer_##SUFFIX(                                                              \
-    T weight, T gradient, T *first, T *second, float scale, float rate, float keep, float one,     \
-    float two, float rest_one, float rest_two, float correction, float epsilon, float decay,       \
-    float l1)                                                                                      \
+    T weight, T gradient, T *first, T *second, float scale, float rate, float decay_factor,        \
+    float beta1, float beta2, float one_minus_beta1, float one_minus_beta2, float correction,      \
+    float epsilon, float decay, float l1)                                                          \
   {                                                                                                \
     T g = gradient * scale;                                                                        \
     if (OPTIMIZER == OPTIMIZER_ADAMW)                                                              \
-      weight = weight * keep;                                                                      \
+      weight = weight * decay_factor;                                                              \
     else if (decay != 0)                                                                           \
       g = g + weight * decay;                                                                      \
     if (L1) g = g + (weight > 0 ? (T)(l1) : weight < 0 ? (T)(-l1) : (T)(0));                       \
     if (OPTIMIZER == OPTIMIZER_SGD) return weight - g * rate;                                      \
     if (OPTIMIZER == OPTIMIZER_MOMENTUM || OPTIMIZER == OPTIMIZER_NESTEROV) {                      \
-      *first = *first * one + g;                                                                   \
+      *first = *first * beta1 + g;                                                                 \
       if (OPTIMIZER == OPTIMIZER_MOMENTUM) return weight - *first * rate;                          \
-      return weight - (*first * one + g) * rate;                                                   \
+      return weight - (*first * beta1 + g) * rate;                                                 \
     }                                                                                              \
     if (OPTIMIZER == OPTIMIZER_ADAGRAD || OPTIMIZER == OPTIMIZER_RMSPROP) {                        \
-      *first = OPTIMIZER == OPTIMIZER_ADAGRAD ? *first + g * g : *first * one + (g * g) * rest_one;\
+      *first = OPTIMIZER == OPTIMIZER_ADAGRAD ? *first + g * g : *first * beta1 +                  \
+        (g * g) * one_minus_beta1;                                                                 \
       return weight - (g * rate) / (SQRT_##SUFFIX(*first) + epsilon);                              \
     }                                                                                              \
-    *first = *first * one + g * rest_one;                                                          \
-    *second = *second * two + (g * g) * rest_two;                                                  \
+    *first = *first * beta1 + g * one_minus_beta1;                                                 \
+    *second = *second * beta2 + (g * g) * one_minus_beta2;                                         \
     return weight - (*first * rate) / (SQRT_##SUFFIX(*second) * correction + epsilon);             \
   }
 
 DEFINE_OPTIMIZER(1, float)
 DEFINE_OPTIMIZER(16, float16)
 
-/* The bits of |x|. They grow with it; infinity and NaN have the largest. */
+/* The bit pattern of |x|, which sorts like |x|, with infinity and NaN last. */
 #define MAGNITUDE_1(x) (as_uint(x) & 0x7fffffff)
 #define MAGNITUDE_16(x) (as_uint16(x) & 0x7fffffff)
 #define LARGER(a, b) ((a) > (b) ? (a) : (b))
 
-/* One work-item takes `share` elements. State that the optimizer lacks is never touched. If `largest` is
- * not NULL, each work-item leaves there the bits of the largest |x| that it wrote. */
+/* A work-item updates `per_thread` elements. Unused state arguments are never accessed. If
+ * `max_magnitudes` is not NULL, each work-item writes the bits of the largest |x| it stored there. */
 __kernel
 #if LANES == 16
 __attribute__((reqd_work_group_size(1, 1, 1)))
 #endif
 void apply_optimizer(
   const __global float *weights, __global float *out, const __global float *gradient,
-  __global float *state_one, __global float *state_two, __global uint *largest, ulong8 numbers,
-  float16 constants)
+  __global float *state_one, __global float *state_two, __global uint *max_magnitudes,
+  ulong8 scalars, float16 constants)
 {
-  /* In the order of `paramserver_kernels.opencl.optimizer` and of `paramserver_kernels.engine.optimizer.Coefficients`. */
-  weights += numbers.s0;
-  out += numbers.s1;
-  gradient += numbers.s2;
-  state_one += numbers.s3;
-  state_two += numbers.s4;
-  const ulong size = numbers.s6;
-  const ulong share = numbers.s7;
-  const float scale = constants.s0, rate = constants.s1, keep = constants.s2;
-  const float one = constants.s3, two = constants.s4;
-  const float rest_one = constants.s5, rest_two = constants.s6;
+  /* In the order of opencl/optimizer.py and of `Coefficients` in engine/optimizer.py. */
+  weights += scalars.s0;
+  out += scalars.s1;
+  gradient += scalars.s2;
+  state_one += scalars.s3;
+  state_two += scalars.s4;
+  const ulong size = scalars.s6;
+  const ulong per_thread = scalars.s7;
+  const float scale = constants.s0, rate = constants.s1, decay_factor = constants.s2;
+  const float beta1 = constants.s3, beta2 = constants.s4;
+  const float one_minus_beta1 = constants.s5, one_minus_beta2 = constants.s6;
   const float correction = constants.s7, epsilon = constants.s8, decay = constants.s9;
   const float l1 = constants.sa;
-  const ulong start = get_global_id(0) * share;
-  const ulong end = min(start + share, size);
+  const ulong start = get_global_id(0) * per_thread;
+  const ulong end = min(start + per_thread, size);
   ulong x = start;
-  uint16 seen = 0;
+  uint16 max_lanes = 0;
   for (; x + 16 <= end; x += 16) {
     float16 first = 0, second = 0;
     if (STATES > 0) first = LOAD16(state_one + x);
     if (STATES > 1) second = LOAD16(state_two + x);
     const float16 result = optimizer_16(
-      LOAD16(weights + x), LOAD16(gradient + x), &first, &second, scale, rate, keep, one, two,
-      rest_one, rest_two, correction, epsilon, decay, l1);
+      LOAD16(weights + x), LOAD16(gradient + x), &first, &second, scale, rate, decay_factor,
+      beta1, beta2, one_minus_beta1, one_minus_beta2, correction, epsilon, decay, l1);
     STORE16(out + x, result);
-    seen = LARGER(seen, MAGNITUDE_16(result));
+    max_lanes = LARGER(max_lanes, MAGNITUDE_16(result));
     if (STATES > 0) {
       STORE16(state_one + x, first);
-      seen = LARGER(seen, MAGNITUDE_16(first));
+      max_lanes = LARGER(max_lanes, MAGNITUDE_16(first));
     }
     if (STATES > 1) {
       STORE16(state_two + x, second);
-      seen = LARGER(seen, MAGNITUDE_16(second));
+      max_lanes = LARGER(max_lanes, MAGNITUDE_16(second));
     }
   }
-  uint most = 0;
-  for (int lane = 0; lane < 16; lane++) most = LARGER(most, ((uint *)&seen)[lane]);
+  uint max_bits = 0;
+  for (int lane = 0; lane < 16; lane++) max_bits = LARGER(max_bits, ((uint *)&max_lanes)[lane]);
   for (; x < end; x++) {
     float first = 0, second = 0;
     if (STATES > 0) first = state_one[x];
     if (STATES > 1) second = state_two[x];
     const float result = optimizer_1(
-      weights[x], gradient[x], &first, &second, scale, rate, keep, one, two, rest_one, rest_two,
-      correction, epsilon, decay, l1);
+      weights[x], gradient[x], &first, &second, scale, rate, decay_factor, beta1, beta2,
+      one_minus_beta1, one_minus_beta2, correction, epsilon, decay, l1);
     out[x] = result;
-    most = LARGER(most, MAGNITUDE_1(result));
+    max_bits = LARGER(max_bits, MAGNITUDE_1(result));
     if (STATES > 0) {
       state_one[x] = first;
-      most = LARGER(most, MAGNITUDE_1(first));
+      max_bits = LARGER(max_bits, MAGNITUDE_1(first));
     }
     if (STATES > 1) {
       state_two[x] = second;
-      most = LARGER(most, MAGNITUDE_1(second));
+      max_bits = LARGER(max_bits, MAGNITUDE_1(second));
     }
   }
-  if (largest) largest[numbers.s5 + get_global_id(0)] = most;
+  if (max_magnitudes) max_magnitudes[scalars.s5 + get_global_id(0)] = max_bits;
 }

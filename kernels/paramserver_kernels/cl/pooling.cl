@@ -1,8 +1,8 @@
-/* Pooling of x[B,C,H,W] over windows; an item is one plane [H,W].
+/* Max and average pooling of x[B,C,H,W]. An item is one plane [H,W].
  *
- * The gradient finds a maximum again, as the first element of the window that equals it, so that no
- * index is kept. Windows may overlap: one work-item sums a plane's gradient, window after window.
- * `derivative` is the code of the activation whose output is x.
+ * The backward pass recomputes each window's argmax (the first maximum), so no indices are saved.
+ * Windows may overlap, so a single work-item accumulates a plane's gradient, window by window.
+ * `derivative` is the code of the activation that produced x.
  */
 
 #define EACH_WINDOW                                                                                \
@@ -16,7 +16,7 @@
   int h, int w, int oh, int ow, int window_y, int window_x, int stride_y, int stride_x, int pad_y, \
     int pad_x
 
-/* A NaN stays NaN: it is larger than every number. */
+/* A maximum that propagates NaN. */
 #define LARGER(a, b) (((b) > (a) || (b) != (b)) ? (b) : (a))
 #define LARGER_4(a, b) ((((b) > (a)) | ((b) != (b))) ? (b) : (a))
 
@@ -30,16 +30,16 @@ static inline float window_max(
 }
 
 __kernel void max_pool(
-  const __global float *x, ulong x_at, __global float *out, ulong out_at, GEOMETRY, ulong items,
-  int share)
+  const __global float *x, ulong x_off, __global float *out, ulong out_off, GEOMETRY, ulong items,
+  int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)share;
-  const bool halves = window_y == 2 && window_x == 2 && stride_y == 2 && stride_x == 2 &&
+  const ulong first = get_global_id(0) * (ulong)per_thread;
+  const bool is_2x2 = window_y == 2 && window_x == 2 && stride_y == 2 && stride_x == 2 &&
                       pad_y == 0 && pad_x == 0;
-  for (ulong item = first; item < min(first + share, items); item++) {
-    const __global float *from = x + x_at + item * h * w;
-    __global float *to = out + out_at + item * oh * ow;
-    if (halves) {
+  for (ulong item = first; item < min(first + per_thread, items); item++) {
+    const __global float *from = x + x_off + item * h * w;
+    __global float *to = out + out_off + item * oh * ow;
+    if (is_2x2) {
       for (int oy = 0; oy < oh; oy++) {
         const __global float *one = from + 2 * oy * w, *two = one + w;
         int ox = 0;
@@ -47,7 +47,7 @@ __kernel void max_pool(
         for (; ox + 4 <= ow; ox += 4) {
           const float8 above = LOAD8(one + 2 * ox), below = LOAD8(two + 2 * ox);
           const float4 a = LARGER_4(above.even, above.odd), b = LARGER_4(below.even, below.odd);
-          *(__global loose4 *)(to + oy * ow + ox) = LARGER_4(a, b);
+          *(__global unaligned4 *)(to + oy * ow + ox) = LARGER_4(a, b);
         }
 #endif
         for (; ox < ow; ox++) {
@@ -67,19 +67,19 @@ __kernel void max_pool(
 }
 
 __kernel void max_pool_gradient(
-  const __global float *delta, ulong delta_at, const __global float *x, ulong x_at,
-  __global float *out, ulong out_at, GEOMETRY, int derivative, ulong items, int share)
+  const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
+  __global float *out, ulong out_off, GEOMETRY, int derivative, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)share;
-  const bool halves = window_y == 2 && window_x == 2 && stride_y == 2 && stride_x == 2 &&
+  const ulong first = get_global_id(0) * (ulong)per_thread;
+  const bool is_2x2 = window_y == 2 && window_x == 2 && stride_y == 2 && stride_x == 2 &&
                       pad_y == 0 && pad_x == 0;
-  for (ulong item = first; item < min(first + share, items); item++) {
-    const __global float *from = delta + delta_at + item * oh * ow;
-    const __global float *y_of = x + x_at + item * h * w;
-    __global float *to = out + out_at + item * h * w;
-    if (halves) {
+  for (ulong item = first; item < min(first + per_thread, items); item++) {
+    const __global float *from = grad_output + grad_output_off + item * oh * ow;
+    const __global float *input = x + x_off + item * h * w;
+    __global float *to = out + out_off + item * h * w;
+    if (is_2x2) {
       for (int oy = 0; oy < oh; oy++) {
-        const __global float *one = y_of + 2 * oy * w, *two = one + w;
+        const __global float *one = input + 2 * oy * w, *two = one + w;
         __global float *to_one = to + 2 * oy * w, *to_two = to_one + w;
         int ox = 0;
 #if LANES == 16
@@ -87,15 +87,15 @@ __kernel void max_pool_gradient(
           const float8 above = LOAD8(one + 2 * ox), below = LOAD8(two + 2 * ox);
           const float4 ab = LARGER_4(above.even, above.odd), cd = LARGER_4(below.even, below.odd);
           const float4 best = LARGER_4(ab, cd), none = 0;
-          const float4 given = *(const __global loose4 *)(from + oy * ow + ox);
+          const float4 grad = *(const __global unaligned4 *)(from + oy * ow + ox);
           const int4 is_a = above.even == best, is_b = ~is_a & (above.odd == best);
           const int4 is_c = ~(is_a | is_b) & (below.even == best);
           const int4 is_d = ~(is_a | is_b | is_c) & (below.odd == best);
           float8 to_above, to_below;
-          to_above.even = is_a ? given : none;
-          to_above.odd = is_b ? given : none;
-          to_below.even = is_c ? given : none;
-          to_below.odd = is_d ? given : none;
+          to_above.even = is_a ? grad : none;
+          to_above.odd = is_b ? grad : none;
+          to_below.even = is_c ? grad : none;
+          to_below.odd = is_d ? grad : none;
           STORE8(to_one + 2 * ox, to_above);
           STORE8(to_two + 2 * ox, to_below);
         }
@@ -103,76 +103,77 @@ __kernel void max_pool_gradient(
         for (; ox < ow; ox++) {
           const float a = one[2 * ox], b = one[2 * ox + 1], c = two[2 * ox], d = two[2 * ox + 1];
           const float ab = LARGER(a, b), cd = LARGER(c, d), best = LARGER(ab, cd);
-          const float given = from[oy * ow + ox];
+          const float grad = from[oy * ow + ox];
           const bool is_a = a == best, is_b = !is_a && b == best;
           const bool is_c = !is_a && !is_b && c == best;
-          to_one[2 * ox] = is_a ? given : 0;
-          to_one[2 * ox + 1] = is_b ? given : 0;
-          to_two[2 * ox] = is_c ? given : 0;
-          to_two[2 * ox + 1] = !is_a && !is_b && !is_c && d == best ? given : 0;
+          to_one[2 * ox] = is_a ? grad : 0;
+          to_one[2 * ox + 1] = is_b ? grad : 0;
+          to_two[2 * ox] = is_c ? grad : 0;
+          to_two[2 * ox + 1] = !is_a && !is_b && !is_c && d == best ? grad : 0;
         }
         for (int edge = 2 * ow; edge < w; edge++) to_one[edge] = to_two[edge] = 0;
       }
       for (int edge = 2 * oh * w; edge < h * w; edge++) to[edge] = 0;
     } else {
-      for (int place = 0; place < h * w; place++) to[place] = 0;
+      for (int position = 0; position < h * w; position++) to[position] = 0;
       EACH_WINDOW
       {
         WINDOW
-        const float best = window_max(y_of, w, y_first, y_end, x_first, x_end);
+        const float best = window_max(input, w, y_first, y_end, x_first, x_end);
         bool found = false;
         for (int y = y_first; y < y_end && !found; y++)
-          for (int place = y * w + x_first; place < y * w + x_end && !found; place++)
-            if (y_of[place] == best) {
-              to[place] += from[oy * ow + ox];
+          for (int position = y * w + x_first; position < y * w + x_end && !found; position++)
+            if (input[position] == best) {
+              to[position] += from[oy * ow + ox];
               found = true;
             }
       }
     }
     if (derivative)
-      for (int place = 0; place < h * w; place++)
-        to[place] = derive_1(to[place], y_of[place], derivative);
+      for (int position = 0; position < h * w; position++)
+        to[position] = backward_1(to[position], input[position], derivative);
   }
 }
 
-/* The mean of the elements of a window inside the plane. */
+/* Average pooling; padding is excluded from the average. */
 __kernel void mean_pool(
-  const __global float *x, ulong x_at, __global float *out, ulong out_at, GEOMETRY, ulong items,
-  int share)
+  const __global float *x, ulong x_off, __global float *out, ulong out_off, GEOMETRY, ulong items,
+  int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)share;
-  for (ulong item = first; item < min(first + share, items); item++) {
-    const __global float *from = x + x_at + item * h * w;
-    __global float *to = out + out_at + item * oh * ow;
+  const ulong first = get_global_id(0) * (ulong)per_thread;
+  for (ulong item = first; item < min(first + per_thread, items); item++) {
+    const __global float *from = x + x_off + item * h * w;
+    __global float *to = out + out_off + item * oh * ow;
     EACH_WINDOW
     {
       WINDOW
       float sum = 0;
       for (int y = y_first; y < y_end; y++)
-        for (int place = y * w + x_first; place < y * w + x_end; place++) sum += from[place];
+        for (int position = y * w + x_first; position < y * w + x_end; position++)
+          sum += from[position];
       to[oy * ow + ox] = sum / ((y_end - y_first) * (x_end - x_first));
     }
   }
 }
 
 __kernel void mean_pool_gradient(
-  const __global float *delta, ulong delta_at, const __global float *x, ulong x_at,
-  __global float *out, ulong out_at, GEOMETRY, int derivative, ulong items, int share)
+  const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
+  __global float *out, ulong out_off, GEOMETRY, int derivative, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)share;
-  for (ulong item = first; item < min(first + share, items); item++) {
-    const __global float *from = delta + delta_at + item * oh * ow;
-    __global float *to = out + out_at + item * h * w;
-    for (int place = 0; place < h * w; place++) to[place] = 0;
+  const ulong first = get_global_id(0) * (ulong)per_thread;
+  for (ulong item = first; item < min(first + per_thread, items); item++) {
+    const __global float *from = grad_output + grad_output_off + item * oh * ow;
+    __global float *to = out + out_off + item * h * w;
+    for (int position = 0; position < h * w; position++) to[position] = 0;
     EACH_WINDOW
     {
       WINDOW
-      const float given = from[oy * ow + ox] / ((y_end - y_first) * (x_end - x_first));
+      const float grad = from[oy * ow + ox] / ((y_end - y_first) * (x_end - x_first));
       for (int y = y_first; y < y_end; y++)
-        for (int place = y * w + x_first; place < y * w + x_end; place++) to[place] += given;
+        for (int position = y * w + x_first; position < y * w + x_end; position++) to[position] += grad;
     }
     if (derivative)
-      for (int place = 0; place < h * w; place++)
-        to[place] = derive_1(to[place], x[x_at + item * h * w + place], derivative);
+      for (int position = 0; position < h * w; position++)
+        to[position] = backward_1(to[position], x[x_off + item * h * w + position], derivative);
   }
 }

@@ -1,7 +1,7 @@
-/* Sums in one fixed order, and the check of finiteness.
+/* Reductions with a fixed summation order.
  *
- * Contraction is off, so that the numpy references, which do the same operations in the same order, are
- * equal bit for bit.
+ * FP contraction is off, so results are bit-identical to the NumPy references, which perform the
+ * same operations in the same order.
  */
 
 #pragma OPENCL FP_CONTRACT OFF
@@ -10,13 +10,13 @@
 
 /* Sum the rows of a[rows,items] into out[items]. */
 __kernel void column_sum(
-  const __global float *a, ulong a_at, __global float *out, ulong out_at, int rows, ulong items,
-  int share)
+  const __global float *a, ulong a_off, __global float *out, ulong out_off, int rows, ulong items,
+  int per_thread)
 {
-  ELEMENTS
+  ELEMENT_RANGE
   ulong column = first;
-  a += a_at;
-  out += out_at;
+  a += a_off;
+  out += out_off;
   EACH_16(column, end)
   {
     float16 sum = 0;
@@ -30,14 +30,14 @@ __kernel void column_sum(
   }
 }
 
-/* Sum a[size] by chunks of 256, which are the items; of the first pass, the squares of the elements times
- * the factor. Further passes sum the chunks' sums until one is left. A chunk is summed in 16 lanes, which
- * are added up by halves, so that the order of summation depends on the size alone. */
+/* Sum a[size] in chunks of 256, one per item. The first pass sums (a * factor)^2; later passes sum
+ * the partial sums until one is left. Each chunk is accumulated in 16 lanes and then reduced
+ * pairwise, so the summation order depends only on the size. */
 __kernel void sum_chunks(
-  const __global float *a, ulong a_at, __global float *out, ulong out_at, ulong size,
-  float factor, int squares, ulong items, int share)
+  const __global float *a, ulong a_off, __global float *out, ulong out_off, ulong size,
+  float factor, int squares, ulong items, int per_thread)
 {
-  a += a_at;
+  a += a_off;
   EACH_ITEM(chunk)
   {
     const ulong stop = min((chunk + 1) * CHUNK, size);
@@ -54,6 +54,6 @@ __kernel void sum_chunks(
       }
       sum = sum + value;
     }
-    out[out_at + chunk] = sum_16(sum);
+    out[out_off + chunk] = sum_16(sum);
   }
 }

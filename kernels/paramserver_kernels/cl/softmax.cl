@@ -1,45 +1,48 @@
-/* Softmax; an item is a row [n]. The order of a sum depends on n alone. */
+/* Softmax. An item is one row [n]; the summation order depends only on n. */
 
-/* The largest element of a row. A NaN may give any result here, since it makes the row's sum NaN. */
-static inline float highest_of(const __global float *x, int n)
+/* The maximum of a row. The result for NaN does not matter, because NaN propagates through the
+ * sum. */
+static inline float max_of(const __global float *x, int n)
 {
-  float highest = x[0];
+  float row_max = x[0];
   int c = 0;
   if (LANES == 16 && n >= 16) {
-    float16 most = LOAD16(x);
+    float16 running_max = LOAD16(x);
     EACH_16(c, n)
     {
       const float16 v = LOAD16(x + c);
-      most = v > most ? v : most;
+      running_max = v > running_max ? v : running_max;
     }
     float lanes[16];
-    *(float16 *)lanes = most;
-    for (int lane = 0; lane < 16; lane++) highest = lanes[lane] > highest ? lanes[lane] : highest;
+    *(float16 *)lanes = running_max;
+    for (int lane = 0; lane < 16; lane++) row_max = lanes[lane] > row_max ? lanes[lane] : row_max;
   }
-  for (; c < n; c++) highest = x[c] > highest ? x[c] : highest;
-  return highest;
+  for (; c < n; c++) row_max = x[c] > row_max ? x[c] : row_max;
+  return row_max;
 }
 
 __kernel void softmax(
-  const __global float *x, ulong x_at, __global float *out, ulong out_at, int n, ulong items, int share)
+  const __global float *x, ulong x_off, __global float *out, ulong out_off, int n, ulong items,
+  int per_thread)
 {
   EACH_ITEM(row)
   {
-    const __global float *from = x + x_at + row * n;
-    __global float *to = out + out_at + row * n;
-    const float highest = highest_of(from, n);
+    const __global float *from = x + x_off + row * n;
+    __global float *to = out + out_off + row * n;
+    const float row_max = max_of(from, n);
     float16 sums = 0;
     float total = 0;
     int c = 0;
     EACH_16(c, n)
     {
-      const float16 e = EXP_16(LOAD16(from + c) - highest);
+      const float16 e = EXP_16(LOAD16(from + c) - row_max);
       STORE16(to + c, e);
       sums += e;
     }
-    if (LANES == 16 && c < n) store_some(to + c, EXP_16(load_some(from + c, n - c) - highest), n - c);
+    if (LANES == 16 && c < n)
+      store_partial(to + c, EXP_16(load_partial(from + c, n - c) - row_max), n - c);
     for (; c < n; c++) {
-      if (LANES != 16) to[c] = exp(from[c] - highest);
+      if (LANES != 16) to[c] = exp(from[c] - row_max);
       total += to[c];
     }
     total += sum_16(sums);
@@ -48,4 +51,3 @@ __kernel void softmax(
     for (; c < n; c++) to[c] /= total;
   }
 }
-

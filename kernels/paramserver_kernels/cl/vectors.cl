@@ -1,41 +1,42 @@
-/* Whole vectors: fill, scaled difference, scale and shift, and clipping by value and by norm; an item is an element.
+/* Elementwise operations: fill, scaled difference, scale and shift, and clipping by value and by
+ * norm. An item is one element.
  *
- * Contraction is off, so that the numpy references, with the same operations in the same order, are
- * equal bit for bit.
+ * FP contraction is off, so results are bit-identical to the NumPy references, which perform the
+ * same operations in the same order.
  */
 
 #pragma OPENCL FP_CONTRACT OFF
 
-__kernel void fill(__global float *a, ulong a_at, float value, ulong items, int share)
+__kernel void fill(__global float *a, ulong a_off, float value, ulong items, int per_thread)
 {
-  ELEMENTS
-  a += a_at;
+  ELEMENT_RANGE
+  a += a_off;
   for (ulong x = first; x < end; x++) a[x] = value;
 }
 
-/* out = (a - b) * factor; out may be a or b. */
+/* out = (a - b) * factor; out may alias a or b. */
 __kernel void difference(
-  const __global float *a, ulong a_at, const __global float *b, ulong b_at, __global float *out,
-  ulong out_at, float factor, ulong items, int share)
+  const __global float *a, ulong a_off, const __global float *b, ulong b_off, __global float *out,
+  ulong out_off, float factor, ulong items, int per_thread)
 {
-  ELEMENTS
+  ELEMENT_RANGE
   ulong x = first;
-  a += a_at;
-  b += b_at;
-  out += out_at;
+  a += a_off;
+  b += b_off;
+  out += out_off;
   EACH_16(x, end) STORE16(out + x, (LOAD16(a + x) - LOAD16(b + x)) * factor);
   for (; x < end; x++) out[x] = (a[x] - b[x]) * factor;
 }
 
-/* out = a + row, for every row of a matrix; an item is a row. out may be a. */
+/* out = a + row, broadcast over the rows of a matrix. An item is one row; out may alias a. */
 __kernel void add_row(
-  const __global float *a, ulong a_at, const __global float *row, ulong row_at, __global float *out,
-  ulong out_at, int columns, ulong items, int share)
+  const __global float *a, ulong a_off, const __global float *row, ulong row_off,
+  __global float *out, ulong out_off, int columns, ulong items, int per_thread)
 {
-  ELEMENTS
-  a += a_at;
-  row += row_at;
-  out += out_at;
+  ELEMENT_RANGE
+  a += a_off;
+  row += row_off;
+  out += out_off;
   for (ulong r = first; r < end; r++) {
     const __global float *x = a + r * columns;
     __global float *y = out + r * columns;
@@ -45,46 +46,45 @@ __kernel void add_row(
   }
 }
 
-/* Write x * scale + shift, or add it; out may be x. */
+/* out = x * scale + shift, or with `accumulate` out += that; out may alias x. */
 __kernel void affine(
-  const __global float *x, ulong x_at, __global float *out, ulong out_at, float scale, float shift,
-  int accumulate, ulong items, int share)
+  const __global float *x, ulong x_off, __global float *out, ulong out_off, float scale,
+  float shift, int accumulate, ulong items, int per_thread)
 {
-  ELEMENTS
+  ELEMENT_RANGE
   ulong i = first;
-  x += x_at;
-  out += out_at;
+  x += x_off;
+  out += out_off;
   EACH_16(i, end)
   {
-    const float16 found = LOAD16(x + i) * scale + shift;
-    STORE16(out + i, accumulate ? LOAD16(out + i) + found : found);
+    const float16 result = LOAD16(x + i) * scale + shift;
+    STORE16(out + i, accumulate ? LOAD16(out + i) + result : result);
   }
   for (; i < end; i++) {
-    const float found = x[i] * scale + shift;
-    out[i] = accumulate ? out[i] + found : found;
+    const float result = x[i] * scale + shift;
+    out[i] = accumulate ? out[i] + result : result;
   }
 }
 
-/* x - x is 0, but NaN for a NaN or an infinity, so that the check of finiteness finds them. */
+/* Adding x - x (normally 0) turns NaN and infinity into NaN, so they stay detectable. */
 #define CLIPPED(x) (((x) > limit ? limit : (x) < -limit ? -limit : (x)) + ((x) - (x)))
 
-__kernel void clip_value(__global float *a, ulong a_at, float limit, ulong items, int share)
+__kernel void clip_value(__global float *a, ulong a_off, float limit, ulong items, int per_thread)
 {
-  ELEMENTS
-  a += a_at;
+  ELEMENT_RANGE
+  a += a_off;
   for (ulong x = first; x < end; x++) a[x] = CLIPPED(a[x]);
 }
 
-/* Scale a vector to its limit if its norm in units of the limit is over 1; *squares is the norm
- * squared. */
+/* Rescale a vector to the norm limit if it exceeds it; *squares is (norm / limit)^2. */
 __kernel void clip_norm(
-  __global float *a, ulong a_at, const __global float *squares, ulong squares_at, ulong items,
-  int share)
+  __global float *a, ulong a_off, const __global float *squares, ulong squares_off, ulong items,
+  int per_thread)
 {
-  ELEMENTS
-  const float square = squares[squares_at];
+  ELEMENT_RANGE
+  const float square = squares[squares_off];
   if (!(square > 1)) return;
   const float factor = 1.0f / sqrt(square);
-  a += a_at;
+  a += a_off;
   for (ulong x = first; x < end; x++) a[x] = a[x] * factor;
 }

@@ -194,7 +194,7 @@ class DeviceContext:
         PoCL 3.0 (LLVM 14) does not detect AVX-512 on AMD CPUs, although it reports 16 for
         CL_DEVICE_NATIVE_VECTOR_WIDTH_FLOAT. The query kernel is compiled but never run.
         """
-        program = self.build(source("width.cl"), {})
+        program = self.build(source("vector_width.cl"), {})
         with self.translate_errors("query the vector width"):
             kernel = cl.Kernel(program, "width")
             info = cl.kernel_work_group_info.COMPILE_WORK_GROUP_SIZE

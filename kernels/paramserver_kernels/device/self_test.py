@@ -32,8 +32,8 @@ def run_self_test(info: DeviceInfo) -> int:
     from paramserver_kernels.device.kernel import Kernel
 
     device = DeviceContext(info)
-    program = device.build(source("common.cl", "trial.cl"), {})
-    kernel = Kernel(device, program, "trial", (None, None, np.int32))
+    program = device.build(source("common.cl", "self_test.cl"), {})
+    kernel = Kernel(device, program, "self_test", (None, None, np.int32))
     x = np.linspace(-3, 3, SIZE + 16, dtype=np.float32)
     y = np.zeros_like(x)
     x_buffer, result = device.buffer(x.nbytes), device.buffer(y.nbytes)

@@ -41,7 +41,7 @@ class CpuConvolution(ConvolutionKernels):
             Workspace(device),
             Workspace(device),
         )
-        with device.build_lock([source("common.cl", "unfold.cl", "convolution.cl")]):
+        with device.build_lock([source("common.cl", "pad.cl", "convolution.cl")]):
             self._build()
             with device.recording_paused():
                 self._warm_up()
@@ -50,14 +50,14 @@ class CpuConvolution(ConvolutionKernels):
         ints = (np.int32,)
         shared = (np.uint64, np.int32)
         types: dict[str, tuple[Any, ...]] = {
-            "unfold": (*_BUFFER, None, *ints * 8, *shared),
-            "fold": (None, *_BUFFER * 2, *ints * 9, *shared),
+            "pad": (*_BUFFER, None, *ints * 8, *shared),
+            "unpad": (None, *_BUFFER * 2, *ints * 9, *shared),
             "transpose_weights": (*_BUFFER, None, *ints * 2, *shared),
             "convolve": (*_BUFFER * 4, None, None, *ints * 8),
-            "convolve_input": (*_BUFFER, None, *_BUFFER * 2, None, None, *ints * 8),
-            "convolve_weights": (*_BUFFER * 4, None, None, *ints * 8),
+            "convolve_backward_data": (*_BUFFER, None, *_BUFFER * 2, None, None, *ints * 8),
+            "convolve_backward_filter": (*_BUFFER * 4, None, None, *ints * 8),
         }
-        program = self._device.build(source("common.cl", "unfold.cl", "convolution.cl"), {})
+        program = self._device.build(source("common.cl", "pad.cl", "convolution.cl"), {})
         self._kernels = {
             name: Kernel(self._device, program, name, args) for name, args in types.items()
         }
@@ -84,7 +84,7 @@ class CpuConvolution(ConvolutionKernels):
             return x
         planes = shape.batch * shape.channels
         destination = self._x.get(planes * layout.plane)
-        self._launch("unfold", planes, layout.plane, *x, destination, *layout.geometry)
+        self._launch("pad", planes, layout.plane, *x, destination, *layout.geometry)
         return destination, 0
 
     def _padded_grad_output(
@@ -98,7 +98,7 @@ class CpuConvolution(ConvolutionKernels):
         planes = shape.batch * shape.filters
         destination = self._grad_output.get(planes * oh * width)
         self._launch(
-            "unfold",
+            "pad",
             planes,
             oh * width,
             *grad_output,
@@ -165,7 +165,7 @@ class CpuConvolution(ConvolutionKernels):
         )
         planes = shape.batch * shape.channels
         destination = (self._x.get(planes * layout.plane), 0) if layout.padded else out
-        self._kernels["convolve_input"](
+        self._kernels["convolve_backward_data"](
             (-(-shape.channels // TILE_ROWS), shape.batch),
             (1, 1),
             *grad_output,
@@ -185,7 +185,7 @@ class CpuConvolution(ConvolutionKernels):
         if layout.padded:
             work = shape.plane[0] * shape.plane[1]
             geometry = (*layout.geometry, derivative)
-            self._launch("fold", planes, work, destination[0], *out, *(y or out), *geometry)
+            self._launch("unpad", planes, work, destination[0], *out, *(y or out), *geometry)
 
     def backward_filter(
         self,
@@ -203,7 +203,7 @@ class CpuConvolution(ConvolutionKernels):
         units = self._device.info.compute_units
         chunks = max(1, min(quads, -(-8 * units // filters)))
         per_thread = -(-quads // chunks)
-        self._kernels["convolve_weights"](
+        self._kernels["convolve_backward_filter"](
             (filters, -(-quads // per_thread)),
             (1, 1),
             *x,

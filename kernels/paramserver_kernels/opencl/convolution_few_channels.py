@@ -28,13 +28,13 @@ class FewChannelsConvolution(CpuConvolution):
     def _build(self) -> None:
         super()._build()
         ints = (np.int32,)
-        program = self._device.build(source("common.cl", "convolution_few.cl"), {})
+        program = self._device.build(source("common.cl", "convolution_few_channels.cl"), {})
         self._kernels |= {
             name: Kernel(self._device, program, name, types)
             for name, types in (
-                ("convolve_few", (*_BUFFER * 4, None, None, *ints * 8)),
-                ("weights_few", (*_BUFFER * 2, None, None, None, *ints * 9)),
-                ("add_few", (None, *_BUFFER * 2, *ints * 3, np.uint64, np.int32)),
+                ("convolve_few_channels", (*_BUFFER * 4, None, None, *ints * 8)),
+                ("backward_filter_few_channels", (*_BUFFER * 2, None, None, None, *ints * 9)),
+                ("reduce_splits", (None, *_BUFFER * 2, *ints * 3, np.uint64, np.int32)),
             )
         }
 
@@ -53,7 +53,7 @@ class FewChannelsConvolution(CpuConvolution):
         blocks = -(-layout.groups // 8)
         chunks = max(1, min(blocks, -(-4 * self._device.info.compute_units // shape.batch)))
         per_thread = -(-blocks // chunks)
-        self._kernels["convolve_few"](
+        self._kernels["convolve_few_channels"](
             (-(-blocks // per_thread), shape.batch),
             (1, 1),
             *x,
@@ -88,7 +88,7 @@ class FewChannelsConvolution(CpuConvolution):
         tiles = -(-shape.filters // 4) * -(-shape.k // 5)
         per_thread = -(-tiles // min(tiles, -(-2 * self._device.info.compute_units // splits)))
         partial = self._sums.get(splits * shape.filters * (shape.k + 1))
-        self._kernels["weights_few"](
+        self._kernels["backward_filter_few_channels"](
             (-(-tiles // per_thread), splits),
             (1, 1),
             *x,
@@ -108,4 +108,4 @@ class FewChannelsConvolution(CpuConvolution):
         )
         items = shape.filters * (shape.k + (grad_bias is not None))
         scalars = (splits, shape.filters, shape.k)
-        self._launch("add_few", items, splits, partial, *out, *(grad_bias or out), *scalars)
+        self._launch("reduce_splits", items, splits, partial, *out, *(grad_bias or out), *scalars)

@@ -32,17 +32,17 @@ class GpuConvolution(ConvolutionKernels):
         self._x, self._partials = Workspace(device), Workspace(device)
         types = (*_BUFFER * 4, None, None, *(np.int32,) * 23)
         texts = [
-            define({"PART": index}) + source("common.cl", "convolution_local.cl")
+            define({"PASS": index}) + source("common.cl", "convolution_local.cl")
             for index in range(3)
         ]
         with device.build_lock(texts):
             programs = [device.build(text, {}) for text in texts]
-            self._passes = [Kernel(device, program, "gathered", types) for program in programs]
+            self._passes = [Kernel(device, program, "implicit_gemm", types) for program in programs]
             reduce_types = (None, *_BUFFER * 2, np.int32, np.int32, np.uint64, np.uint64)
-            self._reduce = Kernel(device, programs[2], "add_pieces", reduce_types)
+            self._reduce = Kernel(device, programs[2], "reduce_splits", reduce_types)
             pad_types = (*_BUFFER, None, *(np.int32,) * 8, np.uint64, np.int32)
-            text = source("common.cl", "unfold.cl")
-            self._pad = Kernel(device, device.build(text, {}), "unfold", pad_types)
+            text = source("common.cl", "pad.cl")
+            self._pad = Kernel(device, device.build(text, {}), "pad", pad_types)
 
     def _padded_input(
         self, shape: ConvolutionShape, layout: ConvolutionLayout, x: BufferRef

@@ -49,10 +49,10 @@ class NhwcConvolution(ConvolutionKernels):
         types: dict[str, tuple[Any, ...]] = {
             "pack_weights": (*at, None, *ints * 7, *shared),
             "pack_runs": (*at, None, None, np.int32, *shared),
-            "convolve_wide": (None,) * 8,
-            "input_wide": (None,) * 8,
-            "weights_wide": (None,) * 6,
-            "add_pieces": (None, *at * 2, *ints * 5, *shared),
+            "convolve_nhwc": (None,) * 8,
+            "backward_data_nhwc": (None,) * 8,
+            "backward_filter_nhwc": (None,) * 6,
+            "reduce_splits": (None, *at * 2, *ints * 5, *shared),
         }
         text = _source()
         with device.build_lock([text]):
@@ -146,7 +146,7 @@ class NhwcConvolution(ConvolutionKernels):
         buffers = (grad_output[0], packed, out[0], y[0], workspace)
         pointwise = ConvolutionShape(shape.batch, shape.filters, (oh, ow), run, Window((1, 1)))
         vectors = (vector, _pack_shape(pointwise, lanes))
-        self._kernels["input_wide"](grid, (1, 1), *buffers, args, *vectors)
+        self._kernels["backward_data_nhwc"](grid, (1, 1), *buffers, args, *vectors)
 
     def _convolve(
         self,
@@ -177,7 +177,7 @@ class NhwcConvolution(ConvolutionKernels):
         args[4:8] = size, epilogue.bias is not None, *epilogue.codes
         args[8:12] = shape.batch, strips, rows, per_thread
         buffers = (x[0], packed, out[0], bias[0], y[0], workspace)
-        self._kernels["convolve_wide"]((items,), (1,), *buffers, args, _pack_shape(shape, panel))
+        self._kernels["convolve_nhwc"]((items,), (1,), *buffers, args, _pack_shape(shape, panel))
 
     def backward_filter(
         self,
@@ -209,10 +209,12 @@ class NhwcConvolution(ConvolutionKernels):
         args[8:13] = shape.batch, strips, rows, per_thread, images_per_block
         buffers = (x[0], grad_output[0], partial, workspace)
         grid = (chunk_groups, splits)
-        self._kernels["weights_wide"](grid, (1, 1), *buffers, args, _pack_shape(shape, panel))
+        self._kernels["backward_filter_nhwc"](
+            grid, (1, 1), *buffers, args, _pack_shape(shape, panel)
+        )
         scalars = (splits, shape.filters, shape.channels, shape.window.taps, panel)
         steps = shape.k + (grad_bias is not None)
-        self._launch("add_pieces", steps, partial, *out, *(grad_bias or out), *scalars)
+        self._launch("reduce_splits", steps, partial, *out, *(grad_bias or out), *scalars)
 
 
 def prefers_nhwc(in_channels: int, lanes: int, row: int = 0) -> bool:
@@ -283,19 +285,16 @@ def _pack_shape(shape: ConvolutionShape, panel: int) -> np.ndarray:
 
 def _source() -> str:
     """Return the program source: the tile functions for every width, followed by the kernels."""
-    head = source("common.cl", "convolution_wide_head.cl")
-    head += "#define PLACES_BY_(width) places_##width\n#define PLACES_BY(width) PLACES_BY_(width)\n"
-    head += "#define WEIGHTS_BY_(width) weights_##width\n"
-    head += "#define WEIGHTS_BY(width) WEIGHTS_BY_(width)\n"
+    head = source("common.cl", "convolution_nhwc_common.cl")
+    for name in ("FORWARD_TILE", "FILTER_TILE"):
+        head += f"#define {name}_(width) {name.lower()}_##width\n"
+        head += f"#define {name}(width) {name}_(width)\n"
     for width, rows in TILE_ROWS_BY_WIDTH.items():
         each_row = " ".join(f"X({row})" for row in range(rows))
         head += define({"TILE_WIDTH": width, "TILE_ROWS": rows})
         head += f"#undef EACH_ROW\n#define EACH_ROW(X) {each_row}\n" + source(
-            "convolution_wide_tile.cl"
+            "convolution_nhwc_tile.cl"
         )
     each = " ".join(f"X({width // 8}, {width})" for width in TILE_ROWS_BY_WIDTH)
-    return (
-        head
-        + f"#define EACH_WIDTH(X) {each}\n"
-        + source("convolution_wide.cl", "convolution_wide_input.cl", "convolution_wide_weights.cl")
-    )
+    files = (f"convolution_nhwc{name}.cl" for name in ("", "_backward_data", "_backward_filter"))
+    return head + f"#define EACH_WIDTH(X) {each}\n" + source(*files)

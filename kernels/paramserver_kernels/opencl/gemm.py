@@ -59,7 +59,7 @@ class Gemm:
             with device.build_lock([sources[layout]]):
                 program = device.build(sources[layout], {})
                 self._kernels[layout] = Kernel(
-                    device, program, "product", (*(None,) * 5, cltypes.long16)
+                    device, program, "gemm", (*(None,) * 5, cltypes.long16)
                 )
                 self._warm_up(device, layout)
 
@@ -127,7 +127,7 @@ def gemm_sources(device: DeviceContext) -> dict[GemmLayout, str]:
 def _source(layout: GemmLayout, tile: Tile | None, prefetch: bool) -> str:
     transposed = {"A_TRANSPOSED": int(layout == "tn"), "B_TRANSPOSED": int(layout == "nt")}
     if tile is None:
-        return define(transposed) + source("common.cl", "gemm_head.cl", "gemm_local.cl")
+        return define(transposed) + source("common.cl", "gemm_arguments.cl", "gemm_local.cl")
     packed = layout == "tn"
     head = {
         **transposed,
@@ -137,21 +137,21 @@ def _source(layout: GemmLayout, tile: Tile | None, prefetch: bool) -> str:
         "BLOCK_K": BLOCK_K,
         "BLOCK_M": BLOCK_M,
         "PANEL": tile.panel,
-        "GROUP": tile.group,
+        "BLOCK_N": tile.group,
         "PREFETCH": int(prefetch),
         "PREFETCH_TILES": PREFETCH_TILES,
     }
     tails = _tiles("tails_##lanes", 4, tile.panel)
-    ahead = _tiles("ahead_##lanes", tile.rows, tile.panel, ahead=True)
+    ahead = _tiles("prefetching_##lanes", tile.rows, tile.panel, ahead=True)
     tiles = _tiles("tiles_##lanes", tile.rows, tile.panel)
-    before = define(head) + source("common.cl", "gemm_ahead.cl")
-    return before + tails + ahead + tiles + source("gemm_head.cl", "gemm.cl")
+    before = define(head) + source("common.cl", "gemm_prefetch.cl")
+    return before + tails + ahead + tiles + source("gemm_arguments.cl", "gemm.cl")
 
 
 def _tiles(name: str, rows: int, panel: int, *, ahead: bool = False) -> str:
     """Return the source of the microkernels with `rows` rows, one per width up to the panel width."""
     each_row = " ".join(f"X({row})" for row in range(rows))
-    head = define({"TILE_ROWS": rows, "TILE_AHEAD": int(ahead)})
+    head = define({"TILE_ROWS": rows, "TILE_PREFETCH": int(ahead)})
     head += f"#undef EACH_ROW\n#define EACH_ROW(X) {each_row}\n"
     head += f"#undef TILE_NAME\n#define TILE_NAME(lanes) {name}\n"
     widths = range(1, panel // 16 + 1)

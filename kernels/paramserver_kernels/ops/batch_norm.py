@@ -352,7 +352,7 @@ CHANNEL_DEVIATIONS = Operation(
     channel_deviations_reference,
 )
 RUNNING_STATS_UPDATE = Operation(
-    "running_gradient", _SOURCE, 3, (np.float32,) * 3, running_stats_update_reference
+    "running_stats_update", _SOURCE, 3, (np.float32,) * 3, running_stats_update_reference
 )
 RUNNING_MOMENTS = Operation("running_moments", _SOURCE, 2, (np.float32,), running_moments_reference)
 BATCH_NORMALIZE = Operation("batch_normalize", _SOURCE, 5, _PLANES, batch_normalize_reference)

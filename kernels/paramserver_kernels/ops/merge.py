@@ -245,7 +245,7 @@ def row_distances_gradient_reference(
     out[...] = difference * (grad_output * _inverse_norms(difference))
 
 
-_SOURCE = "vertices.cl"
+_SOURCE = "merge.cl"
 _COMBINED = (np.int32, np.int32, np.float32)  # kind, count, scale
 _COLUMNS = (np.uint64,) * 5
 COMBINE = Operation("combine", _SOURCE, MAX_OPERANDS + 1, _COMBINED, combine_reference)
@@ -258,9 +258,9 @@ COMBINE_GRADIENT = Operation(
 )
 COPY_COLUMNS = Operation("copy_columns", _SOURCE, 2, _COLUMNS, copy_columns_reference)
 TRANSPOSE = Operation("transpose", _SOURCE, 2, (np.uint64, np.uint64), transpose_reference)
-L2_NORMALIZE = Operation("unit_rows", _SOURCE, 2, (np.int32,), l2_normalize_reference)
+L2_NORMALIZE = Operation("l2_normalize", _SOURCE, 2, (np.int32,), l2_normalize_reference)
 L2_NORMALIZE_GRADIENT = Operation(
-    "unit_rows_gradient", _SOURCE, 3, (np.int32,), l2_normalize_gradient_reference
+    "l2_normalize_gradient", _SOURCE, 3, (np.int32,), l2_normalize_gradient_reference
 )
 ROW_DISTANCES = Operation("row_distances", _SOURCE, 3, (np.int32,), row_distances_reference)
 ROW_DISTANCES_GRADIENT = Operation(

@@ -262,9 +262,9 @@ def truncated_exponential_mean_reference(x: np.ndarray, out: np.ndarray) -> None
 
 
 DROPOUT = _elementwise_sampler("dropout", _dropout)
-BERNOULLI = _elementwise_sampler("sample", _bernoulli)
+BERNOULLI = _elementwise_sampler("bernoulli", _bernoulli)
 GAUSSIAN = _elementwise_sampler("gaussian", _gaussian)
-NOISY_RELU = _elementwise_sampler("rectified", _noisy_relu)
+NOISY_RELU = _elementwise_sampler("noisy_relu", _noisy_relu)
 TRUNCATED_EXPONENTIAL = _elementwise_sampler("truncated_exponential", _truncated_exponential)
 SAMPLE_CLASS = Operation(
     "sample_class", "random.cl", 3, (np.uint32, np.uint32), sample_class_reference

@@ -30,9 +30,7 @@ def test_failed_build_writes_no_marker(tmp_path: Path, monkeypatch: pytest.Monke
     assert list(tmp_path.glob("*.built")) == []
 
 
-def test_waiting_for_hung_build_times_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_waiting_for_hung_build_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build_lock, "kernel_cache_directory", lambda: tmp_path)
     with build_lock.build_lock(CPU, ["text"]):
         monkeypatch.setattr(build_lock, "BUILD_TIMEOUT", 0.0)

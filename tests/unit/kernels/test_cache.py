@@ -68,9 +68,7 @@ def test_directories_follow_xdg_specification(
 
 
 @pytest.mark.parametrize("value", ["", "/", "//", "relative", "~", "/nowhere/at/all"])
-def test_invalid_home_is_ignored(
-    home: Path, value: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invalid_home_is_ignored(home: Path, value: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(home)
     Path("relative").mkdir()
     monkeypatch.setenv("HOME", value)
@@ -96,7 +94,9 @@ def test_writable_directory_is_created(home: Path, private: Path) -> None:
 
 
 @pytest.mark.parametrize("preferred", [None, UNCREATABLE, Path("/proc/self"), Path("/dev/null/x")])
-def test_unwritable_directory_falls_back_to_private(home: Path, private: Path, preferred: Path | None) -> None:
+def test_unwritable_directory_falls_back_to_private(
+    home: Path, private: Path, preferred: Path | None
+) -> None:
     directory = writable_directory(preferred, "state/runs")
     assert directory == private / "state/runs"
     assert mode(private) == 0o700
@@ -235,9 +235,7 @@ def test_missing_home_redirects_xdg_cache_home(
         assert os.environ["XDG_CACHE_HOME"] == str(private / "cache")
 
 
-def test_relative_xdg_cache_home_is_replaced(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_relative_xdg_cache_home_is_replaced(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(home)
     monkeypatch.setenv("XDG_CACHE_HOME", "relative")
     assert kernel_cache_directory() == home / ".cache/paramserver/kernels"

@@ -73,9 +73,7 @@ def three(machine: Machine) -> Machine:
         ("a platform", GPU),
     ],
 )
-def test_selector_picks_device(
-    three: Machine, select: str, chosen: DeviceInfo
-) -> None:
+def test_selector_picks_device(three: Machine, select: str, chosen: DeviceInfo) -> None:
     assert three.select_device(select) == chosen
     assert not three.messages
 

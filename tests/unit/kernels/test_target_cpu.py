@@ -32,9 +32,7 @@ V2, V3, V4 = ISA_LEVELS.values()
         (V2 | V3 | V4 | {"avx512_fp16"}, "x86-64-v4"),
     ],
 )
-def test_isa_level_is_highest_fully_supported(
-    flags: set[str], level: str | None
-) -> None:
+def test_isa_level_is_highest_fully_supported(flags: set[str], level: str | None) -> None:
     assert isa_level(flags) == level
 
 
@@ -88,7 +86,9 @@ def test_user_pocl_variables_are_preserved(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize("name", ["", " ", "a b", "-x", "x/y", "näm", "x\ny"])
 def test_invalid_cpu_name_is_rejected(name: str) -> None:
-    with pytest.raises(DeviceError, match=r"device.target_cpu = .* is not a valid CPU name.*native"):
+    with pytest.raises(
+        DeviceError, match=r"device.target_cpu = .* is not a valid CPU name.*native"
+    ):
         validate_cpu_name(name)
 
 
@@ -126,9 +126,9 @@ def test_configured_target_overrides_environment() -> None:
         "from paramserver_kernels.device import target_cpu\n"
         "print(target_cpu.start({}).name, os.environ.get('POCL_LLVM_CPU_NAME'))"
     )
-    assert run_in_subprocess(code.format("")) == f"{target_cpu.host_isa_level() or NATIVE_CPU} " + str(
-        target_cpu.host_isa_level()
-    )
+    assert run_in_subprocess(
+        code.format("")
+    ) == f"{target_cpu.host_isa_level() or NATIVE_CPU} " + str(target_cpu.host_isa_level())
     assert run_in_subprocess(code.format(""), POCL_LLVM_CPU_NAME="haswell") == "haswell haswell"
     output = run_in_subprocess(code.format("'native'"), POCL_LLVM_CPU_NAME="haswell")
     assert output == "native None"

@@ -1,4 +1,5 @@
-/* Its group's size is the number of floats in the compiler's widest instructions; it is never run. */
+/* The required work-group size reports the compiler's SIMD width in floats; the kernel is never
+ * run. */
 #ifdef __AVX512F__
 #define WIDTH 16
 #elif defined(__AVX2__)

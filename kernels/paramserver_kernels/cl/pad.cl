@@ -1,12 +1,12 @@
-/* Lay planes [h,w] out as [padded_h, row]: `phases` runs of `run` elements in each row, zeros outside
- * the plane. An item is a plane. */
-__kernel void unfold(
-  const __global float *x, ulong x_at, __global float *out, int h, int w, int padded_h, int row,
-  int run, int phases, int pad_y, int pad_x, ulong items, int share)
+/* Copy planes [h,w] into the zero-padded layout [padded_h, row], where each row is deinterleaved
+ * into `phases` runs of `run` elements. An item is one plane. */
+__kernel void pad(
+  const __global float *x, ulong x_off, __global float *out, int h, int w, int padded_h, int row,
+  int run, int phases, int pad_y, int pad_x, ulong items, int per_thread)
 {
-  const ulong first = get_global_id(0) * (ulong)share;
-  for (ulong item = first; item < min(first + share, items); item++) {
-    const __global float *plane = x + x_at + item * h * w;
+  const ulong first = get_global_id(0) * (ulong)per_thread;
+  for (ulong item = first; item < min(first + per_thread, items); item++) {
+    const __global float *plane = x + x_off + item * h * w;
     __global float *to = out + item * padded_h * row;
     for (int y = 0; y < padded_h; y++, to += row) {
       const bool inside = y >= pad_y && y < pad_y + h;
@@ -22,8 +22,8 @@ __kernel void unfold(
       }
       for (int at = 0; at < row; at++) {
         const int column = at % run * phases + at / run - pad_x;
-        const bool there = inside && at / run < phases && column >= 0 && column < w;
-        to[at] = there ? from[column] : 0;
+        const bool valid = inside && at / run < phases && column >= 0 && column < w;
+        to[at] = valid ? from[column] : 0;
       }
     }
   }

@@ -1,0 +1,190 @@
+/* Kernels for merge and reshape layers: combine, copy columns, transpose, normalize, distance.
+ *
+ * FP contraction is off, so elementwise results are bit-identical on every device.
+ */
+
+#pragma OPENCL FP_CONTRACT OFF
+
+#define STORE1(p, v) *(p) = v
+#define PLAIN(p) *(p)
+
+#define ARRAY(i) const __global float *a##i, ulong a##i##_off
+#define EIGHT ARRAY(0), ARRAY(1), ARRAY(2), ARRAY(3), ARRAY(4), ARRAY(5), ARRAY(6), ARRAY(7)
+#define EACH_OF_EIGHT                                                                              \
+  const __global float *const a[8] = {a0 + a0_off, a1 + a1_off, a2 + a2_off, a3 + a3_off,          \
+                                      a4 + a4_off, a5 + a5_off, a6 + a6_off, a7 + a7_off};
+
+#define MULTIPLY 1
+#define MAX 2
+
+/* The elementwise sum, product or maximum of the first `count` of eight arrays, times `scale`.
+ * `out` may alias one of them. */
+__kernel void combine(
+  EIGHT, __global float *out, ulong out_off, int kind, int count, float scale, ulong items,
+  int per_thread)
+{
+  ELEMENT_RANGE
+  EACH_OF_EIGHT
+  ulong x = first;
+  out += out_off;
+#define COMBINE(T, LOAD, STORE)                                                                    \
+  T result = LOAD(a[0] + x);                                                                       \
+  for (int i = 1; i < count; i++) {                                                                \
+    const T other = LOAD(a[i] + x);                                                                \
+    if (kind == MULTIPLY)                                                                          \
+      result = result * other;                                                                     \
+    else if (kind == MAX)                                                                          \
+      result = other > result || other != other ? other : result;                                  \
+    else                                                                                           \
+      result = result + other;                                                                     \
+  }                                                                                                \
+  STORE(out + x, result * scale);
+  EACH_16(x, end) { COMBINE(float16, LOAD16, STORE16) }
+  for (; x < end; x++) { COMBINE(float, PLAIN, STORE1) }
+}
+
+/* The gradient with respect to array `index`: grad_output times `scale` for a sum, times the other
+ * arrays for a product, and for a maximum only where this array is the first maximum. */
+__kernel void combine_gradient(
+  EIGHT, const __global float *grad_output, ulong grad_output_off, __global float *out,
+  ulong out_off, int kind, int count, float scale, int index, ulong items, int per_thread)
+{
+  ELEMENT_RANGE
+  EACH_OF_EIGHT
+  ulong x = first;
+  grad_output += grad_output_off;
+  out += out_off;
+#define COMBINE_GRADIENT(T, LOAD, STORE)                                                           \
+  T factor = scale;                                                                                \
+  if (kind == MULTIPLY)                                                                            \
+    for (int i = 0; i < count; i++) factor = i == index ? factor : factor * LOAD(a[i] + x);        \
+  if (kind == MAX) {                                                                               \
+    const T mine = LOAD(a[index] + x);                                                             \
+    for (int i = 0; i < index; i++) factor = LOAD(a[i] + x) >= mine ? (T)0 : factor;               \
+    for (int i = index + 1; i < count; i++) factor = LOAD(a[i] + x) > mine ? (T)0 : factor;        \
+  }                                                                                                \
+  STORE(out + x, LOAD(grad_output + x) * factor);
+  EACH_16(x, end) { COMBINE_GRADIENT(float16, LOAD16, STORE16) }
+  for (; x < end; x++) { COMBINE_GRADIENT(float, PLAIN, STORE1) }
+}
+
+/* Loop over a work-item's items in runs that stay within one row of `columns` items. */
+#define EACH_RUN(row, column, run, columns)                                                        \
+  for (ulong item = get_global_id(0) * (ulong)per_thread, end = min(item + per_thread, items),     \
+       run, row, column;                                                                           \
+       row = item / (columns), column = item % (columns),                                          \
+             run = min(end - item, (columns) - column), item < end;                                \
+       item += run)
+
+/* Copy `columns` columns, starting at column `from_first` of a matrix of width `from_width`, into
+ * another matrix. An item is one element. */
+__kernel void copy_columns(
+  const __global float *from, ulong from_off, __global float *to, ulong to_off, ulong columns,
+  ulong from_width, ulong from_first, ulong to_width, ulong to_first, ulong items,
+  int per_thread)
+{
+  EACH_RUN(row, column, run, columns)
+  {
+    const __global float *f = from + from_off + row * from_width + from_first + column;
+    __global float *t = to + to_off + row * to_width + to_first + column;
+    ulong x = 0;
+    EACH_16(x, run) STORE16(t + x, LOAD16(f + x));
+    for (; x < run; x++) t[x] = f[x];
+  }
+}
+
+/* Transpose a batch of matrices [rows, columns]. An item is one element of `to`. */
+__kernel void transpose(
+  const __global float *from, ulong from_off, __global float *to, ulong to_off, ulong rows,
+  ulong columns, ulong items, int per_thread)
+{
+  EACH_RUN(line, row, run, rows)
+  {
+    const __global float *f = from + from_off + line / columns * (rows * columns) +
+                              row * columns + line % columns;
+    for (ulong x = 0; x < run; x++) to[to_off + item + x] = f[x * columns];
+  }
+}
+
+/* The dot product and the squared distance of two rows. */
+#define ROW_SUM(NAME, TERM)                                                                        \
+  static inline float NAME(const __global float *a, const __global float *b, int n)                \
+  {                                                                                                \
+    float16 sums = 0;                                                                              \
+    float sum = 0;                                                                                 \
+    int c = 0;                                                                                     \
+    EACH_16(c, n) sums += TERM(LOAD16);                                                            \
+    for (; c < n; c++) sum += TERM(PLAIN);                                                         \
+    return sum + sum_16(sums);                                                                     \
+  }
+#define PRODUCT(LOAD) LOAD(a + c) * LOAD(b + c)
+#define SQUARE(LOAD) (LOAD(a + c) - LOAD(b + c)) * (LOAD(a + c) - LOAD(b + c))
+ROW_SUM(dot_product, PRODUCT)
+ROW_SUM(squared_distance, SQUARE)
+
+/* 1 / L2 norm from the squared norm; 0 for a zero row. */
+static inline float inverse_norm(float square) { return square == 0 ? 0 : 1 / sqrt(square); }
+
+/* Write an expression to each element of a row. */
+#define EACH_OF_ROW(EXPRESSION)                                                                    \
+  int c = 0;                                                                                       \
+  EACH_16(c, n) STORE16(to + c, EXPRESSION(LOAD16));                                               \
+  for (; c < n; c++) to[c] = EXPRESSION(PLAIN);
+
+/* Divide a row [n] by its L2 norm. An item is one row. */
+__kernel void l2_normalize(
+  const __global float *x, ulong x_off, __global float *out, ulong out_off, int n, ulong items,
+  int per_thread)
+{
+  EACH_ITEM(row)
+  {
+    const __global float *from = x + x_off + row * n;
+    __global float *to = out + out_off + row * n;
+    const float inverse = inverse_norm(dot_product(from, from, n));
+#define UNIT(LOAD) LOAD(from + c) * inverse
+    EACH_OF_ROW(UNIT)
+  }
+}
+
+/* The gradient of l2_normalize: the component of grad_output orthogonal to x, divided by the norm. */
+__kernel void l2_normalize_gradient(
+  const __global float *grad_output, ulong grad_output_off, const __global float *x, ulong x_off,
+  __global float *out, ulong out_off, int n, ulong items, int per_thread)
+{
+  EACH_ITEM(row)
+  {
+    const __global float *d = grad_output + grad_output_off + row * n;
+    const __global float *from = x + x_off + row * n;
+    __global float *to = out + out_off + row * n;
+    const float inverse = inverse_norm(dot_product(from, from, n));
+    const float projection = dot_product(d, from, n) * inverse;
+#define ORTHOGONAL(LOAD) (LOAD(d + c) - LOAD(from + c) * inverse * projection) * inverse
+    EACH_OF_ROW(ORTHOGONAL)
+  }
+}
+
+/* The L2 distance between two rows [n]. An item is one pair of rows. */
+__kernel void row_distances(
+  const __global float *a, ulong a_off, const __global float *b, ulong b_off, __global float *out,
+  ulong out_off, int n, ulong items, int per_thread)
+{
+  EACH_ITEM(row)
+  out[out_off + row] = sqrt(squared_distance(a + a_off + row * n, b + b_off + row * n, n));
+}
+
+/* The gradient of row_distances with respect to a; 0 where the rows are equal. */
+__kernel void row_distances_gradient(
+  const __global float *grad_output, ulong grad_output_off, const __global float *a, ulong a_off,
+  const __global float *b, ulong b_off, __global float *out, ulong out_off, int n,
+  ulong items, int per_thread)
+{
+  EACH_ITEM(row)
+  {
+    const __global float *row_a = a + a_off + row * n, *from = b + b_off + row * n;
+    __global float *to = out + out_off + row * n;
+    const float factor =
+      grad_output[grad_output_off + row] * inverse_norm(squared_distance(row_a, from, n));
+#define SCALED_DIFFERENCE(LOAD) (LOAD(row_a + c) - LOAD(from + c)) * factor
+    EACH_OF_ROW(SCALED_DIFFERENCE)
+  }
+}
