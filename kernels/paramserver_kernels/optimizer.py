@@ -32,17 +32,14 @@ __all__ = [
 _FLOAT32 = np.dtype(np.float32)
 
 REFERENCE_THRESHOLDS = (98304, 40960, 20480)
-"""Element counts below which NumPy beats a kernel launch, for optimizers with 0, 1 and 2 state
-arrays.
+"""Sizes below which NumPy beats a kernel launch, for optimizers with 0, 1 and 2 state arrays.
 
 Each update in a call costs one more launch, so it raises the threshold by the same amount.
 `scripts/bench optimizers` measures both paths.
 """
 
 MAX_SAFE_FACTOR = 1000.0
-"""Largest scale, learning rate, weight decay and L1 that cannot overflow; see
-`OptimizerRunner.apply`.
-"""
+"""Largest scale, learning rate, weight decay and L1 for which a bounded update cannot overflow."""
 MIN_SAFE_EPSILON = 1e-10
 MAX_SAFE_BETA1 = 1 - 1e-6
 BOUND_CHECK_INTERVAL = 16
@@ -175,9 +172,7 @@ class OptimizerRunner:
             raise KernelError(f"an update's step must be at least 1, got {update.step}")
 
     def _self_test(self, kernel: "OptimizerKernel") -> bool:
-        """Return True if kernel and reference are bit-identical over three steps on wide-ranging
-        data.
-        """
+        """Return True if the kernel and the reference are bit-identical over three steps."""
         rng = np.random.default_rng(7)
         size = 4096 + 13
 

@@ -24,9 +24,7 @@ def filled(engine: OpenCLEngine, size: int, value: float) -> Array:
     return array
 
 
-def test_idle_device_runs_small_work_inline(
-    inline: OpenCLEngine,
-) -> None:
+def test_idle_device_runs_small_work_inline(inline: OpenCLEngine) -> None:
     device = inline.device
     few, many = 1000.0, 10 * device_module.MAX_INLINE_NS
     assert device.should_run_inline(few)

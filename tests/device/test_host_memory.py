@@ -11,15 +11,15 @@ from tests.device.arrays import get, normal
 
 
 def test_put_and_fetch_round_trip(engine: Engine) -> None:
-    given, result = engine.staging((5, 7)), engine.shared((5, 7))
+    source, result = engine.staging((5, 7)), engine.staging((5, 7))
     x = normal(1, 5, 7)
-    for turn in range(3):
-        given.put(x + np.float32(turn))
-        vectors.difference(engine, given.array, given.array, result.array)
-        vectors.difference(engine, given.array, result.array, result.array, factor=2)
+    for offset in range(3):
+        source.put(x + np.float32(offset))
+        vectors.difference(engine, source.array, source.array, result.array)
+        vectors.difference(engine, source.array, result.array, result.array, factor=2)
         result.fetch()
         engine.wait()
-        np.testing.assert_array_equal(result.host, 2 * (x + np.float32(turn)))
+        np.testing.assert_array_equal(result.host, 2 * (x + np.float32(offset)))
 
 
 def test_partial_put_preserves_other_rows(engine: Engine) -> None:

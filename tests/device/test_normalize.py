@@ -80,9 +80,7 @@ def test_matches_float64(engine: Engine, by: str, shape: tuple[int, ...], offset
 
 
 @pytest.mark.parametrize(
-    ("by", "shape"),
-    [("rows", (3, 5)), ("channels", (6, 3)), ("channels", (3, 2, 2, 3))],
-    ids=str,
+    ("by", "shape"), [("rows", (3, 5)), ("channels", (6, 3)), ("channels", (3, 2, 2, 3))], ids=str
 )
 def test_gradients_match_finite_differences(by: str, shape: tuple[int, ...]) -> None:
     case = Case(Float64Engine(), shape, by, 1.0)

@@ -100,11 +100,7 @@ def test_optimizer_matches_published_formula(
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize(("weight_decay", "l1"), PENALTIES)
 def test_kernel_and_reference_are_bit_identical(
-    opencl: OpenCLEngine,
-    name: str,
-    weight_decay: float,
-    l1: float,
-    monkeypatch: pytest.MonkeyPatch,
+    opencl: OpenCLEngine, name: str, weight_decay: float, l1: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runner = OptimizerRunner(opencl, OptimizerSpec(name, weight_decay=weight_decay, l1=l1))
     assert runner.reference_matches_kernel

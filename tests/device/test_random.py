@@ -1,6 +1,4 @@
-"""Random operations are reproducible per row, match their references and have the right
-distribution.
-"""
+"""Random operations: reproducibility per row, agreement with the references, and distributions."""
 
 import math
 from collections.abc import Callable

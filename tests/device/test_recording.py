@@ -13,9 +13,7 @@ from paramserver_kernels.reference import matmul_conv as reference
 from tests.device.arrays import get, normal, put
 
 
-def test_replay_matches_direct_execution_on_new_data(
-    engine: Engine,
-) -> None:
+def test_replay_matches_direct_execution_on_new_data(engine: Engine) -> None:
     a, b, bias = put(engine, normal(1, 37, 65)), put(engine, normal(2, 65, 19)), normal(3, 19)
     offsets, out, sums = put(engine, bias), engine.empty((37, 19)), engine.empty((19,))
     workspace = reductions.workspace(engine, 19)

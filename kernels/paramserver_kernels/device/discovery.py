@@ -88,10 +88,7 @@ def _opencl_devices() -> Iterator[Any]:
 def _describe(index: int, device: Any, target: str) -> DeviceInfo:
     import pyopencl as cl
 
-    kinds = {
-        "cpu": cl.device_type.CPU,
-        "gpu": cl.device_type.GPU,
-    }
+    kinds = {"cpu": cl.device_type.CPU, "gpu": cl.device_type.GPU}
     kind = next((name for name, bit in kinds.items() if device.type & bit), "accelerator")
     return DeviceInfo(
         index=index,

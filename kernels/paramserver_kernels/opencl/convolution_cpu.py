@@ -98,19 +98,7 @@ class CpuConvolution(ConvolutionKernels):
         planes = shape.batch * shape.filters
         destination = self._grad_output.get(planes * oh * width)
         self._launch(
-            "pad",
-            planes,
-            oh * width,
-            *grad_output,
-            destination,
-            oh,
-            ow,
-            oh,
-            width,
-            width,
-            1,
-            0,
-            0,
+            "pad", planes, oh * width, *grad_output, destination, oh, ow, oh, width, width, 1, 0, 0
         )
         return destination, 0
 

@@ -34,8 +34,7 @@ class ConvolutionShape:
 
 
 class ConvolutionLayout:
-    """The memory layout of one input image, and the offset tables that index it (see
-    convolution.cl).
+    """The memory layout of one input image and its offset tables (see convolution.cl).
 
     `bases` holds the offset of each vector of `group` output positions, and `taps` the offset of each
     filter tap relative to it. `padded` is True if the input must be copied into this layout first.

@@ -48,9 +48,7 @@ class Operations:
         kernel((-(-items // per_thread),), group, *refs, *scalars, items, per_thread, work=work)
 
     def _prepare(self, operation: Operation) -> Kernel:
-        """Compile an operation's kernel and launch it with zero items, since many drivers
-        compile lazily.
-        """
+        """Compile a kernel and launch it with zero items, since many drivers compile lazily."""
         device = self._device
         text = source("common.cl", operation.source)
         with device.build_lock([text, operation.name]):

@@ -134,9 +134,7 @@ class OptimizerKernel:
         self._max_buffer: object = None
 
     def apply(self, updates: Sequence[Update], wait: Callable[[], None]) -> int:
-        """Enqueue all updates and call `wait` once; return the bits of the largest magnitude
-        written.
-        """
+        """Enqueue all updates, `wait` once, and return the bits of the largest magnitude written."""
         device, mapped = self._device, None
         work_items = [-(-update.weights.size // ELEMENTS_PER_WORK_ITEM) for update in updates]
         total = sum(work_items)

@@ -234,11 +234,7 @@ def row_distances_reference(a: np.ndarray, b: np.ndarray, out: np.ndarray, colum
 
 
 def row_distances_gradient_reference(
-    grad_output: np.ndarray,
-    a: np.ndarray,
-    b: np.ndarray,
-    out: np.ndarray,
-    columns: int,
+    grad_output: np.ndarray, a: np.ndarray, b: np.ndarray, out: np.ndarray, columns: int
 ) -> None:
     """Multiply grad_output by the unit vector from b to a."""
     difference = a - b
