@@ -10,7 +10,7 @@ import typer
 from nodes.data.config import column_of
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import load_recipe, recipe_name
-from nodes.reports.metrics_text import headline
+from nodes.reports.metrics_text import format_test_summary
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
 from paramserver.cli.console import at_end
@@ -165,7 +165,7 @@ async def _follow(session: TrainingSession, progress: Progress, signals: list[Si
 def _tell(result: Result) -> None:
     """Print a result for a person."""
     if result.metrics:
-        print(f"test {headline(result)}")
+        print(f"test {format_test_summary(result)}")
     if result.validation is not None and result.validation["best"] is not None:
         best = result.validation["best"]
         kept = (

@@ -49,7 +49,7 @@ async def train_joined(
     peer = Peer(
         config, new_identity(None, "driver"), read_secret(config), join=join, candidate=False
     )
-    async with peer.running(), page.on(peer):
+    async with peer.running(), page.attach(peer):
         members = peer.coordinator.members
         page.waits_for = lambda: missing_peers(members.current.values(), cluster.min_workers, 1)
         await _gather(peer, plan)

@@ -94,7 +94,7 @@ async def train_locally(
     peer = Peer(own, new_identity("launcher"), secret, candidate=False)
     async with (
         peer.running(),
-        page.on(peer),
+        page.attach(peer),
         peers.children as children,
         Replacer(children) as replacer,
     ):

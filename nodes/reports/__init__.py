@@ -1,1 +1,1 @@
-"""What people are told of a run and its model: result, history, event log, progress, evaluation."""
+"""Model evaluation, and the rendering of metrics and results for terminals and notebooks."""

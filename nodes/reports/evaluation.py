@@ -1,4 +1,4 @@
-"""Measuring a trained model: on a file, on arrays, or on the test rows of its own recipe."""
+"""Evaluation of a trained model on a file, on arrays, or on the test split of its recipe."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.factory import open_engine
 
 LabeledData = str | Path | Sequence[Any]
-"""The file of labelled rows, or arrays (x, y)."""
+"""The path of a file with labeled rows, or arrays (x, y)."""
 
 
 def evaluate_model(
@@ -49,38 +49,47 @@ def evaluate_model(
     device: str = "auto",
     data_root: Path | None = None,
 ) -> dict[str, object]:
-    """Measure a trained model on labelled ``data``, by default on the test rows of its recipe.
+    """Compute the metrics of a trained model on labeled data.
 
-    Returns ``model``, ``data``, ``device``, ``task``, ``rows`` and the metrics of
-    `nodes.inference.metrics.figures`. Each position of an example is a row.
+    Args:
+        trained: The model.
+        data: The data to evaluate on; None for the test split of the model's recipe.
+        label: Label column of a table; by default the column used in training.
+        header: Whether a CSV file has a header row; by default as in training.
+        device: Device selector, as for ``--device``.
+        data_root: Overrides the recipe's ``data.root`` when `data` is None.
+
+    Returns:
+        ``model``, ``data``, ``device``, ``task``, ``rows``, and the metrics of
+        `nodes.inference.metrics.figures`. Each position of a sequence counts as a row.
 
     Raises:
-        DataError: the data are wrong, or do not fit the model.
-        DeviceError: there is no such device.
+        DataError: The data is invalid or does not match the model.
+        DeviceError: No device matches `device`.
     """
     schema = trained.schema
-    rows = own = None
-    answers: Labels | Doubles
+    rows = dataset = None
+    targets: Labels | Doubles
     if data is not None:
-        rows = _rows(data, *data_layout(trained, label, header))
-        answers, what = rows.y, str(data) if isinstance(data, str | Path) else "arrays"
+        rows = _read_rows(data, *data_layout(trained, label, header))
+        targets, description = rows.y, str(data) if isinstance(data, str | Path) else "arrays"
     else:
-        own = _own_data(trained, data_root)
-        answers, what = own.test_answers, f"the test rows of {own.name}"
+        dataset = _load_recipe_dataset(trained, data_root)
+        targets, description = dataset.test_answers, f"the test split of {dataset.name}"
     with open_forward(device, trained) as (forward, name):
-        echo(f"evaluating {trained!r} on {pluralize(len(answers), 'row')}: {what}")
+        echo(f"evaluating {trained!r} on {pluralize(len(targets), 'row')}: {description}")
         if rows is not None:
             parts = trained.parts(rows.x, forward)
         else:
-            assert own is not None
-            parts = _outputs(trained, own, forward)
+            assert dataset is not None
+            parts = _test_outputs(trained, dataset, forward)
         tallies: list[Tally] = []
-        rows_done = RowProgress(len(answers), time.monotonic())
+        progress = RowProgress(len(targets), time.monotonic())
         for outputs in parts:
-            start = sum(one.rows for one in tallies) // schema.positions
-            some = answers[start : start + len(outputs)]
-            tallies.append(count(schema, outputs, some, len(answers)))
-            if line := rows_done.update(start + len(some), time.monotonic()):
+            start = sum(tally.rows for tally in tallies) // schema.positions
+            batch_targets = targets[start : start + len(outputs)]
+            tallies.append(count(schema, outputs, batch_targets, len(targets)))
+            if line := progress.update(start + len(batch_targets), time.monotonic()):
                 echo(line)
     tally = merge(tallies)
     return {
@@ -93,8 +102,10 @@ def evaluate_model(
     }
 
 
-def _outputs(trained: TrainedModel, data: Dataset, forward: Forward | None) -> Iterator[Doubles]:
-    """Yield a model's outputs for the test rows of its own data, some at a time."""
+def _test_outputs(
+    trained: TrainedModel, data: Dataset, forward: Forward | None
+) -> Iterator[Doubles]:
+    """Yield the model's outputs for the test split of `data`, in batches."""
     for start in range(0, len(data.test_x), MAX_BATCH_ROWS):
         stop = min(start + MAX_BATCH_ROWS, len(data.test_x))
         x, y = data.buffers(stop - start)
@@ -102,14 +113,14 @@ def _outputs(trained: TrainedModel, data: Dataset, forward: Forward | None) -> I
         yield trained.run(x, forward, start)
 
 
-def _rows(data: LabeledData, schema: Schema, config: DataConfig) -> Rows:
-    """Read labelled rows; arrays as the same arrays in a file."""
+def _read_rows(data: LabeledData, schema: Schema, config: DataConfig) -> Rows:
+    """Read labeled rows. Arrays go through a temporary file, so they get the same validation."""
     if isinstance(data, str | Path):
         return read_labelled(parse_path(data), schema, config)
     if not isinstance(data, list | tuple) or len(data) != 2:
-        raise DataError(f"data: give a file or arrays (x, y), not {type(data).__name__}")
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / ARRAYS_FILE
+        raise DataError(f"data: expected a file or arrays (x, y), not {type(data).__name__}")
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / ARRAYS_FILE
         write_arrays(data, path)
         try:
             return read_labelled(path, schema, config)
@@ -119,7 +130,11 @@ def _rows(data: LabeledData, schema: Schema, config: DataConfig) -> Rows:
 
 @contextlib.contextmanager
 def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
-    """Yield the forward pass on a device (None for the host's numpy) and the device's name."""
+    """Open the device that matches `select` for inference with `trained`.
+
+    Yields:
+        The forward pass (None for NumPy on the host) and the device's name.
+    """
     info = select_device(select)
     echo(f"device: {info}")
     if info.type == "numpy":
@@ -135,12 +150,21 @@ def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward |
 def data_layout(
     trained: TrainedModel, label: str | None, header: bool | None
 ) -> tuple[Schema, DataConfig]:
-    """Return what a file of rows should hold, and how it is written: as in training, or as given."""
+    """Return the expected schema and the reader settings for a model's input file.
+
+    Args:
+        trained: The model; its recipe supplies the default settings.
+        label: Overrides the label column.
+        header: Overrides whether a CSV file has a header row.
+
+    Raises:
+        DataError: The recipe stored in the model file is corrupt.
+    """
     recipe = trained.recipe.get("data")
-    known = recipe if isinstance(recipe, dict) else {}
+    stored = recipe if isinstance(recipe, dict) else {}
     keys = ("label", "header", "missing", "delimiter", "decimal", "encoding")
-    layout = {key: known[key] for key in keys if key in known}
-    source = known.get("source")  # of other data than tables none is needed
+    layout = {key: stored[key] for key in keys if key in stored}
+    source = stored.get("source")  # only table formats need the source
     layout |= {"source": source, "path": "."} if source in TABLES else {"source": "digits"}
     schema = trained.schema
     if label is not None:
@@ -151,59 +175,59 @@ def data_layout(
     try:
         return schema, DataConfig.model_validate(layout)
     except ValidationError as error:
-        what = format_first_error(error, DataConfig)
-        raise DataError(f"{trained.path}: damaged: its recipe's data.{what}") from None
+        description = format_first_error(error, DataConfig)
+        raise DataError(f"{trained.path}: corrupt recipe: data.{description}") from None
 
 
-def _own_data(trained: TrainedModel, root: Path | None) -> Dataset:
-    """Read the data that the model's recipe names.
+def _load_recipe_dataset(trained: TrainedModel, root: Path | None) -> Dataset:
+    """Load the dataset named in the model's recipe.
 
     Raises:
-        DataError: it has no test rows, or is other than what the model was trained on.
+        DataError: The dataset has no test split, or changed since the model was trained.
     """
     try:
         config = DataConfig.model_validate(
-            {**trained.recipe.get("data", {}), **_places_beside(trained.path)}
+            {**trained.recipe.get("data", {}), **_data_paths(trained.path)}
         )
     except (ValidationError, TypeError):
         raise DataError(
-            f"{trained.path}: its recipe names no data that this version reads: give DATA"
+            f"{trained.path}: its recipe has no valid data section: pass DATA"
         ) from None
     if root is not None:
         config = config.model_copy(update={"root": root})
     dataset = load_dataset(config)
     schema = dataset.schema
-    if not trained.schema.columns:  # an earlier version's model, which knows none
+    if not trained.schema.columns:  # the model file stores no column names
         schema = replace(schema, columns=(), label="")
-    if _is_of_run(config.path, trained.path) and schema.features == trained.schema.features:
-        schema = trained.schema  # a `Dataset` in memory was written as the network takes it
+    if _in_run_directory(config.path, trained.path) and schema.features == trained.schema.features:
+        schema = trained.schema  # an in-memory `Dataset` was saved already preprocessed
         dataset = replace(dataset, schema=schema)
     if schema != trained.schema:
         raise DataError(
-            f"{trained.path}: {dataset.name} is no longer what it was trained on (its features, "
-            "their scale or its classes differ): give DATA"
+            f"{trained.path}: {dataset.name} changed since training (its features, "
+            "their scale or its classes differ): pass DATA"
         )
     if not len(dataset.test_x):
-        raise DataError(f"{trained.path}: its recipe holds no test rows out: give DATA")
+        raise DataError(f"{trained.path}: its recipe has no test split: pass DATA")
     return dataset
 
 
-def _is_of_run(data: Path | None, model: Path) -> bool:
-    """Return True if a file of data was written into the run's folder, in which the model lies."""
+def _in_run_directory(data: Path | None, model: Path) -> bool:
+    """Return True if `data` is the array file that the run of `model` wrote to its directory."""
     return data is not None and data.name == ARRAYS_FILE and data.parent in model.absolute().parents
 
 
-def _places_beside(model: Path) -> dict[str, object]:
-    """Return where the data of a model's run lie: its result says it, or its checkpoint's manifest."""
-    from paramserver.checkpoint.files import MANIFEST  # brings much along
+def _data_paths(model: Path) -> dict[str, object]:
+    """Return the data paths of a model's run, from the result or manifest next to the model."""
+    from paramserver.checkpoint.files import MANIFEST  # slow to import
 
     for name, keys in ((RESULT_FILE, ("settings",)), (MANIFEST, ("spec", "recipe"))):
         try:
             with open_file(model.with_name(name)) as file:
-                found = json.loads(file.read(MAX_DOCUMENT_BYTES))
+                document = json.loads(file.read(MAX_DOCUMENT_BYTES))
             for key in (*keys, "data"):
-                found = found[key]
-            return {key: found[key] for key in PLACES if found.get(key) is not None}
+                document = document[key]
+            return {key: document[key] for key in PLACES if document.get(key) is not None}
         except (OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError):
             continue
     return {}

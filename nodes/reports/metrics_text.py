@@ -1,4 +1,4 @@
-"""Metrics for a person: what one wants to see first; ``--json`` has the rest."""
+"""Human-readable evaluation reports with the main metrics; ``--json`` prints all of them."""
 
 from __future__ import annotations
 
@@ -7,71 +7,72 @@ from typing import Any
 
 from paramserver.training.result import Result
 
-MAX_SHOWN = 20
-"""The most classes or targets that have a line, and the most classes whose confusion is shown."""
+MAX_LISTED = 20
+"""Maximum number of classes or targets listed, and of classes in a printed confusion matrix."""
 
-SUMMARY: dict[str, Callable[[Mapping[str, Any]], float | None]] = {
-    "macro F1": lambda found: found["macro"]["f1"],
-    "ROC AUC": lambda found: found["roc_auc"],
-    "Matthews": lambda found: found["mcc"],
-    "top 5": lambda found: found["top_5"],
+SUMMARY_METRICS: dict[str, Callable[[Mapping[str, Any]], float | None]] = {
+    "macro F1": lambda metrics: metrics["macro"]["f1"],
+    "ROC AUC": lambda metrics: metrics["roc_auc"],
+    "MCC": lambda metrics: metrics["mcc"],
+    "top-5 accuracy": lambda metrics: metrics["top_5"],
 }
-"""The figures of a classification beside accuracy and loss, by what a person calls them."""
+"""Classification metrics reported in addition to accuracy and loss, by display name."""
 
 
-def summary(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """Return those figures of `SUMMARY` that a classification has."""
-    found = {name: figure(metrics) for name, figure in SUMMARY.items()}
-    return {name: value for name, value in found.items() if value is not None}
+def summary_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Return the `SUMMARY_METRICS` that are defined in a classifier's `metrics`."""
+    values = {name: getter(metrics) for name, getter in SUMMARY_METRICS.items()}
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def format_report(metrics: Mapping[str, Any]) -> str:
-    """Return the metrics of `nodes.reports.evaluation.evaluate_model` as lines of text."""
+    """Format the result of `nodes.reports.evaluation.evaluate_model` as a multi-line report."""
     return "\n".join(_regression(metrics) if "mse" in metrics else _classification(metrics))
 
 
 def _classification(metrics: Mapping[str, Any]) -> list[str]:
     rows, majority = metrics["rows"], metrics["majority"]
-    name = shown(majority["name"])
+    name = _display_name(majority["name"])
     lines = [
         f"rows {rows:,}  accuracy {metrics['accuracy']:.4f}  loss {metrics['loss']:.4f}",
-        "  ".join(f"{name} {value:.4f}" for name, value in summary(metrics).items()),
-        f"always answering {name}: accuracy {majority['accuracy']:.4f}",
+        "  ".join(f"{name} {value:.4f}" for name, value in summary_metrics(metrics).items()),
+        f"majority-class baseline ({name}): accuracy {majority['accuracy']:.4f}",
     ]
-    classes = [{**one, "name": shown(one["name"])} for one in metrics["classes"]]
-    if len(classes) > MAX_SHOWN:
-        there = sorted(
-            (one for one in classes if one["rows"]), key=lambda one: (one["f1"], -one["rows"])
+    classes = [{**entry, "name": _display_name(entry["name"])} for entry in metrics["classes"]]
+    if len(classes) > MAX_LISTED:
+        present = sorted(
+            (entry for entry in classes if entry["rows"]),
+            key=lambda entry: (entry["f1"], -entry["rows"]),
         )
-        worst = there[:MAX_SHOWN]
+        worst = present[:MAX_LISTED]
         lines.append(f"the {len(worst)} classes of {len(classes):,} with the lowest F1:")
-        return lines + _by_class(worst)
-    return lines + _by_class(classes) + _confusion(classes, metrics["confusion"], rows)
+        return lines + _class_table(worst)
+    return lines + _class_table(classes) + _confusion_matrix(classes, metrics["confusion"], rows)
 
 
-def _by_class(classes: Sequence[Mapping[str, Any]]) -> list[str]:
-    width = max(len("class"), *(len(one["name"]) for one in classes))
+def _class_table(classes: Sequence[Mapping[str, Any]]) -> list[str]:
+    width = max(len("class"), *(len(entry["name"]) for entry in classes))
     return [
         f"{'class':<{width}}     rows  precision  recall      f1",
         *(
-            f"{one['name']:<{width}}  {one['rows']:>7,}  {one['precision']:>9.4f}"
-            f"  {one['recall']:>6.4f}  {one['f1']:>6.4f}"
-            for one in classes
+            f"{entry['name']:<{width}}  {entry['rows']:>7,}  {entry['precision']:>9.4f}"
+            f"  {entry['recall']:>6.4f}  {entry['f1']:>6.4f}"
+            for entry in classes
         ),
     ]
 
 
-def _confusion(
+def _confusion_matrix(
     classes: Sequence[Mapping[str, Any]], matrix: Sequence[Sequence[int]], rows: int
 ) -> list[str]:
-    width = max(len("class"), *(len(one["name"]) for one in classes))
-    cell = max(len(str(rows)), *(len(one["name"]) for one in classes)) + 1
+    width = max(len("class"), *(len(entry["name"]) for entry in classes))
+    cell = max(len(str(rows)), *(len(entry["name"]) for entry in classes)) + 1
     return [
-        "true class, by what it was taken for:",
-        " " * width + "".join(f"{one['name']:>{cell}}" for one in classes),
+        "confusion matrix (rows: true class, columns: predicted class):",
+        " " * width + "".join(f"{entry['name']:>{cell}}" for entry in classes),
         *(
-            f"{one['name']:<{width}}" + "".join(f"{count:>{cell}}" for count in counts)
-            for one, counts in zip(classes, matrix, strict=True)
+            f"{entry['name']:<{width}}" + "".join(f"{count:>{cell}}" for count in counts)
+            for entry, counts in zip(classes, matrix, strict=True)
         ),
     ]
 
@@ -82,30 +83,45 @@ def _regression(metrics: Mapping[str, Any]) -> list[str]:
         f"mean squared error {metrics['mse']:.6g}"
     ]
     targets = metrics["targets"]
-    if 1 < len(targets) <= MAX_SHOWN:
+    if 1 < len(targets) <= MAX_LISTED:
         lines.append("target      R2  mean absolute error  mean squared error")
         lines += [
-            f"{number:>6}  {_r2(one):>6}  {one['mae']:>19.6g}  {one['mse']:>18.6g}"
-            for number, one in enumerate(targets)
+            f"{number:>6}  {_r2(entry):>6}  {entry['mae']:>19.6g}  {entry['mse']:>18.6g}"
+            for number, entry in enumerate(targets)
         ]
-    return [*lines, "R2 is 1 for perfect answers, and 0 for always answering the mean"]
+    return [*lines, "R2 is 1 for perfect predictions, and 0 for always predicting the mean"]
 
 
-def _r2(found: Mapping[str, Any]) -> str:
-    return f"{found['r2']:.4f}" if found["r2"] is not None else "none"
+def _r2(metrics: Mapping[str, Any]) -> str:
+    return f"{metrics['r2']:.4f}" if metrics["r2"] is not None else "none"
 
 
-def shown(name: str) -> str:
-    """Return a class's name as it can stand in a line: characters that cannot be seen are quoted."""
+def _display_name(name: str) -> str:
+    """Return a class name for display, quoted if it has unprintable characters or outer spaces."""
     return name if name.isprintable() and name.strip() == name else repr(name)
 
 
-def headline(result: Result) -> str:
-    """Return the main test metrics of a run that has some, as one line."""
-    metrics, loss = result.metrics, f"loss {result.test_loss:.4f}"
+def main_metrics(result: Result) -> dict[str, float | None]:
+    """Return a run's test metrics by display name, without the details of built-in models."""
+    metrics = result.metrics
     if "macro" in metrics:
-        return f"accuracy {result.accuracy:.4f}  test {loss}  macro F1 {metrics['macro']['f1']:.4f}"
+        return {"accuracy": result.accuracy, "loss": result.test_loss}
     if "targets" in metrics:
-        r2 = f"R2 {metrics['r2']:.4f}  " if metrics["r2"] is not None else ""
-        return f"{r2}mean absolute error {metrics['mae']:.6g}  {loss}"
-    return "  test ".join(f"{name} {value:.4f}" for name, value in sorted(metrics.items()))
+        return {
+            "R2": metrics["r2"],
+            "mean absolute error": metrics["mae"],
+            "loss": result.test_loss,
+        }
+    return dict(sorted(metrics.items()))
+
+
+def format_test_summary(result: Result) -> str:
+    """Return the main test metrics of an evaluated run as one line."""
+    fields = [
+        f"{name} {value:{'.6g' if name == 'mean absolute error' else '.4f'}}"  # in target units
+        for name, value in main_metrics(result).items()
+        if value is not None
+    ]
+    if "macro" in result.metrics:
+        return f"{'  test '.join(fields)}  macro F1 {result.metrics['macro']['f1']:.4f}"
+    return "  ".join(fields)

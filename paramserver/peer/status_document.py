@@ -1,4 +1,4 @@
-"""The status document of one peer, and whether the peer is ready; `paramserver.status` has its keys."""
+"""A peer's status document and readiness; `paramserver.status` describes the keys."""
 
 from __future__ import annotations
 
@@ -18,11 +18,22 @@ VERSION = 2
 
 
 class PeerStatus:
-    """What people see of a peer.
+    """Builds the status document and the readiness state of a peer.
 
-    ``cluster`` is the cluster's name. ``coordinator_kind`` is "embedded" or "zookeeper". The peer
-    sets ``address`` and ``coordinator`` once it has them. A process that drives a run sets
-    ``driver_document``, which returns the run's status as the driver knows it.
+    Args:
+        cluster: Name of the cluster.
+        me: Identity of this peer.
+        roles: Names of this peer's roles.
+        role: The worker role, which names the device; None if this peer is not a worker.
+        coordinator_kind: "embedded" or "zookeeper".
+        view: This peer's view of the cluster map.
+        store: This peer's slices.
+        runs: The host of the scheduler.
+
+    Attributes:
+        address: The peer's address; set once it listens.
+        coordinator: Set once the peer is connected to the coordinator.
+        driver_document: In a driver process, returns the run's status as the driver knows it.
     """
 
     def __init__(
@@ -44,7 +55,7 @@ class PeerStatus:
         self._view = view
         self._store = store
         self._runs = runs
-        self._began = time.monotonic()
+        self._started = time.monotonic()
         self.address = ""
         self.coordinator: Coordinator | None = None
         self.driver_document: Callable[[], dict[str, object]] | None = None
@@ -53,17 +64,17 @@ class PeerStatus:
         return f"<PeerStatus of {self._me}: {': '.join(self.ready())}>"
 
     def ready(self) -> tuple[str, str]:
-        """Return "ok", "degraded" or "not ready", and why."""
+        """Return "ok", "degraded" or "not ready", and the reason."""
         if self.coordinator is None:
             return "not ready", "starting"
         state = self.coordinator.state
         if state != "connected":
-            return "degraded", f"the coordinator is {state}: going on under the last map"
+            return "degraded", f"the coordinator is {state}: using the last known cluster map"
         faults = self.coordinator.faults
         if faults:
-            worst = min(faults, key=lambda path: not path.endswith("/map"))
+            first = min(faults, key=lambda path: not path.endswith("/map"))
             others = f" (and {len(faults) - 1} more: see /status)" if len(faults) > 1 else ""
-            return "degraded", f"{worst}: {faults[worst]}{others}"
+            return "degraded", f"{first}: {faults[first]}{others}"
         for table in self._store.tables.values():
             if table.stopped is not None:
                 return "degraded", str(table.stopped)
@@ -71,7 +82,8 @@ class PeerStatus:
 
     def document(self) -> dict[str, object]:
         """Return the status document."""
-        placed = self._view.map
+        cluster_map = self._view.map
+        run_document = self.driver_document or self._runs.document
         return {
             "version": VERSION,
             "time": time.time(),
@@ -82,15 +94,13 @@ class PeerStatus:
                 "roles": list(self._roles),
                 "address": self.address,
                 "device": self._role.device if self._role is not None else None,
-                "uptime": time.monotonic() - self._began,
+                "uptime": time.monotonic() - self._started,
                 "pid": os.getpid(),
             },
             "coordinator": self._coordinator_document(),
             "members": self.coordinator.members_document() if self.coordinator is not None else {},
-            "map": {"serial": placed.serial, "tables": self._tables(placed)},
-            "run": self.driver_document()
-            if self.driver_document is not None
-            else self._runs.document(),
+            "map": {"serial": cluster_map.serial, "tables": self._tables(cluster_map)},
+            "run": run_document(),
             "last_run": self._runs.last_document() if self.driver_document is None else None,
         }
 
@@ -111,26 +121,26 @@ class PeerStatus:
             "faults": coordinator.faults,
         }
 
-    def _tables(self, placed: ClusterMap) -> dict[str, object]:
+    def _tables(self, cluster_map: ClusterMap) -> dict[str, object]:
         tables: dict[str, object] = {}
-        for name, entry in placed.tables.items():
-            held = self._store.tables.get(name)
+        for name, entry in cluster_map.tables.items():
+            local = self._store.tables.get(name)
             table: dict[str, object] = {
                 "size": entry.spec.size,
                 "slices": entry.slices,
-                "copies": min(len(chain.members) for chain in placed.chains_of(name)),
+                "replicas": min(len(chain.members) for chain in cluster_map.chains_of(name)),
                 "target_replicas": entry.replicas,
-                "held": 0,
+                "local_slices": 0,
             }
-            if held is not None:
+            if local is not None:
                 table |= {
-                    "held": len(held.slices),
-                    "step": held.step,
-                    "applied": held.applied,
-                    "repeated": held.duplicates,
-                    "refused": held.rejected,
-                    "staleness": {"mean": held.staleness.mean, "max": held.staleness.max},
-                    "stopped": str(held.stopped) if held.stopped is not None else None,
+                    "local_slices": len(local.slices),
+                    "step": local.step,
+                    "applied": local.applied,
+                    "duplicate": local.duplicates,
+                    "rejected": local.rejected,
+                    "staleness": {"mean": local.staleness.mean, "max": local.staleness.max},
+                    "stopped": str(local.stopped) if local.stopped is not None else None,
                 }
             tables[name] = table
         return tables

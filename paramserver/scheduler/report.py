@@ -101,7 +101,7 @@ def describe(run: Run, now: float) -> RunDocument:
             else 0.0,
             "steps": statistics.staleness.dump(),
         },
-        "pushes": dict(zip(("applied", "duplicate", "refused"), statistics.pushes, strict=True)),
+        "pushes": dict(zip(("applied", "duplicate", "rejected"), statistics.pushes, strict=True)),
         "validation": {
             "last": run.early_stopping.history.last,
             "best": run.early_stopping.history.best,

@@ -1,40 +1,41 @@
-"""A peer's status over HTTP, for people and monitoring: a page, JSON, metrics, health and events.
+"""A peer's HTTP status server: a web page, JSON, Prometheus metrics and health checks.
 
-| path | answer |
+| path | response |
 |---|---|
-| ``/`` | a page that follows the peer |
-| ``/status`` | the status document, JSON |
-| ``/events`` | the status document each second and at the end, as server-sent events |
+| ``/`` | a live status page |
+| ``/status`` | the status document as JSON |
+| ``/events`` | the status document as server-sent events: every second, and at shutdown |
 | ``/metrics`` | Prometheus text, or OpenMetrics if the client asks for it |
 | ``/livez`` | 200 while the event loop runs |
 | ``/readyz`` | 200 ``ok`` or ``degraded: …``, 503 ``not ready: …`` |
 
-At most 128 connections are open at once (an eighth of the files that the process may open, if that is
-less), and half of them listen to events. A new one always finds a place: the connection that has waited
-for no answer for longest is cut, or else the oldest listener, which may ask again.
+At most 128 connections are open at once (or an eighth of the file descriptor limit, if that is
+less), and at most half of them stream events. A new connection is always accepted: the server
+closes the longest-idle connection, or else the oldest event stream, whose client may reconnect.
 
-The status document is a map of JSON values. Only ``version`` is always there: a reader must accept
-that any other key is missing or null.
+The status document is a JSON object. Only ``version`` is always present: readers must tolerate
+any other key being missing or null.
 
-``version``      2; it is raised when a key changes its meaning or is removed
-``time``         when the document was made, in Unix seconds of the peer's own clock
-``cluster``      the cluster's name
-``peer``         ``name incarnation roles address device pid``, and ``uptime`` in seconds
-``coordinator``  ``kind state leader`` (a peer's name) ``term is_leader``, and ``faults``: what is
-                 wrong with the cluster's documents there, by path
-``members``      by name: ``incarnation roles address device driver``, and ``status``, host:port of this
-``map``          ``serial``, and ``tables`` by name: ``size`` in float32 values, ``slices``, the
-                 ``copies`` of each slice at least and ``target_replicas``, how many slices are
-                 ``held`` here as the primary, and with held ones ``step applied repeated refused
-                 staleness``, and ``stopped``, why it takes no more updates, else null
-``run``          null without a run; on the peer with the run's scheduler, and on its driver, the
-                 result of `paramserver.scheduler.report.describe`; on other peers ``run``, its name,
-                 and ``at``, the name of the peer with the scheduler. The driver adds ``output``, the
-                 run's folder, and before the run begins has only ``waits_for``, what it waits for
-``last_run``     between two runs: what ``run`` was of the last one, and ``ended``, in Unix seconds
+- ``version``: 2; incremented when a key is removed or changes its meaning.
+- ``time``: when the document was built, in Unix seconds on the peer's clock.
+- ``cluster``: the cluster's name.
+- ``peer``: ``name incarnation roles address device pid``, and ``uptime`` in seconds.
+- ``coordinator``: ``kind state leader`` (a peer's name) ``term is_leader``, and ``faults``, the
+  errors of invalid documents in the coordinator, by path.
+- ``members``: by name, ``incarnation roles address device driver``, and ``status``, the host:port
+  of the member's status server.
+- ``map``: the cluster map's ``serial``, and ``tables`` by name: ``size`` in float32 values,
+  ``slices``, ``replicas`` (the minimum over slices), ``target_replicas``, and ``local_slices``,
+  the number for which this peer is the primary. If it has any, also ``step applied duplicate
+  rejected staleness``, and ``stopped``: why the table accepts no more updates, or null.
+- ``run``: null without a run. On the scheduler's peer and on the driver it is a
+  `paramserver.wire.messages.run_document.RunDocument`; other peers have only ``run`` (the name)
+  and ``at`` (the scheduler's peer). The driver adds ``output``, the run directory, and has only
+  ``waits_for`` until the run starts.
+- ``last_run``: between runs, the final ``run`` of the previous one, plus ``ended`` in Unix seconds.
 
-The ``curves`` of a run have at most 128 points each, whatever its length: a point is the mean over its
-examples. ``events`` are the latest 64, ``at`` so many seconds since the attempt began.
+The size of a run's document is bounded. Each curve has at most 128 points, each a mean over its
+examples. ``events`` holds the last 64 epochs, 64 validations and 64 other events.
 
-JSON has no NaN and no infinity: such a number is null in the document. Metrics keep it.
+JSON cannot represent NaN or infinity, so these are null in the document; metrics preserve them.
 """

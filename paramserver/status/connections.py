@@ -1,4 +1,4 @@
-"""The connections of a status server: aiohttp serves them, within limits of number and time."""
+"""The status server's HTTP connections: served by aiohttp, with connection limits and timeouts."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from paramserver.status.routes import StatusRoutes, error_response
 log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT = 15.0
-"""Seconds in which a request must be there: since the connection, or since the answer before it."""
+"""Seconds to wait for a request, after the connection opens or after the previous response."""
 SEND_TIMEOUT = 3.0
-"""Seconds in which a visitor must take a `MIN_SEND_BYTES` of an answer."""
+"""Seconds in which a client must read `MIN_SEND_BYTES` of a pending response."""
 MIN_SEND_BYTES = 32 * 1024
 SHUTDOWN_GRACE = 0.3
-"""Seconds that answers under way have to end by themselves, and again to end once cancelled."""
+"""Seconds for in-flight responses to finish at shutdown, and as many again once cancelled."""
 OPTIONS: dict[str, Any] = {
     "access_log": None,
     "auto_decompress": False,
@@ -35,7 +35,7 @@ OPTIONS: dict[str, Any] = {
 
 
 class HttpConnections:
-    """Serves connections, ``most`` at once; a new one always finds a place: see `evict_oldest`.
+    """Serves at most `limit` connections; `evict_oldest` makes room for a new one.
 
     The other arguments are those of `StatusRoutes`.
     """
@@ -45,123 +45,131 @@ class HttpConnections:
         status: Callable[[], dict[str, object]],
         ready: Callable[[], tuple[str, str]],
         names: Collection[str],
-        most: int,
+        limit: int,
     ) -> None:
-        self._site = StatusRoutes(status, ready, names)
-        self._most = most
-        # An answer ends with its connection, so nothing is made for listeners that have gone.
-        self._server = web.Server(self._answer, request_factory=_request, handler_cancellation=True)
+        self._routes = StatusRoutes(status, ready, names)
+        self._limit = limit
+        # Cancel handlers on disconnect, so that no documents are built for closed streams.
+        self._server = web.Server(
+            self._handle, request_factory=_build_request, handler_cancellation=True
+        )
 
     def __repr__(self) -> str:
-        return f"<Visits, {len(self)} of {self._most}, {self.listeners} listeners>"
+        return f"<HttpConnections, {len(self)} of {self._limit}, {self.subscribers} subscribers>"
 
     def __len__(self) -> int:
-        return len(self._here())
+        return len(self._open_connections())
 
     @property
-    def listeners(self) -> int:
-        """The number of connections that get events."""
-        return sum(visit.listens for visit in self._here())
+    def subscribers(self) -> int:
+        """Number of connections that are streaming events."""
+        return sum(client.streaming for client in self._open_connections())
 
-    async def admit(self, connection: socket.socket) -> None:
-        """Serve a connection from now on."""
-        evict_oldest(self._here(), self._most)
+    async def accept(self, connection: socket.socket) -> None:
+        """Start serving an accepted socket."""
+        evict_oldest(self._open_connections(), self._limit)
         loop = asyncio.get_running_loop()
         await loop.connect_accepted_socket(lambda: HttpConnection(self._server, loop), connection)
 
     async def close(self) -> None:
-        """End every answer under way, within 1 s."""
-        here = self._here()
-        self._site.events.close()
+        """Finish or abort all in-flight responses within 1 s."""
+        connections = self._open_connections()
+        self._routes.events.close()
         self._server.pre_shutdown()
         await self._server.shutdown(SHUTDOWN_GRACE)
-        for visit in here:
-            visit.cut()
+        for client in connections:
+            client.abort()
 
-    def _here(self) -> list[HttpConnection]:
-        visits = cast("list[HttpConnection]", self._server.connections)
-        return [visit for visit in visits if not visit.ended]
+    def _open_connections(self) -> list[HttpConnection]:
+        clients = cast("list[HttpConnection]", self._server.connections)
+        return [client for client in clients if not client.closed]
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        visit = cast(HttpConnection, request.protocol)
-        visit.idle = False
-        answer = self._site.answer(request)
-        if not isinstance(answer, web.Response):  # it goes on with events
-            listeners = [other for other in self._here() if other.listens]
-            evict_oldest(listeners, max(self._most // 2, 1))
-            visit.listens = True
-        await answer.prepare(request)
-        if visit.listens:
-            await self._site.events.send_to(lambda event: visit.send(answer, event))
-        await answer.write_eof()
-        visit.idle, visit.since = True, asyncio.get_running_loop().time()
-        return answer
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        client = cast(HttpConnection, request.protocol)
+        client.idle = False
+        response = self._routes.respond(request)
+        if not isinstance(response, web.Response):  # an event stream
+            subscribers = [other for other in self._open_connections() if other.streaming]
+            evict_oldest(subscribers, max(self._limit // 2, 1))
+            client.streaming = True
+        await response.prepare(request)
+        if client.streaming:
+            await self._routes.events.stream_to(lambda event: client.send(response, event))
+        await response.write_eof()
+        client.idle, client.idle_since = True, asyncio.get_running_loop().time()
+        return response
 
 
 class HttpConnection(web.RequestHandler):
-    """One connection. It is cut if the visitor does not take what is sent.
+    """One client connection, which is aborted if the client reads too slowly.
 
-    ``since`` is the loop's time of the connection or of its last answer.
+    Attributes:
+        idle_since: Event loop time at which the connection opened or its last response ended.
+        idle: True unless a request is being handled.
+        streaming: True if the client subscribed to server-sent events.
+        closed: True once the connection was lost or aborted.
     """
 
     def __init__(self, server: web.Server, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(server, loop=loop, **OPTIONS)
-        self.since = loop.time()
+        self.idle_since = loop.time()
         self.idle = True
-        self.listens = False
-        self.ended = False
-        self._taken = asyncio.Event()
-        self._taken.set()
-        self._check: asyncio.TimerHandle | None = None
+        self.streaming = False
+        self.closed = False
+        self._drained = asyncio.Event()
+        self._drained.set()
+        self._send_timer: asyncio.TimerHandle | None = None
 
-    def cut(self) -> None:
-        """End the connection at once; what the visitor has not taken is lost."""
-        self.ended = True
-        self._link.abort()
+    def abort(self) -> None:
+        """Close the connection immediately, discarding unsent data."""
+        self.closed = True
+        self._socket_transport.abort()
 
-    async def send(self, answer: web.StreamResponse, data: bytes) -> None:
-        """Send a part of an answer, and wait until the visitor has taken it."""
-        await answer.write(data)
-        await self._taken.wait()
+    async def send(self, response: web.StreamResponse, data: bytes) -> None:
+        """Write part of a response and wait until the write buffer has drained."""
+        await response.write(data)
+        await self._drained.wait()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin to serve."""
-        # aiohttp forgets a transport that it closes, even if that waits for the visitor.
-        self._link = cast(asyncio.Transport, transport)
-        # Bytes count as taken only once none of them waits in this process.
-        self._link.set_write_buffer_limits(0)
+        """Start serving the connection."""
+        # aiohttp drops its reference to a closing transport, even while data is still buffered.
+        self._socket_transport = cast(asyncio.Transport, transport)
+        # With a limit of 0, writing stays paused until the buffer is completely empty.
+        self._socket_transport.set_write_buffer_limits(0)
         super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """End the answer under way."""
-        self.ended = True
-        self._stop_checks()
+        """Cancel the in-flight response."""
+        self.closed = True
+        self._cancel_send_timer()
         super().connection_lost(exc)
 
     def pause_writing(self) -> None:
-        """Watch the visitor from now on: something waits to be taken."""
+        """Start the send timeout: the write buffer is not empty."""
         super().pause_writing()
-        self._taken.clear()
+        self._drained.clear()
         self._check_progress(math.inf)
 
     def resume_writing(self) -> None:
-        """Go on: everything has been taken."""
-        self._stop_checks()
-        self._taken.set()
+        """Stop the send timeout: the write buffer has drained."""
+        self._cancel_send_timer()
+        self._drained.set()
         super().resume_writing()
 
-    def _check_progress(self, most: float) -> None:
-        """Cut the visitor if more than ``most`` bytes wait for it; else look again later."""
-        left = self._link.get_write_buffer_size()
-        if left > most:
-            self.cut()
+    def _check_progress(self, limit: float) -> None:
+        """Abort if more than `limit` bytes are still buffered; otherwise check again later."""
+        buffered = self._socket_transport.get_write_buffer_size()
+        if buffered > limit:
+            self.abort()
         else:
             loop = asyncio.get_running_loop()
-            self._check = loop.call_later(SEND_TIMEOUT, self._check_progress, left - MIN_SEND_BYTES)
+            self._send_timer = loop.call_later(
+                SEND_TIMEOUT, self._check_progress, buffered - MIN_SEND_BYTES
+            )
 
-    def _stop_checks(self) -> None:
-        if self._check is not None:
-            self._check.cancel()
+    def _cancel_send_timer(self) -> None:
+        if self._send_timer is not None:
+            self._send_timer.cancel()
 
     def handle_error(
         self,
@@ -170,32 +178,31 @@ class HttpConnection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer a malformed request. A failure is logged, and the visitor is not told its cause."""
+        """Respond to a malformed request. An internal error is logged and not shown to the client."""
         if status < 500:
-            answer = error_response(status, "this is no HTTP request that is understood here")
-            answer.force_close()
-            return answer
+            response = error_response(status, "malformed HTTP request")
+            response.force_close()
+            return response
         if not isinstance(exc, ConnectionError):
-            log.error("cannot answer a visitor of the status page", exc_info=exc)
-        raise ConnectionError("this request gets no answer")
+            log.error("status page request failed", exc_info=exc)
+        raise ConnectionError("closing the connection without a response")
 
     def log_exception(self, *args: Any, **kw: Any) -> None:
-        """Log what aiohttp did not expect of a visitor, such as a malformed body: no fault of ours."""
+        """Log client errors that aiohttp did not expect, such as a malformed body, at debug level."""
         log.debug(*args, **kw)
 
 
-def _request(message: Any, payload: Any, protocol: Any, writer: Any, task: Any) -> web.BaseRequest:
-    """Return a request; a malformed one, for aiohttp of HTTP/1.0, gets an answer of HTTP/1.1 too."""
+def _build_request(
+    message: Any, payload: Any, protocol: Any, writer: Any, task: Any
+) -> web.BaseRequest:
+    """Build a request. aiohttp labels malformed ones HTTP/1.0; respond to them in HTTP/1.1."""
     if message.method == "UNKNOWN":
         message = message._replace(version=HttpVersion11)
     return web.BaseRequest(message, payload, protocol, writer, task, asyncio.get_running_loop())
 
 
-def evict_oldest(visits: Iterable[HttpConnection], most: int) -> None:
-    """Cut visits until there is room for one more among ``most``.
-
-    Those that wait for no answer go first, and among equals the oldest.
-    """
-    here = sorted(visits, key=lambda visit: (not visit.idle, visit.since))
-    for visit in here[: max(len(here) + 1 - most, 0)]:
-        visit.cut()
+def evict_oldest(clients: Iterable[HttpConnection], limit: int) -> None:
+    """Abort connections until fewer than `limit` remain: idle ones first, then the oldest."""
+    connections = sorted(clients, key=lambda client: (not client.idle, client.idle_since))
+    for client in connections[: max(len(connections) + 1 - limit, 0)]:
+        client.abort()

@@ -1,4 +1,4 @@
-"""The status document as bytes of JSON."""
+"""JSON encoding of status documents."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 
 
 def encode_json(document: dict[str, object]) -> bytes:
-    """Return a document as one line of ASCII JSON; NaN and infinity become null."""
+    """Return `document` as one line of ASCII JSON, with null in place of NaN and infinity."""
     return json.dumps(_finite(document), allow_nan=False, separators=(",", ":")).encode("ascii")
 
 

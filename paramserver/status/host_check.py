@@ -1,8 +1,8 @@
-"""Guards the status server against DNS rebinding, by the Host header.
+"""Host header validation, which protects the status server from DNS rebinding.
 
-A foreign site can point its own name at this peer's address, and its page can then read the answers as
-its own. The Host header has the name that the browser used. So a request by address is answered, and of
-names only "localhost" and the peer's own.
+An attacker can point a domain at this peer's address, and a page on that domain can then read the
+responses as same-origin. The Host header reveals the name that the browser used, so only IP
+addresses, "localhost" and the peer's own names are accepted.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from collections.abc import Iterable
 
 
 def parse_host(header: str) -> str | None:
-    """Return the host of a Host header in lower case, without port and brackets; None if malformed."""
+    """Return the lowercase host of a Host header without port or brackets; None if malformed."""
     header = header.strip().lower()
     if header.startswith("["):
         host, bracket, rest = header[1:].partition("]")
-        if not bracket or not _is_address(host):
+        if not bracket or not _is_ip_address(host):
             return None
     else:
         host, colon, rest = header.partition(":")
@@ -28,17 +28,19 @@ def parse_host(header: str) -> str | None:
 
 
 def is_allowed_host(header: str, names: Iterable[str]) -> bool:
-    """Return True if a request with this Host header may be answered.
+    """Return True if a request with this Host header may be served.
 
-    ``names`` are the host names of this peer. Every port is allowed, because a tunnel may change it.
+    Args:
+        header: Value of the Host header. Any port is accepted, because a tunnel may change it.
+        names: This peer's host names.
     """
     host = parse_host(header)
     if host is None:
         return False
-    return _is_address(host) or host in ("localhost", *(name.lower() for name in names))
+    return _is_ip_address(host) or host in ("localhost", *(name.lower() for name in names))
 
 
-def _is_address(text: str) -> bool:
+def _is_ip_address(text: str) -> bool:
     try:
         ipaddress.ip_address(text)
     except ValueError:

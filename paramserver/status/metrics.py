@@ -1,4 +1,4 @@
-"""Prometheus metrics, made from the status document at each scrape."""
+"""Prometheus metrics, derived from the status document at each scrape."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ from prometheus_client.registry import Collector
 from paramserver.spec.run import Phase
 
 STALENESS_BOUNDS = (0, 1, 2, 4, 8, 16, 32, 63, 127)
-"""The document has values from 64 on rounded down to powers of two: the last bounds precede these."""
+"""Histogram buckets. The document rounds values of 64 and more down to powers of two, so the
+last bounds lie just below those.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class MetricSpec:
-    """One metric, and the path of its number in a part of the document. Counters get ``_total``."""
+    """A metric and the dotted path of its value in the document. Counters get a ``_total`` suffix."""
 
     name: str
     path: str
@@ -35,56 +37,52 @@ class MetricSpec:
 
 PEER = (
     MetricSpec("paramserver_uptime_seconds", "peer.uptime", "Seconds since this peer started."),
-    MetricSpec(
-        "paramserver_is_leader", "coordinator.is_leader", "1 if this peer leads the cluster."
-    ),
-    MetricSpec("paramserver_map_serial", "map.serial", "Version of the map that this peer knows."),
+    MetricSpec("paramserver_is_leader", "coordinator.is_leader", "1 if this peer is the leader."),
+    MetricSpec("paramserver_map_serial", "map.serial", "Version of this peer's cluster map."),
 )
 TABLES = (
     MetricSpec("paramserver_table_values", "size", "Float32 values in the whole table."),
     MetricSpec("paramserver_table_slices", "slices", "Slices of the whole table."),
-    MetricSpec("paramserver_table_copies", "copies", "Copies that each slice has at least."),
+    MetricSpec("paramserver_table_replicas", "replicas", "Minimum replicas of any slice."),
     MetricSpec(
-        "paramserver_table_copies_wanted", "target_replicas", "Copies that each slice should have."
+        "paramserver_table_target_replicas", "target_replicas", "Configured replicas per slice."
     ),
-    MetricSpec("paramserver_table_slices_held", "held", "Slices that this peer holds."),
-    MetricSpec("paramserver_table_step", "step", "Step that this peer's slices have reached."),
+    MetricSpec("paramserver_table_local_slices", "local_slices", "Slices served by this peer."),
+    MetricSpec("paramserver_table_step", "step", "BSP step of this peer's slices."),
     MetricSpec(
-        "paramserver_table_updates_applied", "applied", "Updates applied to slices here.", True
+        "paramserver_table_updates_applied", "applied", "Updates applied on this peer.", True
     ),
     MetricSpec(
-        "paramserver_table_updates_repeated",
-        "repeated",
-        "Updates that arrived again: answered, not applied.",
+        "paramserver_table_updates_duplicate",
+        "duplicate",
+        "Duplicate updates, acknowledged but not applied.",
         True,
     ),
-    MetricSpec("paramserver_table_updates_refused", "refused", "Updates refused here.", True),
+    MetricSpec("paramserver_table_updates_rejected", "rejected", "Updates rejected.", True),
     MetricSpec(
         "paramserver_table_staleness_mean_updates",
         "staleness.mean",
-        "Mean count of updates between a pull and the push that followed it.",
+        "Mean number of updates between a pull and the push that followed it.",
     ),
     MetricSpec(
         "paramserver_table_staleness_max_updates",
         "staleness.max",
-        "Largest count of updates between a pull and the push that followed it.",
+        "Maximum number of updates between a pull and the push that followed it.",
     ),
 )
 RUN = (
     MetricSpec(
         "paramserver_run_attempt",
         "attempt",
-        "Number of the run's attempt; each restart from a checkpoint raises it.",
+        "Attempt number; incremented by each restart from a checkpoint.",
     ),
-    MetricSpec("paramserver_run_epochs_wanted", "total_epochs", "Epochs that the run will do."),
-    MetricSpec("paramserver_run_step", "step", "The run's step (bsp)."),
-    MetricSpec(
-        "paramserver_run_examples_wanted", "total_examples", "Examples that the run will train."
-    ),
+    MetricSpec("paramserver_run_target_epochs", "total_epochs", "Epochs to train."),
+    MetricSpec("paramserver_run_step", "step", "Current BSP step."),
+    MetricSpec("paramserver_run_target_examples", "total_examples", "Examples to train."),
     MetricSpec(
         "paramserver_run_examples_per_second",
         "samples_per_second",
-        "Examples per second of training, since its start.",
+        "Mean training throughput since the run started.",
     ),
     MetricSpec(
         "paramserver_run_loss",
@@ -94,31 +92,31 @@ RUN = (
     MetricSpec(
         "paramserver_run_staleness_mean_versions",
         "staleness.versions_mean",
-        "Mean count of updates applied to a slice since the version that was pulled.",
+        "Mean number of updates applied to a slice since the version that was pulled.",
     ),
 )
 RUN_COUNTERS = (
-    MetricSpec("paramserver_run_epochs", "epochs", "Epochs done.", True),
-    MetricSpec("paramserver_run_steps", "steps", "Server updates done.", True),
+    MetricSpec("paramserver_run_epochs", "epochs", "Epochs completed.", True),
+    MetricSpec("paramserver_run_steps", "steps", "Updates applied to the weights.", True),
     MetricSpec("paramserver_run_examples", "examples", "Examples trained.", True),
     MetricSpec(
         "paramserver_run_repeated_examples",
         "repeated_examples",
-        "Examples trained again after a worker was lost.",
+        "Examples retrained after a worker was evicted.",
         True,
     ),
     MetricSpec("paramserver_run_training_seconds", "seconds", "Time spent in training.", True),
 )
-"""Counts of an attempt. The next one goes on from a checkpoint, so it may begin with lower ones."""
+"""Counters labeled by attempt, because a restart from a checkpoint may lower them."""
 WORKERS = (
-    MetricSpec("paramserver_run_worker_step", "step", "Iterations that the worker has finished."),
+    MetricSpec("paramserver_run_worker_step", "step", "Steps completed by the worker."),
     MetricSpec(
-        "paramserver_run_worker_examples", "examples", "Examples that the worker trained.", True
+        "paramserver_run_worker_examples", "examples", "Examples trained by the worker.", True
     ),
     MetricSpec(
-        "paramserver_run_worker_heard_seconds",
+        "paramserver_run_worker_last_contact_seconds",
         "seconds_since_contact",
-        "Seconds since the worker's last report.",
+        "Seconds since the worker's last report or heartbeat.",
     ),
 )
 
@@ -126,9 +124,15 @@ WORKERS = (
 def scrape(
     status: Callable[[], dict[str, object]], ready: Callable[[], tuple[str, str]], accept: str
 ) -> tuple[bytes, str]:
-    """Return the metrics of a peer, and their content type by the Accept header.
+    """Render a peer's metrics.
 
-    ``status`` returns the status document, ``ready`` the peer's readiness and why.
+    Args:
+        status: Returns the status document.
+        ready: Returns the readiness state and its reason.
+        accept: The request's Accept header, which selects the exposition format.
+
+    Returns:
+        The response body and its content type.
     """
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
@@ -138,10 +142,10 @@ def scrape(
 
 
 class StatusCollector(Collector):
-    """Makes the metrics of one peer from its status document at each scrape.
+    """A Prometheus collector that reads a peer's status document at each scrape.
 
-    A metric without a number in the document is left out, so a peer without the run's scheduler has no
-    ``paramserver_run_*``.
+    Metrics without a value in the document are omitted, so only the scheduler's peer and the driver
+    export ``paramserver_run_*``.
     """
 
     def __init__(
@@ -154,49 +158,51 @@ class StatusCollector(Collector):
         """Yield every metric family that has a sample."""
         document = self._status()
         yield from self._peer(document)
-        tables = _map(_at(document, "map.tables"))
+        tables = _as_dict(_lookup(document, "map.tables"))
         yield from _families(TABLES, ["table"], [([name], table) for name, table in tables.items()])
-        run = _map(document.get("run"))
+        run = _as_dict(document.get("run"))
         if "phase" in run:
             yield from _run(run)
 
     def _peer(self, document: dict[str, object]) -> Iterator[Metric]:
-        peer = _map(document.get("peer"))
+        peer = _as_dict(document.get("peer"))
         yield InfoMetricFamily(
             "paramserver_peer",
-            "This peer.",
+            "Identity of this peer.",
             value={
-                "cluster": _text(document.get("cluster")),
-                "name": _text(peer.get("name")),
-                "incarnation": _text(peer.get("incarnation")),
-                "address": _text(peer.get("address")),
-                "device": _text(peer.get("device")),
+                "cluster": _as_label(document.get("cluster")),
+                "name": _as_label(peer.get("name")),
+                "incarnation": _as_label(peer.get("incarnation")),
+                "address": _as_label(peer.get("address")),
+                "device": _as_label(peer.get("device")),
             },
         )
         state, _ = self._ready()
         yield StateSetMetricFamily(
             "paramserver_ready_state",
             "Readiness of this peer.",
-            value={known: state == known for known in ("ok", "degraded", "not ready")},
+            value={option: state == option for option in ("ok", "degraded", "not ready")},
         )
         yield from _families(PEER, [], [([], document)])
-        coordinator = _map(document.get("coordinator"))
+        coordinator = _as_dict(document.get("coordinator"))
         if coordinator:
             connected = coordinator.get("state") == "connected"
             yield GaugeMetricFamily(
                 "paramserver_coordinator_connected",
-                "1 if the coordination store answers.",
+                "1 if this peer is connected to the coordinator.",
                 value=float(connected),
             )
-        members = _map(document.get("members"))
+        members = _as_dict(document.get("members"))
         yield GaugeMetricFamily(
             "paramserver_members", "Peers in the cluster.", value=float(len(members))
         )
         roles = Counter(
-            _text(role) for member in members.values() for role in _list(_map(member).get("roles"))
+            _as_label(role)
+            for member in members.values()
+            for role in _as_list(_as_dict(member).get("roles"))
         )
         by_role = GaugeMetricFamily(
-            "paramserver_members_by_role", "Peers that have a role.", labels=["role"]
+            "paramserver_members_by_role", "Peers by role.", labels=["role"]
         )
         for role in ("shard", "worker"):
             by_role.add_metric([role], float(roles[role]))
@@ -204,8 +210,8 @@ class StatusCollector(Collector):
 
 
 def _run(run: dict[str, object]) -> Iterator[Metric]:
-    name = _text(run.get("run"))
-    attempt = [name, _text(run.get("attempt"))]
+    name = _as_label(run.get("run"))
+    attempt = [name, _as_label(run.get("attempt"))]
     yield from _families(RUN, ["run"], [([name], run)])
     yield from _families(RUN_COUNTERS, ["run", "attempt"], [(attempt, run)])
     means = GaugeMetricFamily(
@@ -215,35 +221,35 @@ def _run(run: dict[str, object]) -> Iterator[Metric]:
     )
     paths = {"train": "metrics", "validation": "validation.last.metrics", "test": "test_metrics"}
     for split, path in paths.items():
-        for metric, mean in _map(_at(run, path)).items():
-            if (number := _number(mean)) is not None:
-                means.add_metric([name, split, _text(metric)], number)
+        for metric, mean in _as_dict(_lookup(run, path)).items():
+            if (number := _as_float(mean)) is not None:
+                means.add_metric([name, split, _as_label(metric)], number)
     if means.samples:
         yield means
     phase = StateSetMetricFamily("paramserver_run_phase", "Phase of the run.", labels=["run"])
-    shown = [known.value for known in Phase if known is not Phase.SOLVE]  # it is told as training
-    phase.add_metric([name], {value: run["phase"] == value for value in shown})
+    phases = [option.value for option in Phase if option is not Phase.SOLVE]  # reported as "train"
+    phase.add_metric([name], {value: run["phase"] == value for value in phases})
     yield phase
     pushes = CounterMetricFamily(
         "paramserver_run_pushes",
         "Logical pushes by their outcome.",
         labels=["run", "attempt", "outcome"],
     )
-    for outcome, count in _map(run.get("pushes")).items():
-        if (number := _number(count)) is not None:
-            pushes.add_metric([*attempt, _text(outcome)], number)
+    for outcome, count in _as_dict(run.get("pushes")).items():
+        if (number := _as_float(count)) is not None:
+            pushes.add_metric([*attempt, _as_label(outcome)], number)
     if pushes.samples:
         yield pushes
-    yield from _staleness(attempt, _map(run.get("staleness")))
-    workers = _map(run.get("workers"))
+    yield from _staleness(attempt, _as_dict(run.get("staleness")))
+    workers = _as_dict(run.get("workers"))
     for family, help_text, count in (
         ("paramserver_run_workers", "Active workers.", len(workers)),
         (
             "paramserver_run_workers_straggling",
             "Straggling workers.",
-            len(_map(run.get("stragglers"))),
+            len(_as_dict(run.get("stragglers"))),
         ),
-        ("paramserver_run_workers_evicted", "Evicted workers.", len(_map(run.get("evicted")))),
+        ("paramserver_run_workers_evicted", "Evicted workers.", len(_as_dict(run.get("evicted")))),
     ):
         gauge = GaugeMetricFamily(family, help_text, labels=["run"])
         gauge.add_metric([name], float(count))
@@ -253,8 +259,8 @@ def _run(run: dict[str, object]) -> Iterator[Metric]:
 
 
 def _staleness(attempt: Sequence[str], staleness: dict[str, object]) -> Iterator[Metric]:
-    steps = _map(staleness.get("steps"))
-    counts = {int(value): int(_number(count) or 0) for value, count in steps.items()}
+    steps = _as_dict(staleness.get("steps"))
+    counts = {int(value): int(_as_float(count) or 0) for value, count in steps.items()}
     total = sum(counts.values())
     buckets = [
         (f"{bound:.1f}", float(sum(n for value, n in counts.items() if value <= bound)))
@@ -267,46 +273,46 @@ def _staleness(attempt: Sequence[str], staleness: dict[str, object]) -> Iterator
         labels=["run", "attempt"],
     )
     # The mean is exact; `counts` has large values rounded down.
-    mean = _number(staleness.get("mean")) or 0.0
+    mean = _as_float(staleness.get("mean")) or 0.0
     family.add_metric(attempt, buckets, round(mean * total))
     yield family
 
 
 def _families(
-    readings: Iterable[MetricSpec],
+    specs: Iterable[MetricSpec],
     labels: Sequence[str],
     rows: Sequence[tuple[Sequence[str], object]],
 ) -> Iterator[Metric]:
-    """Yield a family for each reading, with a sample for each row whose document has the number."""
-    for reading in readings:
-        kind = CounterMetricFamily if reading.counter else GaugeMetricFamily
-        family = kind(reading.name, reading.help, labels=labels)
+    """Yield a metric family per spec, with a sample for each row whose document has the value."""
+    for spec in specs:
+        kind = CounterMetricFamily if spec.counter else GaugeMetricFamily
+        family = kind(spec.name, spec.help, labels=labels)
         for values, document in rows:
-            number = _number(_at(document, reading.path))
+            number = _as_float(_lookup(document, spec.path))
             if number is not None:
-                family.add_metric([_text(value) for value in values], number)
+                family.add_metric([_as_label(value) for value in values], number)
         if family.samples:
             yield family
 
 
-def _at(document: object, path: str) -> object:
+def _lookup(document: object, path: str) -> object:
     for key in path.split("."):
-        document = _map(document).get(key)
+        document = _as_dict(document).get(key)
     return document
 
 
-def _map(value: object) -> dict[str, object]:
+def _as_dict(value: object) -> dict[str, object]:
     return value if isinstance(value, dict) else {}
 
 
-def _list(value: object) -> list[object]:
+def _as_list(value: object) -> list[object]:
     return value if isinstance(value, list) else []
 
 
-def _number(value: object) -> float | None:
+def _as_float(value: object) -> float | None:
     return float(value) if isinstance(value, int | float) else None
 
 
-def _text(value: object) -> str:
-    """Return a label's value; a character that UTF-8 cannot encode becomes a question mark."""
+def _as_label(value: object) -> str:
+    """Return a label value, with "?" in place of characters that UTF-8 cannot encode."""
     return "" if value is None else str(value).encode("utf-8", "replace").decode("utf-8")

@@ -1,4 +1,4 @@
-"""The paths of a peer's status server, and the answer of each."""
+"""The routes of a peer's status server."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
-"""The headers of every answer."""
-FILES = {
+"""Headers added to every response."""
+STATIC_FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
     **{
         f"/static/{name}.js": (f"{name}.js", "text/javascript; charset=utf-8")
@@ -40,9 +40,12 @@ FILES = {
 
 
 class StatusRoutes:
-    """Answers requests for a peer's status; `StatusServer` has the same functions.
+    """Maps status requests to responses.
 
-    ``names`` are the host names by which it may be asked; by address it always may.
+    Args:
+        status: Returns the status document.
+        ready: Returns the readiness state and its reason.
+        names: Host names accepted in the Host header, in addition to IP addresses and localhost.
     """
 
     def __init__(
@@ -59,59 +62,59 @@ class StatusRoutes:
     def __repr__(self) -> str:
         return f"<StatusRoutes of {', '.join(self._names)}>"
 
-    def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Return the answer to a request; one that is no `web.Response` goes on with events."""
+    def respond(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Return the response to `request`; a bare `web.StreamResponse` starts an event stream."""
         hosts = request.headers.getall("Host", [])
         if len(hosts) != 1 or not is_allowed_host(hosts[0], self._names):
             return error_response(
                 403,
-                "this name is not served here: ask by address, or by the name in cluster.advertise",
+                "host not allowed: use an IP address or the name in cluster.advertise",
             )
         methods = METHODS if request.path != "/events" else ("GET",)
         if request.method not in methods:
-            text = f"only {' and '.join(methods)} are served here"
+            text = f"method not allowed: use {' or '.join(methods)}"
             return error_response(405, text, Allow=",".join(methods))
         match request.path:
             case "/status":
-                return _answer(self._document(), "application/json")
+                return _response(self._document(), "application/json")
             case "/events":
-                fields = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
-                return web.StreamResponse(headers=HEADERS | fields)
+                extra_headers = {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
+                return web.StreamResponse(headers=HEADERS | extra_headers)
             case "/metrics":
                 accept = ",".join(request.headers.getall("Accept", []))
-                return _answer(*scrape(self._status, self._ready, accept))
+                return _response(*scrape(self._status, self._ready, accept))
             case "/livez":
-                return _answer(b"ok\n")
+                return _response(b"ok\n")
             case "/readyz":
                 return self._readiness()
-            case path if path in FILES:
-                name, content_type = FILES[path]
-                return _answer(_file(name), content_type)
-        return error_response(404, "no such page: / has all that this peer tells")
+            case path if path in STATIC_FILES:
+                name, content_type = STATIC_FILES[path]
+                return _response(_static_file(name), content_type)
+        return error_response(404, "not found: the status page is at /")
 
     def _document(self) -> bytes:
-        """Return the status document as it is now."""
+        """Return the current status document as JSON."""
         return encode_json(self._status())
 
     def _readiness(self) -> web.Response:
-        state, why = self._ready()
-        text = state if state == "ok" else f"{state}: {' '.join(why.split())}"
-        return _answer(f"{text}\n".encode(), status=503 if state == "not ready" else 200)
+        state, reason = self._ready()
+        text = state if state == "ok" else f"{state}: {' '.join(reason.split())}"
+        return _response(f"{text}\n".encode(), status=503 if state == "not ready" else 200)
 
 
-def error_response(status: int, text: str, **fields: str) -> web.Response:
-    """Return an answer of one line that says why there is no other."""
-    return _answer(f"{text}\n".encode(), status=status, **fields)
+def error_response(status: int, text: str, **extra_headers: str) -> web.Response:
+    """Return a one-line plain-text error response with the given HTTP status."""
+    return _response(f"{text}\n".encode(), status=status, **extra_headers)
 
 
-def _answer(
-    body: bytes, content_type: str = TEXT, *, status: int = 200, **fields: str
+def _response(
+    body: bytes, content_type: str = TEXT, *, status: int = 200, **extra_headers: str
 ) -> web.Response:
-    headers = HEADERS | {"Content-Type": content_type} | fields
+    headers = HEADERS | {"Content-Type": content_type} | extra_headers
     return web.Response(status=status, body=body, headers=headers)
 
 
 @cache
-def _file(name: str) -> bytes:
-    """Return a file of this package, which is read once."""
+def _static_file(name: str) -> bytes:
+    """Return the contents of a file in ``static/``; each is read once."""
     return (resources.files(__package__) / "static" / name).read_bytes()

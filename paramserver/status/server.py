@@ -1,7 +1,7 @@
-"""The HTTP server of a peer's status: its socket, its start, its end.
+"""The listening socket and lifecycle of a peer's HTTP status server.
 
-`paramserver.status.connections`, which serves, is imported for the first visitor: it takes longer to import
-than any other part of a peer, and most peers never have a visitor.
+`paramserver.status.connections` is imported on the first connection: aiohttp is a peer's slowest
+import, and most peers never receive a status request.
 """
 
 from __future__ import annotations
@@ -25,45 +25,46 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MAX_CONNECTIONS = 128
-"""The most connections at once; half of them may listen to events."""
+"""Maximum number of open connections; half of them may stream events."""
 MAX_FD_FRACTION = 1 / 8
-"""The most connections as a share of the files that this process may open: the others are for peers."""
+"""Maximum fraction of the file descriptor limit used for status connections."""
 SEND_BUFFER = 32 * 1024
-"""Bytes of the system's buffer for one visitor, so that it soon shows who does not read."""
+"""Kernel send buffer per connection in bytes; small, so that a stalled client is noticed early."""
 ACCEPT_RETRY_INTERVAL = 1.0
-"""Seconds until the next attempt to admit visitors, after one that failed."""
+"""Seconds to wait after failing to accept a connection."""
 ACCEPT_GRACE = 0.3
-"""Seconds that `StatusServer.close` waits for a visitor that is being admitted."""
+"""Seconds that `StatusServer.close` waits for a connection that is being accepted."""
 
 
 class StatusEndpoint(Protocol):
-    """What shows people a peer's status."""
+    """The interface that a peer needs from its status server."""
 
     async def start(self, host: str, port: int, advertise: str | None = None) -> str:
-        """Begin, and return the address where people find it."""
+        """Start serving, and return the address to advertise."""
 
     async def close(self) -> None:
-        """End it."""
+        """Stop serving."""
 
 
 StatusServerFactory = Callable[
     [Callable[[], dict[str, object]], Callable[[], tuple[str, str]]], StatusEndpoint
 ]
-"""Makes a page from the functions that return the status document, and whether the peer is ready."""
+"""Creates a status server from the ``status`` and ``ready`` callbacks of `StatusServer`."""
 
 
 class StatusServer:
-    """Serves a peer's status; `paramserver.status` has the paths.
+    """Serves a peer's status over HTTP; `paramserver.status` lists the paths and limits.
 
-    ``status`` returns the status document, ``ready`` "ok", "degraded" or "not ready", and why. Both are
-    called on the event loop for each request and must be quick.
+    Both callbacks run on the event loop for each request, so they must not block.
 
         server = StatusServer(status, ready)
         address = await server.start("127.0.0.1", 0)
         ...
         await server.close()
 
-    The number of connections is bounded, and a new one always finds a place.
+    Args:
+        status: Returns the status document.
+        ready: Returns "ok", "degraded" or "not ready", and the reason.
     """
 
     def __init__(
@@ -72,91 +73,101 @@ class StatusServer:
         self._status = status
         self._ready = ready
         self._names: tuple[str, ...] = ()
-        self._most = MAX_CONNECTIONS
-        self._listening: socket.socket | None = None
-        self._admitting: asyncio.Task[None] | None = None
-        self._visits: HttpConnections | None = None
+        self._limit = MAX_CONNECTIONS
+        self._socket: socket.socket | None = None
+        self._accept_task: asyncio.Task[None] | None = None
+        self._connections: HttpConnections | None = None
         self.address: str | None = None
 
     def __repr__(self) -> str:
-        here, listeners = (len(self._visits), self._visits.listeners) if self._visits else (0, 0)
+        count, subscribers = (
+            (len(self._connections), self._connections.subscribers) if self._connections else (0, 0)
+        )
         return (
-            f"<StatusServer at {self.address}, {here} of {self._most} connections, "
-            f"{listeners} listeners>"
+            f"<StatusServer at {self.address}, {count} of {self._limit} connections, "
+            f"{subscribers} subscribers>"
         )
 
     async def start(self, host: str, port: int, advertise: str | None = None) -> str:
-        """Listen, and return the address where people find it, such as ``127.0.0.1:41234``.
+        """Start listening.
 
-        Port 0 is any free port. A host name is listened on at its first address only, so that there
-        is one port to announce. ``advertise`` is the name by which others reach this machine, its own
-        name by default. It replaces a wildcard host in the address.
+        Args:
+            host: Address to bind. A host name is bound at its first address only, so that there is
+                a single port to advertise.
+            port: Port to bind, or 0 for any free port.
+            advertise: Name under which other machines reach this one; the host name by default. It
+                replaces a wildcard `host` in the returned address.
+
+        Returns:
+            The server's address, such as ``127.0.0.1:41234``.
 
         Raises:
-            AddressInUse: another process listens there.
-            NotReady: the host is no address of this machine, or the port is not allowed.
+            AddressInUse: Another process is listening on the port.
+            NotReady: `host` is not an address of this machine, or the port is not permitted.
         """
-        self._listening = await _bind(host, port)
+        self._socket = await _bind(host, port)
         name = advertise or socket.gethostname()
         self._names = (host, name)
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if files != resource.RLIM_INFINITY:
-            self._most = min(MAX_CONNECTIONS, max(int(files * MAX_FD_FRACTION), 1))
-        bound, number = self._listening.getsockname()[:2]
-        everywhere = ipaddress.ip_address(bound).is_unspecified
-        self.address = join_address(name if everywhere else bound, number)
-        self._await_visitor(self._listening)
+            self._limit = min(MAX_CONNECTIONS, max(int(files * MAX_FD_FRACTION), 1))
+        bound, bound_port = self._socket.getsockname()[:2]
+        wildcard = ipaddress.ip_address(bound).is_unspecified
+        self.address = join_address(name if wildcard else bound, bound_port)
+        self._watch_socket(self._socket)
         return self.address
 
-    def _await_visitor(self, listening: socket.socket) -> None:
+    def _watch_socket(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
 
-        def visited() -> None:
-            loop.remove_reader(listening)
-            self._admitting = loop.create_task(self._admit(listening))
+        def on_readable() -> None:
+            loop.remove_reader(listener)
+            self._accept_task = loop.create_task(self._accept(listener))
 
-        self._admitting = None
-        loop.add_reader(listening, visited)
+        self._accept_task = None
+        loop.add_reader(listener, on_readable)
 
-    async def _admit(self, listening: socket.socket) -> None:
-        """Admit the visitors that wait, then await the next."""
+    async def _accept(self, listener: socket.socket) -> None:
+        """Accept all pending connections, then watch the socket again."""
         try:
-            if self._visits is None:
-                visits = await asyncio.to_thread(_imported)
-                self._visits = visits(self._status, self._ready, self._names, self._most)
+            if self._connections is None:
+                connections_class = await asyncio.to_thread(_import_connections)
+                self._connections = connections_class(
+                    self._status, self._ready, self._names, self._limit
+                )
             while True:
-                connection, _ = listening.accept()
+                connection, _ = listener.accept()
                 connection.setblocking(False)
-                await self._visits.admit(connection)
+                await self._connections.accept(connection)
         except (BlockingIOError, ConnectionError):
-            pass  # no other waits, or it has gone already
+            pass  # no connection is pending, or the client has already disconnected
         except (OSError, ImportError) as error:  # too many open files, a broken installation
             log.error(
-                "cannot serve the status page, trying again in %g s: %s",
+                "cannot serve the status page, retrying in %g s: %s",
                 ACCEPT_RETRY_INTERVAL,
                 error,
             )
             await asyncio.sleep(ACCEPT_RETRY_INTERVAL)
-        self._await_visitor(listening)
+        self._watch_socket(listener)
 
     async def close(self) -> None:
-        """Stop listening and end every answer under way, within 1 s."""
-        listening, self._listening, self.address = self._listening, None, None
-        if listening is None:
+        """Stop listening, and finish or abort all in-flight responses within 1 s."""
+        listener, self._socket, self.address = self._socket, None, None
+        if listener is None:
             return
         try:
-            if self._admitting is not None:
-                await asyncio.wait({self._admitting}, timeout=ACCEPT_GRACE)
-            if self._admitting is not None:
-                await cancel_and_wait(self._admitting)
-            asyncio.get_running_loop().remove_reader(listening)
-            if self._visits is not None:
-                await self._visits.close()
+            if self._accept_task is not None:
+                await asyncio.wait({self._accept_task}, timeout=ACCEPT_GRACE)
+            if self._accept_task is not None:
+                await cancel_and_wait(self._accept_task)
+            asyncio.get_running_loop().remove_reader(listener)
+            if self._connections is not None:
+                await self._connections.close()
         finally:
-            listening.close()
+            listener.close()
 
 
-def _imported() -> type[HttpConnections]:
+def _import_connections() -> type[HttpConnections]:
     from paramserver.status.connections import HttpConnections
 
     return HttpConnections
@@ -164,38 +175,38 @@ def _imported() -> type[HttpConnections]:
 
 async def _bind(host: str, port: int) -> socket.socket:
     """Return a socket that listens on the first address of ``host``."""
-    where = join_address(host, port)
+    address = join_address(host, port)
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(
+        addresses = await asyncio.get_running_loop().getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
-        return _listen(found[0])
+        return _listen(addresses[0])
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise AddressInUse(
-                f"cannot serve the status page at {where}: another process listens there; "
+                f"cannot serve the status page at {address}: the address is in use; "
                 "set status.port to another port, or to 0 for any free one",
-                address=where,
+                address=address,
             ) from error
         raise NotReady(
-            f"cannot serve the status page at {where}: {error.strerror or error}; set status.host "
+            f"cannot serve the status page at {address}: {error.strerror or error}; set status.host "
             "to an address of this machine and status.port to a port you may use, or to 0",
-            address=where,
+            address=address,
         ) from error
 
 
-def _listen(found: tuple[Any, ...]) -> socket.socket:
-    family, kind, protocol, _, address = found
-    listening = socket.socket(family, kind, protocol)
+def _listen(address_info: tuple[Any, ...]) -> socket.socket:
+    family, kind, protocol, _, address = address_info
+    listener = socket.socket(family, kind, protocol)
     try:
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        # Connections inherit it.
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
-        listening.setblocking(False)
-        listening.bind(address)
-        # With SO_REUSEADDR the kernel refuses some used ports only here.
-        listening.listen()
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        # Accepted connections inherit the buffer size.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
+        listener.setblocking(False)
+        listener.bind(address)
+        # With SO_REUSEADDR, some port conflicts are reported by listen() and not by bind().
+        listener.listen()
     except BaseException:
-        listening.close()
+        listener.close()
         raise
-    return listening
+    return listener

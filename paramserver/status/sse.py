@@ -1,4 +1,4 @@
-"""Server-sent events: the status document each second."""
+"""Server-sent events: streams the status document once per second."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ from collections.abc import Awaitable, Callable
 
 
 class StatusBroadcaster:
-    """The events of one peer. Without a listener no document is made.
+    """Streams a peer's status to subscribers; without subscribers, no document is built.
 
-    All listeners wake at the same whole seconds of the loop's clock and share one encoded document.
+    All subscribers wake at whole seconds of the event loop's clock and share one encoded document.
+
+    Args:
+        document: Returns the encoded status document.
     """
 
     def __init__(self, document: Callable[[], bytes]) -> None:
@@ -20,23 +23,23 @@ class StatusBroadcaster:
         self._second = -1.0
 
     def close(self) -> None:
-        """End every listener's answer with the document as it is now."""
+        """End every stream after sending the current document."""
         self._closing.set()
 
-    async def send_to(self, listener: Callable[[bytes], Awaitable[None]]) -> None:
-        """Send the document now, each second, and once more at `close`; a listener's error ends it."""
+    async def stream_to(self, send: Callable[[bytes], Awaitable[None]]) -> None:
+        """Call `send` with an event now, every second, and at `close`; its errors propagate."""
         loop = asyncio.get_running_loop()
         second: float = math.floor(loop.time())
         while True:
             if second > self._second:
                 self._event = b"data: " + self._document() + b"\n\n"
                 self._second = second
-            await listener(self._event)
+            await send(self._event)
             if second == math.inf:
                 return
             try:
                 async with asyncio.timeout_at(second + 1):
                     await self._closing.wait()
-                second = math.inf  # the last event says how all ended
+                second = math.inf  # send one final event with the final status
             except TimeoutError:
                 second = max(second + 1, math.floor(loop.time()))

@@ -16,20 +16,43 @@ RESULT_FILE = "result.json"
 
 @dataclass(slots=True)
 class Result:
-    """A run's result as ``--json`` prints it; ``accuracy`` and ``test_loss`` are over test data.
+    """The outcome of a run, as printed by ``--json`` and saved in ``result.json``.
 
-    ``metrics`` has the means of all test metrics by name, plus whatever details the task adds.
-    ``resume`` is the
-    command that goes on with a run that is not done, None if it has no checkpoint. ``model_file`` is
-    None if the run left no model; there may be one of an earlier attempt in its folder. ``objective``
-    is what a solver has minimized: see `nodes.recipe.config.TrainConfig`.
-
-    ``seconds`` is training only, ``total_seconds`` from the command to its end, ``longest_pause``
-    the longest time between two steps of the run. ``replaced_peers`` counts the local peers that died
-    during the run and were started again, ``restarts`` how often the run went on by itself after it had
-    lost slices. ``settings`` is the recipe with every key.
-    ``history`` has a list for each of epoch, step, loss, accuracy, val_loss, val_accuracy and seconds
-    (of training until the epoch's end), with one value an epoch.
+    Attributes:
+        run: Name of the run.
+        recipe: Name of its recipe.
+        status: "done", "stopped" or "failed".
+        error: Why the run failed, or None.
+        epochs: Completed epochs.
+        steps: Updates applied to the weights.
+        examples: Examples trained.
+        repeated_examples: Examples that SSP or ASP may have trained twice after a failure.
+        seconds: Training time, excluding startup, validation and evaluation.
+        total_seconds: Wall-clock time of the whole command.
+        longest_pause: Longest time between two steps, in seconds.
+        samples_per_second: Mean training throughput.
+        loss: Training loss of the last epoch.
+        objective: Final objective value of a full-batch solver, or None.
+        test_loss: Loss on the test data, or None without test data.
+        accuracy: Accuracy on the test data, or None if the task does not report one.
+        metrics: All test metrics by name, plus the task's details, such as a confusion matrix.
+        staleness: ``mean`` and ``max`` in steps, and ``versions_mean`` in updates.
+        pushes: Number of pushes that were ``applied``, ``duplicate`` or ``rejected``.
+        peers: Number of peers in the cluster.
+        replaced_peers: Local peers that died during the run and were restarted.
+        restarts: Automatic restarts after the last replica of a slice was lost.
+        device: Names of the workers' devices.
+        output: The run directory.
+        model_file: Path of the saved model, or None. The run directory may still contain the
+            model of an earlier attempt.
+        checkpoint: Directory of the final checkpoint, or None.
+        resume: Command that resumes an unfinished run, or None without a checkpoint.
+        stopped_because: Why training ended before the last epoch, or None.
+        validation: The ``last`` and the ``best`` validation, or None without validation.
+        history: Per-epoch columns: ``epoch``, ``step``, ``seconds``, each training metric such
+            as ``loss``, and each validation metric with the prefix ``val_``.
+        settings: The recipe with all defaults filled in.
+        exit_code: Exit code of the command; not part of the JSON output.
     """
 
     run: str
@@ -53,7 +76,7 @@ class Result:
         default_factory=lambda: {"mean": 0.0, "max": 0, "versions_mean": 0.0}
     )
     pushes: dict[str, int] = field(
-        default_factory=lambda: {"applied": 0, "duplicate": 0, "refused": 0}
+        default_factory=lambda: {"applied": 0, "duplicate": 0, "rejected": 0}
     )
     peers: int = 0
     replaced_peers: int = 0
@@ -69,58 +92,48 @@ class Result:
     settings: dict[str, object] | None = None
     exit_code: int = 1
 
-    def update(self, state: RunDocument) -> None:
-        """Take over a run's state; see `paramserver.scheduler.report.describe`."""
+    def update(self, run: RunDocument) -> None:
+        """Copy the current status of `run` into this result."""
         for key in (
-            "status",
-            "error",
-            "epochs",
-            "steps",
-            "examples",
-            "repeated_examples",
-            "seconds",
-            "longest_pause",
-            "samples_per_second",
-            "loss",
-            "pushes",
-            "stopped_because",
+            *("status", "error", "stopped_because", "epochs", "steps", "examples", "loss"),
+            *("repeated_examples", "seconds", "longest_pause", "samples_per_second", "pushes"),
         ):
-            setattr(self, key, state[key])
-        self.metrics = dict(state["test_metrics"])
+            setattr(self, key, run[key])
+        self.metrics = dict(run["test_metrics"])
         self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
-        found = state["validation"]
-        if found["last"] is not None:
-            self.validation = {"last": found["last"], "best": found["best"]}
-        devices = {worker["device"] for worker in state["workers"].values()}
+        validation = run["validation"]
+        if validation["last"] is not None:
+            self.validation = {"last": validation["last"], "best": validation["best"]}
+        devices = {worker["device"] for worker in run["workers"].values()}
         if devices:
             self.device = ", ".join(sorted(devices))
-        self.staleness = {key: state["staleness"][key] for key in ("mean", "max", "versions_mean")}
-        self.exit_code = 0 if self.status in ("done", "stopped") else state["exit_code"] or 1
+        self.staleness = {key: run["staleness"][key] for key in ("mean", "max", "versions_mean")}
+        self.exit_code = 0 if self.status in ("done", "stopped") else run["exit_code"] or 1
 
     def raise_if_stopped(self) -> None:
-        """Raise an error if the run was stopped before its end.
+        """Raise an error if the run was stopped before it finished.
 
         Raises:
-            TryAgain: it was; the text says why, and how to go on.
+            TryAgain: The run was stopped; the message gives the reason and the resume command.
         """
         if self.status == "stopped":
-            way = f"go on with `{self.resume}`" if self.resume else "it has no checkpoint"
-            raise TryAgain(f"the run was stopped: {self.stopped_because}; {way}")
+            hint = f"resume with `{self.resume}`" if self.resume else "it has no checkpoint"
+            raise TryAgain(f"the run was stopped: {self.stopped_because}; {hint}")
 
     def dump(self) -> dict[str, object]:
-        """Return what ``--json`` prints: all but the exit code."""
+        """Return the fields that ``--json`` prints: all except the exit code."""
         values = asdict(self)
         del values["exit_code"]
         return values
 
     def to_json(self) -> str:
-        """Return the result as one line of JSON; numbers that are not finite are null."""
+        """Return the result as one line of JSON, with null in place of NaN and infinity."""
         return encode_json(self.dump()).decode()
 
     def write(self) -> None:
-        """Write ``result.json`` into the run's folder, if it has one.
+        """Write ``result.json`` to the run directory, if there is one.
 
-        If there is one, it is an earlier attempt's, and this one never began: it stays.
+        An existing file is kept: it belongs to an earlier attempt, and this attempt never started.
         """
         if self.output is not None and not (Path(self.output) / RESULT_FILE).exists():
             write_atomic(Path(self.output) / RESULT_FILE, self.to_json().encode() + b"\n")

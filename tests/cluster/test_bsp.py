@@ -43,7 +43,7 @@ async def test_weights_are_the_same_bits_on_any_workers(tmp_path: Path) -> None:
             recipe, tmp_path, shards=shards, workers=workers, device="auto"
         )
         assert (result.status, result.examples, result.steps) == ("done", 1438, 23)
-        assert result.pushes == {"applied": 92, "duplicate": 0, "refused": 0}
+        assert result.pushes == {"applied": 92, "duplicate": 0, "rejected": 0}
         seen[f"{workers} workers, {shards} shards"] = hashlib.sha256(weights).hexdigest()
     assert set(seen.values()) == {alone}, seen
 
@@ -99,7 +99,7 @@ async def test_local_training_is_the_same_bits_on_any_workers(tmp_path: Path, mo
             recipe, tmp_path, shards=shards, workers=workers, device="auto"
         )
         assert (result.status, result.examples, result.steps) == ("done", 2876, 18)
-        assert result.pushes == {"applied": 72, "duplicate": 0, "refused": 0}
+        assert result.pushes == {"applied": 72, "duplicate": 0, "rejected": 0}
         assert result.accuracy is not None
         assert result.accuracy > 0.7
         seen[f"{workers} workers, {shards} shards"] = hashlib.sha256(weights).hexdigest()

@@ -34,7 +34,7 @@ async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:
             run: dict[str, Any] = host._status.document()["run"]
             return run
 
-        async with page.on(host):
+        async with page.attach(host):
             task = asyncio.create_task(
                 running.train(plan, spec, tmp_path, EventStream(page), follow)
             )
@@ -58,6 +58,6 @@ async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:
         }
         assert all(worker["samples_per_second"] > 0 for worker in run["workers"].values())
         with pytest.raises(TryAgain):
-            async with page.on(host):
+            async with page.attach(host):
                 raise TryAgain("the run is out of reach")
         assert (shown()["status"], shown()["error"]) == ("failed", "the run is out of reach")

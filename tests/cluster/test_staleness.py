@@ -125,7 +125,7 @@ async def test_a_nan_is_refused_its_worker_named_and_the_others_finish(
     assert np.isfinite(weights).all()
     assert list(states[-1]["evicted"]) == ["peer-1"]
     assert "NaN or infinity" in states[-1]["evicted"]["peer-1"]
-    assert result.pushes["refused"] == (0 if honest else 1)
+    assert result.pushes["rejected"] == (0 if honest else 1)
 
 
 async def test_a_run_in_which_every_worker_sees_nan_fails_and_says_that_it_diverged(

@@ -93,7 +93,7 @@ def test_evaluation_gives_what_the_run_did(
         (["evaluate", "rows.csv"], "rows.csv: data, not a model: give the folder of a run"),
         (["predict", "MODEL", "rows.csv"], "rows.csv: has 3 columns, but the model takes 64"),
         (["predict", "MODEL", "rows.csv", "-o", "x.txt"], "must end in .csv or .npy"),
-        (["evaluate", "OTHER"], "is no longer what it was trained on"),
+        (["evaluate", "OTHER"], "changed since training"),
     ],
 )
 def test_a_wrong_argument_is_one_line(

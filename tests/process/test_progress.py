@@ -172,7 +172,7 @@ ENDLESS = ("nodes", "train", "digits", "--epochs", "100000", "--output", "out")
 def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
     arguments = [*ENDLESS, "--shards", "1", "--workers", "2", "--set", "cluster.timeout=5"]
     with InTerminal(*arguments, cwd=tmp_path, columns=120) as running:
-        running.wait_until(lambda: re.search(r"rate 0.0\d  2 workers", running.said) is not None)
+        running.wait_until(lambda: re.search(r"lr 0.0\d  2 workers", running.said) is not None)
         running.wait_until(lambda: "\nepoch 1/100000  step 45  loss " in running.said)
         # Frozen and not killed: the run would replace it within a moment.
         os.kill(running.children()["worker-1"], signal.SIGSTOP)
@@ -214,7 +214,7 @@ def test_a_typed_line_ends_the_page_and_is_left_for_the_shell(
     monkeypatch.setenv("PARAMSERVER_STATUS__LINGER", "60")
     command = ("nodes", "train", "iris", "--epochs", "1", "--output", "out")
     with InTerminal(*command, cwd=tmp_path, columns=100) as running:
-        running.wait_until(lambda: "the status page stays for 60 s" in running.said)
+        running.wait_until(lambda: "status page open for 60 s" in running.said)
         running.type("ls\n")
         assert running.end(5.0) == 0
 

@@ -34,7 +34,7 @@ def is_whole(peer: Running) -> bool:
     if "serves at" not in peer.said:
         return False
     tables = status(peer, "/status")[1]["map"]["tables"].values()
-    return bool(tables) and all(one["copies"] == 2 for one in tables)
+    return bool(tables) and all(one["replicas"] == 2 for one in tables)
 
 
 @pytest.mark.parametrize(

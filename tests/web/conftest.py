@@ -1,4 +1,4 @@
-"""A real browser, and the status document of a cluster at work for it to show."""
+"""Fixtures: a real browser, and a sample status document for it to display."""
 
 from __future__ import annotations
 
@@ -11,26 +11,28 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, async_playwright
 
-NAMES = ("chromium", "chromium-browser", "google-chrome")
+BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 
 
 @pytest_asyncio.fixture(loop_scope="module", scope="module")
 async def browser() -> AsyncIterator[Browser]:
     """The system's Chromium, headless."""
-    program = next(filter(None, map(shutil.which, NAMES)), None)
-    if program is None:
-        pytest.skip(f"NO BROWSER: none of {', '.join(NAMES)} is installed, the page goes untested")
+    executable = next(filter(None, map(shutil.which, BROWSERS)), None)
+    if executable is None:
+        pytest.skip(
+            f"NO BROWSER: none of {', '.join(BROWSERS)} is installed, the page goes untested"
+        )
     # Chromium's sandbox refuses to run as root.
     flags = ["--no-sandbox"] if os.geteuid() == 0 else []
     async with async_playwright() as playwright:
-        found = await playwright.chromium.launch(executable_path=program, args=flags)
-        yield found
-        await found.close()
+        chromium = await playwright.chromium.launch(executable_path=executable, args=flags)
+        yield chromium
+        await chromium.close()
 
 
 @pytest.fixture
 def document() -> dict[str, Any]:
-    """The status document of a cluster of four at work, from the peer with the scheduler."""
+    """The status document of the scheduler's peer in a four-peer cluster that is training."""
     return {
         "version": 2,
         "cluster": "local",
@@ -49,7 +51,7 @@ def document() -> dict[str, Any]:
             "leader": "peer-1",
             "term": [1, 17],
             "is_leader": False,
-            "faults": {"/local/1/members/x": "it is no member: it is no JSON object"},
+            "faults": {"/local/1/members/x": "invalid member: not a JSON object"},
         },
         "members": {
             "peer-0": {
@@ -87,16 +89,22 @@ def document() -> dict[str, Any]:
                 "mnist-mlp/model": {
                     "size": 669706,
                     "slices": 17,
-                    "copies": 1,
+                    "replicas": 1,
                     "target_replicas": 2,
-                    "held": 9,
+                    "local_slices": 9,
                     "step": 1412,
                     "applied": 12708,
-                    "repeated": 3,
-                    "refused": 0,
+                    "duplicate": 3,
+                    "rejected": 0,
                     "staleness": {"mean": 0.134, "max": 3},
                 },
-                "other": {"size": 256, "slices": 1, "copies": 2, "target_replicas": 2, "held": 0},
+                "other": {
+                    "size": 256,
+                    "slices": 1,
+                    "replicas": 2,
+                    "target_replicas": 2,
+                    "local_slices": 0,
+                },
             },
         },
         "run": {
@@ -122,7 +130,7 @@ def document() -> dict[str, Any]:
             "batch_size": 128,
             "test_metrics": {},
             "staleness": {"mean": 0.134, "max": 3, "versions_mean": 1.2, "steps": {"0": 9}},
-            "pushes": {"applied": 1412, "duplicate": 3, "refused": 0},
+            "pushes": {"applied": 1412, "duplicate": 3, "rejected": 0},
             "workers": {
                 "peer-0": {
                     "incarnation": 123,
@@ -141,8 +149,8 @@ def document() -> dict[str, Any]:
                     "seconds_since_contact": 2.21,
                 },
             },
-            "stragglers": {"peer-1": "it has brought no work for 10.1 s"},
-            "evicted": {"peer-10": "not heard of for 7.1 s", "peer-3": "told to leave"},
+            "stragglers": {"peer-1": "no progress for 10.1 s"},
+            "evicted": {"peer-10": "no heartbeat for 7.1 s", "peer-3": "told to leave"},
             "left": ["peer-3"],
             "waits_for": None,
             "validation": {
@@ -172,7 +180,7 @@ def document() -> dict[str, Any]:
                 {"elapsed": 0.1, "message": "peer-0 joined"},
                 {"elapsed": 0.8, "message": "training started"},
                 {"elapsed": 2.0, "kind": "epoch"},
-                {"elapsed": 75.2, "message": "peer-10 was evicted: not heard of for 7.1 s"},
+                {"elapsed": 75.2, "message": "peer-10 was evicted: no heartbeat for 7.1 s"},
             ],
         },
     }

@@ -1,4 +1,4 @@
-"""The page of `node train`: a real run in a terminal, followed in a real browser to its end."""
+"""The status page of a real `paramserver train` run, followed in a browser until it ends."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ TRAIN = ("nodes", "train", "digits", "--epochs", "20", "--output", "out")
 VALIDATED = ("--set", "data.validation=0.1")
 
 
-async def test_the_page_shows_the_run_to_its_end_and_stays(
+async def test_page_follows_the_run_and_lingers(
     browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, no_orphans: None
 ) -> None:
     monkeypatch.setenv("PARAMSERVER_STATUS__LINGER", "30")
-    complaints: list[str] = []
-    asked: list[str] = []
+    errors: list[str] = []
+    requests: list[str] = []
     context = await browser.new_context()
     page = await context.new_page()
-    page.on("pageerror", lambda error: complaints.append(str(error)))
-    page.on("request", lambda request: asked.append(request.url))
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    page.on("request", lambda request: requests.append(request.url))
     with InTerminal(*TRAIN, *VALIDATED, cwd=tmp_path, columns=100) as running:
         running.wait_until(lambda: "status page: " in running.said)
-        found = re.search(r"status page: (http://\S+)", running.said)
-        assert found is not None
-        await page.goto(found[1])
+        match = re.search(r"status page: (http://\S+)", running.said)
+        assert match is not None
+        await page.goto(match[1])
         phase, rows = page.locator("#run-phase"), page.locator("#workers tbody tr")
         await expect(phase).to_have_text(re.compile("training|validating"), timeout=20_000)
         await expect(rows).to_have_count(2)
@@ -39,13 +39,13 @@ async def test_the_page_shows_the_run_to_its_end_and_stays(
         await expect(curves).to_have_count(2, timeout=20_000)
         await page.reload()
         await expect(curves).to_have_count(2, timeout=20_000)
-        drawn = str(await curves.first.get_attribute("points"))
-        assert len(drawn.split()) > 30, "the page has the curve from the run's beginning"
+        points = str(await curves.first.get_attribute("points"))
+        assert len(points.split()) > 30, "a reloaded page has the whole curve"
 
         await expect(phase).to_have_text("done", timeout=60_000)
-        running.wait_until(lambda: "the status page stays for 30 s" in running.said)
+        running.wait_until(lambda: "status page open for 30 s" in running.said)
         lines = running.said.rstrip().splitlines()
-        assert lines[-2] == "model: out/model.safetensors", "all is said before the page lingers"
+        assert lines[-2] == "model: out/model.safetensors", "output ends before the page lingers"
         assert json.loads((tmp_path / "out/result.json").read_text())["status"] == "done"
         assert running.children() == {}
         await page.reload()
@@ -55,8 +55,8 @@ async def test_the_page_shows_the_run_to_its_end_and_stays(
         await expect(rows.first).to_contain_text("done")
         running.type("\x03")
         assert running.end(3.0) == 0, "the run's own exit code"
-    await expect(page.locator("#link")).to_have_text(re.compile("^final"), timeout=10_000)
+    await expect(page.locator("#connection")).to_have_text(re.compile("^final"), timeout=10_000)
     await expect(page.locator("#banner")).to_be_hidden()
-    assert complaints == []
-    assert all(url.startswith(found[1]) for url in asked)
+    assert errors == []
+    assert all(url.startswith(match[1]) for url in requests)
     await context.close()

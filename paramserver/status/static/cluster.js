@@ -1,7 +1,7 @@
-// Shows a peer's cluster: its members, its tables, and the peer itself.
+// Renders the cluster section: members, tables, and this peer.
 
-import { facts, page, show, table, write } from "/static/dom.js";
-import { DASH, bytes, count, duration, entries, isNumber, list, map, mean, pageOf, text } from "/static/text.js";
+import { descriptionList, byId, show, table, write } from "/static/dom.js";
+import { DASH, bytes, count, duration, entries, isNumber, list, map, mean, statusUrl, text } from "/static/text.js";
 
 export function renderCluster(status) {
   renderMembers(status);
@@ -12,44 +12,44 @@ export function renderCluster(status) {
 function renderMembers(status) {
   const coordinator = map(status.coordinator);
   const me = map(status.peer).name;
-  const leader = coordinator.leader ? `led by ${coordinator.leader}` : "no leader now";
+  const leader = coordinator.leader ? `leader: ${coordinator.leader}` : "no leader";
   const state = coordinator.state === "connected" ? "" : `, coordinator ${text(coordinator.state)}`;
-  write(page("leader"), leader + state);
-  const marks = (name) => [name === coordinator.leader ? "leader" : "", name === me ? "this peer" : ""].filter(Boolean).join(", ");
+  write(byId("leader"), leader + state);
+  const badges = (name) => [name === coordinator.leader ? "leader" : "", name === me ? "this peer" : ""].filter(Boolean).join(", ");
   table(
     "members",
     [
-      ["Peer", ([name]) => ({ text: name, href: pageOf(status, name), mark: marks(name) })],
+      ["Peer", ([name]) => ({ text: name, href: statusUrl(status, name), mark: badges(name) })],
       ["Roles", ([, member]) => list(member.roles).join(", ") || "spare"],
       ["Device", ([, member]) => text(member.device)],
       ["Address", ([, member]) => text(member.address)],
     ],
     entries(status.members),
-    "No member is known.",
+    "No members.",
   );
   const faults = Object.entries(map(coordinator.faults));
-  show(page("faults-part"), faults.length > 0);
-  table("faults", [["Document", ([path]) => path], ["What is wrong", ([, why]) => text(why)]], faults, "");
+  show(byId("faults-section"), faults.length > 0);
+  table("faults", [["Document", ([path]) => path], ["Error", ([, error]) => text(error)]], faults, "");
 }
 
 function renderTables(status) {
-  const known = map(status.map);
-  write(page("tables-note"), isNumber(known.serial) ? `map ${known.serial}; counts are of the slices held by this peer` : "");
+  const clusterMap = map(status.map);
+  write(byId("tables-note"), isNumber(clusterMap.serial) ? `cluster map ${clusterMap.serial}; counts cover this peer's slices` : "");
   table(
     "tables",
     [
       ["Table", ([name]) => name],
-      ["Size", ([, one]) => bytes(one.size), true],
-      ["Copies", ([, one]) => `${count(one.copies)} of ${count(one.target_replicas)}`, true],
-      ["Slices here", ([, one]) => `${count(one.held)} of ${count(one.slices)}`, true],
-      ["Step", ([, one]) => count(one.step), true],
-      ["Applied", ([, one]) => count(one.applied), true],
-      ["Repeated", ([, one]) => count(one.repeated), true],
-      ["Refused", ([, one]) => count(one.refused), true],
-      ["Staleness, mean / max", ([, one]) => staleness(map(one.staleness)), true],
+      ["Size", ([, entry]) => bytes(entry.size), true],
+      ["Replicas", ([, entry]) => `${count(entry.replicas)} of ${count(entry.target_replicas)}`, true],
+      ["Local slices", ([, entry]) => `${count(entry.local_slices)} of ${count(entry.slices)}`, true],
+      ["Step", ([, entry]) => count(entry.step), true],
+      ["Applied", ([, entry]) => count(entry.applied), true],
+      ["Duplicate", ([, entry]) => count(entry.duplicate), true],
+      ["Rejected", ([, entry]) => count(entry.rejected), true],
+      ["Staleness, mean / max", ([, entry]) => staleness(map(entry.staleness)), true],
     ],
-    entries(known.tables),
-    "No table exists yet.",
+    entries(clusterMap.tables),
+    "No tables yet.",
   );
 }
 
@@ -60,14 +60,14 @@ function staleness(value) {
 function renderPeer(status) {
   const peer = map(status.peer);
   const coordinator = map(status.coordinator);
-  facts("this", [
+  descriptionList("peer", [
     ["Name", text(peer.name)],
     ["Roles", list(peer.roles).join(", ") || "spare"],
     ["Address", text(peer.address)],
     ["Device", text(peer.device)],
-    ["Up for", duration(peer.uptime)],
-    ["Process", text(peer.pid)],
+    ["Uptime", duration(peer.uptime)],
+    ["PID", text(peer.pid)],
     ["Coordinator", `${text(coordinator.kind)}, ${text(coordinator.state)}`],
-    ["Leader's term", list(coordinator.term).join(" / ") || DASH],
+    ["Leader term", list(coordinator.term).join(" / ") || DASH],
   ]);
 }

@@ -1,4 +1,4 @@
-// Draws curves over the epochs of a run, as SVG with a caption that has their latest values.
+// Draws line charts over epochs as SVG, with the latest values in the caption.
 
 import { child, trim, write } from "/static/dom.js";
 import { isNumber, short } from "/static/text.js";
@@ -11,34 +11,34 @@ const TOP = 8;
 const BOTTOM = 24;
 const MAX_DOTS = 24;
 
-function shape(name, attributes, text = "") {
-  const made = document.createElementNS("http://www.w3.org/2000/svg", name);
-  for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
-  made.textContent = text;
-  return made;
+function svgElement(name, attributes, text = "") {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", name);
+  for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
+  element.textContent = text;
+  return element;
 }
 
-// Round values from low to high, five or a few less.
+// Returns about five round tick values between low and high.
 function ticks(low, high) {
   const rough = (high - low) / 5;
   const power = 10 ** Math.floor(Math.log10(rough));
   const step = power * [1, 2, 5, 10].find((factor) => factor * power >= rough * 0.999);
-  const found = [];
-  for (let at = Math.ceil(low / step - 1e-9); at * step <= high + step * 1e-9; at += 1) found.push(at * step + 0); // not -0
-  return found;
+  const result = [];
+  for (let at = Math.ceil(low / step - 1e-9); at * step <= high + step * 1e-9; at += 1) result.push(at * step + 0); // not -0
+  return result;
 }
 
-// Points with numbers only; a gap in the values is a gap in the line.
-function pieces(points) {
-  const found = [[]];
+// Splits points into line segments at missing values.
+function segments(points) {
+  const result = [[]];
   for (const point of points) {
-    if (isNumber(point.x) && isNumber(point.y)) found.at(-1).push(point);
-    else if (found.at(-1).length > 0) found.push([]);
+    if (isNumber(point.x) && isNumber(point.y)) result.at(-1).push(point);
+    else if (result.at(-1).length > 0) result.push([]);
   }
-  return found.filter((piece) => piece.length > 0);
+  return result.filter((segment) => segment.length > 0);
 }
 
-// The caption: the title, and for each curve its name and latest value.
+// Renders the title, and each curve's name and latest value.
 function caption(figure, title, curves, format) {
   const element = child(figure, 0, "figcaption");
   write(child(element, 0, "h2"), title);
@@ -51,16 +51,16 @@ function caption(figure, title, curves, format) {
   trim(element, curves.length + 1);
 }
 
-// Draw curves, each {name, points: [{x, y}], latest, label}, where x is in epochs and the name gives the
-// colour. `floor` and `ceiling` bound the scale if the values are within them.
+// Draws curves, each {name, points: [{x, y}], latest, label}; x is in epochs and the name selects the
+// color. The y axis extends at least down to `floor` and up to `ceiling`.
 export function draw(figure, { title, curves, format, tick, floor = Infinity, ceiling = -Infinity }) {
-  const lines = curves.map((curve) => ({ ...curve, pieces: pieces(curve.points) }));
-  const all = lines.flatMap((line) => line.pieces.flat());
+  const lines = curves.map((curve) => ({ ...curve, segments: segments(curve.points) }));
+  const all = lines.flatMap((line) => line.segments.flat());
   caption(figure, title, curves, format);
   if (all.length === 0) {
     const empty = child(figure, 1, "p");
     empty.className = "empty";
-    write(empty, "Nothing to draw yet.");
+    write(empty, "No data yet.");
     return;
   }
   const ys = all.map((point) => point.y);
@@ -76,29 +76,29 @@ export function draw(figure, { title, curves, format, tick, floor = Infinity, ce
 
   const parts = [];
   for (const y of ticks(low, high)) {
-    parts.push(shape("line", { class: "grid", x1: LEFT, x2: WIDTH - RIGHT, y1: toY(y), y2: toY(y) }));
-    parts.push(shape("text", { x: LEFT - 7, y: Number(toY(y)) + 4, "text-anchor": "end" }, tick(y)));
+    parts.push(svgElement("line", { class: "grid", x1: LEFT, x2: WIDTH - RIGHT, y1: toY(y), y2: toY(y) }));
+    parts.push(svgElement("text", { x: LEFT - 7, y: Number(toY(y)) + 4, "text-anchor": "end" }, tick(y)));
   }
-  parts.push(shape("text", { x: LEFT - 12, y: HEIGHT - 6, "text-anchor": "end" }, "epoch"));
+  parts.push(svgElement("text", { x: LEFT - 12, y: HEIGHT - 6, "text-anchor": "end" }, "epoch"));
   for (const x of ticks(start, end)) {
     const atEdge = Number(toX(x)) > WIDTH - 20;
-    parts.push(shape("text", { x: atEdge ? WIDTH - RIGHT : toX(x), y: HEIGHT - 6, "text-anchor": atEdge ? "end" : "middle" }, short(x)));
+    parts.push(svgElement("text", { x: atEdge ? WIDTH - RIGHT : toX(x), y: HEIGHT - 6, "text-anchor": atEdge ? "end" : "middle" }, short(x)));
   }
   for (const line of lines) {
-    for (const piece of line.pieces) {
-      const points = piece.map((point) => `${toX(point.x)},${toY(point.y)}`).join(" ");
-      parts.push(shape("polyline", { class: line.name, points }));
-      if (line.name !== "validation" && piece.length > 1) continue;
-      const dots = piece.length <= MAX_DOTS ? piece : piece.slice(-1);
-      for (const point of dots) parts.push(shape("circle", { class: line.name, cx: toX(point.x), cy: toY(point.y), r: 2.5 }));
+    for (const segment of line.segments) {
+      const points = segment.map((point) => `${toX(point.x)},${toY(point.y)}`).join(" ");
+      parts.push(svgElement("polyline", { class: line.name, points }));
+      if (line.name !== "validation" && segment.length > 1) continue;
+      const dots = segment.length <= MAX_DOTS ? segment : segment.slice(-1);
+      for (const point of dots) parts.push(svgElement("circle", { class: line.name, cx: toX(point.x), cy: toY(point.y), r: 2.5 }));
     }
   }
-  const told = lines.map((line) => {
-    const known = line.pieces.flat();
-    return known.length > 0 ? `${line.label ?? line.name}: ${format(known[0].y)} at first, ${format(known.at(-1).y)} at last` : "";
+  const descriptions = lines.map((line) => {
+    const values = line.segments.flat();
+    return values.length > 0 ? `${line.label ?? line.name}: from ${format(values[0].y)} to ${format(values.at(-1).y)}` : "";
   });
-  const svg = figure.querySelector("svg") ?? shape("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img" });
-  svg.setAttribute("aria-label", `${title} by epoch. ${told.filter(Boolean).join("; ")}.`);
+  const svg = figure.querySelector("svg") ?? svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img" });
+  svg.setAttribute("aria-label", `${title} by epoch. ${descriptions.filter(Boolean).join("; ")}.`);
   svg.replaceChildren(...parts);
   if (svg.parentElement !== figure) figure.append(svg);
   figure.querySelector("p")?.remove();

@@ -1,9 +1,9 @@
-// Writes to the page. Unchanged elements stay as they are, so that a selection or a focus survives.
-// Values come from peers, so they enter the page as text only.
+// DOM helpers. Unchanged elements are reused, so that text selection and focus survive updates.
+// Values come from peers and are untrusted, so they are only inserted as text.
 
 import { DASH } from "/static/text.js";
 
-export const page = (id) => document.getElementById(id);
+export const byId = (id) => document.getElementById(id);
 
 export function write(element, value) {
   if (element.textContent !== value) element.textContent = value;
@@ -14,35 +14,35 @@ export function show(element, shown) {
 }
 
 export function child(parent, index, tag) {
-  const there = parent.children[index];
-  if (there && there.localName === tag) return there;
-  const made = document.createElement(tag);
-  if (there) there.replaceWith(made);
-  else parent.append(made);
-  return made;
+  const existing = parent.children[index];
+  if (existing && existing.localName === tag) return existing;
+  const created = document.createElement(tag);
+  if (existing) existing.replaceWith(created);
+  else parent.append(created);
+  return created;
 }
 
 export function trim(parent, length) {
   while (parent.children.length > length) parent.lastElementChild.remove();
 }
 
-// One cell: a text, or {text, href, mark} with an optional link and an optional small word behind it.
+// Renders a cell from a string, or from {text, href, mark} with an optional link and badge.
 function cell(element, value) {
   const { text = value, href = null, mark = "" } = typeof value === "object" ? value : {};
   const inner = child(element, 0, href === null ? "span" : "a");
   if (href !== null && inner.getAttribute("href") !== href) inner.setAttribute("href", href);
   write(inner, text);
   if (mark !== "") {
-    const behind = child(element, 1, "span");
-    behind.className = "mark";
-    write(behind, mark);
+    const badge = child(element, 1, "span");
+    badge.className = "mark";
+    write(badge, mark);
   }
   trim(element, mark === "" ? 1 : 2);
 }
 
-// A table: each column is [title, read(row), true for numbers]; the first column names the row.
+// Renders a table. Each column is [title, read(row), isNumeric]; the first is the row header.
 export function table(id, columns, rows, empty) {
-  const element = page(id);
+  const element = byId(id);
   const head = child(child(element, 0, "thead"), 0, "tr");
   const body = child(element, 1, "tbody");
   show(head.parentElement, rows.length > 0);
@@ -77,9 +77,9 @@ export function table(id, columns, rows, empty) {
   trim(body, Math.max(rows.length, 1));
 }
 
-// A description list: each entry is [title, value, optional smaller text below it].
-export function facts(id, entries) {
-  const element = page(id);
+// Renders a description list. Each entry is [title, value, optional caption].
+export function descriptionList(id, entries) {
+  const element = byId(id);
   entries.forEach(([title, value, more], index) => {
     const entry = child(element, index, "div");
     write(child(entry, 0, "dt"), title);

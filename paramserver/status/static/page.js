@@ -1,119 +1,119 @@
-// Follows one peer: its status document comes through /events, or from /status if that fails.
+// Entry point: subscribes to the peer's status on /events, and falls back to polling /status.
 
 import { renderCluster } from "/static/cluster.js";
-import { page, show, write } from "/static/dom.js";
-import { renderRun, runOf, shareOf } from "/static/run.js";
+import { byId, show, write } from "/static/dom.js";
+import { renderRun, selectRun, progressOf } from "/static/run.js";
 import { list, map, text } from "/static/text.js";
 
 const VERSION = 2;
-const STALE = 2500; // ms without a document until the page polls
+const STALE_TIMEOUT = 2500; // ms without a document before the page starts polling
 const POLL_TIMEOUT = 2000;
-const LISTEN_AGAIN = 15000;
+const RESUBSCRIBE_INTERVAL = 15000;
 
-function renderHead(status) {
-  const [run, here] = runOf(status);
+function renderHeader(status) {
+  const [run, active] = selectRun(status);
   const peer = map(status.peer);
-  const seen = list(peer.roles).length > 0 ? `, seen from ${text(peer.name)}` : "";
+  const via = list(peer.roles).length > 0 ? `, seen from ${text(peer.name)}` : "";
   const cluster = `cluster ${text(status.cluster)}`;
   const name = run.run === undefined ? `Cluster ${text(status.cluster)}` : text(run.run);
-  write(page("name"), name);
-  write(page("place"), run.run === undefined ? seen.slice(2) : `${here ? "Run" : "Last run"} on ${cluster}${seen}`);
-  const progress = run.phase === undefined ? "" : run.phase === "finished" ? `${text(run.status)} · ` : `${Math.floor(100 * shareOf(run))} % `;
+  write(byId("name"), name);
+  write(byId("subtitle"), run.run === undefined ? via.slice(2) : `${active ? "Run" : "Last run"} on ${cluster}${via}`);
+  const progress = run.phase === undefined ? "" : run.phase === "finished" ? `${text(run.status)} · ` : `${Math.floor(100 * progressOf(run))} % `;
   document.title = `${progress}${name}`;
 }
 
-// Following the peer
+// Connection handling
 
-let heard = null; // the time of the last document
-let began = Date.now();
+let lastUpdate = null; // when the last document arrived
+let visibleSince = Date.now();
 let events = null;
-let listenedAt = 0;
-let asking = false;
-let phase = null; // of the run under way, null without one
+let subscribedAt = 0;
+let polling = false;
+let phase = null; // of the current run, null without one
 
-function link(state, words) {
-  page("link").dataset.state = state;
-  write(page("link"), words);
+function setConnection(state, message) {
+  byId("connection").dataset.state = state;
+  write(byId("connection"), message);
 }
 
-function take(status, state, words) {
-  heard = new Date();
-  link(state, words);
-  const strange = status.version !== VERSION;
-  show(page("banner"), strange);
-  if (strange) {
-    write(page("banner"), `This peer now sends version ${text(status.version)} of the status document: reload the page.`);
+function render(status, state, message) {
+  lastUpdate = new Date();
+  setConnection(state, message);
+  const incompatible = status.version !== VERSION;
+  show(byId("banner"), incompatible);
+  if (incompatible) {
+    write(byId("banner"), `This peer now sends version ${text(status.version)} of the status document: reload the page.`);
     return;
   }
   phase = map(status.run).phase ?? null;
-  renderHead(status);
+  renderHeader(status);
   renderRun(status);
-  const cluster = page("cluster");
+  const cluster = byId("cluster");
   const known = status.members !== undefined;
-  if (known && cluster.hidden) cluster.open = runOf(status)[0].run === undefined || Object.keys(map(map(status.coordinator).faults)).length > 0;
+  if (known && cluster.hidden) cluster.open = selectRun(status)[0].run === undefined || Object.keys(map(map(status.coordinator).faults)).length > 0;
   show(cluster, known);
   if (known) renderCluster(status);
-  show(page("main"), true);
-  page("main").removeAttribute("data-stale");
+  show(byId("main"), true);
+  byId("main").removeAttribute("data-stale");
 }
 
-// The server of a run's page ends with the run: that is no fault, and the page keeps the last values.
-function gone() {
+// A driver's server exits with its run. That is not an error, and the page keeps the final values.
+function showOffline() {
   if (phase === "finished") {
-    link("over", `final, as of ${heard.toLocaleTimeString("en-GB")}`);
+    setConnection("final", `final, as of ${lastUpdate.toLocaleTimeString("en-GB")}`);
     return;
   }
-  const words = heard === null ? "This peer does not answer." : `This peer stopped answering at ${heard.toLocaleTimeString("en-GB")}.`;
-  link("gone", "no answer");
-  write(page("banner"), heard === null ? words : `${words} The values below are its last ones.`);
-  show(page("banner"), true);
-  page("main").setAttribute("data-stale", "");
-  document.title = `gone · ${document.title.replace(/^gone · /, "")}`;
+  const message = lastUpdate === null ? "This peer is not responding." : `This peer stopped responding at ${lastUpdate.toLocaleTimeString("en-GB")}.`;
+  setConnection("offline", "offline");
+  write(byId("banner"), lastUpdate === null ? message : `${message} Showing the last known values.`);
+  show(byId("banner"), true);
+  byId("main").setAttribute("data-stale", "");
+  document.title = `offline · ${document.title.replace(/^offline · /, "")}`;
 }
 
-function listen() {
-  listenedAt = Date.now();
+function subscribe() {
+  subscribedAt = Date.now();
   events?.close();
   events = new EventSource("/events");
-  events.onmessage = (event) => take(JSON.parse(event.data), "live", "live");
+  events.onmessage = (event) => render(JSON.parse(event.data), "live", "live");
 }
 
-async function ask() {
-  if (asking) return;
-  asking = true;
-  const status = await fetched();
-  asking = false;
-  if (status !== null) take(status, "poll", "polling");
-  else if (!document.hidden) gone();
+async function poll() {
+  if (polling) return;
+  polling = true;
+  const status = await fetchStatus();
+  polling = false;
+  if (status !== null) render(status, "poll", "polling");
+  else if (!document.hidden) showOffline();
 }
 
-async function fetched() {
+async function fetchStatus() {
   try {
-    const answer = await fetch("/status", { signal: AbortSignal.timeout(POLL_TIMEOUT), cache: "no-store" });
-    return answer.ok ? await answer.json() : null;
+    const response = await fetch("/status", { signal: AbortSignal.timeout(POLL_TIMEOUT), cache: "no-store" });
+    return response.ok ? await response.json() : null;
   } catch {
     return null;
   }
 }
 
-function watch() {
+function checkConnection() {
   if (document.hidden) return;
-  const silent = Date.now() - (heard === null ? began : heard.getTime());
-  if (silent < STALE && page("link").dataset.state !== "poll") return;
-  // A browser does not retry events after an error answer, such as too many listeners.
-  if (Date.now() - listenedAt > LISTEN_AGAIN) listen();
-  ask();
+  const age = Date.now() - (lastUpdate === null ? visibleSince : lastUpdate.getTime());
+  if (age < STALE_TIMEOUT && byId("connection").dataset.state !== "poll") return;
+  // Browsers do not reconnect an EventSource after an error response.
+  if (Date.now() - subscribedAt > RESUBSCRIBE_INTERVAL) subscribe();
+  poll();
 }
 
 document.addEventListener("visibilitychange", () => {
   if (document.hidden) {
-    // A browser has few connections to one host. A hidden tab needs one to learn how a run ends.
+    // Browsers limit connections per host, so a hidden tab stays subscribed only during a run.
     if (phase === null) events?.close();
     return;
   }
-  began = Date.now();
-  listen();
+  visibleSince = Date.now();
+  subscribe();
 });
 
-listen();
-setInterval(watch, 1000);
+subscribe();
+setInterval(checkConnection, 1000);

@@ -1,13 +1,13 @@
-// Shows a run: what it does or how it ended, its curves, its workers, its events.
-// Every value comes from a peer, may be missing, and enters the page as text only.
+// Renders a run: its phase or outcome, charts, workers and events.
+// Every value comes from a peer, may be missing, and is only inserted as text.
 
 import { draw } from "/static/curves.js";
-import { child, facts, page, show, table, trim, write } from "/static/dom.js";
-import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean, pageOf, percent, short, text } from "/static/text.js";
+import { child, descriptionList, byId, show, table, trim, write } from "/static/dom.js";
+import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean, statusUrl, percent, short, text } from "/static/text.js";
 
-const SILENT = 3; // seconds without a word after which a worker's silence is shown
+const UNRESPONSIVE_AFTER = 3; // seconds without contact before a worker is shown as unresponsive
 
-const WORDS = {
+const PHASE_LABELS = {
   initialize: "starting",
   train: "training",
   validate: "validating",
@@ -15,88 +15,88 @@ const WORDS = {
   finished: "finished",
 };
 
-// The run's phase in one word, and its kind for the colour: quiet, good, bad or none.
-function phaseOf(run, here) {
+// Returns the label of the run's phase, and its color class: muted, good, bad or none.
+function phaseOf(run, active) {
   if (run.status && run.status !== "running") {
-    const kinds = { done: "good", stopped: "quiet", failed: "bad" };
+    const kinds = { done: "good", stopped: "muted", failed: "bad" };
     return [String(run.status), Object.hasOwn(kinds, run.status) ? kinds[run.status] : ""];
   }
-  if (!here) return ["ended early", "quiet"];
-  if (run.waits_for) return ["waiting", "quiet"];
-  return [Object.hasOwn(WORDS, run.phase) ? WORDS[run.phase] : text(run.phase), ""];
+  if (!active) return ["ended early", "muted"];
+  if (run.waits_for) return ["waiting", "muted"];
+  return [Object.hasOwn(PHASE_LABELS, run.phase) ? PHASE_LABELS[run.phase] : text(run.phase), ""];
 }
 
-// A run of a status document: the one under way, or else the last one.
-export function runOf(status) {
-  const here = status.run !== null && status.run !== undefined;
-  return [map(here ? status.run : status.last_run), here];
+// Returns the current run or else the previous one, and whether it is the current one.
+export function selectRun(status) {
+  const active = status.run !== null && status.run !== undefined;
+  return [map(active ? status.run : status.last_run), active];
 }
 
 export function renderRun(status) {
-  const [run, here] = runOf(status);
+  const [run, active] = selectRun(status);
   const known = run.phase !== undefined;
   const named = known || Boolean(run.waits_for);
-  show(page("run-phase"), named);
-  show(page("run-percent"), known);
-  for (const part of ["run", "workers-part", "run-part"]) show(page(part), known);
-  show(page("curves"), known && list(map(map(run.curves).training).examples).length > 0);
-  show(page("run-error"), Boolean(run.error));
-  write(page("run-error"), text(run.error));
-  const [word, kind] = phaseOf(run, here);
-  write(page("run-phase"), word);
-  page("run-phase").dataset.kind = kind;
-  renderNote(status, run, here, known);
+  show(byId("run-phase"), named);
+  show(byId("run-percent"), known);
+  for (const part of ["run", "workers-section", "run-section"]) show(byId(part), known);
+  show(byId("curves"), known && list(map(map(run.curves).training).examples).length > 0);
+  show(byId("run-error"), Boolean(run.error));
+  write(byId("run-error"), text(run.error));
+  const [word, kind] = phaseOf(run, active);
+  write(byId("run-phase"), word);
+  byId("run-phase").dataset.kind = kind;
+  renderNote(status, run, active, known);
   renderEvents(run);
   if (!known) return;
 
   const done = run.status === "done"; // early stopping may have ended it long before its last epoch
-  const share = done ? 1 : shareOf(run);
-  page("run-progress").value = share;
-  page("run-progress").dataset.kind = kind;
-  write(page("run-percent"), done ? "" : `${Math.floor(100 * share)} %`);
+  const fraction = done ? 1 : progressOf(run);
+  byId("run-progress").value = fraction;
+  byId("run-progress").dataset.kind = kind;
+  write(byId("run-percent"), done ? "" : `${Math.floor(100 * fraction)} %`);
   renderNumbers(run);
   renderCurves(run);
   renderWorkers(run, status);
-  renderFacts(run);
+  renderDetails(run);
 }
 
-export function shareOf(run) {
+export function progressOf(run) {
   return isNumber(run.examples) && run.total_examples > 0 ? Math.min(run.examples / run.total_examples, 1) : 0;
 }
 
-// The sentence beside the phase: what the run waits for, how it ended, or where it is.
-function renderNote(status, run, here, known) {
-  const note = page("run-note");
-  let words = "";
+// Renders the note next to the phase: what the run waits for, its outcome, or its scheduler's peer.
+function renderNote(status, run, active, known) {
+  const note = byId("run-note");
+  let message = "";
   let href = null;
-  if (here && run.waits_for) words = `Waiting for ${run.waits_for}.`;
+  if (active && run.waits_for) message = `Waiting for ${run.waits_for}.`;
   else if (!known && run.run !== undefined) {
-    href = pageOf(status, run.at);
-    words = here ? `Its scheduler is on ${text(run.at)}. ` : `It has ended. Its scheduler was on ${text(run.at)}. `;
-  } else if (!known) words = "No run is under way.";
-  else if (run.phase === "finished") words = outcome(run);
+    href = statusUrl(status, run.at);
+    message = active ? `Its scheduler is on ${text(run.at)}. ` : `It has ended. Its scheduler was on ${text(run.at)}. `;
+  } else if (!known) message = "No run is in progress.";
+  else if (run.phase === "finished") message = outcome(run);
   else if (isNumber(run.total_epochs)) {
     const where = `${count(Math.min(run.epochs + 1, run.total_epochs))} of ${count(run.total_epochs)}`;
     const layer = run.pretraining ? `: pretraining ${text(run.pretraining)}` : "";
-    words = here ? `Epoch ${where}${layer}` : `Its driver left it in epoch ${where}.`;
+    message = active ? `Epoch ${where}${layer}` : `Its driver exited in epoch ${where}.`;
   }
-  // Both times are of the peer's clock: the browser's may differ.
-  if (!here && isNumber(run.ended) && isNumber(status.time)) words += ` That was ${duration(status.time - run.ended)} ago.`;
-  show(note, words !== "");
-  write(child(note, 0, "span"), words);
+  // Both times use the peer's clock, because the browser's may be skewed.
+  if (!active && isNumber(run.ended) && isNumber(status.time)) message += ` That was ${duration(status.time - run.ended)} ago.`;
+  show(note, message !== "");
+  write(child(note, 0, "span"), message);
   if (href !== null) {
     const link = child(note, 1, "a");
     link.setAttribute("href", href);
-    write(link, "Look at it there");
+    write(link, "Open its status page");
   }
   trim(note, href === null ? 1 : 2);
 }
 
 function outcome(run) {
   const after = `Ended after ${count(run.epochs)} ${run.epochs === 1 ? "epoch" : "epochs"} and ${duration(run.seconds)} of training`;
-  const why = run.stopped_because ? ` (${text(run.stopped_because)})` : "";
-  const where = run.output ? ` Its files are in ${text(run.output)}.` : "";
-  return `${after}${why}.${where}`;
+  const reason = run.stopped_because ? ` (${text(run.stopped_because)})` : "";
+  const where = run.output ? ` Output is in ${text(run.output)}.` : "";
+  return `${after}${reason}.${where}`;
 }
 
 function timeLeft(seconds) {
@@ -111,8 +111,8 @@ function renderNumbers(run) {
   const validated = map(map(run.validation).best);
   const workers = Object.keys(map(run.workers)).length;
   const entries = [
-    ["Time in training", duration(run.seconds), timeLeft(left)],
-    ["Speed", count(rate), "examples per second"],
+    ["Training time", duration(run.seconds), timeLeft(left)],
+    ["Throughput", count(rate), "examples per second"],
     ["Steps", count(run.steps), `by ${count(workers)} ${workers === 1 ? "worker" : "workers"}`],
   ];
   const tested = Object.entries(map(run.test_metrics));
@@ -125,7 +125,7 @@ function renderNumbers(run) {
   } else {
     entries.unshift(["Epochs", count(run.epochs), `of ${count(run.total_epochs)} done`]);
   }
-  facts("run-numbers", entries);
+  descriptionList("run-numbers", entries);
 }
 
 const label = (name) => name.replaceAll("_", " ");
@@ -152,67 +152,67 @@ function renderCurves(run) {
   const rate = [{ name: "rate", label: "now", points: points(training, training.learning_rate), latest: run.learning_rate }];
   charts.push({ name: "learning-rate", title: "Learning rate", curves: rate, format: short, tick: short, floor: 0 });
   charts.forEach((chart, index) => {
-    const figure = child(page("curves"), index, "figure");
+    const figure = child(byId("curves"), index, "figure");
     figure.id = `chart-${chart.name}`;
     draw(figure, chart);
   });
-  trim(page("curves"), charts.length);
+  trim(byId("curves"), charts.length);
 }
 
-// A worker's state in words; those that are gone are listed below the others.
+// Renders the active workers with their states, followed by those that left or were evicted.
 function renderWorkers(run, status) {
-  const late = map(run.stragglers);
+  const stragglers = map(run.stragglers);
   const left = new Set(list(run.left));
-  const here = entries(run.workers).map(([name, worker]) => {
+  const working = entries(run.workers).map(([name, worker]) => {
     let state = run.phase !== "finished" ? "working" : run.status === "done" ? "done" : "ended";
-    if (Object.hasOwn(late, name)) state = `straggling: ${text(late[name])}`;
-    else if (run.phase !== "finished" && worker.seconds_since_contact > SILENT) state = `silent for ${duration(worker.seconds_since_contact)}`;
+    if (Object.hasOwn(stragglers, name)) state = `straggling: ${text(stragglers[name])}`;
+    else if (run.phase !== "finished" && worker.seconds_since_contact > UNRESPONSIVE_AFTER) state = `unresponsive for ${duration(worker.seconds_since_contact)}`;
     return { name, worker, state };
   });
-  const gone = Object.entries(map(run.evicted)).map(([name, why]) => ({
+  const absent = Object.entries(map(run.evicted)).map(([name, reason]) => ({
     name,
     worker: {},
-    state: left.has(name) ? "left" : `evicted: ${text(why)}`,
+    state: left.has(name) ? "left" : `evicted: ${text(reason)}`,
   }));
   table(
     "workers",
     [
-      ["Worker", ({ name }) => ({ text: name, href: pageOf(status, name) })],
+      ["Worker", ({ name }) => ({ text: name, href: statusUrl(status, name) })],
       ["Device", ({ worker }) => text(worker.device)],
       ["Examples", ({ worker }) => count(worker.examples), true],
       ["Examples/s", ({ worker }) => count(worker.samples_per_second), true],
       ["State", ({ state }) => state],
     ],
-    [...here, ...gone],
-    "No worker is here.",
+    [...working, ...absent],
+    "No workers.",
   );
 }
 
 function renderEvents(run) {
   const events = list(run.events).map(map).filter((event) => event.message).reverse();
-  show(page("events-part"), events.length > 0);
+  show(byId("events-section"), events.length > 0);
   events.forEach((event, index) => {
-    const entry = child(page("events"), index, "li");
+    const entry = child(byId("events"), index, "li");
     write(child(entry, 0, "span"), clock(event.elapsed));
     write(child(entry, 1, "span"), text(event.message));
   });
-  trim(page("events"), events.length);
+  trim(byId("events"), events.length);
 }
 
-function renderFacts(run) {
+function renderDetails(run) {
   const staleness = map(run.staleness);
   const pushes = map(run.pushes);
   const saved = map(run.checkpoint);
   const repeated = run.repeated_examples > 0 ? `, ${count(run.repeated_examples)} repeated` : "";
-  facts("run-facts", [
+  descriptionList("run-facts", [
     ["Steps", count(run.steps)],
     ["Examples", `${count(run.examples)} of ${count(run.total_examples)}${repeated}`],
-    ["Minibatch", `${count(run.batch_size)} examples`],
-    ["Consistency", text(run.consistency)],
-    ["Staleness", isNumber(staleness.mean) ? `${mean(staleness.mean)} steps in the mean, ${count(staleness.max)} at most` : DASH],
-    ["Pushes", `${count(pushes.applied)}, ${count(pushes.duplicate)} duplicate, ${count(pushes.refused)} refused`],
+    ["Batch size", `${count(run.batch_size)} examples`],
+    ["Consistency", text(run.consistency).toUpperCase()],
+    ["Staleness", isNumber(staleness.mean) ? `mean ${mean(staleness.mean)} steps, max ${count(staleness.max)}` : DASH],
+    ["Pushes", `${count(pushes.applied)}, ${count(pushes.duplicate)} duplicate, ${count(pushes.rejected)} rejected`],
     ["Attempt", count(run.attempt)],
     ["Last checkpoint", text(saved.error ?? saved.folder)],
-    ["Folder", text(run.output)],
+    ["Directory", text(run.output)],
   ]);
 }

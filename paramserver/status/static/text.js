@@ -15,8 +15,8 @@ export function entries(value) {
 const grouped = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 export const count = (value) => (isNumber(value) ? grouped.format(value) : DASH);
 export const loss = (value) => (isNumber(value) ? value.toPrecision(3) : DASH);
-const brief = new Intl.NumberFormat("en", { maximumSignificantDigits: 3, notation: "compact" });
-export const short = (value) => (isNumber(value) ? brief.format(value) : DASH);
+const compact = new Intl.NumberFormat("en", { maximumSignificantDigits: 3, notation: "compact" });
+export const short = (value) => (isNumber(value) ? compact.format(value) : DASH);
 export const mean = (value) => (isNumber(value) ? value.toFixed(value < 10 ? 2 : 0) : DASH);
 export const percent = (value) => (isNumber(value) ? `${(100 * value).toFixed(value < 1 ? 1 : 0)} %` : DASH);
 
@@ -29,14 +29,14 @@ export function duration(seconds) {
   return hours < 48 ? `${hours} h ${minutes % 60} min` : `${Math.floor(hours / 24)} d ${hours % 24} h`;
 }
 
-// A time since a beginning: 0:07, 12:30, 1:02:03.
+// Formats an elapsed time: 0:07, 12:30, 1:02:03.
 export function clock(seconds) {
   if (!isNumber(seconds)) return DASH;
-  const whole = Math.floor(seconds);
-  const two = (value) => String(value).padStart(2, "0");
-  const hours = Math.floor(whole / 3600);
-  const minutes = Math.floor(whole / 60) % 60;
-  return hours > 0 ? `${hours}:${two(minutes)}:${two(whole % 60)}` : `${minutes}:${two(whole % 60)}`;
+  const total = Math.floor(seconds);
+  const pad = (value) => String(value).padStart(2, "0");
+  const hours = Math.floor(total / 3600);
+  const minutes = Math.floor(total / 60) % 60;
+  return hours > 0 ? `${hours}:${pad(minutes)}:${pad(total % 60)}` : `${minutes}:${pad(total % 60)}`;
 }
 
 export function bytes(values) {
@@ -53,17 +53,17 @@ const ADDRESS = /^(\[[0-9a-f:.%]+\]|[\w.-]+):(\d{1,5})$/i;
 const hostAndPort = (address) => ADDRESS.exec(String(address ?? ""))?.slice(1) ?? [];
 const isLoopback = (host) => /^(localhost|127\.[\d.]+|\[::1\])$/i.test(host);
 
-// The address of a member's own page; null if this browser cannot open it. A page on loopback opens on the
-// member's machine alone. The browser is there too if it asked over loopback and this peer has the same host.
-export function pageOf(status, name) {
+// Returns the URL of a member's status page, or null if this browser cannot reach it. A loopback page is
+// reachable only if the browser connected over loopback and the member is on the same host as this peer.
+export function statusUrl(status, name) {
   const member = map(map(status.members)[name]);
   const [host, port] = hostAndPort(member.status);
   if (host === undefined) return null;
   if (isLoopback(host)) {
-    const [theirs] = hostAndPort(member.address);
-    const [ours] = hostAndPort(map(status.peer).address);
-    const together = theirs === ours || (isLoopback(theirs) && isLoopback(ours));
-    if (!isLoopback(location.hostname) || !together) return null;
+    const [memberHost] = hostAndPort(member.address);
+    const [peerHost] = hostAndPort(map(status.peer).address);
+    const sameHost = memberHost === peerHost || (isLoopback(memberHost) && isLoopback(peerHost));
+    if (!isLoopback(location.hostname) || !sameHost) return null;
   }
   return `http://${host}:${port}/`;
 }

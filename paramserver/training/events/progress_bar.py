@@ -1,4 +1,4 @@
-"""A run's progress drawn at the bottom of a terminal; epochs and messages scroll above it."""
+"""A progress bar at the bottom of the terminal; epoch lines and messages scroll above it."""
 
 from __future__ import annotations
 
@@ -30,50 +30,50 @@ from paramserver.training.events.stream import Event
 from paramserver.training.result import Result
 from paramserver.wire.messages.run_document import RunDocument
 
-REFRESHES = 5
-"""How often a second the display is drawn."""
+REFRESH_RATE = 5
+"""Redraws per second."""
 
 INDENT = "  "
-SPARE = 3
-"""Columns left free at the right, for the ^C that a terminal shows."""
+RIGHT_MARGIN = 3
+"""Columns left free on the right, for the ^C that a terminal echoes."""
 
-WIPE_ROW = (
+ERASE_ROW = (
     ControlType.CARRIAGE_RETURN,
     (ControlType.ERASE_IN_LINE, 2),
     (ControlType.CURSOR_UP, 1),
 )
 
-COLOURS = {"done": "green", "stopped": "yellow", "failed": "red"}
+COLORS = {"done": "green", "stopped": "yellow", "failed": "red"}
 
 
 def can_draw() -> bool:
-    """Return True if stderr is a terminal that can move its cursor, with no other display."""
+    """Return True if stderr is an interactive terminal that no other live display is using."""
     console = _Terminal()
     return console.is_terminal and console.is_interactive and not isinstance(sys.stderr, FileProxy)
 
 
 class TerminalProgress(Progress):
-    """Draws bar, loss, accuracy, speed, staleness and peers of one run on stderr."""
+    """Draws a run's progress bar, metrics, throughput, staleness and workers on stderr."""
 
     def __init__(self) -> None:
         self._console = _Terminal()
         self._content = _Content()
         self._display = _Display(self._content, self._console)
         self._lines = EventLines(echo)
-        self._said = redirect_echo(self._print)
+        self._redirect = redirect_echo(self._print)
 
     def __enter__(self) -> TerminalProgress:
         with contextlib.suppress(OSError):
             self._display.start(refresh=True)
-        self._said.__enter__()
+        self._redirect.__enter__()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._said.__exit__(None, None, None)
+        self._redirect.__exit__(None, None, None)
         self.close()
 
     def close(self) -> None:
-        """Leave the last state on the screen, and the cursor on a line of its own."""
+        """Leave the final frame on the screen, with the cursor on a new line."""
         with contextlib.suppress(OSError):
             self._display.stop()
 
@@ -81,7 +81,7 @@ class TerminalProgress(Progress):
         """Print the lines for `event`, and store the status for the next redraw."""
         self._lines(event)
         if event["kind"] == "progress":
-            self._content.state = event["run"]
+            self._content.run = event["run"]
         elif event["kind"] == "end":
             self._content.result = event["result"]
 
@@ -90,7 +90,7 @@ class TerminalProgress(Progress):
 
 
 class _Terminal(Console):
-    """A console on stderr that never hides the cursor: a process that is killed leaves it visible."""
+    """A stderr console that never hides the cursor, so a killed process leaves it visible."""
 
     def __init__(self) -> None:
         super().__init__(stderr=True, force_jupyter=False, highlight=False)
@@ -100,58 +100,58 @@ class _Terminal(Console):
 
 
 class _Display(Live):
-    """A live display that copes with a terminal that narrows or goes away."""
+    """A live display that tolerates the terminal being narrowed or closed."""
 
     def __init__(self, content: _Content, console: Console) -> None:
         super().__init__(
             content,
             console=console,
-            refresh_per_second=REFRESHES,
+            refresh_per_second=REFRESH_RATE,
             redirect_stdout=sys.stdout is not None and sys.stdout.isatty(),
             vertical_overflow="crop",
         )
         self._content = content
 
     def print(self, text: Text) -> None:
-        """Print a line above the display; the terminal breaks it, so that it is copied whole."""
+        """Print a line above the display, soft-wrapped so that it can be copied as one line."""
         with self._lock:
             self.console.print(text, soft_wrap=True)
 
     def refresh(self) -> None:
-        # A job in the background draws nothing. A terminal that is gone sends its own signal.
+        # Background jobs do not draw. A closed terminal is handled through SIGHUP.
         if in_foreground() or not self._started:
             with contextlib.suppress(OSError):
                 super().refresh()
 
     def process_renderables(self, renderables: list[ConsoleRenderable]) -> list[ConsoleRenderable]:
         with self._lock:
-            more = self._content.rows(self.console.size.width) - self._content.rows(None)
-            wipe = Control(*(WIPE_ROW * more))
-            return [wipe, *super().process_renderables(renderables)]
+            extra_rows = self._content.rows(self.console.size.width) - self._content.rows(None)
+            erase = Control(*(ERASE_ROW * extra_rows))
+            return [erase, *super().process_renderables(renderables)]
 
 
 class _Content:
-    """The lines to draw. It knows the widths of the lines drawn last."""
+    """The renderable contents of the display. Remembers the line widths of the previous frame."""
 
     def __init__(self) -> None:
-        self.state: RunDocument | None = None
+        self.run: RunDocument | None = None
         self.result: Result | None = None
         self._widths: list[int] = []
 
     def rows(self, columns: int | None) -> int:
-        """Return how many rows the lines drawn last take in a terminal of so many columns.
+        """Return the rows that the previous frame occupies at a width of `columns`.
 
-        None stands for the terminal that they were drawn in.
+        None means the width at which the frame was drawn.
         """
         if not columns:
             return len(self._widths)
         return sum(max(-(-width // columns), 1) for width in self._widths)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        inner = options.update_width(max(options.max_width - SPARE, 1)).update(height=None)
+        inner = options.update_width(max(options.max_width - RIGHT_MARGIN, 1)).update(height=None)
         lines = [
             line
-            for part in self._parts(inner.max_width)
+            for part in self._renderables(inner.max_width)
             for line in console.render_lines(part, inner, pad=False)
         ]
         self._widths = [Segment.get_line_length(line) for line in lines]
@@ -159,85 +159,81 @@ class _Content:
             yield from line
             yield Segment.line()
 
-    def _parts(self, width: int) -> Iterator[ConsoleRenderable]:
+    def _renderables(self, width: int) -> Iterator[ConsoleRenderable]:
         yield self._bar(width)
-        if self.state is not None and self.state["steps"]:
-            yield from self._figures(self.state, width)
+        if self.run is not None and self.run["steps"]:
+            yield from self._metric_lines(self.run, width)
 
     def _bar(self, width: int) -> Table:
-        """Return the first line: the activity, how much of it is done, how long it takes."""
-        done = self.state["examples"] if self.state is not None else 0
+        """Return the first line: the current activity, the bar, and the time remaining."""
+        done = self.run["examples"] if self.run is not None else 0
         bar = ProgressBar(
-            total=max(self.state["total_examples"] if self.state is not None else 0, 1),
+            total=max(self.run["total_examples"] if self.run is not None else 0, 1),
             completed=done,
             pulse=self.result is None and not done,
             complete_style="cyan",
             finished_style="green",
             pulse_style="cyan",
         )
-        what = Text(INDENT) + self._what()
-        after = self._measures() if self.state is not None and done else {}
-        for left_out in ("step", "time", "share"):
-            if what.cell_len + sum(2 + len(text) for text in after.values()) + 10 > width:
-                after.pop(left_out, None)
+        title = Text(INDENT) + self._title()
+        fields = self._bar_fields() if self.run is not None and done else {}
+        for omitted in ("step", "time", "percent"):
+            if title.cell_len + sum(2 + len(text) for text in fields.values()) + 10 > width:
+                fields.pop(omitted, None)
         line = Table.grid(padding=(0, 2, 0, 0))
         line.width = width
         line.add_column(no_wrap=True, overflow="ellipsis")
         line.add_column(ratio=1, min_width=4)
-        for _ in after:
+        for _ in fields:
             line.add_column(no_wrap=True, justify="right", overflow="ellipsis")
-        line.add_row(what, bar, *after.values())
+        line.add_row(title, bar, *fields.values())
         return line
 
-    def _what(self) -> Text:
-        """Return the activity, or how the run ended."""
-        state, result = self.state, self.result
+    def _title(self) -> Text:
+        """Return the current activity, or the run's final status."""
+        run, result = self.run, self.result
         if result is not None:
-            where = (
-                f" in {format_epoch(state)}"
-                if state is not None and result.status != "done"
-                else ""
-            )
-            return Text(result.status + where, style=f"bold {COLOURS.get(result.status, 'red')}")
-        if state is None:
+            where = f" in {format_epoch(run)}" if run and result.status != "done" else ""
+            return Text(result.status + where, style=f"bold {COLORS.get(result.status, 'red')}")
+        if run is None:
             return Text("starting", style="bold")
-        return Text(format_activity(state) or format_epoch(state), style="bold")
+        return Text(format_activity(run) or format_epoch(run), style="bold")
 
-    def _measures(self) -> dict[str, str]:
-        """Return how far a training run is, in the order of the line."""
-        assert self.state is not None
-        state, all_ = self.state, self.state["total_examples"]
-        found = {
-            "share": f"{min(100 * state['examples'] // max(all_, 1), 100):3d}%",
-            "step": f"step {state['steps']:,}",
+    def _bar_fields(self) -> dict[str, str]:
+        """Return the fields to the right of the bar, in display order."""
+        assert self.run is not None
+        run, total = self.run, self.run["total_examples"]
+        fields = {
+            "percent": f"{min(100 * run['examples'] // max(total, 1), 100):3d}%",
+            "step": f"step {run['steps']:,}",
         }
-        speed = state["samples_per_second"]
+        speed = run["samples_per_second"]
         if self.result is not None:
-            found["time"] = _clock(self.result.seconds)
-        elif is_training(state) and speed > 0:
-            found["time"] = f"{_clock(max(all_ - state['examples'], 0) / speed)} left"
-        return found
+            fields["time"] = _format_duration(self.result.seconds)
+        elif is_training(run) and speed > 0:
+            fields["time"] = f"{_format_duration(max(total - run['examples'], 0) / speed)} left"
+        return fields
 
-    def _figures(self, state: RunDocument, width: int) -> Iterator[Text]:
-        """Return the lines with the figures: as many as they need, or one if all fit."""
-        validated = state["validation"]["last"]
+    def _metric_lines(self, run: RunDocument, width: int) -> Iterator[Text]:
+        """Yield the metrics and statistics, wrapped to `width` columns."""
+        validated = run["validation"]["last"]
         fields = [
-            *map(Text, format_metrics(state)),
+            *map(Text, format_metrics(run)),
             *([Text(f"validation loss {validated['metrics']['loss']:.4f}")] if validated else []),
-            Text(f"{state['samples_per_second']:,.0f} examples/s"),
-            Text(f"staleness {state['staleness']['mean']:.1f}"),
-            _peers(state),
+            Text(f"{run['samples_per_second']:,.0f} examples/s"),
+            Text(f"staleness {run['staleness']['mean']:.1f}"),
+            _workers_text(run),
         ]
-        rate = Text(f"rate {state['learning_rate']:.4g}")
-        if len(_rows([*fields, rate], width)) == 1:
+        rate = Text(f"lr {run['learning_rate']:.4g}")
+        if len(_wrap([*fields, rate], width)) == 1:
             fields.insert(-1, rate)
-        for row in _rows(fields, width):
+        for row in _wrap(fields, width):
             line = Text(INDENT, no_wrap=True, overflow="ellipsis")
             yield line + Text("  ").join(row)
 
 
-def _rows(fields: list[Text], width: int) -> list[list[Text]]:
-    """Fill lines of ``width`` columns with fields, in order."""
+def _wrap(fields: list[Text], width: int) -> list[list[Text]]:
+    """Pack `fields` in order into rows of at most `width` columns."""
     rows: list[list[Text]] = []
     used = width
     for field in fields:
@@ -249,16 +245,16 @@ def _rows(fields: list[Text], width: int) -> list[list[Text]]:
     return rows
 
 
-def _peers(state: RunDocument) -> Text:
-    text = Text(format_workers(state))
-    if state["evicted"]:
+def _workers_text(run: RunDocument) -> Text:
+    text = Text(format_workers(run))
+    if run["evicted"]:
         text.append(", evicted ")
-        text.append(", ".join(state["evicted"]), style="yellow")
+        text.append(", ".join(run["evicted"]), style="yellow")
     return text
 
 
-def _clock(seconds: float) -> str:
-    """Return a duration as hours, minutes and seconds: 1:02:03, 2:03, 0:03."""
+def _format_duration(seconds: float) -> str:
+    """Format a duration as 1:02:03, 2:03 or 0:03."""
     minutes, rest = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02d}:{rest:02d}" if hours else f"{minutes}:{rest:02d}"

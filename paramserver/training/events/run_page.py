@@ -1,4 +1,4 @@
-"""The status page of a run's driver: the run as its driver knows it, and for a while after its end."""
+"""The driver's status page, which shows the run while it trains and briefly after it ends."""
 
 from __future__ import annotations
 
@@ -22,15 +22,19 @@ from paramserver.wire.messages.run_document import RunDocument
 
 
 class RunPage:
-    """Shows a run on the status page of this process; it takes the run's states as they come.
+    """An event sink that publishes a run on this process's status page.
 
-    ``waits_for`` returns what the run waits for, None if it waits for nothing.
+    Args:
+        result: The run's result; supplies its name, directory and final status.
+
+    Attributes:
+        waits_for: Returns what the driver is waiting for, or None.
     """
 
     def __init__(self, result: Result) -> None:
         self._result = result
-        self._state: RunDocument | None = None
-        self._end: dict[str, object] = {}
+        self._run: RunDocument | None = None
+        self._outcome: dict[str, object] = {}
         self._config: PeerConfig | None = None
         self._port = 0
         self.waits_for: Callable[[], str | None] = lambda: "its peers"
@@ -41,11 +45,11 @@ class RunPage:
     def __call__(self, event: Event) -> None:
         """Store the run's status from a progress event; the status includes the journal."""
         if event["kind"] == "progress":
-            self._state = event["run"]
+            self._run = event["run"]
 
     @contextlib.asynccontextmanager
-    async def on(self, peer: Peer) -> AsyncIterator[None]:
-        """Show the run on the page of a peer of this process; an error in the context ends the run."""
+    async def attach(self, peer: Peer) -> AsyncIterator[None]:
+        """Show the run on the status page of `peer`; an error in the context marks it as ended."""
         self._config = peer.config
         self._port = int(peer.status_address.rpartition(":")[2])
         peer.show_run(self.document)
@@ -53,18 +57,18 @@ class RunPage:
         try:
             yield
         except asyncio.CancelledError:
-            self._end = {"phase": "finished", "status": "stopped"}
+            self._outcome = {"phase": "finished", "status": "stopped"}
             raise
         except ParamserverError as error:
-            self._end = {"phase": "finished", "status": "failed", "error": str(error)}
+            self._outcome = {"phase": "finished", "status": "failed", "error": str(error)}
             raise
 
     def document(self) -> dict[str, object]:
-        """Return the run's part of the status document."""
+        """Return the ``run`` section of the status document."""
         run = {
             "run": self._result.run,
-            **(self._state or {}),
-            **self._end,
+            **(self._run or {}),
+            **self._outcome,
             "output": self._result.output,
         }
         if run.get("phase") != "finished" and (waits_for := self.waits_for()) is not None:
@@ -72,46 +76,50 @@ class RunPage:
         return run
 
     def linger(self, seconds: float) -> None:
-        """Serve the run's end for some seconds more, where the page was; a signal ends it at once."""
+        """Serve the final status on the same port for `seconds`, or until a signal or Enter."""
         if self._config is None:
             return
         result = self._result
-        self._end = {"phase": "finished", "status": result.status, "error": result.error}
+        self._outcome = {"phase": "finished", "status": result.status, "error": result.error}
         try:
             run_loop(self._serve(self._config, seconds))
         except ParamserverError as error:
-            echo(f"the status page is over: {error}")
+            echo(f"the status page is no longer available: {error}")
 
     async def _serve(self, config: PeerConfig, seconds: float) -> None:
         cluster = config.cluster
         document = {"version": VERSION, "cluster": cluster.name, "run": self.document()}
         server = StatusServer(lambda: document, lambda: ("ok", "ok"))
         address = await server.start(config.status.host, self._port, cluster.advertise)
-        ended = asyncio.Event()
+        dismissed = asyncio.Event()
         loop = asyncio.get_running_loop()
-        for number in TERMINATION_SIGNALS:
-            loop.add_signal_handler(number, ended.set)
+        for signal_number in TERMINATION_SIGNALS:
+            loop.add_signal_handler(signal_number, dismissed.set)
         echo(
-            f"the status page stays for {seconds:g} s: http://{address}/ (Enter or Ctrl-C ends it)"
+            f"status page open for {seconds:g} s more: http://{address}/ (Enter or Ctrl-C closes it)"
         )
-        typed = os.isatty(0)
-        if typed:  # a line ends it, and is left for the shell: it may be the next command
-            loop.add_reader(0, ended.set)
+        interactive = os.isatty(0)
+        if interactive:  # the input is not consumed: it may be the user's next shell command
+            loop.add_reader(0, dismissed.set)
         try:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(ended.wait(), seconds)
+                await asyncio.wait_for(dismissed.wait(), seconds)
         finally:
-            if typed:
+            if interactive:
                 loop.remove_reader(0)
             await server.close()
 
 
 def missing_peers(members: Iterable[MemberInfo], workers: int, shards: int) -> str | None:
-    """Return which peers a run waits for, and how many are there; None if there are enough."""
-    here = Counter(role for member in members for role in member.roles)
-    lacking = [
-        f"{pluralize(wanted, role)}, has {here[role]}"
-        for role, wanted in (("worker", workers), ("shard", shards))
-        if here[role] < wanted
+    """Describe the shortfall of `members` against the required numbers of workers and shards.
+
+    Returns:
+        A text such as "2 workers, has 1", or None if there are enough of both.
+    """
+    present = Counter(role for member in members for role in member.roles)
+    missing = [
+        f"{pluralize(required, role)}, has {present[role]}"
+        for role, required in (("worker", workers), ("shard", shards))
+        if present[role] < required
     ]
-    return "; ".join(lacking) or None
+    return "; ".join(missing) or None

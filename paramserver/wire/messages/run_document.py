@@ -144,7 +144,7 @@ class CurveDocument(TypedDict):
 
 
 class CheckpointDocument(TypedDict):
-    """A run's checkpoints; see `paramserver.scheduler.state.Checkpoints`."""
+    """The last requested and the last completed checkpoint of a run, and its directory or error."""
 
     asked: int
     number: int

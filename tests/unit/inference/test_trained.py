@@ -20,7 +20,7 @@ from nodes.errors import DataError, ModelError
 from nodes.models import Model, ModelConfig
 from nodes.models.file import write_model
 from nodes.models.forward import EngineForward
-from nodes.reports.evaluation import _own_data
+from nodes.reports.evaluation import _load_recipe_dataset
 from nodes.worker.learner import Learner
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.factory import open_engine
@@ -370,15 +370,15 @@ def test_the_data_of_a_model_are_found_by_its_run_s_result(tmp_path: Path) -> No
     recipe = json.dumps({"data": {"source": "csv"}})
     path = tmp_path / "model.safetensors"
     write_model(path, model.initial_weights(3), model, data.schema, recipe)
-    with pytest.raises(DataError, match="names no data .*: give DATA"):
-        _own_data(nodes.load(path), None)
+    with pytest.raises(DataError, match="no valid data section: pass DATA"):
+        _load_recipe_dataset(nodes.load(path), None)
     settings = {"data": {"path": str(csv), "root": None}}
     for name, document in (
         ("manifest.json", {"spec": {"recipe": settings}}),
         ("result.json", {"settings": settings}),
     ):
         (tmp_path / name).write_text(json.dumps(document))
-        assert len(_own_data(nodes.load(path), None).test_x) == 12
+        assert len(_load_recipe_dataset(nodes.load(path), None).test_x) == 12
         (tmp_path / name).write_text("[" * 10_000)
-        with pytest.raises(DataError, match="give DATA"):
-            _own_data(nodes.load(path), None)
+        with pytest.raises(DataError, match="pass DATA"):
+            _load_recipe_dataset(nodes.load(path), None)

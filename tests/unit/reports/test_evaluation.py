@@ -1,4 +1,4 @@
-"""`nodes.evaluate`: the same figures as the command's, from a file, arrays or the recipe's own rows."""
+"""`nodes.evaluate`: the same metrics as the command, on a file, arrays or the test split."""
 
 from __future__ import annotations
 
@@ -34,25 +34,23 @@ def iris_model(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_program_measures_as_the_command_does(
-    iris_model: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    found = nodes.evaluate(iris_model, device="numpy")
-    assert capsys.readouterr() == ("", ""), "a program gets the figures, and no lines"
+def test_library_matches_the_command(iris_model: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    metrics = nodes.evaluate(iris_model, device="numpy")
+    assert capsys.readouterr() == ("", ""), "the library call prints nothing"
     evaluate(iris_model, json_=True, device="numpy")
-    assert json.loads(capsys.readouterr().out) == found
-    assert (found["rows"], found["task"]) == (30, "classification")
+    assert json.loads(capsys.readouterr().out) == metrics
+    assert (metrics["rows"], metrics["task"]) == (30, "classification")
 
 
-def test_arrays_are_measured_as_a_file_of_them(iris_model: Path, tmp_path: Path) -> None:
+def test_arrays_match_the_same_data_in_a_file(iris_model: Path, tmp_path: Path) -> None:
     iris = load_dataset(DataConfig(source="iris"))
     x = iris.train_x / iris.transform.factor + iris.transform.mean
     np.savez(tmp_path / "iris.npz", x=x, y=iris.train_y)
     model = nodes.load(iris_model)
-    of_file = nodes.evaluate(model, tmp_path / "iris.npz", device="numpy")
-    of_arrays = nodes.evaluate(model, (x, iris.train_y), device="numpy")
-    assert of_arrays == {**of_file, "data": None}
-    assert of_arrays["accuracy"] > 0.9
+    from_file = nodes.evaluate(model, tmp_path / "iris.npz", device="numpy")
+    from_arrays = nodes.evaluate(model, (x, iris.train_y), device="numpy")
+    assert from_arrays == {**from_file, "data": None}
+    assert from_arrays["accuracy"] > 0.9
 
 
 @pytest.mark.parametrize(
@@ -60,32 +58,32 @@ def test_arrays_are_measured_as_a_file_of_them(iris_model: Path, tmp_path: Path)
     [
         ((np.ones((3, 4)), np.ones(2)), "data: array 'y' is .2., but there are 3 rows"),
         ((np.ones((3, 2)), np.ones(3)), "data: array 'x' has 2 features a row"),
-        (np.ones((2, 4)), r"data: give a file or arrays \(x, y\), not ndarray"),
+        (np.ones((2, 4)), r"data: expected a file or arrays \(x, y\), not ndarray"),
         ("there-is-none.csv", "there-is-none.csv: no such file"),
     ],
 )
-def test_a_mistake_is_one_line(iris_model: Path, data: Any, text: str) -> None:
+def test_invalid_data_gives_a_one_line_error(iris_model: Path, data: Any, text: str) -> None:
     with pytest.raises(DataError, match=text) as caught:
         nodes.evaluate(iris_model, data, device="numpy")
     assert "\n" not in str(caught.value)
 
 
-def test_a_device_that_is_not_here_is_an_error_of_ours(iris_model: Path) -> None:
+def test_missing_device_raises_not_ready(iris_model: Path) -> None:
     with pytest.raises(NotReady):
         nodes.evaluate(iris_model, device="there is none")
 
 
-def test_a_model_of_a_data_set_in_memory_has_test_rows(tmp_path: Path) -> None:
+def test_model_trained_on_an_in_memory_dataset_has_a_test_split(tmp_path: Path) -> None:
     iris = load_dataset(DataConfig(source="iris"))
     flags = write_arrays(iris, tmp_path / "data.npz")
     recipe = load_recipe("iris", flags=flags, environ={}).config
     model = Model.for_dataset(recipe.model, iris)
-    place = tmp_path / "model.safetensors"
+    path = tmp_path / "model.safetensors"
     weights = model.initial_weights(3)
-    write_model(place, weights, model, iris.schema, json.dumps(recipe.dump_for_model()))
+    write_model(path, weights, model, iris.schema, json.dumps(recipe.dump_for_model()))
     (tmp_path / "result.json").write_text(json.dumps({"settings": recipe.dump()}))
-    found = nodes.evaluate(tmp_path, device="numpy")
+    metrics = nodes.evaluate(tmp_path, device="numpy")
     x = iris.test_x / iris.transform.factor + iris.transform.mean
-    wanted = nodes.evaluate(tmp_path, (x, iris.test_y), device="numpy")
-    assert found["rows"] == 30
-    assert found["loss"] == pytest.approx(wanted["loss"], rel=1e-5)
+    expected = nodes.evaluate(tmp_path, (x, iris.test_y), device="numpy")
+    assert metrics["rows"] == 30
+    assert metrics["loss"] == pytest.approx(expected["loss"], rel=1e-5)

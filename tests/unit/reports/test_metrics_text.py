@@ -1,4 +1,4 @@
-"""Metrics as a person reads them."""
+"""Human-readable evaluation reports."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ import numpy as np
 from nodes.data import Schema
 from nodes.driver.task import without_long_tables
 from nodes.inference.metrics import measure
-from nodes.reports.metrics_text import format_report
+from nodes.reports.metrics_text import format_report, format_test_summary
 from nodes.reports.notebook import result_as_html
 from paramserver.training.result import Result
 
 
-def classified(names: str, **keys: Any) -> dict[str, Any]:
+def classification_metrics(names: str, **keys: Any) -> dict[str, Any]:
     labels = np.resize(np.arange(len(names)), 4 * len(names)).astype(np.int32)
-    outputs = np.eye(len(names))[np.where(labels == 1, 0, labels)]  # the second is never found
+    outputs = np.eye(len(names))[np.where(labels == 1, 0, labels)]  # class 1 is never predicted
     schema = Schema("classification", (1,), len(names), tuple(names))
     return {"rows": len(labels), **measure(schema, outputs, labels), **keys}
 
 
-def test_the_first_lines_are_what_one_wants_to_see() -> None:
-    assert format_report(classified("ab\n")).splitlines() == [
+def test_classification_report() -> None:
+    assert format_report(classification_metrics("ab\n")).splitlines() == [
         "rows 12  accuracy 0.6667  loss 0.8848",
-        "macro F1 0.5556  ROC AUC 0.7500  Matthews 0.6124",
-        "always answering a: accuracy 0.3333",
+        "macro F1 0.5556  ROC AUC 0.7500  MCC 0.6124",
+        "majority-class baseline (a): accuracy 0.3333",
         "class     rows  precision  recall      f1",
         "a            4     0.5000  1.0000  0.6667",
         "b            4     0.0000  0.0000  0.0000",
         r"'\n'         4     1.0000  1.0000  1.0000",
-        "true class, by what it was taken for:",
+        "confusion matrix (rows: true class, columns: predicted class):",
         r"         a    b '\n'",
         "a        4    0    0",
         "b        4    0    0",
@@ -38,33 +38,39 @@ def test_the_first_lines_are_what_one_wants_to_see() -> None:
     ]
 
 
-def test_many_classes_are_as_short() -> None:
-    lines = format_report(classified("".join(map(chr, range(200, 700))))).splitlines()
+def test_report_lists_only_the_worst_of_many_classes() -> None:
+    lines = format_report(classification_metrics("".join(map(chr, range(200, 700))))).splitlines()
     assert lines[3] == "the 20 classes of 500 with the lowest F1:"
     assert len(lines) == 25
     assert lines[5].startswith("É ")
 
 
-def test_each_target_has_its_line() -> None:
+def test_regression_report_has_a_line_per_target() -> None:
     targets = np.array([[1.0, 5.0], [2.0, 5.0], [3.0, 5.0]])
-    found = measure(Schema("regression", (1,), 2), targets + np.array([0.5, 1.0]), targets)
-    assert format_report({"rows": 3, **found}).splitlines() == [
+    metrics = measure(Schema("regression", (1,), 2), targets + np.array([0.5, 1.0]), targets)
+    assert format_report({"rows": 3, **metrics}).splitlines() == [
         "rows 3  R2 none  mean absolute error 0.75  mean squared error 0.625",
         "target      R2  mean absolute error  mean squared error",
         "     0  0.6250                  0.5                0.25",
         "     1    none                    1                   1",
-        "R2 is 1 for perfect answers, and 0 for always answering the mean",
+        "R2 is 1 for perfect predictions, and 0 for always predicting the mean",
     ]
 
 
-def test_a_notebook_shows_them() -> None:
-    result = Result("x", "x", accuracy=0.6667, metrics=classified("abc"))
+def test_notebook_shows_summary_metrics() -> None:
+    result = Result("x", "x", accuracy=0.6667, metrics=classification_metrics("abc"))
     assert ">macro F1</th>" in result_as_html(result)
     assert ">0.5556</td>" in result_as_html(result)
 
 
-def test_a_result_has_no_table_that_would_make_it_large() -> None:
-    metrics = without_long_tables(classified("".join(map(chr, range(200, 700)))))
+def test_custom_metrics_are_shown() -> None:
+    result = Result("x", "x", test_loss=0.5, metrics={"loss": 0.5, "perplexity": 1.6487})
+    assert format_test_summary(result) == "loss 0.5000  perplexity 1.6487"
+    assert ">test perplexity</th>" in result_as_html(result)
+
+
+def test_long_tables_are_omitted_from_results() -> None:
+    metrics = without_long_tables(classification_metrics("".join(map(chr, range(200, 700)))))
     assert (metrics["classes"], metrics["confusion"], metrics["accuracy"]) == (None, None, 0.998)
-    metrics = without_long_tables(classified("abc"))
+    metrics = without_long_tables(classification_metrics("abc"))
     assert len(metrics["classes"]) == len(metrics["confusion"]) == 3

@@ -1,4 +1,4 @@
-"""Which Host headers are answered."""
+"""Host header validation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from paramserver.status.host_check import is_allowed_host, parse_host
         ("user@127.0.0.1:80", "user@127.0.0.1"),
     ],
 )
-def test_the_host_of_a_header(header: str, host: str | None) -> None:
+def test_parse_host(header: str, host: str | None) -> None:
     assert parse_host(header) == host
 
 
@@ -45,7 +45,7 @@ def test_the_host_of_a_header(header: str, host: str | None) -> None:
         "B:9100",
     ],
 )
-def test_names_that_no_foreign_site_can_own_are_answered(header: str) -> None:
+def test_addresses_and_own_names_are_allowed(header: str) -> None:
     assert is_allowed_host(header, ["Status.LAN", "b"])
 
 
@@ -60,5 +60,5 @@ def test_names_that_no_foreign_site_can_own_are_answered(header: str) -> None:
         "",
     ],
 )
-def test_others_are_not(header: str) -> None:
+def test_foreign_names_are_rejected(header: str) -> None:
     assert not is_allowed_host(header, ["status.lan", "0.0.0.0"])

@@ -1,4 +1,4 @@
-"""The HTTP server of a peer's status, asked by a real client on a real port."""
+"""The status server, tested with a real HTTP client on a real port."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from prometheus_client.parser import text_string_to_metric_families
 from paramserver.errors import AddressInUse, NotReady
 from paramserver.status import server as server_module
 from paramserver.status.server import MAX_CONNECTIONS, StatusServer
-from tests.harness.visitors import asked, connect, connected, said
+from tests.unit.status.raw_client import connect, exchange, open_socket, raw_get
 
 PATHS = ("/", "/status", "/metrics", "/livez", "/readyz", "/events")
 
 
 @dataclass
 class Peer:
-    """What the server under test serves."""
+    """The status that the server under test serves."""
 
     document: dict[str, Any] = field(default_factory=lambda: {"version": 2, "cluster": "local"})
     ready: tuple[str, str] = ("ok", "ok")
@@ -45,10 +45,10 @@ def peer() -> Peer:
 
 @pytest.fixture
 async def server(peer: Peer) -> AsyncIterator[StatusServer]:
-    made = StatusServer(lambda: peer.document, lambda: peer.ready)
-    await made.start("127.0.0.1", 0)
-    yield made
-    await made.close()
+    server = StatusServer(lambda: peer.document, lambda: peer.ready)
+    await server.start("127.0.0.1", 0)
+    yield server
+    await server.close()
 
 
 @pytest.fixture
@@ -58,25 +58,25 @@ async def client(server: StatusServer) -> AsyncIterator[ClientSession]:
         yield session
 
 
-async def test_port_0_is_announced_as_bound(server: StatusServer) -> None:
+async def test_port_0_is_resolved_in_the_address(server: StatusServer) -> None:
     assert server.address is not None
     host, port = server.address.split(":")
     assert host == "127.0.0.1"
     assert int(port) > 0
-    shown = f"<StatusServer at {server.address}, 0 of 128 connections, 0 listeners>"
-    assert repr(server) == shown
+    expected = f"<StatusServer at {server.address}, 0 of 128 connections, 0 subscribers>"
+    assert repr(server) == expected
 
 
-async def test_the_status_document(client: ClientSession, peer: Peer) -> None:
+async def test_status_is_one_line_of_valid_json(client: ClientSession, peer: Peer) -> None:
     peer.document = {
         "version": 2,
         "run": {"loss": math.nan, "ok": (1, math.inf, 2.5)},
         "é": "\ud800",
     }
-    async with client.get("/status") as answer:
-        assert answer.status == 200
-        assert answer.content_type == "application/json"
-        body = await answer.read()
+    async with client.get("/status") as response:
+        assert response.status == 200
+        assert response.content_type == "application/json"
+        body = await response.read()
     assert json.loads(body) == {
         "version": 2,
         "run": {"loss": None, "ok": [1, None, 2.5]},
@@ -85,7 +85,7 @@ async def test_the_status_document(client: ClientSession, peer: Peer) -> None:
     assert b"\n" not in body
 
 
-async def test_the_page_needs_its_own_files_only(client: ClientSession) -> None:
+async def test_page_is_self_contained(client: ClientSession) -> None:
     for path, content_type in (
         ("/", "text/html"),
         ("/static/page.js", "text/javascript"),
@@ -94,11 +94,11 @@ async def test_the_page_needs_its_own_files_only(client: ClientSession) -> None:
         ("/static/page.css", "text/css"),
         ("/static/icon.svg", "image/svg+xml"),
     ):
-        async with client.get(path) as answer:
-            assert answer.status == 200
-            assert answer.content_type == content_type
-            text = await answer.text()
-        # The one address of another host that may be named is SVG's own, which nothing fetches.
+        async with client.get(path) as response:
+            assert response.status == 200
+            assert response.content_type == content_type
+            text = await response.text()
+        # The only external URL allowed is the SVG namespace, which is never fetched.
         assert "//" not in text.replace('xmlns="http://www.w3.org/2000/svg"', "").replace(
             "// ", ""
         ).replace("`http://${host}", "")
@@ -107,35 +107,35 @@ async def test_the_page_needs_its_own_files_only(client: ClientSession) -> None:
 
 
 async def test_metrics_parse(client: ClientSession) -> None:
-    async with client.get("/metrics") as answer:
-        assert answer.status == 200
-        assert answer.headers["Content-Type"].startswith("text/plain; version=")
-        names = {family.name for family in text_string_to_metric_families(await answer.text())}
+    async with client.get("/metrics") as response:
+        assert response.status == 200
+        assert response.headers["Content-Type"].startswith("text/plain; version=")
+        names = {family.name for family in text_string_to_metric_families(await response.text())}
     assert {"paramserver_members", "process_cpu_seconds", "process_open_fds"} <= names
     accept = {"Accept": "application/openmetrics-text; version=1.0.0"}
-    async with client.get("/metrics", headers=accept) as answer:
-        assert answer.content_type == "application/openmetrics-text"
-        same = {family.name for family in parse_openmetrics(await answer.text())}
-    # Only OpenMetrics has a type for constant facts; elsewhere they are a gauge named so.
+    async with client.get("/metrics", headers=accept) as response:
+        assert response.content_type == "application/openmetrics-text"
+        same = {family.name for family in parse_openmetrics(await response.text())}
+    # Only OpenMetrics has an info type; the text format uses a gauge with the suffix _info.
     assert same - {"paramserver_peer"} == names - {"paramserver_peer_info"}
 
 
-async def test_two_servers_in_one_process_have_metrics_of_their_own(client: ClientSession) -> None:
+async def test_servers_in_one_process_have_separate_metrics(client: ClientSession) -> None:
     other = StatusServer(lambda: {"members": {"a": {}}}, lambda: ("ok", "ok"))
     address = await other.start("127.0.0.1", 0)
     try:
-        async with client.get(f"http://{address}/metrics") as answer:
-            assert "\nparamserver_members 1.0\n" in await answer.text()
-        async with client.get("/metrics") as answer:
-            assert "\nparamserver_members 0.0\n" in await answer.text()
+        async with client.get(f"http://{address}/metrics") as response:
+            assert "\nparamserver_members 1.0\n" in await response.text()
+        async with client.get("/metrics") as response:
+            assert "\nparamserver_members 0.0\n" in await response.text()
     finally:
         await other.close()
 
 
 async def test_livez(client: ClientSession, peer: Peer) -> None:
     peer.ready = ("not ready", "starting")
-    async with client.get("/livez") as answer:
-        assert (answer.status, await answer.text()) == (200, "ok\n")
+    async with client.get("/livez") as response:
+        assert (response.status, await response.text()) == (200, "ok\n")
 
 
 @pytest.mark.parametrize(
@@ -143,9 +143,9 @@ async def test_livez(client: ClientSession, peer: Peer) -> None:
     [
         (("ok", "whatever"), 200, "ok\n"),
         (
-            ("degraded", "the coordinator\nis away"),
+            ("degraded", "the coordinator\nis down"),
             200,
-            "degraded: the coordinator is away\n",
+            "degraded: the coordinator is down\n",
         ),
         (("not ready", "starting"), 503, "not ready: starting\n"),
     ],
@@ -154,50 +154,50 @@ async def test_readyz(
     client: ClientSession, peer: Peer, ready: tuple[str, str], status: int, text: str
 ) -> None:
     peer.ready = ready
-    async with client.get("/readyz") as answer:
-        assert (answer.status, await answer.text()) == (status, text)
+    async with client.get("/readyz") as response:
+        assert (response.status, await response.text()) == (status, text)
 
 
-async def test_head_is_answered_but_not_on_events(client: ClientSession) -> None:
+async def test_head_is_allowed_except_on_events(client: ClientSession) -> None:
     for path in PATHS:
-        async with client.head(path) as answer:
-            assert answer.status == (405 if path == "/events" else 200)
-            assert await answer.read() == b""
+        async with client.head(path) as response:
+            assert response.status == (405 if path == "/events" else 200)
+            assert await response.read() == b""
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"])
 async def test_other_methods_are_405(client: ClientSession, method: str) -> None:
     for path in (*PATHS, "/static/page.js", "/nowhere"):
-        async with client.request(method, path, data=b"x") as answer:
-            assert answer.status == 405
-            assert answer.headers["Allow"] == ("GET" if path == "/events" else "GET,HEAD")
+        async with client.request(method, path, data=b"x") as response:
+            assert response.status == 405
+            assert response.headers["Allow"] == ("GET" if path == "/events" else "GET,HEAD")
 
 
 @pytest.mark.parametrize(
     "path", ["/nowhere", "/static/", "/static/../server.py", "/static/page.html"]
 )
 async def test_other_paths_are_404(client: ClientSession, path: str) -> None:
-    async with client.get(path) as answer:
-        assert answer.status == 404
+    async with client.get(path) as response:
+        assert response.status == 404
 
 
 @pytest.mark.parametrize("path", [*PATHS, "/static/page.js", "/nowhere"])
-async def test_a_foreign_host_name_is_403_in_one_line(client: ClientSession, path: str) -> None:
-    async with client.get(path, headers={"Host": "rebound.example"}) as answer:
-        assert answer.status == 403
-        text = await answer.text()
+async def test_foreign_host_is_403(client: ClientSession, path: str) -> None:
+    async with client.get(path, headers={"Host": "rebound.example"}) as response:
+        assert response.status == 403
+        text = await response.text()
     assert text.count("\n") == 1
     assert "rebound" not in text
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1:1", "[::1]:80", "LOCALHOST:65535"])
-async def test_loopback_names_are_answered_with_any_port(client: ClientSession, host: str) -> None:
-    async with client.get("/livez", headers={"Host": host}) as answer:
-        assert answer.status == 200
+async def test_loopback_hosts_are_allowed_on_any_port(client: ClientSession, host: str) -> None:
+    async with client.get("/livez", headers={"Host": host}) as response:
+        assert response.status == 200
 
 
 @pytest.mark.parametrize("advertise", ["b.example", None])
-async def test_a_page_for_all_is_found_by_the_machines_name(advertise: str | None) -> None:
+async def test_wildcard_host_advertises_the_machine_name(advertise: str | None) -> None:
     server = StatusServer(dict, lambda: ("ok", "ok"))
     address = await server.start("0.0.0.0", 0, advertise)
     name, port = address.split(":")
@@ -205,39 +205,41 @@ async def test_a_page_for_all_is_found_by_the_machines_name(advertise: str | Non
         assert name == (advertise or socket.gethostname())
         async with (
             ClientSession(f"http://127.0.0.1:{port}") as client,
-            client.get("/metrics", headers={"Host": address}) as answer,
+            client.get("/metrics", headers={"Host": address}) as response,
         ):
-            assert answer.status == 200
+            assert response.status == 200
     finally:
         await server.close()
 
 
 @pytest.mark.parametrize("hosts", ["", "Host: localhost\r\nHost: rebound.example\r\n"])
-async def test_none_or_two_host_headers_are_refused(server: StatusServer, hosts: str) -> None:
+async def test_missing_or_duplicate_host_header_is_rejected(
+    server: StatusServer, hosts: str
+) -> None:
     assert server.address is not None
     host, port = server.address.split(":")
     async with asyncio.timeout(10):
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(f"GET /status HTTP/1.1\r\n{hosts}Connection: close\r\n\r\n".encode())
-        answer = await reader.read()
+        response = await reader.read()
         writer.close()
         await writer.wait_closed()
-    assert answer.split()[1] in (b"400", b"403")
+    assert response.split()[1] in (b"400", b"403")
 
 
-async def test_every_answer_has_the_security_headers(client: ClientSession) -> None:
+async def test_every_response_has_security_headers(client: ClientSession) -> None:
     foreign = {"Host": "rebound.example"}
-    asked = [(path, {}) for path in (*PATHS, "/static/page.js", "/nowhere")] + [("/", foreign)]
-    for path, headers in asked:
-        async with client.get(path, headers=headers) as answer:
-            policy = answer.headers["Content-Security-Policy"]
+    requests = [(path, {}) for path in (*PATHS, "/static/page.js", "/nowhere")] + [("/", foreign)]
+    for path, headers in requests:
+        async with client.get(path, headers=headers) as response:
+            policy = response.headers["Content-Security-Policy"]
             assert "default-src 'none'" in policy
             assert "unsafe" not in policy
-            assert answer.headers["X-Content-Type-Options"] == "nosniff"
-            assert answer.headers["Cache-Control"] == "no-store"
-            assert answer.headers["X-Frame-Options"] == "DENY"
-            assert answer.headers["Server"] == "paramserver"
-            assert "Access-Control-Allow-Origin" not in answer.headers
+            assert response.headers["X-Content-Type-Options"] == "nosniff"
+            assert response.headers["Cache-Control"] == "no-store"
+            assert response.headers["X-Frame-Options"] == "DENY"
+            assert response.headers["Server"] == "paramserver"
+            assert "Access-Control-Allow-Origin" not in response.headers
 
 
 @pytest.mark.parametrize(
@@ -258,52 +260,52 @@ async def test_every_answer_has_the_security_headers(client: ClientSession) -> N
         b"GET / HTTP/1.1\r\n" + b"X: y\r\n" * 5_000 + b"\r\n",
     ],
 )
-async def test_a_malformed_request_learns_nothing(server: StatusServer, text: bytes) -> None:
-    with await connected(server) as visitor:
-        answer = await said(visitor, text)
-    head, _, body = answer.partition(b"\r\n\r\n")
+async def test_malformed_request_leaks_no_information(server: StatusServer, text: bytes) -> None:
+    with await open_socket(server) as sock:
+        response = await exchange(sock, text)
+    head, _, body = response.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 400 Bad Request\r\n")
     assert b"\r\nServer: paramserver\r\n" in head
     assert b"\r\nX-Content-Type-Options: nosniff\r\n" in head
-    assert body == b"this is no HTTP request that is understood here\n"
-    assert not re.search(rb"python|aiohttp|\d\.\d+\.\d", answer, re.IGNORECASE)
+    assert body == b"malformed HTTP request\n"
+    assert not re.search(rb"python|aiohttp|\d\.\d+\.\d", response, re.IGNORECASE)
 
 
-async def test_requests_on_one_connection_are_answered_in_turn(server: StatusServer) -> None:
+async def test_pipelined_requests_are_served_in_order(server: StatusServer) -> None:
     one = b"GET /livez?x=1 HTTP/1.1\r\nhost:localhost\r\n"
-    with await connected(server) as visitor:
-        answer = await said(visitor, (one + b"\r\n") * 3 + one + b"Connection: close\r\n\r\n")
-    assert answer.count(b"HTTP/1.1 200 OK\r\n") == 4
-    assert answer.endswith(b"\r\n\r\nok\n")
-    with await connected(server) as visitor:  # by an old proxy
-        assert (await said(visitor, b"GET /livez HTTP/1.0\r\nHost: localhost\r\n\r\n")).endswith(
+    with await open_socket(server) as sock:
+        response = await exchange(sock, (one + b"\r\n") * 3 + one + b"Connection: close\r\n\r\n")
+    assert response.count(b"HTTP/1.1 200 OK\r\n") == 4
+    assert response.endswith(b"\r\n\r\nok\n")
+    with await open_socket(server) as sock:  # HTTP/1.0, as from an old proxy
+        assert (await exchange(sock, b"GET /livez HTTP/1.0\r\nHost: localhost\r\n\r\n")).endswith(
             b"ok\n"
         )
 
 
-async def test_a_failure_is_not_told_to_visitors(
+async def test_internal_error_is_logged_but_not_sent(
     server: StatusServer, peer: Peer, caplog: pytest.LogCaptureFixture
 ) -> None:
     peer.document = {"version": object()}
-    with await connected(server) as visitor:
-        assert await said(visitor, b"GET /status HTTP/1.1\r\nHost: localhost\r\n\r\n") == b""
-    assert "cannot answer a visitor" in caplog.text
+    with await open_socket(server) as sock:
+        assert await exchange(sock, b"GET /status HTTP/1.1\r\nHost: localhost\r\n\r\n") == b""
+    assert "status page request failed" in caplog.text
 
 
-async def test_a_new_visitor_finds_a_place_and_listeners_keep_theirs(server: StatusServer) -> None:
-    listener = await connected(server)
-    assert b"200 OK" in await asked(listener, "/events")
-    visitors = [await connected(server) for _ in range(3 * MAX_CONNECTIONS)]
-    assert b"200 OK" in await asked(visitors[-1], "/livez")
-    assert await asked(visitors[0], "/livez") == b"", "the oldest that asked nothing was cut"
+async def test_new_connection_evicts_idle_ones_but_not_streams(server: StatusServer) -> None:
+    subscriber = await open_socket(server)
+    assert b"200 OK" in await raw_get(subscriber, "/events")
+    socks = [await open_socket(server) for _ in range(3 * MAX_CONNECTIONS)]
+    assert b"200 OK" in await raw_get(socks[-1], "/livez")
+    assert await raw_get(socks[0], "/livez") == b"", "the oldest idle connection was closed"
     assert int(repr(server).split()[3]) <= MAX_CONNECTIONS
     async with asyncio.timeout(10):
-        assert b"data: " in await asyncio.get_running_loop().sock_recv(listener, 4096)
-    for visitor in (listener, *visitors):
-        visitor.close()
+        assert b"data: " in await asyncio.get_running_loop().sock_recv(subscriber, 4096)
+    for sock in (subscriber, *socks):
+        sock.close()
 
 
-async def test_connections_take_a_share_of_the_descriptors() -> None:
+async def test_connection_limit_follows_the_fd_limit() -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     server = StatusServer(dict, lambda: ("ok", "ok"))
     resource.setrlimit(resource.RLIMIT_NOFILE, (240, limits[1]))
@@ -315,7 +317,7 @@ async def test_connections_take_a_share_of_the_descriptors() -> None:
         await server.close()
 
 
-async def test_a_port_in_use_is_said(server: StatusServer) -> None:
+async def test_port_in_use_raises(server: StatusServer) -> None:
     assert server.address is not None
     port = int(server.address.split(":")[1])
     other = StatusServer(dict, lambda: ("ok", "ok"))
@@ -326,24 +328,24 @@ async def test_a_port_in_use_is_said(server: StatusServer) -> None:
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no-such-host.invalid"])
-async def test_a_host_that_is_not_here_is_said(host: str) -> None:
+async def test_foreign_bind_address_raises(host: str) -> None:
     server = StatusServer(dict, lambda: ("ok", "ok"))
     with pytest.raises(NotReady, match=r"set status\.host") as caught:
         await server.start(host, 0)
     assert not isinstance(caught.value, AddressInUse)
 
 
-async def test_a_name_is_listened_on_at_one_address() -> None:
+async def test_host_name_is_bound_at_one_address() -> None:
     server = StatusServer(lambda: {"version": 2}, lambda: ("ok", "ok"))
     address = await server.start("localhost", 0)
     try:
-        async with ClientSession() as session, session.get(f"http://{address}/status") as answer:
-            assert answer.status == 200
+        async with ClientSession() as session, session.get(f"http://{address}/status") as response:
+            assert response.status == 200
     finally:
         await server.close()
 
 
-async def test_ipv6_is_announced_in_brackets() -> None:
+async def test_ipv6_address_has_brackets() -> None:
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
@@ -353,13 +355,13 @@ async def test_ipv6_is_announced_in_brackets() -> None:
     address = await server.start("::1", 0)
     try:
         assert address.startswith("[::1]:")
-        async with ClientSession() as session, session.get(f"http://{address}/status") as answer:
-            assert answer.status == 200
+        async with ClientSession() as session, session.get(f"http://{address}/status") as response:
+            assert response.status == 200
     finally:
         await server.close()
 
 
-async def test_close_frees_the_port_and_may_come_early_or_twice() -> None:
+async def test_close_frees_the_port_and_is_idempotent() -> None:
     server = StatusServer(dict, lambda: ("ok", "ok"))
     await server.close()
     server = StatusServer(dict, lambda: ("ok", "ok"))
@@ -371,31 +373,31 @@ async def test_close_frees_the_port_and_may_come_early_or_twice() -> None:
     await again.close()
 
 
-async def test_without_a_free_descriptor_it_tries_again(
+async def test_accept_retries_after_fd_exhaustion(
     server: StatusServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(server_module, "ACCEPT_RETRY_INTERVAL", 0.01)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with socket.socket() as visitor:
+    with socket.socket() as sock:
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
         try:
-            await connect(visitor, server)
+            await connect(sock, server)
             async with asyncio.timeout(10):
                 while "Too many open files" not in caplog.text:
                     await asyncio.sleep(0)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-        assert b"200 OK" in await asked(visitor, "/livez")
+        assert b"200 OK" in await raw_get(sock, "/livez")
 
 
-@pytest.mark.parametrize("turns", [0, 1, 2, 5, 100, 2000])
-async def test_close_may_come_while_a_visitor_is_accepted(turns: int) -> None:
+@pytest.mark.parametrize("iterations", [0, 1, 2, 5, 100, 2000])
+async def test_close_during_accept(iterations: int) -> None:
     server = StatusServer(dict, lambda: ("ok", "ok"))
     address = await server.start("127.0.0.1", 0)
     host, port = address.split(":")
     async with asyncio.timeout(10):
         reader, writer = await asyncio.open_connection(host, int(port))
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         await server.close()
         with contextlib.suppress(ConnectionResetError):
@@ -406,7 +408,7 @@ async def test_close_may_come_while_a_visitor_is_accepted(turns: int) -> None:
     await again.close()
 
 
-async def test_close_takes_less_than_a_second_whatever_clients_do(server: StatusServer) -> None:
+async def test_close_takes_under_a_second_with_stalled_clients(server: StatusServer) -> None:
     assert server.address is not None
     host, port = server.address.split(":")
     sent = (

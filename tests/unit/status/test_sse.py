@@ -1,4 +1,4 @@
-"""Server-sent events: what listeners get, how many there may be, and how they end."""
+"""Server-sent events: delivery, the subscriber limit, and shutdown."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ import pytest
 from aiohttp import ClientResponse, ClientSession
 
 from paramserver.status.server import MAX_CONNECTIONS, StatusServer
-from tests.harness.visitors import asked, connected
+from tests.unit.status.raw_client import open_socket, raw_get
 
 
 class Peer:
-    """A document that counts how often it was asked for."""
+    """A status source that counts its calls."""
 
     def __init__(self) -> None:
-        self.asked = 0
-        self.ballast = ""
+        self.calls = 0
+        self.padding = ""
 
     def status(self) -> dict[str, Any]:
-        self.asked += 1
-        return {"version": 2, "asked": self.asked, "ballast": self.ballast}
+        self.calls += 1
+        return {"version": 2, "calls": self.calls, "padding": self.padding}
 
 
 @pytest.fixture
@@ -35,10 +35,10 @@ def peer() -> Peer:
 
 @pytest.fixture
 async def server(peer: Peer) -> AsyncIterator[StatusServer]:
-    made = StatusServer(peer.status, lambda: ("ok", "ok"))
-    await made.start("127.0.0.1", 0)
-    yield made
-    await made.close()
+    server = StatusServer(peer.status, lambda: ("ok", "ok"))
+    await server.start("127.0.0.1", 0)
+    yield server
+    await server.close()
 
 
 @pytest.fixture
@@ -51,92 +51,92 @@ async def client(server: StatusServer) -> AsyncIterator[ClientSession]:
         yield session
 
 
-async def event(answer: ClientResponse) -> dict[str, Any]:
-    line = await answer.content.readline()
+async def read_event(response: ClientResponse) -> dict[str, Any]:
+    line = await response.content.readline()
     assert line.startswith(b"data: "), line
-    assert await answer.content.readline() == b"\n"
+    assert await response.content.readline() == b"\n"
     document: dict[str, Any] = json.loads(line.removeprefix(b"data: "))
     return document
 
 
-async def listeners(server: StatusServer, count: int) -> None:
-    """Wait until the server has this many listeners."""
+async def wait_for_subscribers(server: StatusServer, count: int) -> None:
+    """Wait until the server has this many subscribers."""
     async with asyncio.timeout(10):
-        # A listener comes and goes inside the server, which tells nobody but its repr.
-        while f" {count} listeners" not in repr(server):
+        # The server exposes the number only in its repr.
+        while f" {count} subscribers" not in repr(server):
             await asyncio.sleep(0.01)
 
 
-async def test_the_first_document_comes_at_once_and_one_each_second(
+async def test_first_event_is_immediate_then_one_per_second(
     client: ClientSession, peer: Peer
 ) -> None:
-    async with client.get("/events") as answer:
-        assert answer.status == 200
-        assert answer.content_type == "text/event-stream"
-        assert (await event(answer))["asked"] == 1
-        await event(answer)
+    async with client.get("/events") as response:
+        assert response.status == 200
+        assert response.content_type == "text/event-stream"
+        assert (await read_event(response))["calls"] == 1
+        await read_event(response)
         before = time.monotonic()
-        assert (await event(answer))["asked"] == 3
+        assert (await read_event(response))["calls"] == 3
         assert 0.5 < time.monotonic() - before < 5
 
 
-async def test_listeners_share_each_seconds_document(client: ClientSession, peer: Peer) -> None:
-    answers = [await client.get("/events") for _ in range(5)]
-    for answer in answers:
-        await event(answer)
-    first = peer.asked
-    assert len({(await event(answer))["asked"] for answer in answers}) <= 2
-    assert peer.asked - first <= 2
-    for answer in answers:
-        answer.close()
+async def test_subscribers_share_one_document_per_second(client: ClientSession, peer: Peer) -> None:
+    responses = [await client.get("/events") for _ in range(5)]
+    for response in responses:
+        await read_event(response)
+    first = peer.calls
+    assert len({(await read_event(response))["calls"] for response in responses}) <= 2
+    assert peer.calls - first <= 2
+    for response in responses:
+        response.close()
 
 
-async def test_nothing_is_made_when_nobody_listens(
+async def test_no_document_is_built_without_subscribers(
     client: ClientSession, server: StatusServer, peer: Peer
 ) -> None:
-    async with client.get("/events") as answer:
-        await event(answer)
-    await listeners(server, 0)
-    asked = peer.asked
+    async with client.get("/events") as response:
+        await read_event(response)
+    await wait_for_subscribers(server, 0)
+    calls = peer.calls
     loop = asyncio.get_running_loop()
     passed = loop.create_future()
-    # The next whole second of the loop's clock is when a listener would get its document.
+    # The next whole second of the loop's clock is when a subscriber would get its document.
     loop.call_at(int(loop.time()) + 1.05, passed.set_result, None)
     await asyncio.wait_for(passed, 5)
-    assert peer.asked == asked
+    assert peer.calls == calls
 
 
-async def test_listeners_that_never_read_do_not_keep_others_out(
+async def test_stalled_subscribers_do_not_block_new_ones(
     client: ClientSession, server: StatusServer
 ) -> None:
-    silent = []
+    stalled = []
     for _ in range(MAX_CONNECTIONS):
-        silent.append(await connected(server))
-        assert b"200 OK" in await asked(silent[-1], "/events")
+        stalled.append(await open_socket(server))
+        assert b"200 OK" in await raw_get(stalled[-1], "/events")
     async with client.get("/events") as first, client.get("/events") as second:
         assert (first.status, second.status) == (200, 200)
-        for answer in (first, second, first, second):
-            await event(answer)
+        for response in (first, second, first, second):
+            await read_event(response)
     assert f", {MAX_CONNECTIONS} of " not in repr(server)
-    for visitor in silent:
-        visitor.close()
+    for sock in stalled:
+        sock.close()
 
 
-async def test_a_listener_that_does_not_read_is_dropped(
+async def test_stalled_subscriber_is_disconnected(
     server: StatusServer, client: ClientSession, peer: Peer
 ) -> None:
     assert server.address is not None
     host, port = server.address.split(":")
-    peer.ballast = "x" * 20_000_000
+    peer.padding = "x" * 20_000_000
     reader, writer = await asyncio.open_connection(host, int(port), limit=1024)
     writer.write(b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    await listeners(server, 1)
-    # The loop is not held up meanwhile.
-    async with client.get("/livez") as answer:
-        assert answer.status == 200
-    await listeners(server, 0)
-    peer.ballast = ""
-    # Its connection ended; what the kernel held of the document may still come.
+    await wait_for_subscribers(server, 1)
+    # The stalled client does not block the event loop.
+    async with client.get("/livez") as response:
+        assert response.status == 200
+    await wait_for_subscribers(server, 0)
+    peer.padding = ""
+    # The connection is closed; data already in kernel buffers may still arrive.
     async with asyncio.timeout(10):
         received = 0
         while data := await reader.read(1 << 20):
@@ -145,30 +145,30 @@ async def test_a_listener_that_does_not_read_is_dropped(
     writer.close()
 
 
-async def test_close_ends_listeners_in_good_order(
+async def test_close_sends_a_final_event(
     client: ClientSession, server: StatusServer, peer: Peer
 ) -> None:
-    answers = [await client.get("/events") for _ in range(3)]
-    for answer in answers:
-        await event(answer)
+    responses = [await client.get("/events") for _ in range(3)]
+    for response in responses:
+        await read_event(response)
     before = time.monotonic()
     await server.close()
     assert time.monotonic() - before < 1.0
-    for answer in answers:
-        rest = await answer.content.read()
+    for response in responses:
+        rest = await response.content.read()
         last = json.loads(rest.split(b"\n\n")[-2].removeprefix(b"data: "))
-        assert last["asked"] == peer.asked > 1, "all learn how it ended"
+        assert last["calls"] == peer.calls > 1, "every subscriber gets the final status"
 
 
-async def test_close_does_not_wait_for_a_listener_that_does_not_read(
+async def test_close_does_not_wait_for_a_stalled_subscriber(
     server: StatusServer, peer: Peer
 ) -> None:
     assert server.address is not None
     host, port = server.address.split(":")
-    peer.ballast = "x" * 20_000_000
+    peer.padding = "x" * 20_000_000
     _, writer = await asyncio.open_connection(host, int(port), limit=1024)
     writer.write(b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    await listeners(server, 1)
+    await wait_for_subscribers(server, 1)
     before = time.monotonic()
     await server.close()
     assert time.monotonic() - before < 1.0

@@ -122,7 +122,7 @@ def render(content: _Content, width: int) -> list[str]:
 
 def test_bar_fits_and_fills_the_width() -> None:
     content = _Content()
-    content.state = state(evicted={"worker-2": "gone"})
+    content.run = state(evicted={"worker-2": "gone"})
     narrow, wide = render(content, 80), render(content, 120)
     assert narrow[0].startswith("  epoch 3/30  ━━")
     assert narrow[0].rstrip().endswith("  6%  step 1,234  0:56 left")
@@ -131,7 +131,7 @@ def test_bar_fits_and_fills_the_width() -> None:
         "  2 workers, evicted worker-2",
     ]
     assert wide[1:] == [
-        "  loss 0.1234  accuracy 0.9721  9,872 examples/s  staleness 1.3  rate 0.05  "
+        "  loss 0.1234  accuracy 0.9721  9,872 examples/s  staleness 1.3  lr 0.05  "
         "2 workers, evicted worker-2"
     ]
     assert len(wide[0]) == len(narrow[0]) + 40
@@ -141,7 +141,7 @@ def test_bar_fits_and_fills_the_width() -> None:
 
 def test_bar_counts_its_rows_after_a_resize() -> None:
     content = _Content()
-    content.state = state()
+    content.run = state()
     lines = render(content, 120)
     assert content.rows(None) == len(lines) == 2
     assert content.rows(120) == 2
@@ -154,7 +154,7 @@ def test_bar_counts_its_rows_after_a_resize() -> None:
 )
 def test_final_frame_shows_the_status(status: str, text: str) -> None:
     content = _Content()
-    content.state = state()
+    content.run = state()
     content.result = Result("digits-1", "digits", status=status, seconds=3723.4)
     first = render(content, 80)[0]
     assert first.startswith(text)
@@ -163,7 +163,7 @@ def test_final_frame_shows_the_status(status: str, text: str) -> None:
 
 def test_bar_shows_every_metric() -> None:
     content = _Content()
-    content.state = state(metrics={"loss": 0.25, "perplexity": 1.284})
+    content.run = state(metrics={"loss": 0.25, "perplexity": 1.284})
     assert "  loss 0.2500  perplexity 1.2840  " in render(content, 120)[1]
 
 
