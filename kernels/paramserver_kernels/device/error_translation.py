@@ -24,11 +24,11 @@ _OUT_OF_MEMORY = (
 class ErrorTranslator:
     """A context manager that converts pyopencl errors to DeviceError."""
 
-    __slots__ = ("_doing", "_info")
+    __slots__ = ("_action", "_info")
 
     def __init__(self, info: DeviceInfo, action: str) -> None:
         self._info = info
-        self._doing = action
+        self._action = action
 
     def __enter__(self) -> None:
         return None
@@ -40,7 +40,7 @@ class ErrorTranslator:
         trace: TracebackType | None,
     ) -> Literal[False]:
         if isinstance(error, cl.Error):
-            raise translate_error(self._info, self._doing, error) from error
+            raise translate_error(self._info, self._action, error) from error
         return False
 
 

@@ -1,7 +1,5 @@
 """The description of a compute device."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 POCL = "Portable Computing Language"

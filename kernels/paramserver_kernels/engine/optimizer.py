@@ -1,7 +1,5 @@
 """Optimizer hyperparameters, update arguments, and the per-step coefficients passed to kernels."""
 
-from __future__ import annotations
-
 import math
 from contextvars import copy_context
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Sliding-window geometry for convolution and pooling."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paramserver_kernels.errors import KernelError

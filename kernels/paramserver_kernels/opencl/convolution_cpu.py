@@ -1,7 +1,5 @@
 """Direct convolution for AVX2 CPUs (16 registers of 8 floats), vectorized over output positions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np
@@ -33,14 +31,12 @@ _BUFFER = (None, np.uint64)
 class CpuConvolution(ConvolutionKernels):
     """Launches the kernels of convolution.cl."""
 
+    FORWARD_KERNEL, GROUPS_PER_TILE = "convolve", 2
+
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._layouts = LayoutCache(device, GROUP_SIZE)
-        self._x, self._grad_output, self._transposed = (
-            Workspace(device),
-            Workspace(device),
-            Workspace(device),
-        )
+        self._x, self._grad_output, self._transposed = (Workspace(device) for _ in range(3))
         with device.build_lock([source("common.cl", "pad.cl", "convolution.cl")]):
             self._build()
             with device.recording_paused():
@@ -114,26 +110,14 @@ class CpuConvolution(ConvolutionKernels):
         bias = epilogue.bias
         layout, taps, bases = self._layouts.get(shape)
         x = self._padded_input(shape, layout, x)
-        pairs = -(-layout.groups // 2)
-        chunks = max(1, min(pairs, -(-4 * self._device.info.compute_units // shape.batch)))
-        per_thread = -(-pairs // chunks)
-        self._kernels["convolve"](
-            (-(-pairs // per_thread), shape.batch),
-            (1, 1),
-            *x,
-            *w,
-            *out,
-            *(bias or out),
-            taps,
-            bases,
-            int(bias is not None),
-            epilogue.codes[0],
-            shape.channels * layout.plane,
-            shape.filters,
-            shape.k,
-            *shape.output_size,
-            per_thread,
-        )
+        tiles = -(-layout.groups // self.GROUPS_PER_TILE)
+        chunks = max(1, min(tiles, -(-4 * self._device.info.compute_units // shape.batch)))
+        per_thread = -(-tiles // chunks)
+        grid = (-(-tiles // per_thread), shape.batch)
+        arrays = (*x, *w, *out, *(bias or out), taps, bases)
+        fused = (int(bias is not None), epilogue.codes[0])
+        sizes = (shape.channels * layout.plane, shape.filters, shape.k, *shape.output_size)
+        self._kernels[self.FORWARD_KERNEL](grid, (1, 1), *arrays, *fused, *sizes, per_thread)
 
     def backward_data(
         self,
@@ -153,23 +137,12 @@ class CpuConvolution(ConvolutionKernels):
         )
         planes = shape.batch * shape.channels
         destination = (self._x.get(planes * layout.plane), 0) if layout.padded else out
-        self._kernels["convolve_backward_data"](
-            (-(-shape.channels // TILE_ROWS), shape.batch),
-            (1, 1),
-            *grad_output,
-            transposed,
-            *destination,
-            *(y or out),
-            taps,
-            bases,
-            0 if layout.padded else derivative,
-            shape.channels,
-            layout.plane,
-            shape.filters,
-            shape.window.taps,
-            *shape.output_size,
-            max(1, CACHED_ELEMENTS // (2 * GROUP_SIZE * shape.filters)),
-        )
+        grid = (-(-shape.channels // TILE_ROWS), shape.batch)
+        arrays = (*grad_output, transposed, *destination, *(y or out), taps, bases)
+        fused = 0 if layout.padded else derivative
+        sizes = (shape.channels, layout.plane, shape.filters, shape.window.taps, *shape.output_size)
+        block = max(1, CACHED_ELEMENTS // (2 * GROUP_SIZE * shape.filters))
+        self._kernels["convolve_backward_data"](grid, (1, 1), *arrays, fused, *sizes, block)
         if layout.padded:
             work = shape.plane[0] * shape.plane[1]
             geometry = (*layout.geometry, derivative)
@@ -191,21 +164,9 @@ class CpuConvolution(ConvolutionKernels):
         units = self._device.info.compute_units
         chunks = max(1, min(quads, -(-8 * units // filters)))
         per_thread = -(-quads // chunks)
-        self._kernels["convolve_backward_filter"](
-            (filters, -(-quads // per_thread)),
-            (1, 1),
-            *x,
-            *grad_output,
-            *out,
-            *(grad_bias or out),
-            taps,
-            bases,
-            int(grad_bias is not None),
-            shape.channels * layout.plane,
-            shape.filters,
-            shape.k,
-            layout.groups,
-            shape.batch,
-            max(1, POSITIONS_PER_BLOCK // (layout.groups * GROUP_SIZE)),
-            per_thread,
-        )
+        grid = (filters, -(-quads // per_thread))
+        arrays = (*x, *grad_output, *out, *(grad_bias or out), taps, bases)
+        sizes = (shape.channels * layout.plane, shape.filters, shape.k, layout.groups, shape.batch)
+        block = max(1, POSITIONS_PER_BLOCK // (layout.groups * GROUP_SIZE))
+        scalars = (int(grad_bias is not None), *sizes, block, per_thread)
+        self._kernels["convolve_backward_filter"](grid, (1, 1), *arrays, *scalars)

@@ -1,12 +1,9 @@
 """Direct convolution for AVX-512 CPUs when there are few input or output channels."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from paramserver_kernels.device.device import BufferRef, DeviceContext, source
 from paramserver_kernels.device.kernel import Kernel
-from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.opencl.convolution_cpu import CpuConvolution
 from paramserver_kernels.opencl.convolution_layout import ConvolutionShape, Workspace
 
@@ -21,6 +18,8 @@ _BUFFER = (None, np.uint64)
 class FewChannelsConvolution(CpuConvolution):
     """Launches the kernels of convolution_few_channels.cl; the input gradient uses convolution.cl."""
 
+    FORWARD_KERNEL, GROUPS_PER_TILE = "convolve_few_channels", 8
+
     def __init__(self, device: DeviceContext) -> None:
         self._sums = Workspace(device)
         super().__init__(device)
@@ -32,44 +31,11 @@ class FewChannelsConvolution(CpuConvolution):
         self._kernels |= {
             name: Kernel(self._device, program, name, types)
             for name, types in (
-                ("convolve_few_channels", (*_BUFFER * 4, None, None, *ints * 8)),
+                (self.FORWARD_KERNEL, (*_BUFFER * 4, None, None, *ints * 8)),
                 ("backward_filter_few_channels", (*_BUFFER * 2, None, None, None, *ints * 9)),
                 ("reduce_splits", (None, *_BUFFER * 2, *ints * 3, np.uint64, np.int32)),
             )
         }
-
-    def forward(
-        self,
-        shape: ConvolutionShape,
-        x: BufferRef,
-        w: BufferRef,
-        out: BufferRef,
-        epilogue: Epilogue[BufferRef],
-    ) -> None:
-        """Enqueue the forward pass."""
-        bias = epilogue.bias
-        layout, taps, bases = self._layouts.get(shape)
-        x = self._padded_input(shape, layout, x)
-        blocks = -(-layout.groups // 8)
-        chunks = max(1, min(blocks, -(-4 * self._device.info.compute_units // shape.batch)))
-        per_thread = -(-blocks // chunks)
-        self._kernels["convolve_few_channels"](
-            (-(-blocks // per_thread), shape.batch),
-            (1, 1),
-            *x,
-            *w,
-            *out,
-            *(bias or out),
-            taps,
-            bases,
-            int(bias is not None),
-            epilogue.codes[0],
-            shape.channels * layout.plane,
-            shape.filters,
-            shape.k,
-            *shape.output_size,
-            per_thread,
-        )
 
     def backward_filter(
         self,
@@ -88,24 +54,12 @@ class FewChannelsConvolution(CpuConvolution):
         tiles = -(-shape.filters // 4) * -(-shape.k // 5)
         per_thread = -(-tiles // min(tiles, -(-2 * self._device.info.compute_units // splits)))
         partial = self._sums.get(splits * shape.filters * (shape.k + 1))
-        self._kernels["backward_filter_few_channels"](
-            (-(-tiles // per_thread), splits),
-            (1, 1),
-            *x,
-            *grad_output,
-            partial,
-            taps,
-            bases,
-            int(grad_bias is not None),
-            shape.channels * layout.plane,
-            shape.filters,
-            shape.k,
-            layout.groups,
-            shape.batch,
-            images,
-            max(1, CACHED_ELEMENTS // (shape.filters * layout.groups * 8)),
-            per_thread,
-        )
+        grid = (-(-tiles // per_thread), splits)
+        arrays = (*x, *grad_output, partial, taps, bases)
+        sizes = (shape.channels * layout.plane, shape.filters, shape.k, layout.groups, shape.batch)
+        block = max(1, CACHED_ELEMENTS // (shape.filters * layout.groups * 8))
+        args = (*arrays, int(grad_bias is not None), *sizes, images, block, per_thread)
+        self._kernels["backward_filter_few_channels"](grid, (1, 1), *args)
         items = shape.filters * (shape.k + (grad_bias is not None))
         scalars = (splits, shape.filters, shape.k)
         self._launch("reduce_splits", items, splits, partial, *out, *(grad_bias or out), *scalars)

@@ -1,7 +1,5 @@
 """Convolution for GPUs as an implicit GEMM, tiled in local memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np
@@ -62,28 +60,10 @@ class GpuConvolution(ConvolutionKernels):
         layout, _, _ = self._layouts.get(shape)
         (oh, ow), window = shape.output_size, shape.window
         grid = (-(-n // GROUP_TILE) * 16, -(-m // GROUP_TILE) * 16, -(-total // split_size))
-        kernel(
-            grid,
-            (16, 16, 1),
-            *arrays,
-            split_size,
-            m,
-            n,
-            total,
-            shape.batch,
-            shape.channels,
-            shape.filters,
-            window.taps,
-            oh * ow,
-            shape.channels * layout.plane,
-            *shape.plane,
-            oh,
-            ow,
-            window.size[1],
-            *window.stride,
-            *window.padding,
-            *window.dilation,
-        )
+        counts = (shape.batch, shape.channels, shape.filters, window.taps, oh * ow)
+        sizes = (shape.channels * layout.plane, *shape.plane, oh, ow)
+        geometry = (window.size[1], *window.stride, *window.padding, *window.dilation)
+        kernel(grid, (16, 16, 1), *arrays, split_size, m, n, total, *counts, *sizes, *geometry)
 
     def forward(
         self,

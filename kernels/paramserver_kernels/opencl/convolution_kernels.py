@@ -1,7 +1,5 @@
 """The interface that every family of convolution kernels implements."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from paramserver_kernels.device.device import BufferRef

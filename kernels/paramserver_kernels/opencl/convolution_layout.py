@@ -1,7 +1,5 @@
 """Convolution shapes, the padded memory layout of their inputs, and reusable workspaces."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Channels-last (NHWC) convolution for AVX-512 CPUs, vectorized over filters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

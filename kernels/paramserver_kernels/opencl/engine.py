@@ -33,7 +33,7 @@ from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.optimizer import OptimizerSpec, coefficients, state_count
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.opencl.convolution import Convolution
+from paramserver_kernels.opencl.convolution import ConvolutionDispatcher
 from paramserver_kernels.opencl.convolution_layout import ConvolutionShape
 from paramserver_kernels.opencl.gemm import Gemm
 from paramserver_kernels.opencl.host_memory import DeviceMappedArray, DeviceStagingArray
@@ -94,7 +94,7 @@ class OpenCLEngine:
         self._operations = Operations(self.device)
         self._gemm = Gemm(self.device)
         prepare(self.device, self._gemm, autotune=autotune)
-        self._convolution: Convolution | None = None
+        self._convolution = ConvolutionDispatcher(self.device)
         self.zero_copy = info.type == "cpu"
 
     def _ref(self, array: Array) -> BufferRef:
@@ -185,7 +185,8 @@ class OpenCLEngine:
         check_convolve(x, weights, out, window, epilogue)
         arrays = (self._ref(x), self._ref(weights), self._ref(out))
         shape = _convolution_shape(x, weights, window)
-        self._convolutions().forward(shape, *arrays, epilogue.map(self._ref))
+        kernels = self._convolution.select(shape.channels, shape.filters, shape.output_size[1])
+        kernels.forward(shape, *arrays, epilogue.map(self._ref))
 
     def convolve_backward_data(
         self,
@@ -199,7 +200,8 @@ class OpenCLEngine:
         check_backward_data(grad_output, weights, out, window, epilogue)
         arrays = (self._ref(grad_output), self._ref(weights), self._ref(out))
         shape = _convolution_shape(out, weights, window)
-        self._convolutions().backward_data(shape, *arrays, epilogue.map(self._ref))
+        kernels = self._convolution.select(shape.filters, shape.channels)
+        kernels.backward_data(shape, *arrays, epilogue.map(self._ref))
 
     def convolve_backward_filter(
         self,
@@ -215,13 +217,8 @@ class OpenCLEngine:
         arrays = (self._ref(x), self._ref(grad_output), self._ref(out))
         sums = None if grad_bias is None else self._ref(grad_bias)
         shape = _convolution_shape(x, out, window)
-        self._convolutions().backward_filter(shape, *arrays, sums)
-
-    def _convolutions(self) -> Convolution:
-        """Return the convolution dispatcher, creating it on first use."""
-        if self._convolution is None:
-            self._convolution = Convolution(self.device)
-        return self._convolution
+        kernels = self._convolution.select(shape.channels, shape.filters)
+        kernels.backward_filter(shape, *arrays, sums)
 
     def run(
         self,

@@ -1,7 +1,5 @@
 """The OpenCL engine's mapped (zero-copy) and staging arrays."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

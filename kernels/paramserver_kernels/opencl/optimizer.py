@@ -20,7 +20,7 @@ from paramserver_kernels.engine.optimizer import (
 ELEMENTS_PER_WORK_ITEM = 16384
 """Elements per work-item on CPUs."""
 
-LARGE = 1 << 30
+LARGE_UPDATE_SIZE = 1 << 30
 NS_PER_BYTE = 0.025
 """Approximate nanoseconds for one core to read or write a byte."""
 WAIT_COST_IN_LAUNCHES = 3
@@ -72,7 +72,7 @@ class OptimizerProgram:
         weights, gradient, first, second = (self._device.buffer(4) for _ in range(4))
         constants = Coefficients(*(np.float32(1),) * len(Coefficients._fields))
         state = [(first, 0), (second, 0)][: self._states]
-        for size in (1, LARGE):  # once on each queue
+        for size in (1, LARGE_UPDATE_SIZE):  # once on each queue
             self.enqueue(
                 (weights, 0),
                 (weights, 0),

@@ -84,7 +84,7 @@ def load(device: DeviceContext) -> dict[ShapeClass, TuningConfig] | None:
         configs = {names[name]: TuningConfig(*scalars) for name, scalars in saved.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError, DeviceError):
         return None
-    valid = all(type(x) is int for one in configs.values() for x in (one.columns, one.items))
+    valid = all(type(x) is int for c in configs.values() for x in (c.columns, c.items))
     return configs if valid else None
 
 
@@ -127,17 +127,17 @@ def tune(device: DeviceContext, gemm: Gemm) -> Iterator[TuningResult]:
     """
     if not is_tunable(device):
         return
-    found = []
-    for one in search(device, gemm, ALL_CONFIGS, FULL_TIMEOUT):
-        found.append(one)
-        yield one
-    gemm.configs = _best_configs(found)
+    results = []
+    for result in search(device, gemm, ALL_CONFIGS, FULL_TIMEOUT):
+        results.append(result)
+        yield result
+    gemm.configs = _best_configs(results)
     save(device, gemm.configs)
 
 
-def _best_configs(found: Iterable[TuningResult]) -> dict[ShapeClass, TuningConfig]:
+def _best_configs(results: Iterable[TuningResult]) -> dict[ShapeClass, TuningConfig]:
     """Return the configurations that beat the cost model, by shape class."""
-    return {one.shape: one.config for one in found if one.config is not None}
+    return {result.shape: result.config for result in results if result.config is not None}
 
 
 def search(
@@ -152,10 +152,10 @@ def search(
     saved = gemm.configs
     try:
         for shape in SHAPE_CLASSES:
-            found = _search_class(device, gemm, shape, arrays, candidates, deadline)
-            if found is None:
+            result = _search_class(device, gemm, shape, arrays, candidates, deadline)
+            if result is None:
                 return
-            yield found
+            yield result
     finally:
         gemm.configs = saved
 
@@ -171,8 +171,7 @@ def _search_class(
     """Time the candidates for one shape class; return None if the deadline passes first."""
     # Configurations with the same tiling are timed once; None stands for the cost model.
     tilings = {
-        gemm.tiling_for(one, shape.layout, shape.m, shape.n, shape.k): one
-        for one in (*candidates, None)
+        gemm.tiling_for(c, shape.layout, shape.m, shape.n, shape.k): c for c in (*candidates, None)
     }
     replays = [
         (config, _record(device, gemm, shape, arrays, config)) for config in tilings.values()

@@ -3,8 +3,6 @@
 Except for softmax, they accept arrays of any shape with equal sizes. `out` may alias an input.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

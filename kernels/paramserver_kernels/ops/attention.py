@@ -6,8 +6,6 @@ The input is one packed QKV array, as produced by a single projection. A query a
 unmasked position, or with `causal` only to those up to its own. A fully masked query outputs zeros.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -9,8 +9,6 @@ The running mean and variance used for inference are model parameters, `running[
 zeros and ones. Training never writes them directly: `running_stats_update` computes their change.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

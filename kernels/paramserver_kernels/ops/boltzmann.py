@@ -1,7 +1,5 @@
 """Operations specific to restricted Boltzmann machines (RBMs)."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from paramserver_kernels.engine.checks import check_dtype, check_same_size, check_shapes

@@ -3,8 +3,6 @@
 IDs are passed as float32, like all input features; integers up to 2^24 are exact.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from paramserver_kernels.engine.checks import check_float32, check_shapes

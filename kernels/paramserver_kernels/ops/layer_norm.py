@@ -5,8 +5,6 @@ Source: Ba, Kiros and Hinton 2016, "Layer normalization".
 The summation order depends only on the shapes.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from paramserver_kernels.engine.checks import check_float32, check_shapes

@@ -15,8 +15,6 @@ ignored: it has no loss or gradient and does not count as correct. Any other lab
 a NaN in the output of an example that is not ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -10,8 +10,6 @@ f, candidate g, output o.
 The initial state is zero. The input projection x W + b is computed for all steps in one matmul.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np
@@ -75,12 +73,12 @@ def lstm(
             must be finite there too.
     """
     batch, steps, units = _check("lstm", weights, x, out, saved, workspace, mask)
-    gates, cells, before = _split_saved(saved, batch, steps, units)
+    gates, cells, previous = _split_saved(saved, batch, steps, units)
     hidden = workspace.view(0, (batch, units))
     recurrent = workspace.view(hidden.size, (batch, 4 * units))
     rows = x.view(0, (batch * steps, x.shape[2]))
     engine.matmul(rows, weights.weight_ih, gates, Epilogue(weights.bias))
-    arrays = (gates, recurrent, mask, cells, before, hidden, out)
+    arrays = (gates, recurrent, mask, cells, previous, hidden, out)
     for step in range(steps):
         if step:
             engine.matmul(hidden, weights.weight_hh, recurrent)
@@ -115,7 +113,7 @@ def lstm_gradient(
     """
     op_name = "lstm_gradient"
     batch, steps, units = _check(op_name, weights, x, grad_output, saved, workspace, mask)
-    gates, cells, before = _split_saved(saved, batch, steps, units)
+    gates, cells, previous = _split_saved(saved, batch, steps, units)
     grad_gates = workspace.view(0, (batch, 4 * units))
     grad_hidden, grad_skip, grad_cell = (
         workspace.view(index * batch * units, (batch, units)) for index in (4, 5, 6)
@@ -134,7 +132,7 @@ def lstm_gradient(
     rows = x.view(0, shape)
     if gradients is not None:
         engine.matmul(rows, gates, gradients.weight_ih, layout="tn", column_sums=gradients.bias)
-        engine.matmul(before, gates, gradients.weight_hh, layout="tn")
+        engine.matmul(previous, gates, gradients.weight_hh, layout="tn")
     if grad_input is not None:
         check_shapes(op_name, (grad_input, x.shape))
         engine.matmul(gates, weights.weight_ih, grad_input.view(0, shape), layout="nt")
@@ -184,7 +182,7 @@ def lstm_step_reference(
     recurrent: np.ndarray,
     mask: np.ndarray | None,
     cells: np.ndarray,
-    before: np.ndarray,
+    previous: np.ndarray,
     hidden: np.ndarray,
     out: np.ndarray,
     units: int,
@@ -193,7 +191,7 @@ def lstm_step_reference(
     masked: int,
 ) -> None:
     """Apply the gate activations of one time step and update the cell and hidden state."""
-    sums, state, old = (_by_step(array, steps) for array in (gates, cells, before))
+    sums, state, old = (_split_steps(array, steps) for array in (gates, cells, previous))
     if step:
         sums[:, step] += recurrent
     else:
@@ -225,17 +223,17 @@ def lstm_step_gradient_reference(
     masked: int,
 ) -> None:
     """Compute the gradients of one time step's gate preactivations and of the previous cell state."""
-    sums, states = _by_step(gates, steps), _by_step(cells, steps)
+    sums, states = _split_steps(gates, steps), _split_steps(cells, steps)
     if step == steps - 1:
         grad_hidden[...] = grad_skip[...] = grad_cell[...] = 0
     input_gate, forget, candidate, output = np.split(sums[:, step], 4, axis=1)
-    before = states[:, step - 1] if step else np.zeros_like(grad_cell)
+    previous = states[:, step - 1] if step else np.zeros_like(grad_cell)
     state = np.tanh(states[:, step])
     grad = grad_output[:, step] + grad_hidden + grad_skip
     grad_state = grad_cell + grad * output * (1 - state * state)
     parts = (
         grad_state * candidate * input_gate * (1 - input_gate),
-        grad_state * before * forget * (1 - forget),
+        grad_state * previous * forget * (1 - forget),
         grad_state * input_gate * (1 - candidate * candidate),
         grad * state * output * (1 - output),
     )
@@ -246,7 +244,7 @@ def lstm_step_gradient_reference(
     sums[:, step] = grad_gates
 
 
-def _by_step(rows: np.ndarray, steps: int) -> np.ndarray:
+def _split_steps(rows: np.ndarray, steps: int) -> np.ndarray:
     return rows.reshape(-1, steps, rows.shape[-1])
 
 

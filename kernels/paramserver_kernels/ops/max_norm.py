@@ -4,8 +4,6 @@ It is a reparameterization: the layer uses rescaled weights, and the gradient fl
 rescaling. So neither the optimizer nor the shards need to know about the constraint.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from paramserver_kernels.engine.checks import check_float32, check_shapes

@@ -1,7 +1,5 @@
 """Operations for merge and reshape layers: combine, concatenate, transpose, normalize, distance."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import reduce
 from typing import Any, Literal, get_args

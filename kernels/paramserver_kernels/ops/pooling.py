@@ -5,8 +5,6 @@ Sources: LeCun et al. 1998, "Gradient-based learning applied to document recogni
 "Network in network" (global pooling: a window as large as the input).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal
 

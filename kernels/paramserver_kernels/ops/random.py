@@ -9,8 +9,6 @@ A random number depends only on the seed, the epoch, the row's position in the e
 - `out`: As large as the input [rows, ...], which it may alias. NaN propagates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -3,8 +3,6 @@
 The summation order depends only on the shapes and is the same on every device.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from paramserver_kernels.engine.checks import check_dtype, check_same_size, check_shapes

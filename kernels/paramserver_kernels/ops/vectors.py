@@ -1,7 +1,5 @@
 """Elementwise operations on arrays of any shape: fill, difference, scale and shift, clipping."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np
