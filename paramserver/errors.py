@@ -1,7 +1,7 @@
-"""Every error that this package raises.
+"""The package's exception hierarchy.
 
     ParamserverError                   exit 1   the run failed
-    ├── UserError                      exit 2   the user's input is wrong
+    ├── UserError                      exit 2   invalid user input
     │   ├── ConfigurationError
     │   ├── BadCheckpoint
     │   └── ClientClosed
@@ -10,19 +10,19 @@
     │   ├── VersionMismatch
     │   ├── AuthenticationFailed
     │   └── OutOfMemory
-    ├── TryAgain                       exit 75  the input is right: start again
+    ├── TryAgain                       exit 75  transient failure: start again
     │   ├── Evicted
-    │   │   └── Barred
+    │   │   └── Banned
     │   └── SlicesLost
-    ├── ProtocolError                           the other side broke the protocol
+    ├── ProtocolError                           the remote side violated the protocol
     │   ├── BadFrame
     │   ├── TooLarge
     │   └── BadMessage
-    ├── RequestFailed                           one request got no answer
+    ├── RequestFailed                           a request got no reply
     │   ├── DeadlineExceeded
     │   ├── ConnectionLost
     │   └── Unreachable
-    ├── Refused                                 one request was refused
+    ├── Rejected                                a request was rejected
     │   ├── Moved
     │   ├── NonFinite
     │   ├── Quarantined
@@ -32,8 +32,8 @@
     │   ├── UnknownTable
     │   ├── Fenced
     │   └── Unsupported
-    └── StoreError                              the coordination store refused or failed
-        ├── Unreadable
+    └── StoreError                              a coordination store operation failed
+        ├── InvalidDocument
         ├── NoNode
         ├── NodeExists
         ├── BadVersion
@@ -44,8 +44,8 @@
         ├── OutcomeUnknown
         └── SessionExpired
 
-An error crosses the wire as its ``code`` (the class's name), its text and its ``detail`` (a small
-map). The other side raises it again as the same class: see `from_wire`.
+An error is sent to a peer as its ``code`` (the class name), its text and its ``detail`` (a small
+dict). The receiver re-raises it as the same class; see `from_wire`.
 """
 
 from __future__ import annotations
@@ -54,11 +54,17 @@ from typing import Any, ClassVar, Self
 
 
 class ParamserverError(Exception):
-    """The root of all errors. The text says what failed, which peer or shard, and what to do."""
+    """Base class of all errors.
+
+    Attributes:
+        text: What failed, on which peer or shard, and what to do about it.
+        detail: Machine-readable context; small scalar values are preserved across the network.
+        exit_code: Exit status of a command that fails with this error.
+    """
 
     exit_code: ClassVar[int] = 1
     kinds: ClassVar[dict[str, type[ParamserverError]]] = {}
-    """All classes of errors by their names, as they cross the wire."""
+    """All subclasses by name, for deserialization."""
 
     def __init_subclass__(cls) -> None:
         ParamserverError.kinds[cls.__name__] = cls
@@ -72,26 +78,26 @@ class ParamserverError(Exception):
         return self.text
 
     def copy(self) -> Self:
-        """Return the same error anew. One that was raised keeps all that its callers had at hand."""
+        """Return a copy without the traceback, which would keep its frames' locals alive."""
         return type(self)(self.text, **self.detail)
 
 
 class UserError(ParamserverError):
-    """The user's input is wrong: arguments, configuration, data or checkpoint."""
+    """Invalid user input: arguments, configuration, data or checkpoint."""
 
     exit_code = 2
 
 
 class ConfigurationError(UserError):
-    """A configuration key or value is wrong."""
+    """A configuration key or value is invalid."""
 
 
 class BadCheckpoint(UserError):
-    """A checkpoint is damaged, incomplete, or of another run."""
+    """A checkpoint is corrupt, incomplete, or belongs to another run."""
 
 
 class ClientClosed(UserError):
-    """A program uses a client, or a table of it, that it has closed."""
+    """A client, or one of its tables, was used after the client was closed."""
 
 
 class NotReady(ParamserverError):
@@ -101,97 +107,97 @@ class NotReady(ParamserverError):
 
 
 class AddressInUse(NotReady):
-    """The address to listen on belongs to another process."""
+    """Another process is already listening on the address."""
 
 
 class VersionMismatch(NotReady):
-    """The other side speaks another version of the protocol."""
+    """The remote peer uses a different protocol version."""
 
 
 class AuthenticationFailed(NotReady):
-    """The other side holds another secret, or belongs to another cluster."""
+    """The remote peer has a different secret, or belongs to a different cluster."""
 
 
 class OutOfMemory(NotReady):
-    """A peer has no memory for a request now: the request may be repeated."""
+    """A peer is out of memory for this request; the request may be retried."""
 
 
 class TryAgain(ParamserverError):
-    """The input is right, and a new start may succeed."""
+    """A transient failure: the input is valid, and running the command again may succeed."""
 
     exit_code = 75
 
 
 class Evicted(TryAgain):
-    """The run dropped this incarnation, and refuses it from now on; the worker may join anew."""
+    """This worker incarnation was evicted from the run; it may rejoin as a new incarnation."""
 
 
 class Banned(Evicted):
-    """The run dropped this worker for a fault of its own, or for its successor: it must stay away."""
+    """The worker was evicted for its own fault, or replaced by a restart, and must not rejoin."""
 
 
 class SlicesLost(TryAgain):
-    """The last peer with a current copy of some slices is dead."""
+    """The last in-sync replica of some slices has died."""
 
 
 class ProtocolError(ParamserverError):
-    """The other side broke the protocol. The connection ends, the peer goes on."""
+    """The remote side violated the protocol. The connection closes; the peer keeps running."""
 
 
 class BadFrame(ProtocolError):
-    """The bytes are no frame."""
+    """The received bytes are not a valid frame."""
 
 
 class TooLarge(ProtocolError):
-    """A frame exceeds the limits; it is refused before memory is taken for it."""
+    """A frame exceeds the size limits; it is rejected before any memory is allocated."""
 
 
 class BadMessage(ProtocolError):
-    """A frame's meta is no valid message."""
+    """A frame's metadata is not a valid message."""
 
 
 class RequestFailed(ParamserverError):
-    """One request got no answer. It may or may not have been carried out."""
+    """A request got no reply. It may or may not have been executed."""
 
 
 class DeadlineExceeded(RequestFailed):
-    """The answer did not come within the timeout; the text names the peer that owes it."""
+    """A request made no progress within its timeout; the message names the unresponsive peer."""
 
 
 class ConnectionLost(RequestFailed):
-    """The connection ended before the answer came."""
+    """The connection closed before the reply arrived."""
 
 
 class Unreachable(RequestFailed):
-    """No connection could be made; the request was not sent."""
+    """No connection could be established; the request was not sent."""
 
 
 class Rejected(ParamserverError):
-    """The other side understood the request and refuses it."""
+    """The remote peer understood the request and rejected it."""
 
 
 class Moved(Rejected):
-    """The slice is on another peer, or its chain has another chain version; ``detail`` has the newer entry."""
+    """The slice has moved to another peer, or its chain version changed; see ``detail``."""
 
 
 class NonFinite(Rejected):
-    """A push holds NaN or infinity, or would lead to them; nothing of it was applied."""
+    """A push contains NaN or infinity, or would produce them; none of it was applied."""
 
 
 class Quarantined(Rejected):
-    """The table takes no more updates, because one failed in an unforeseen way."""
+    """The table is read-only because an update failed unexpectedly."""
 
 
 class StaleSequence(Rejected):
-    """A push id is below the window in which repeated pushes are recognized."""
+    """A push's sequence number is older than the deduplication window."""
 
 
 class WrongAttempt(Rejected):
-    """The frame belongs to another attempt of the run."""
+    """The request belongs to a different attempt of the run."""
 
 
 class TableExists(Rejected):
-    """There is a table of that name already."""
+    """A table with that name already exists."""
 
 
 class UnknownTable(Rejected):
@@ -207,11 +213,11 @@ class Unsupported(Rejected):
 
 
 class StoreError(ParamserverError):
-    """The coordination store refused or failed."""
+    """A coordination store operation failed."""
 
 
 class InvalidDocument(StoreError):
-    """A document of another process is none that this release can read."""
+    """A document written by another process is malformed, or from an incompatible release."""
 
 
 class NoNode(StoreError):
@@ -223,7 +229,7 @@ class NodeExists(StoreError):
 
 
 class BadVersion(StoreError):
-    """The node has another version: it was written in between."""
+    """A conditional write failed because the node was modified concurrently."""
 
 
 class NotEmpty(StoreError):
@@ -231,25 +237,25 @@ class NotEmpty(StoreError):
 
 
 class Forbidden(StoreError):
-    """The node belongs to other credentials, or a quota is used up."""
+    """Access to the node was denied, or a quota is exhausted."""
 
     exit_code = 3
 
 
 class ValueTooLarge(StoreError):
-    """A value exceeds 512 KiB; it is refused before it is sent."""
+    """A value exceeds the store's limit of 512 KiB; it was not sent."""
 
 
 class Unavailable(StoreError):
-    """The request was not sent: the store cannot be reached now."""
+    """The store is unreachable; the request was not sent."""
 
 
 class OutcomeUnknown(StoreError):
-    """The answer to a request is lost: it may or may not have been carried out."""
+    """The store's reply was lost; the request may or may not have been executed."""
 
 
 class SessionExpired(StoreError):
-    """The session has ended, and its ephemeral nodes and watches with it."""
+    """The session has expired, along with its ephemeral nodes and watches."""
 
 
 def from_wire(code: str, text: str, detail: dict[str, object]) -> ParamserverError:
@@ -258,6 +264,6 @@ def from_wire(code: str, text: str, detail: dict[str, object]) -> ParamserverErr
 
 
 def error_class(exit_code: int) -> type[ParamserverError]:
-    """Return the class of the error that a run or a process ended with."""
-    classes = {one.exit_code: one for one in (UserError, NotReady, TryAgain)}
+    """Return the error class that corresponds to the exit code of a run or process."""
+    classes = {cls.exit_code: cls for cls in (UserError, NotReady, TryAgain)}
     return classes.get(exit_code, ParamserverError)

@@ -1,1 +1,1 @@
-"""Small values and functions that every other room uses."""
+"""Basic types and helpers that all other packages use."""

@@ -1,4 +1,4 @@
-"""Arrays of numbers in aligned memory, and the single numbers of array libraries."""
+"""Aligned float32 arrays, and conversion of array scalars to Python numbers."""
 
 from __future__ import annotations
 
@@ -11,19 +11,16 @@ Floats = npt.NDArray[np.float32]
 Doubles = npt.NDArray[np.float64]
 
 ALIGNMENT = 128
-"""Bytes."""
+"""Alignment of array memory, in bytes."""
 
 
 def aligned(count: int) -> Floats:
-    """Return an uninitialized float32 array whose memory begins at a multiple of 128 bytes."""
+    """Return an uninitialized float32 array of shape [count], aligned to `ALIGNMENT` bytes."""
     raw = np.empty(count * 4 + ALIGNMENT, dtype=np.uint8)
     skip = -raw.ctypes.data % ALIGNMENT
     return raw[skip : skip + count * 4].view(np.float32)
 
 
 def to_scalar(value: Any) -> Any:
-    """Return Python's number for a scalar or an array without dimensions; others stay as they are.
-
-    numpy, PyTorch and JAX have such scalars.
-    """
+    """Convert a 0-d NumPy, PyTorch or JAX array to a Python number; return other values as is."""
     return value.item() if getattr(value, "ndim", None) == 0 else value

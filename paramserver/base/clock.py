@@ -1,26 +1,30 @@
-"""Clocks: what gives the time, and a time that stands still while this process does."""
+"""Time sources, including one that excludes pauses of this process."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 Clock = Callable[[], float]
-"""Returns the time in seconds: of a monotonic clock, unless a docstring names another."""
+"""A function that returns the time in seconds; monotonic unless documented otherwise."""
 
 
 class PauseAwareClock:
-    """Counts the time in which this process ran.
+    """A clock that excludes the time during which this process was paused.
 
-    A process that is frozen, suspended or starved hears no other. So that time says nothing about
-    others, and must not count against them when the process goes on.
+    A process that is stopped, suspended or starved of CPU receives no messages, so that time must
+    not count toward the timeouts of other peers.
 
-    A process that runs reads this clock every ``longest`` seconds at least. What passed beyond that
-    between two readings was a stall; ``stalled`` is the sum of all stalls. Times are seconds of a
-    monotonic clock given by the caller as ``now``.
+    Args:
+        now: Current monotonic time in seconds.
+        max_interval: The caller calls `read` at least this often, in seconds. Any time beyond that
+            between two calls counts as a pause.
+
+    Attributes:
+        stalled: Total seconds of all pauses so far.
     """
 
-    def __init__(self, now: float, longest: float) -> None:
-        self._longest = longest
+    def __init__(self, now: float, max_interval: float) -> None:
+        self._max_interval = max_interval
         self._last = now
         self.stalled = 0.0
 
@@ -28,7 +32,7 @@ class PauseAwareClock:
         return f"<PauseAwareClock, {self.stalled:.1f} s stalled>"
 
     def read(self, now: float) -> float:
-        """Return ``now`` less all stalls until then."""
-        self.stalled += max(now - self._last - self._longest, 0.0)
+        """Return the monotonic time ``now`` minus all pauses so far."""
+        self.stalled += max(now - self._last - self._max_interval, 0.0)
         self._last = now
         return now - self.stalled

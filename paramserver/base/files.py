@@ -1,4 +1,4 @@
-"""Files that a person named are read only if they end; files are written whole or not at all."""
+"""File I/O that cannot hang on special files, and atomic writes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from paramserver.errors import NotReady
 
-_KINDS = {
+_SPECIAL_FILES = {
     stat.S_IFIFO: "a pipe",
     stat.S_IFSOCK: "a socket",
     stat.S_IFCHR: "a device",
@@ -20,44 +20,48 @@ _KINDS = {
 
 
 def regular_file_size(path: Path) -> int:
-    """Return the bytes of a regular file.
+    """Return the size of a regular file in bytes.
 
     Raises:
-        OSError: it is missing, a folder, a pipe, a socket or a device. The last three may keep their
-            reader waiting, or never end.
+        OSError: The path is missing, or is a directory, pipe, socket or device. Reading one of the
+            last three could block or never reach EOF.
     """
-    found = path.stat()
-    kind = stat.S_IFMT(found.st_mode)
+    status = path.stat()
+    kind = stat.S_IFMT(status.st_mode)
     if kind == stat.S_IFDIR:
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
     if kind != stat.S_IFREG:
-        raise OSError(errno.EINVAL, f"it is {_KINDS.get(kind, 'no file')}, not a file", str(path))
-    return found.st_size
+        raise OSError(
+            errno.EINVAL,
+            f"it is {_SPECIAL_FILES.get(kind, 'a special file')}, not a file",
+            str(path),
+        )
+    return status.st_size
 
 
 def open_file(path: Path) -> BufferedReader | BytesIO:
-    """Open a regular file to read its bytes.
+    """Open a regular file for binary reading.
 
     Raises:
-        OSError: as `regular_file_size`, or it is one of the system's own: those in /proc say that they have no
-            bytes, and may never end.
+        OSError: See `regular_file_size`; or the file is a pseudo-file such as those in /proc, which
+            report size 0 and may never reach EOF.
     """
     if regular_file_size(path):
         return path.open("rb")
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
         if os.read(descriptor, 1):
-            raise OSError(errno.EINVAL, "it is the system's own, and may never end", str(path))
+            raise OSError(errno.EINVAL, "it is a pseudo-file that may never end", str(path))
     finally:
         os.close(descriptor)
     return BytesIO()
 
 
 def write_atomic(path: Path, data: bytes) -> None:
-    """Write ``data`` to the file ``path``, which is afterwards whole or unchanged.
+    """Write ``data`` to ``path`` atomically: on failure the file is unchanged.
 
     Raises:
-        NotReady: the disk is full, or the folder is not writable.
+        NotReady: The disk is full, or the directory is not writable.
     """
     part = path.with_name(path.name + ".part")
     try:
@@ -69,4 +73,4 @@ def write_atomic(path: Path, data: bytes) -> None:
     except OSError as error:
         with contextlib.suppress(OSError):
             part.unlink()
-        raise NotReady(f"cannot write {path}: {error.strerror}: free some space there") from error
+        raise NotReady(f"cannot write {path}: {error.strerror}: free some disk space") from error

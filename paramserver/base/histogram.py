@@ -1,4 +1,4 @@
-"""A histogram of whole numbers, of bounded size."""
+"""A fixed-memory histogram of integers."""
 
 from __future__ import annotations
 
@@ -10,15 +10,21 @@ from pydantic import Field
 Count = Annotated[int, Field(ge=0, le=1 << 53)]
 """A non-negative integer that JSON and msgpack store exactly."""
 
-EXACT = 64
-"""Values below this are counted one by one."""
+EXACT_BELOW = 64
+"""Each value below this limit has its own bucket."""
 
 
 @dataclass
 class Histogram:
-    """Counts of non-negative integers, with their exact mean and maximum.
+    """Histogram of non-negative integers, with their exact mean and maximum.
 
-    Values of 64 and more are counted by the power of two below them, so the size is bounded.
+    Values from 64 up share power-of-two buckets, which bounds the memory used.
+
+    Attributes:
+        counts: Number of values in each bucket, keyed by the bucket's lower bound.
+        sum: Sum of all values.
+        total: Number of values.
+        max: Largest value.
     """
 
     counts: dict[Count, Count] = field(default_factory=dict)
@@ -30,8 +36,8 @@ class Histogram:
         return f"<Histogram of {self.total}: mean {self.mean:.2f}, max {self.max}>"
 
     def add(self, value: int) -> None:
-        """Count ``value``."""
-        bucket = value if value < EXACT else 1 << (value.bit_length() - 1)
+        """Record one observation of ``value``."""
+        bucket = value if value < EXACT_BELOW else 1 << (value.bit_length() - 1)
         self.counts[bucket] = self.counts.get(bucket, 0) + 1
         self.sum += value
         self.total += 1
@@ -40,9 +46,9 @@ class Histogram:
 
     @property
     def mean(self) -> float:
-        """The mean of the values; 0 without values."""
+        """The mean of all values, or 0 if there are none."""
         return self.sum / self.total if self.total else 0.0
 
     def dump(self) -> dict[str, int]:
-        """Return the counts by value as JSON-able values; from 64 on by the power of two below."""
+        """Return ``counts`` in ascending order and with string keys, for JSON."""
         return {str(value): n for value, n in sorted(self.counts.items())}

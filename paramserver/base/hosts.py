@@ -1,4 +1,4 @@
-"""Hosts by name: their addresses, and a connection to the first of them that answers."""
+"""DNS resolution and TCP connection setup that a slow name server cannot stall."""
 
 from __future__ import annotations
 
@@ -9,119 +9,85 @@ import threading
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-NEXT_AFTER = 0.25
-"""Seconds after which the next address of a host is tried beside the one before, as RFC 8305 has it."""
+from aiohappyeyeballs import start_connection
+
+HAPPY_EYEBALLS_DELAY = 0.25
+"""Seconds before a host's next address is tried in parallel (RFC 8305)."""
 
 
 class Address(NamedTuple):
-    """A socket's family, and its address as that family has it."""
+    """An address family and a socket address in that family's format."""
 
     family: int
     name: Any
 
 
-Found = Sequence[Address] | OSError
+_Result = Sequence[Address] | OSError
 
-_asking: dict[tuple[str, int], list[asyncio.Future[Sequence[Address]]]] = {}
-"""The names that are being looked up, and who waits for each."""
+_waiters: dict[tuple[str, int], list[asyncio.Future[Sequence[Address]]]] = {}
+"""The DNS lookups in progress, and the futures that wait for each."""
 _lock = threading.Lock()
 
 
 async def connect_to(host: str, port: int, *, timeout: float) -> socket.socket:
-    """Return a socket that is connected to the first of a host's addresses that answers.
+    """Return a TCP socket connected to the first address of ``host`` that accepts.
 
     Raises:
-        ConnectionRefusedError: no process listens at any of them.
-        TimeoutError: none answers within ``timeout`` seconds.
-        OSError: none can be reached (the first one's error), or there is no such host.
+        ConnectionRefusedError: Every address refused the connection.
+        TimeoutError: Resolving and connecting took more than ``timeout`` seconds.
+        OSError: The host is unknown or unreachable.
     """
-    errors: list[OSError] = []
-    trials: set[asyncio.Task[socket.socket]] = set()
     async with asyncio.timeout(timeout):
-        left = [*await resolve_host(host, port)]
-        try:
-            while left or trials:
-                if left:
-                    trials.add(asyncio.create_task(_connect(left.pop(0))))
-                patience = NEXT_AFTER if left else None
-                done, _ = await asyncio.wait(
-                    trials, timeout=patience, return_when=asyncio.FIRST_COMPLETED
-                )
-                for one in done:
-                    trials.discard(one)
-                    if (error := one.exception()) is None:
-                        return one.result()
-                    if not isinstance(error, OSError):
-                        raise error
-                    errors.append(error)
-        finally:
-            await _end(trials)
-    raise next((one for one in errors if not isinstance(one, ConnectionRefusedError)), errors[0])
-
-
-async def _connect(address: Address) -> socket.socket:
-    connection = socket.socket(address.family, socket.SOCK_STREAM)
-    connection.setblocking(False)
-    try:
-        await asyncio.get_running_loop().sock_connect(connection, address.name)
-    except BaseException:
-        connection.close()
-        raise
-    return connection
-
-
-async def _end(trials: set[asyncio.Task[socket.socket]]) -> None:
-    """End the other trials; some may have connected meanwhile."""
-    for one in trials:
-        one.cancel()
-    for connection in await asyncio.gather(*trials, return_exceptions=True):
-        if isinstance(connection, socket.socket):
-            connection.close()
+        addresses = await resolve_host(host, port)
+        infos = [(family, socket.SOCK_STREAM, 0, "", name) for family, name in addresses]
+        return await start_connection(infos, happy_eyeballs_delay=HAPPY_EYEBALLS_DELAY)
 
 
 async def resolve_host(host: str, port: int = 0) -> Sequence[Address]:
-    """Return a host's addresses, the preferred one first.
+    """Return the addresses of ``host``, in order of preference.
 
-    A look-up cannot be cancelled, and takes long if no name server answers. An event loop has few
-    threads for all of them, so each name gets its own: it keeps only those waiting that asked for it.
+    A lookup cannot be canceled and is slow if no name server responds. Each name therefore gets its
+    own thread instead of one from the event loop's small pool, and delays only its own callers.
 
     Raises:
-        OSError: there is no such host.
+        OSError: The host is unknown.
     """
     with contextlib.suppress(socket.gaierror):
-        return _look_up(host, port, socket.AI_NUMERICHOST)  # an address needs no look-up
-    answer: asyncio.Future[Sequence[Address]] = asyncio.get_running_loop().create_future()
+        return _getaddrinfo(host, port, socket.AI_NUMERICHOST)  # an IP address needs no DNS
+    future: asyncio.Future[Sequence[Address]] = asyncio.get_running_loop().create_future()
     with _lock:
-        waiting = _asking.setdefault((host, port), [])
-        waiting.append(answer)
+        waiting = _waiters.setdefault((host, port), [])
+        waiting.append(future)
         if len(waiting) == 1:
-            name = f"look up {host}"
-            threading.Thread(target=_ask, args=(host, port), name=name, daemon=True).start()
-    return await answer
+            name = f"resolve {host}"
+            threading.Thread(
+                target=_resolve_in_thread, args=(host, port), name=name, daemon=True
+            ).start()
+    return await future
 
 
-def _look_up(host: str, port: int, flags: int = 0) -> Sequence[Address]:
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
-    return list(dict.fromkeys(Address(family, name) for family, _, _, _, name in found))
+def _getaddrinfo(host: str, port: int, flags: int = 0) -> Sequence[Address]:
+    result = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
+    return list(dict.fromkeys(Address(family, name) for family, _, _, _, name in result))
 
 
-def _ask(host: str, port: int) -> None:
-    found: Found
+def _resolve_in_thread(host: str, port: int) -> None:
+    result: _Result
     try:
-        found = _look_up(host, port)
+        result = _getaddrinfo(host, port)
     except OSError as error:
-        found = error
+        result = error
     with _lock:
-        waiting = _asking.pop((host, port))
-    for answer in waiting:
-        with contextlib.suppress(RuntimeError):  # its loop has closed: the answer came too late
-            answer.get_loop().call_soon_threadsafe(_give, answer, found)
+        waiting = _waiters.pop((host, port))
+    for future in waiting:
+        with contextlib.suppress(RuntimeError):  # the caller's event loop has closed
+            future.get_loop().call_soon_threadsafe(_set_result, future, result)
 
 
-def _give(answer: asyncio.Future[Sequence[Address]], found: Found) -> None:
-    if answer.done():
+def _set_result(future: asyncio.Future[Sequence[Address]], result: _Result) -> None:
+    if future.done():
         return
-    if isinstance(found, OSError):
-        answer.set_exception(found)
+    if isinstance(result, OSError):
+        future.set_exception(result)
     else:
-        answer.set_result(found)
+        future.set_result(result)

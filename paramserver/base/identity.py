@@ -10,12 +10,17 @@ from typing import Literal, NamedTuple
 
 Consistency = Literal["bsp", "ssp", "asp"]
 
-MAX_MACHINE = 48
-"""The most characters of a machine's name in a peer's: a line of a log has to have room for it."""
+MAX_HOST_LENGTH = 48
+"""Maximum length of the host name within a peer name, which must fit on a log line."""
 
 
 class PeerId(NamedTuple):
-    """One incarnation of a peer: each restart under the same name is another."""
+    """Identifies one incarnation of a peer.
+
+    Attributes:
+        name: The peer's name, unique in its cluster.
+        incarnation: Increases each time a process restarts under that name.
+    """
 
     name: str
     incarnation: int
@@ -25,23 +30,25 @@ class PeerId(NamedTuple):
 
 
 def new_identity(name: str | None, role: str = "client") -> PeerId:
-    """Return the identity of this process; its incarnation is larger than all earlier ones of the name.
+    """Return a `PeerId` whose incarnation is greater than all earlier ones of that name.
 
-    Without a ``name``, one is made of the machine, the ``role`` and a random part, such as
-    gpubox-worker-1a2b3c.
+    Args:
+        name: The peer's name. If None, a name such as ``gpubox-worker-1a2b3c`` is generated from
+            the host name, the role and a random suffix.
+        role: The role to put in a generated name.
     """
     if name is None:
-        name = f"{_machine(socket.gethostname())}-{role}-{secrets.token_hex(3)}"
+        name = f"{_sanitize_host(socket.gethostname())}-{role}-{secrets.token_hex(3)}"
     return PeerId(name, time.time_ns())
 
 
 def stable_name(name: str) -> str:
-    """Return what a peer's name has in common with the one that it gets when it is started again."""
+    """Return a peer name without its random suffix: the part that survives a restart."""
     return re.sub(r"-[0-9a-f]{6}$", "", name)
 
 
-def _machine(host: str) -> str:
-    """Return a host's name as a part of a peer's: without its domain, in the characters of names."""
+def _sanitize_host(host: str) -> str:
+    """Strip a host name's domain, and replace characters that peer names may not contain."""
     first = host.partition(".")[0]
-    short = host if first.isdecimal() else first  # an address stays whole
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", short)[:MAX_MACHINE].strip("-.") or "peer"
+    short = host if first.isdecimal() else first  # do not truncate an IP address
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", short)[:MAX_HOST_LENGTH].strip("-.") or "peer"

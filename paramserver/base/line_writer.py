@@ -1,4 +1,4 @@
-"""Lines for people, written in a thread of its own: a terminal may stand still, a pipe be full."""
+"""Non-blocking console output: a background thread writes, in case the terminal or pipe stalls."""
 
 from __future__ import annotations
 
@@ -11,45 +11,48 @@ from contextvars import copy_context
 from paramserver.base.wording import echo, redirect_echo
 
 MAX_LINES = 1000
-"""Lines that wait at most; later ones are dropped."""
-PATIENCE = 2.0
-"""Seconds that `LineWriter.close` waits for a stream that stands still."""
+"""Maximum number of queued lines; further lines are dropped."""
+CLOSE_TIMEOUT = 2.0
+"""Seconds that `LineWriter.close` waits for a stalled stream."""
 
 
 class LineWriter:
-    """Passes each line to ``write`` in a thread, in the context of the caller; it never blocks."""
+    """Queues lines and passes them to ``write`` on a background thread; never blocks.
+
+    The thread runs in a copy of the creator's `contextvars` context.
+    """
 
     def __init__(self, write: Callable[[str], None]) -> None:
         self._write = write
-        # A finalizer or a signal's handler may write a line while its thread is putting another. The
-        # lock of a `queue.Queue` would never be free again.
+        # Must be reentrant: a finalizer or signal handler may write a line in the middle of
+        # another put(), which would deadlock a `queue.Queue`.
         self._lines: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         run = copy_context().run
         self._thread = threading.Thread(target=run, args=(self._work,), name="lines", daemon=True)
         self._thread.start()
 
     def __repr__(self) -> str:
-        return f"<LineWriter, {self._lines.qsize()} lines wait>"
+        return f"<LineWriter, {self._lines.qsize()} lines queued>"
 
     def __call__(self, line: str) -> None:
-        """Write a line soon."""
+        """Queue a line, or drop it if the queue is full."""
         if self._lines.qsize() < MAX_LINES:
             self._lines.put(line)
 
     def close(self) -> None:
-        """Wait until all lines are written, for a few seconds at most."""
+        """Flush the queue, waiting at most `CLOSE_TIMEOUT` seconds."""
         self._lines.put(None)
-        self._thread.join(PATIENCE)
+        self._thread.join(CLOSE_TIMEOUT)
 
     def _work(self) -> None:
         while (line := self._lines.get()) is not None:
-            with contextlib.suppress(OSError, ValueError):  # the reader has ended
+            with contextlib.suppress(OSError, ValueError):  # the stream was closed
                 self._write(line)
 
 
 @contextlib.contextmanager
 def nonblocking_echo() -> Iterator[None]:
-    """Write the lines of `echo` in a thread while the context is open: no stream holds its work up."""
+    """Route `echo` through a `LineWriter` within this context, so a stalled stderr never blocks."""
     writer = LineWriter(echo)
     try:
         with redirect_echo(writer):

@@ -1,4 +1,4 @@
-"""The event loop of a process: uvloop if it is installed, else asyncio's own."""
+"""Runs the event loop: uvloop if it is installed, otherwise asyncio's default."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""The signals that end a command."""
+"""The signals that terminate a command."""
 
 
 def run_loop(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on a new event loop, and restore the handlers of `TERMINATION_SIGNALS` afterwards."""
+    """Run ``main`` on a new event loop, then restore the handlers of `TERMINATION_SIGNALS`."""
     new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
     with contextlib.suppress(ImportError):
         import uvloop
@@ -29,5 +29,5 @@ def run_loop(main: Coroutine[Any, Any, T]) -> T:
     finally:
         if threading.current_thread() is threading.main_thread():
             for number, handler in before.items():
-                if handler is not None:  # uvloop leaves handlers that do nothing
+                if handler is not None:  # uvloop leaves no-op handlers behind
                     signal.signal(number, handler)

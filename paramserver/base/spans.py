@@ -1,4 +1,4 @@
-"""Ranges of elements, examples or positions."""
+"""Half-open index ranges."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ class Span:
         return self.stop - self.start
 
     def edges(self, parts: int) -> list[int]:
-        """Return the ``parts + 1`` edges of consecutive spans, whose lengths differ by 1 at most."""
+        """Return the ``parts + 1`` boundaries of the spans that `split` returns."""
         start, length = self.start, len(self)
         return [start + length * part // parts for part in range(parts + 1)]
 
     def split(self, parts: int) -> tuple[Span, ...]:
-        """Return ``parts`` consecutive spans, whose lengths differ by 1 at most."""
+        """Split into ``parts`` consecutive spans whose lengths differ by at most 1."""
         return tuple(Span(a, b) for a, b in pairwise(self.edges(parts)))

@@ -1,131 +1,134 @@
-"""Times that hang together: shares of timeouts, beats, probes and the pauses between attempts.
+"""Timing constants that depend on each other: timeouts, heartbeats, probes and retry delays.
 
-Two keys set the pace of a cluster, both in seconds. D, `cluster.timeout`, bounds each request, and the
-time until a dead peer's work is given to others. T, `cluster.session_timeout`, is the time after which
-the coordinator forgets a peer that it does not hear of. T is a share of D, so that the map has lost a
-dead peer before requests to it run out of time.
+Two configuration keys, both in seconds, determine most of them. D, `cluster.timeout`, is how long a
+request may go without progress, and bounds the time until a dead worker's work is reassigned. T,
+`cluster.session_timeout`, is how long the coordinator keeps the session of an unresponsive peer. T
+is a fraction of D, so a dead peer leaves the cluster map before requests to it time out.
 
-- A worker's beat is D/8. The worker counts as silent at 0.8 D; the next look for silent workers comes
-  D/40 later. So its work is lent again within the timeout. If its connection has lost a direction, the
-  worker gives it up after D/2, and is heard of over a new one before that.
-- A request may wait D/4 for its condition (work, a newer version, a newer map) before it is told to ask
-  again. So the peer that asks hears something well before D, and repeats itself before it counts as
-  silent.
-- A session is leased for less than T, and its holder renews it at least twice in that time.
-- A connection is given up if an answer is due and nothing was heard for D/2. So the request can be
-  repeated over a new connection within D.
+- A worker sends a heartbeat every D/8 and is evicted after 0.8 D without one. The scheduler checks
+  every D/40, so the work is reassigned within D.
+- A long poll (for work, a newer version or a newer map) is held for D/4, then the requester is told
+  to retry. So the requester gets a reply well before D.
+- A session's lease is shorter than T and is renewed at least twice within its duration.
+- A connection is closed if a reply is due and nothing was received for D/2. That leaves time to
+  retry the request, or the heartbeat, on a new connection.
 
-Limits that concern one file alone, such as the closing of a connection, stand in that file.
+Limits that only one module needs are defined in that module.
 """
 
 from __future__ import annotations
 
-# Shares of D
+# Derived from D
 
 MIN_TIMEOUT = 0.001
-"""The least D in seconds: the shares of a shorter one would keep a peer busy looking at the clock."""
+"""Minimum D in seconds; below it the periodic checks would busy-loop."""
 HEARTBEATS_PER_TIMEOUT = 8
-"""Heartbeats that a worker sends within D."""
+"""Number of heartbeats that a worker sends per `cluster.timeout`."""
 HEARTBEAT_TIMEOUT_FRACTION = 0.8
-"""The share of D after which a silent worker is dropped."""
+"""Fraction of `cluster.timeout` without a heartbeat after which a worker is evicted."""
 LIVENESS_CHECKS_PER_TIMEOUT = 40
-"""Looks for silent workers within D."""
+"""Number of checks for missed heartbeats per `cluster.timeout`."""
 MAX_MISSED_CHECKS = 2
-"""Such looks that may be due until the scheduler itself counts as stalled: then it heard no worker."""
+"""Liveness check intervals without a check after which the scheduler considers itself paused."""
 LONG_POLL_FRACTION = 0.25
-"""The share of D that a request may wait for its condition until the answer is "ask again"."""
+"""Fraction of `cluster.timeout` that a server holds a long poll before replying "retry"."""
 EVICTION_TIMEOUT_FRACTION = 0.5
-"""The share of D in which a shard must confirm an eviction."""
+"""Fraction of `cluster.timeout` within which a shard must acknowledge an eviction."""
 STRAGGLER_FACTOR = 3.0
-"""The times as long as the slowest worker's last work that a worker may take before it is late, if that
-is more than D."""
+"""A worker is a straggler once it takes this multiple of the slowest worker's last duration, and
+at least `cluster.timeout`.
+"""
 
 # Connections
 
 IDLE_TIMEOUT_FRACTION = 0.5
-"""The share of D after which a silent connection is given up if an answer is due: its patience."""
+"""A connection's idle timeout, as a fraction of `cluster.timeout`."""
 MIN_IDLE_TIMEOUT = 1.0
-"""The least seconds of a connection's patience, in clusters with a short timeout."""
+"""Minimum idle timeout of a connection, in seconds."""
 
 MIN_TRANSFER_RATE = 10_000
 """Bytes per second below which a transfer counts as stalled, so that a trickle times out."""
 
-# The end of a worker's connection
+# Disconnected workers
 
 DISCONNECT_GRACE_HEARTBEATS = 1.5
-"""Beats until a worker whose connection ended is dropped, unless it is heard of."""
+"""Heartbeat intervals that a disconnected worker has to reconnect before it is evicted."""
 MIN_DISCONNECT_GRACE = 1.0
-"""The least seconds until it is dropped, in clusters with a short timeout."""
+"""Minimum seconds that a disconnected worker has to reconnect."""
 
 # The session with the coordinator
 
 SESSION_TIMEOUT = 4.0
-"""T in seconds, if D is long enough."""
+"""Default `cluster.session_timeout` in seconds, unless `SESSION_TIMEOUT_FRACTION` caps it."""
 SESSION_TIMEOUT_FRACTION = 0.4
-"""The most that T is of D by default."""
+"""Upper bound of the default session timeout, as a fraction of `cluster.timeout`."""
 LEASE_FRACTION, ENSEMBLE_LEASE_FRACTION = 2 / 3, 1 / 2
-"""The share of T for which an answer proves the session. A server of an ensemble may learn of a sign of
-life half a tick late, T/4 at most, so the lease is shorter there."""
+"""Fraction of the session timeout for which a reply proves that the session is alive. It is
+shorter with a ZooKeeper ensemble, whose leader may learn of a keep-alive up to T/4 late.
+"""
 KEEPALIVE_FRACTION, ENSEMBLE_KEEPALIVE_FRACTION = 1 / 3, 1 / 6
-"""The share of T between two signs of life."""
+"""Interval between session keep-alives, as a fraction of the session timeout."""
 STORE_REPLY_TIMEOUT_FRACTION = 2 / 3
-"""The share of T in which the host of the coordination store must answer."""
+"""Request timeout of the coordination store, as a fraction of the session timeout."""
 STORE_CONNECT_TIMEOUT_FRACTION = 1 / 3
-"""The share of T that one attempt to reach the host may take: it may be frozen, and another well."""
+"""Timeout of one attempt to connect to the coordination store, as a fraction of the session
+timeout. It leaves time to try another server if the first is frozen.
+"""
 MIN_STORE_CONNECT_TIMEOUT = 1.0
-"""The least seconds of such an attempt, unless the session would end soon."""
+"""Minimum seconds of one attempt to connect to the store, unless the session expires sooner."""
 RECONNECT_BACKOFF_FRACTION = 1 / 6
-"""The longest pause between two attempts, as a share of T, while the host still knows the session."""
+"""Maximum reconnect backoff while the session is alive, as a fraction of the session timeout."""
 STORE_RETRY_SESSIONS = 2.0
-"""The session timeouts for which an operation survives interruptions of the store."""
+"""How long a store operation is retried across disconnects, in session timeouts."""
 PREDECESSOR_WAIT_SESSIONS = 2.0
-"""The session timeouts for which a peer waits until an earlier incarnation of its name is gone."""
+"""How long a restarted peer waits for its previous incarnation to expire, in session timeouts."""
 PREDECESSOR_POLL_FRACTION = 0.25
-"""The share of T after which it looks again whether that incarnation is gone."""
+"""Poll interval while waiting for a previous incarnation, as a fraction of the session timeout."""
 REJOIN_GRACE = 3.0
-"""Seconds beyond T in which peers come back after an ensemble's absence."""
+"""Seconds beyond the session timeout that peers have to rejoin after a ZooKeeper outage."""
 
 # Failure detection
 
 SUSPECT_AFTER_REFUSED, SUSPECT_LEADER_AFTER_REFUSED = 0.5, 0.1
-"""Seconds for which a peer's address must refuse connections before the peer is suspected. It is less
-for a leader: the map is not mended without one, and a leader that lives stands again at once."""
+"""Seconds of refused connections after which a peer is suspected dead. Shorter for the leader:
+the cluster map is not repaired without one, and a live leader just stands for election again.
+"""
 PROBE_INTERVAL, MAX_MISSED_PROBES = 0.5, 4
-"""Seconds between two probes of a member by the leader, and for the answer; and the probes in a row
-without one after which others take over its slices."""
+"""Seconds between the leader's probes of a member, which is also the reply timeout; and the
+number of consecutive missed probes that triggers a failover.
+"""
 REPORT_UNREACHABLE_AFTER = 2.0
-"""Seconds for which a member fails to reach the next one of its chains until that is passed over."""
+"""Seconds that replication to a successor must keep failing before the leader is told."""
 REFUSED_BACKOFF_FRACTION = 0.25
-"""The longest pause between two attempts at such an address, as a share of `SUSPECT_AFTER_REFUSED`."""
+"""Maximum backoff after a refused connection, as a fraction of `SUSPECT_AFTER_REFUSED`."""
 REREGISTER_TIMEOUT = 0.25
-"""Seconds in which a removed peer that is alive has registered again."""
+"""Seconds within which a peer that was removed by mistake registers again."""
 PROBE_TIMEOUT = 2.0
-"""Seconds that a scheduler has to tell the leader whether its run has ended, and a peer to answer a
-peer that joins."""
+"""Timeout in seconds of quick checks: whether a run has ended, or a peer accepts a joining one."""
 
-# The end of a peer
+# Graceful shutdown
 
 LEAVE_TIMEOUT = 3.0
-"""Seconds that a peer that was told to leave waits for another that does not answer."""
+"""Seconds that a peer waits for an unresponsive peer during graceful shutdown."""
 
-# Looking again though nothing was reported
+# Polling
 
 POLL_INTERVAL = 1.0
-"""Seconds until the leader and the failure detector look again though nothing has changed."""
+"""Seconds between periodic checks that run even if no change was signaled."""
 STORE_POLL_INTERVAL = 5.0
-"""Seconds until a view of the coordination store is read again though no watch fired."""
+"""Seconds after which a view of the coordination store is reread even if no watch fired."""
 MAP_REPLY_TIMEOUT = 1.0
-"""Seconds that the answer to "any newer map?" may take beyond the wait that was asked for."""
+"""Seconds that the reply to a long poll for the cluster map may take beyond the poll's duration."""
 HEDGE_DELAY = 0.25
-"""Seconds of silence after which a question that any peer can answer goes to the next peer too."""
+"""Seconds without a reply after which a request that any peer can serve also goes to the next."""
 MAX_MAP_LAG = 0.5
-"""Seconds that a peer's map may lag behind the leader's, before a table is said not to exist."""
+"""Seconds to wait for a newer cluster map before reporting that a table does not exist."""
 
-# Pauses between attempts: they double from the shortest to the longest
+# Exponential backoff
 
 MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.05, 1.0
-"""Between two attempts at one request to a peer."""
+"""Initial and maximum seconds between attempts of a request to a peer."""
 MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.05, 2.0
-"""Between two attempts to reach the coordinator; each pause is drawn at random up to these."""
+"""Initial and maximum seconds between attempts to reach the coordinator, with full jitter."""
 STORE_RETRY_DELAY = 0.1
-"""After a read of the coordination store that failed though the session is connected."""
+"""Seconds before retrying a store read that failed although the session is connected."""

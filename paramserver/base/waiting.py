@@ -1,4 +1,4 @@
-"""Waiting with a timeout: for a change, for several coroutines, for a task to end."""
+"""Asyncio helpers: waiting for a condition, running coroutines concurrently, canceling tasks."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ T = TypeVar("T")
 
 
 class Notifier:
-    """Tells that something has changed: waiters look again, subscribers are called at once."""
+    """A condition variable without a lock, which also supports synchronous callbacks."""
 
     def __init__(self) -> None:
-        self._waiters: dict[asyncio.Future[None], None] = {}  # a set would have no order
+        self._waiters: dict[asyncio.Future[None], None] = {}  # an ordered set
         self._subscribers: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
         return f"<Notifier, {len(self._waiters)} waiters, {len(self._subscribers)} subscribers>"
 
     def notify(self) -> None:
-        """Let every waiter look again, the first to wait first, and call every subscriber."""
+        """Wake all waiters in FIFO order, and call all subscribers."""
         for waiter in self._waiters:
             _wake(waiter)
         self._waiters.clear()
@@ -30,29 +30,33 @@ class Notifier:
             subscriber()
 
     def subscribe(self, subscriber: Callable[[], None]) -> Callable[[], None]:
-        """Call ``subscriber`` at each change; return the function that ends that."""
+        """Call ``subscriber`` on every `notify`; return a function that unsubscribes it."""
         self._subscribers.append(subscriber)
 
-        def leave() -> None:
+        def unsubscribe() -> None:
             if subscriber in self._subscribers:
                 self._subscribers.remove(subscriber)
 
-        return leave
+        return unsubscribe
 
     async def until(self, predicate: Callable[[], bool], seconds: float) -> bool:
-        """Wait until ``predicate()`` is true, for ``seconds`` at most; return True if it is."""
+        """Wait at most ``seconds`` for ``predicate()``, rechecking it on every `notify`.
+
+        Returns:
+            True if the predicate holds, False on timeout.
+        """
         if predicate():
             return True
         loop = asyncio.get_running_loop()
-        end = loop.time() + seconds
-        while loop.time() < end:
+        deadline = loop.time() + seconds
+        while loop.time() < deadline:
             waiter: asyncio.Future[None] = loop.create_future()
             self._waiters[waiter] = None
-            alarm = loop.call_at(end, _wake, waiter)
+            timer = loop.call_at(deadline, _wake, waiter)
             try:
                 await waiter
             finally:
-                alarm.cancel()
+                timer.cancel()
                 self._waiters.pop(waiter, None)
             if predicate():
                 return True
@@ -65,11 +69,11 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 
 async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Run coroutines at once and return their results in order.
+    """Run coroutines concurrently and return their results in order.
 
-    The first to fail cancels the others, and its error is raised as it is. (Not by a TaskGroup: in
-    Python 3.11 a group whose child fails leaves its caller with a cancellation that was never asked
-    for, and an `asyncio.timeout` around it raises CancelledError when it fires later.)
+    The first failure cancels the others and is raised unwrapped. `asyncio.TaskGroup` is avoided
+    because in Python 3.11 a failing child leaves a stray cancellation on the caller, which makes an
+    enclosing `asyncio.timeout` raise CancelledError later.
     """
     coroutines = list(work)
     if len(coroutines) == 1:
@@ -78,7 +82,7 @@ async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
         if _errors(tasks):
-            raise _most_telling(_errors(tasks))
+            raise _preferred(_errors(tasks))
         return [task.result() for task in tasks]
     finally:
         if running := [task for task in tasks if task.cancel()]:
@@ -91,29 +95,35 @@ def _errors(tasks: Iterable[asyncio.Task[Any]]) -> list[BaseException]:
     return [error for error in ended if error is not None]
 
 
-async def hedged_request(asks: Iterable[Coroutine[Any, Any, T]], patience: float) -> T:
-    """Ask one after another, and return the first answer, or raise it if it is a refusal.
+async def hedged_request(requests: Iterable[Coroutine[Any, Any, T]], delay: float) -> T:
+    """Send equivalent requests one after another, and return the first reply.
 
-    The next one is asked once an earlier one has failed in any way or is not ready, or has been silent
-    for ``patience`` seconds; the earlier ones may still answer.
+    This is a hedged request (Dean and Barroso 2013): earlier requests stay in flight.
+
+    Args:
+        requests: The requests, in order of preference; consumed lazily.
+        delay: Seconds without a reply before the next request starts. A failure starts it at once.
 
     Raises:
-        ParamserverError: none has an answer; this is one's failure.
+        Rejected, UserError: A peer rejected the request; no further peer is tried.
+        ParamserverError: All requests failed. A `NotReady` error is preferred to others.
     """
-    waiting = iter(asks)
-    asking: set[asyncio.Task[T]] = set()
+    remaining = iter(requests)
+    in_flight: set[asyncio.Task[T]] = set()
     errors: list[ParamserverError] = []
     try:
         while True:
-            following = next(waiting, None)
-            if following is not None:
-                asking.add(asyncio.create_task(following))
-            if not asking:
+            request = next(remaining, None)
+            if request is not None:
+                in_flight.add(asyncio.create_task(request))
+            if not in_flight:
                 # Raise copies: this frame holds the originals, which would form a reference cycle.
-                raise next((one for one in errors if isinstance(one, NotReady)), errors[0]).copy()
-            done, asking = await asyncio.wait(
-                asking,
-                timeout=patience if following is not None else None,
+                raise next(
+                    (error for error in errors if isinstance(error, NotReady)), errors[0]
+                ).copy()
+            done, in_flight = await asyncio.wait(
+                in_flight,
+                timeout=delay if request is not None else None,
                 return_when=asyncio.FIRST_COMPLETED,
             )
             ended = {task: task.exception() for task in done}
@@ -124,16 +134,17 @@ async def hedged_request(asks: Iterable[Coroutine[Any, Any, T]], patience: float
                     raise error.copy()
                 errors.append(error)
     finally:
-        for task in asking:
+        for task in in_flight:
             task.cancel()
-        await asyncio.gather(*asking, return_exceptions=True)
+        await asyncio.gather(*in_flight, return_exceptions=True)
 
 
 async def cancel_and_wait(task: asyncio.Task[object]) -> None:
-    """Cancel a task until it has ended.
+    """Cancel a task repeatedly until it has finished.
 
-    Once may not do: an `asyncio.TaskGroup` that is ending by an error swallows a cancellation, and a
-    loop that tries again after the error goes on. A cancellation of the caller comes after that.
+    One cancellation may not suffice: an `asyncio.TaskGroup` that is already failing swallows it,
+    and a retry loop around the group then continues. If the caller is canceled meanwhile, that
+    cancellation is raised afterwards.
     """
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
@@ -146,17 +157,17 @@ async def cancel_and_wait(task: asyncio.Task[object]) -> None:
         raise cancelled
 
 
-def root_cause(several: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the error of a group that says most: one of ours if there is one."""
-    return _most_telling(list(_flatten(several)))
+def root_cause(group: BaseExceptionGroup[BaseException]) -> BaseException:
+    """Return the first `ParamserverError` in an exception group, or else its first exception."""
+    return _preferred(list(_flatten(group)))
 
 
-def _most_telling(errors: Sequence[BaseException]) -> BaseException:
+def _preferred(errors: Sequence[BaseException]) -> BaseException:
     return next((error for error in errors if isinstance(error, ParamserverError)), errors[0])
 
 
-def _flatten(several: BaseExceptionGroup[BaseException]) -> Iterable[BaseException]:
-    for error in several.exceptions:
+def _flatten(group: BaseExceptionGroup[BaseException]) -> Iterable[BaseException]:
+    for error in group.exceptions:
         if isinstance(error, BaseExceptionGroup):
             yield from _flatten(error)
         else:

@@ -1,4 +1,4 @@
-"""Texts for people: a number with its noun, and lines on stderr."""
+"""Formatting of user-facing text, and console output on stderr."""
 
 from __future__ import annotations
 
@@ -8,28 +8,33 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 
-CONTROLS = {
+CONTROL_ESCAPES = {
     code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"
 }
 
 
 def pluralize(number: int, noun: str, plural: str | None = None) -> str:
-    """Return a number with its noun: 1 worker, 2 workers, 1,200 rows; ``plural`` if not by -s."""
+    """Return a count with its noun, such as "1 worker" or "1,200 rows".
+
+    Pass ``plural`` for nouns whose plural is not ``noun + "s"``.
+    """
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
 def escape_controls(text: str) -> str:
-    """Return a text with its control characters as escapes, such as \\x1b: they could drive a terminal.
+    r"""Escape control characters (as \\x1b) so that untrusted text cannot drive a terminal.
 
-    Ends of lines and tabs stay.
+    Newlines and tabs are kept.
     """
-    return text.translate(CONTROLS)
+    return text.translate(CONTROL_ESCAPES)
 
 
 def format_columns(rows: Sequence[Sequence[str]], align: str = "") -> list[str]:
-    """Return rows of cells as lines whose columns are as wide as their widest cell; see `escape_controls`.
+    """Format a table as lines with aligned columns, escaping control characters.
 
-    ``align`` has "<" or ">" for each column. Unless given, all are aligned to the left.
+    Args:
+        rows: The cells, row by row.
+        align: "<" or ">" for each column; all left-aligned by default.
     """
     rows = [[escape_controls(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -43,9 +48,9 @@ def format_columns(rows: Sequence[Sequence[str]], align: str = "") -> list[str]:
 
 
 def did_you_mean(word: str, known: Iterable[str] | Mapping[str, str]) -> str:
-    """Return the end of an error about an unknown ``word``: the nearest name known, if one is near.
+    """Return " (did you mean X?)" with the known name closest to ``word``, or "" if none is close.
 
-    A mapping has the text to show for each name.
+    If ``known`` is a mapping, its values are the text to show for each name.
     """
     shown = known if isinstance(known, Mapping) else {name: name for name in known}
     close = difflib.get_close_matches(word.lower(), shown, n=1)
@@ -53,15 +58,16 @@ def did_you_mean(word: str, known: Iterable[str] | Mapping[str, str]) -> str:
 
 
 def echo(text: str) -> None:
-    """Print a line for a person, to stderr, as stdout is for results; see `redirect_echo` and `escape_controls`.
+    """Print a message for the user to stderr (stdout is reserved for results).
 
-    An error of the stream, such as a reader that has ended, is ignored.
+    Control characters are escaped, and stream errors such as a broken pipe are ignored. See also
+    `redirect_echo`.
     """
     sink, text = _sink.get(), escape_controls(text)
     with contextlib.suppress(OSError, ValueError):
         if sink is not None:
             sink(text)
-        elif sys.stderr is not None:  # None if it was closed before the start
+        elif sys.stderr is not None:  # None if the process started with stderr closed
             print(text, file=sys.stderr, flush=True)
 
 
@@ -70,7 +76,7 @@ _sink: ContextVar[Callable[[str], None] | None] = ContextVar("sink", default=Non
 
 @contextlib.contextmanager
 def redirect_echo(sink: Callable[[str], None]) -> Iterator[None]:
-    """Pass the lines of `echo` in this task or thread to ``sink`` while the context is open."""
+    """Send the current task's or thread's `echo` output to ``sink`` within this context."""
     token = _sink.set(sink)
     try:
         yield
@@ -80,6 +86,6 @@ def redirect_echo(sink: Callable[[str], None]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def suppress_echo(quiet: bool = True) -> Iterator[None]:
-    """Drop all lines of `echo` while the context is open, if ``quiet``."""
+    """Discard `echo` output within this context, if ``quiet`` is True."""
     with redirect_echo(lambda text: None) if quiet else contextlib.nullcontext():
         yield

@@ -1,10 +1,10 @@
-"""The transport: requests and replies between processes.
+"""The transport layer: requests and replies between processes.
 
-network           the port: channels to other processes, and listeners
-requests          what the users of a channel hold
-pool              the channels of one peer, one an address; a broken one is made anew
-inprocess         a peer's channel to itself
-incoming          the requests that one side answers
-receive_budget    the memory for what arrives
-tcp               the port over sockets
+network           the interfaces: `Network`, `Channel`, `Listener`
+requests          requests and responses as handlers see them
+pool              a process's outgoing connections
+inprocess         the loopback channel from a peer to itself
+incoming          dispatches a connection's incoming requests to the handler
+receive_budget    bounded memory for incoming request bodies
+tcp               the implementation over TCP and Unix sockets
 """

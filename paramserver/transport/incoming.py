@@ -1,4 +1,4 @@
-"""The requests of the other side that one side of a connection is answering."""
+"""Dispatches the incoming requests of one connection to a handler."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ log = logging.getLogger(__name__)
 
 
 class IncomingRequests:
-    """Hands requests to ``handler``; an answer that takes time has a task of its own.
+    """The requests that one connection is serving; each asynchronous response runs in a task.
 
-    ``respond`` sends the response to the request of a number. ``answered`` is called when a task has
-    ended.
+    Args:
+        loop: The event loop for those tasks.
+        handler: Produces the response to a request.
+        respond: Sends a response, given the request's number.
+        on_done: Called whenever a handler's task has finished.
     """
 
     def __init__(
@@ -26,12 +29,12 @@ class IncomingRequests:
         loop: asyncio.AbstractEventLoop,
         handler: Handler,
         respond: Callable[[int, Response], None],
-        answered: Callable[[], None],
+        on_done: Callable[[], None],
     ) -> None:
         self._loop = loop
         self._handler = handler
         self._respond = respond
-        self._on_answered = answered
+        self._on_done = on_done
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
 
@@ -42,24 +45,24 @@ class IncomingRequests:
         return len(self._tasks)
 
     def receive(self, request: Request[object], frame: Frame) -> None:
-        """Decode a request's message, and answer it."""
+        """Decode a request's message from ``frame``, and dispatch the request."""
         try:
             request.message = decode(frame.header.kind, frame.meta)
         except (Exception, asyncio.CancelledError) as error:
             self._respond_error(request, error)
             request.finish()
         else:
-            self.answer(request)
+            self.dispatch(request)
 
-    def answer(self, request: Request[object]) -> None:
-        """Hand a request to the handler, and respond."""
+    def dispatch(self, request: Request[object]) -> None:
+        """Call the handler, and send its response now or when it is ready."""
         later = False
         try:
-            answer = self._handler(request)
-            if isinstance(answer, Response):
-                self._respond(request.number, answer)
+            response = self._handler(request)
+            if isinstance(response, Response):
+                self._respond(request.number, response)
             else:
-                self._answer_later(request, answer)
+                self._spawn(request, response)
                 later = True
         except (Exception, asyncio.CancelledError) as error:
             self._respond_error(request, error)
@@ -67,57 +70,59 @@ class IncomingRequests:
             if not later:
                 request.finish()
 
-    def _answer_later(self, request: Request[object], answer: Awaitable[Response]) -> None:
-        """Give an answer that takes time a task of its own, which ends as told in `_answered`."""
-        task = self._loop.create_task(self._answer(request, answer))
+    def _spawn(self, request: Request[object], response: Awaitable[Response]) -> None:
+        """Await an asynchronous response in a task; `_on_task_done` cleans up."""
+        task = self._loop.create_task(self._await_response(request, response))
         try:
-            task.add_done_callback(lambda task: self._answered(task, request, answer))
+            task.add_done_callback(lambda task: self._on_task_done(task, request, response))
             self._tasks.add(task)
         except BaseException:
             task.cancel()
             raise
 
-    async def _answer(self, request: Request[object], answer: Awaitable[Response]) -> None:
-        """Wait for a handler's answer and send it."""
-        self._respond(request.number, await answer)
-
-    def _answered(
-        self, task: asyncio.Task[None], request: Request[object], answer: Awaitable[Response]
+    async def _await_response(
+        self, request: Request[object], response: Awaitable[Response]
     ) -> None:
-        """End a request whose task has ended, also if the task was cancelled before it began."""
+        """Await a handler's response and send it."""
+        self._respond(request.number, await response)
+
+    def _on_task_done(
+        self, task: asyncio.Task[None], request: Request[object], response: Awaitable[Response]
+    ) -> None:
+        """Finish a request whose task is done, even if the task was canceled before it started."""
         self._tasks.discard(task)
         try:
-            if asyncio.iscoroutine(answer):
-                answer.close()
+            if asyncio.iscoroutine(response):
+                response.close()
             if not task.cancelled():
                 error = task.exception()
                 if error is not None:
                     self._respond_error(request, error)
             elif not self._closed:
-                # The handler was cancelled by its own doing.
+                # The cancellation came from within the handler.
                 self._respond_error(request, asyncio.CancelledError())
         finally:
             request.finish()
-            self._on_answered()
+            self._on_done()
 
     def _respond_error(self, request: Request[object], error: BaseException) -> None:
-        """Answer a request with an error; an error that is none of ours goes to the log."""
+        """Send an error reply; log exceptions that are not a `ParamserverError`."""
         name = type(request.message).__name__
         if isinstance(error, MemoryError):
-            log.warning("no memory while serving %s", request)
-            error = OutOfMemory(f"no memory while serving {name}: stop other programs there")
+            log.warning("out of memory while serving %s", request)
+            error = OutOfMemory(f"out of memory while serving {name}: free memory on that peer")
         elif not isinstance(error, ParamserverError):
-            log.error("while serving %s", request, exc_info=error)
+            log.error("error while serving %s", request, exc_info=error)
             error = ParamserverError(f"internal error while serving {name}: see that peer's log")
         self._respond(request.number, Response(to_failure(error)))
 
     def cancel(self) -> None:
-        """Cancel every answer under way: the connection has closed."""
+        """Cancel all running handlers because the connection has closed."""
         self._closed = True
         for task in self._tasks:
             task.cancel()
 
     async def ended(self) -> None:
-        """Wait until every answer under way has ended, but for the caller's own."""
+        """Wait until all running handlers have finished, except the calling one."""
         tasks = self._tasks - {asyncio.current_task()}
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""Requests of a peer to itself: no socket, no packing, one copy of each body."""
+"""Requests from a peer to itself: no socket, no serialization, and one copy of each body."""
 
 from __future__ import annotations
 
@@ -11,7 +11,14 @@ from paramserver.base.waiting import Notifier
 from paramserver.errors import BadMessage, ConnectionLost, DeadlineExceeded
 from paramserver.transport.incoming import IncomingRequests
 from paramserver.transport.receive_budget import ReceiveBudget, ReceiveBuffer
-from paramserver.transport.requests import Buffer, Handler, Request, Response, flat, from_failure
+from paramserver.transport.requests import (
+    Buffer,
+    Handler,
+    Request,
+    Response,
+    byte_view,
+    from_failure,
+)
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.handshake import Failure, Progress
 from paramserver.wire.registry import RequestMessage
@@ -30,10 +37,10 @@ class _Pending:
 
 
 class LoopbackChannel:
-    """A `paramserver.transport.network.Channel` to ``handler``, which is of this very process.
+    """A `paramserver.transport.network.Channel` to a handler in the same process.
 
-    A body is copied into memory of ``budget``, as if it had arrived: the handler may keep it for longer
-    than its requester waits. An answer that is there at once costs no turn of the event loop.
+    Request bodies are copied into buffers from ``budget``, because the handler may retain them
+    after the request has ended. A synchronous response takes no event loop iteration.
     """
 
     def __init__(self, me: Identity, handler: Handler, budget: ReceiveBudget) -> None:
@@ -41,15 +48,15 @@ class LoopbackChannel:
         self._incoming = IncomingRequests(
             asyncio.get_running_loop(), handler, self._respond, lambda: None
         )
-        self._room = Notifier()
-        self._share = budget.share(self._room.notify)
+        self._memory_freed = Notifier()
+        self._quota = budget.quota(self._memory_freed.notify)
         self._pending: dict[int, _Pending] = {}
         self._number = 0
         self._changes = Notifier()
         self.closed = False
 
     def __repr__(self) -> str:
-        return f"<LoopbackChannel of {self.remote.name}, {len(self._pending)} requests under way>"
+        return f"<LoopbackChannel of {self.remote.name}, {len(self._pending)} pending>"
 
     async def request(
         self,
@@ -62,86 +69,86 @@ class LoopbackChannel:
         on_interim: Callable[[object], None] | None = None,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
-        """Have the handler answer a request; see `paramserver.transport.network.Channel.request`."""
+        """Call the handler; see `paramserver.transport.network.Channel.request`."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + timeout
-        arrived = None
+        deadline = loop.time() + timeout
+        buffer = None
         if body:
-            # What goes to other peers leaves first, and is on its way meanwhile.
+            # Let requests to other peers go out first, so that they overlap with the copy.
             await asyncio.sleep(0)
-            arrived = await self._copy(body, timeout)
+            buffer = await self._copy(body, timeout)
         if self.closed:
-            if arrived is not None:
-                arrived.release()
-            raise self._lost()
+            if buffer is not None:
+                buffer.release()
+            raise self._connection_error()
         self._number = number = self._number + 1
         future: asyncio.Future[A] = loop.create_future()
-        views = [*map(flat, into or ())]
+        views = [*map(byte_view, into or ())]
         self._pending[number] = _Pending(future, views, on_interim, on_progress, timeout)
         try:
-            self._incoming.answer(Request(self, message, arrived, number, attempt))
+            self._incoming.dispatch(Request(self, message, buffer, number, attempt))
             if not future.done():
-                async with asyncio.timeout_at(until) as self._pending[number].limit:
+                async with asyncio.timeout_at(deadline) as self._pending[number].limit:
                     await future
             return future.result()
         except TimeoutError:
-            raise self._late(message, timeout) from None
+            raise self._timeout_error(message, timeout) from None
         finally:
             del self._pending[number]
             del future  # a failed future and this frame would form a reference cycle
 
     async def _copy(self, body: Sequence[Buffer], timeout: float) -> ReceiveBuffer:
-        """Copy a body into memory of the budget, once there is room."""
-        pieces = [flat(piece) for piece in body]
+        """Copy a body into a buffer from the budget, waiting for memory if necessary."""
+        pieces = [byte_view(piece) for piece in body]
         length = sum(map(len, pieces))
-        taken = self._share.take(length)
-        if taken is None:
-            found: list[ReceiveBuffer] = []
+        acquired = self._quota.acquire(length)
+        if acquired is None:
+            buffers: list[ReceiveBuffer] = []
 
-            def take() -> bool:
-                if (buffer := self._share.take(length)) is not None:
-                    found.append(buffer)
-                return bool(found)
+            def try_acquire() -> bool:
+                if (buffer := self._quota.acquire(length)) is not None:
+                    buffers.append(buffer)
+                return bool(buffers)
 
             try:
-                await self._room.until(take, timeout)
+                await self._memory_freed.until(try_acquire, timeout)
             finally:
-                if not found:
-                    self._share.leave()
-                    self._room.notify()
-            if not found:
+                if not buffers:
+                    self._quota.cancel_wait()
+                    self._memory_freed.notify()
+            if not buffers:
                 raise DeadlineExceeded(
-                    f"{self.remote.name} had no memory for {length} more bytes of its own within "
+                    f"{self.remote.name} had no memory for a local request of {length} bytes within "
                     f"{timeout:g} s: raise cluster.timeout, or start another shard"
                 )
-            (taken,) = found
-        # The budget remembers one request that waits, of all that share its place: others ask anew.
-        self._room.notify()
+            (acquired,) = buffers
+        # The budget tracks one waiter per quota, so wake the others to queue up again.
+        self._memory_freed.notify()
         start = 0
         for piece in pieces:
-            taken.view[start : start + len(piece)] = piece
+            acquired.view[start : start + len(piece)] = piece
             start += len(piece)
-        return taken
+        return acquired
 
-    def _respond(self, number: int, answer: Response) -> None:
-        """Take the handler's answer, and copy its body to its requester, if that still waits."""
+    def _respond(self, number: int, response: Response) -> None:
+        """Deliver the handler's response, and copy its body if the requester is still waiting."""
         pending = self._pending.get(number)
         try:
             if pending is None or pending.future.done():
                 return
-            if isinstance(answer.message, Failure):
-                pending.future.set_exception(from_failure(answer.message))
-            elif not _fill(pending.into, answer.body):
-                name = type(answer.message).__name__
-                pending.future.set_exception(BadMessage(f"{name} has a body of another length"))
+            if isinstance(response.message, Failure):
+                pending.future.set_exception(from_failure(response.message))
+            elif not _fill(pending.into, response.body):
+                name = type(response.message).__name__
+                pending.future.set_exception(BadMessage(f"{name} has a body of the wrong length"))
             else:
-                pending.future.set_result(answer.message)
+                pending.future.set_result(response.message)
         finally:
-            if answer.on_sent is not None:
-                answer.on_sent()
+            if response.on_sent is not None:
+                response.on_sent()
 
     def send_interim(self, message: object, number: int) -> None:
-        """Give the requester an answer before the answer to request ``number``."""
+        """Deliver an interim reply to request ``number``."""
         pending = self._pending.get(number)
         if pending is None:
             return
@@ -161,34 +168,34 @@ class LoopbackChannel:
             self._changes.subscribe(callback)
 
     async def close(self) -> None:
-        """Close the channel; what waits for an answer fails."""
+        """Close the channel and fail all pending requests."""
         if not self.closed:
             self.closed = True
             for pending in self._pending.values():
                 if not pending.future.done():
-                    pending.future.set_exception(self._lost())
+                    pending.future.set_exception(self._connection_error())
             self._incoming.cancel()
             self._changes.notify()
         await self._incoming.ended()
 
-    def _lost(self) -> ConnectionLost:
+    def _connection_error(self) -> ConnectionLost:
         return ConnectionLost(
-            f"{self.remote.name} is leaving, and answers its own requests no more"
+            f"{self.remote.name} is shutting down and no longer serves local requests"
         )
 
-    def _late(self, message: object, timeout: float) -> DeadlineExceeded:
+    def _timeout_error(self, message: object, timeout: float) -> DeadlineExceeded:
         return DeadlineExceeded(
-            f"no answer to {type(message).__name__} within {timeout:.1f} s from {self.remote.name}, "
-            "which is this very peer: raise cluster.timeout"
+            f"no reply to {type(message).__name__} within {timeout:.1f} s from {self.remote.name} "
+            "(this process): raise cluster.timeout"
         )
 
 
 def _fill(into: Sequence[memoryview], body: Sequence[Buffer]) -> bool:
-    """Copy a body into views of just its length; return False if they have another one.
+    """Copy ``body`` into the buffers ``into``; return False if their total lengths differ.
 
-    An answer without a body leaves them as they are.
+    An empty body leaves the buffers unchanged.
     """
-    pieces = [flat(piece) for piece in body]
+    pieces = [byte_view(piece) for piece in body]
     length = sum(map(len, pieces))
     if length and length != sum(map(len, into)):
         return False

@@ -1,7 +1,7 @@
-"""The network port: what a cluster needs of whatever connects its peers.
+"""The interfaces between a peer and its network.
 
-`paramserver.transport.tcp.network` implements it with sockets, and `paramserver.transport.inprocess`
-for a peer that asks itself. Simulations implement it with virtual time and faults.
+`paramserver.transport.tcp.network` implements them with sockets, and the simulator with virtual
+time and fault injection. `paramserver.transport.inprocess` implements a loopback `Channel`.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ A = TypeVar("A")
 
 
 class Channel(Protocol):
-    """A way to one other process, for requests."""
+    """A connection to another process, for sending requests."""
 
     @property
     def remote(self) -> Identity:
-        """The other side, as it has proved to be."""
+        """The authenticated identity of the remote process."""
 
     @property
     def closed(self) -> bool:
-        """True if no further request can be made."""
+        """True if the channel accepts no further requests."""
 
     async def request(
         self,
@@ -39,34 +39,47 @@ class Channel(Protocol):
         on_interim: Callable[[object], None] | None = None,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
-        """Send a request, and return its answer; wait for ``timeout`` seconds at most.
+        """Send a request and wait for its reply.
 
-        The body must stay unchanged until the answer. If the reply has a body, it fills the views of
-        ``into`` one after another, which hold just as many bytes. When this returns or raises, the
-        memory of ``body`` and ``into`` is the caller's again.
+        Once this returns or raises, ``body`` and ``into`` are no longer accessed.
+
+        Args:
+            message: The request.
+            body: Buffers to send after the message; they must not change during the call.
+            timeout: Seconds that the request may go without progress. Progress is the transfer of
+                its body or reply, of data queued ahead of them, or of data that the handler is
+                replicating, at `paramserver.base.timing.MIN_TRANSFER_RATE` or faster.
+            into: Buffers that receive the reply's body, if it has one. Their total size must match.
+            attempt: The attempt of the run or table that the request belongs to.
+            on_interim: Called with each interim reply.
+            on_progress: Called with a byte count about every tenth of `cluster.timeout` while a
+                slow transfer makes progress. Fast requests rarely trigger it.
+
+        Returns:
+            The reply message.
 
         Raises:
-            DeadlineExceeded: no answer in time; the text names the peer.
-            ConnectionLost: the channel ended before the answer, or by an answer that is none.
-            Unreachable: the other side ended the channel before it read the request.
-            TooLarge: the request is beyond the limits; it was not sent.
-            ParamserverError: the other side's answer.
+            DeadlineExceeded: No reply and no progress for ``timeout`` seconds.
+            ConnectionLost: The channel closed before the reply, or the reply was invalid.
+            Unreachable: The remote end closed the channel before it read the request.
+            TooLarge: The request exceeds the size limits; it was not sent.
+            ParamserverError: The handler raised this error.
         """
 
     def add_close_callback(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` when the channel closes; at once if it has closed already."""
 
     async def close(self) -> None:
-        """Close the channel; what waits for an answer fails."""
+        """Close the channel and fail all pending requests."""
 
 
 class Listener(Protocol):
-    """An address at which requests are answered."""
+    """A server that is listening for requests."""
 
     async def announce(self, address: str) -> None:
-        """Answer processes of this machine on a shorter way if there is one.
+        """Also accept local processes over a faster transport, if one is available.
 
-        ``address`` is the one at which all processes know this listener.
+        ``address`` is the advertised address under which they look this listener up.
         """
 
     async def close(self, timeout: float) -> None:
@@ -74,25 +87,32 @@ class Listener(Protocol):
 
 
 class Network(Protocol):
-    """Connects one process with others."""
+    """Opens channels to other processes, and accepts channels from them."""
 
     async def connect(self, address: str, timeout: float) -> Channel:
         """Open a channel to ``address`` within ``timeout`` seconds.
 
         Raises:
-            Unreachable: no process answers there in time, or one that does not speak this protocol.
-            AuthenticationFailed: the other side has another secret or cluster.
-            VersionMismatch: it speaks another version of the protocol.
+            Unreachable: Nothing responded in time, or the server does not speak this protocol.
+            AuthenticationFailed: The server has another secret or belongs to another cluster.
+            VersionMismatch: The server uses another protocol version.
         """
 
     async def listen(
         self, host: str, port: int, handler: Handler, budget: ReceiveBudget
     ) -> tuple[str, Listener]:
-        """Answer requests at a port of ``host``, at any free one if ``port`` is 0; return the address.
+        """Start serving requests.
 
-        ``budget`` bounds the memory of their bodies.
+        Args:
+            host: The interface to bind.
+            port: The port to bind; 0 picks a free one.
+            handler: Produces the response to each request.
+            budget: Bounds the memory of request bodies.
+
+        Returns:
+            The bound address as host:port, and the listener.
 
         Raises:
-            AddressInUse: another process has the port.
-            NotReady: the address cannot be bound.
+            AddressInUse: Another process is using the port.
+            NotReady: The address cannot be bound.
         """

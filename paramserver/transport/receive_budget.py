@@ -1,4 +1,4 @@
-"""Buffers for bodies that arrive: aligned, reused, and bounded for a connection and a whole peer."""
+"""A pool of aligned buffers for request bodies, bounded per connection and per peer."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from paramserver.base.arrays import Floats
 T = TypeVar("T")
 
 ALIGNMENT = 128
-SMALLEST = 4096
-"""The least bytes that a buffer takes."""
-STEPS = 3
-"""There are two to this power sizes of buffers between powers of two."""
-IDLE_SHARE = 8
-"""At most this part of the budget is kept in idle buffers."""
-MAX_ARRIVAL = 60.0
-"""Seconds that the rest of a body may take to arrive while others have no room."""
-CONNECTION_SHARE = 2
-"""At most this part of the budget is for one connection, unless it holds a single body."""
+MIN_BUFFER_SIZE = 4096
+"""Minimum size of a buffer, in bytes."""
+SIZE_CLASS_BITS = 3
+"""Each power of two is divided into ``2 ** SIZE_CLASS_BITS`` buffer sizes."""
+IDLE_DIVISOR = 8
+"""At most ``total // IDLE_DIVISOR`` bytes of free buffers are kept for reuse."""
+MAX_TRANSFER_TIME = 60.0
+"""Seconds that the rest of a body may take to arrive while other connections wait for memory."""
+QUOTA_DIVISOR = 2
+"""A connection may hold ``total // QUOTA_DIVISOR`` bytes, or a single larger body."""
 
 
-class ArrivedBody(abc.ABC):
-    """The body of a request, in one piece of memory."""
+class RequestBody(abc.ABC):
+    """A request's body in one contiguous buffer."""
 
     def __init__(self, view: memoryview) -> None:
         self.view = view
@@ -35,47 +35,47 @@ class ArrivedBody(abc.ABC):
 
     @abc.abstractmethod
     def release(self) -> None:
-        """Give the memory back; the second time does nothing."""
+        """Release the buffer. Idempotent."""
 
     def retain_floats(self) -> Floats | None:
-        """Return the body as numbers that may be kept for as long as they are needed.
+        """Return the body as a float32 array that owns the memory until it is garbage collected.
 
-        Their memory is free once nothing refers to them. None if others wait for it: then copy it.
+        Returns None if the memory is needed for other requests; the caller must copy it then.
         """
         return None
 
 
-class ReceiveBuffer(ArrivedBody):
-    """A piece of a budget: a writable, aligned view, released once to the ``share`` that holds it.
+class ReceiveBuffer(RequestBody):
+    """A writable, aligned buffer that counts against a connection's ``quota`` until released.
 
-    If an error loses a buffer on its way, its bytes are free once nothing refers to it.
+    If an exception leaks the buffer, its bytes return to the budget when it is garbage collected.
     """
 
-    share: ReceiveShare | None = None
+    quota: ReceiveQuota | None = None
 
-    def __init__(self, whole: memoryview, length: int) -> None:
-        super().__init__(whole[:length])
-        self._whole = whole
+    def __init__(self, block: memoryview, length: int) -> None:
+        super().__init__(block[:length])
+        self._whole = block
 
     def __repr__(self) -> str:
-        state = "released" if self.share is None else "held"
+        state = "released" if self.quota is None else "held"
         return f"<ReceiveBuffer of {len(self.view)} bytes, {state}>"
 
     def __del__(self) -> None:
-        if self.share is not None:
-            self.share.budget.lost.append((self.share, len(self._whole)))
+        if self.quota is not None:
+            self.quota.budget.leaked.append((self.quota, len(self._whole)))
 
     def release(self) -> None:
-        """Give the memory back; the second time does nothing."""
-        share, self.share = self.share, None
-        if share is not None:
-            share.budget.give(share, self._whole)
+        """Return the buffer to the pool. Idempotent."""
+        quota, self.quota = self.quota, None
+        if quota is not None:
+            quota.budget.release(quota, self._whole)
 
 
-class ReceiveShare:
-    """The part of a budget that one connection holds.
+class ReceiveQuota:
+    """One connection's account in a `ReceiveBudget`.
 
-    ``wake`` is called when `take` may have room after it had none.
+    ``wake`` is called when an `acquire` that returned None may succeed.
     """
 
     def __init__(self, budget: ReceiveBudget, wake: Callable[[], None]) -> None:
@@ -83,38 +83,40 @@ class ReceiveShare:
         self.wake = wake
         self.held = 0
         self.full = False
-        """True if this connection waits for its own bodies to be released."""
+        """True if the connection is at its quota and waits for its own buffers."""
 
     def __repr__(self) -> str:
-        return f"<ReceiveShare of {self.held} bytes in {self.budget!r}>"
+        return f"<ReceiveQuota of {self.held} bytes in {self.budget!r}>"
 
-    def take(self, length: int) -> ReceiveBuffer | None:
-        """Take memory for ``length`` bytes; None if there is no room now. Ask again after `wake`."""
-        return self.budget.take(self, length)
+    def acquire(self, length: int) -> ReceiveBuffer | None:
+        """Return a buffer of ``length`` bytes, or None if the caller must wait for ``wake``."""
+        return self.budget.acquire(self, length)
 
-    def leave(self) -> None:
-        """Wait for room no more."""
+    def cancel_wait(self) -> None:
+        """Stop waiting for memory."""
         self.full = False
-        self.budget.leave(self)
+        self.budget.cancel_wait(self)
 
 
 class ReceiveBudget:
-    """The bytes that the connections of one peer may hold in bodies received.
+    """Bounds the memory that all connections of a peer hold in request bodies.
 
-    A body larger than the rest of the budget waits, unless nothing else is held: then it may exceed
-    the budget, since a frame's own limit has been checked already. Connections get room in the order in
-    which they first asked, and none overtakes: large bodies do not starve beside small ones. A
-    connection that holds its share waits for itself, and holds up no other.
+    A body that does not fit waits, unless nothing else is held: then it may exceed the budget,
+    since the frame size limit still applies. Waiting connections are served in FIFO order, so large
+    bodies do not starve. A connection that is at its own quota does not block others.
+
+    Args:
+        total: The budget in bytes.
     """
 
     def __init__(self, total: int = 1 << 30) -> None:
         self.total = total
-        self.lost: deque[tuple[ReceiveShare, int]] = deque()
-        """The buffers that errors lost, from any thread."""
+        self.leaked: deque[tuple[ReceiveQuota, int]] = deque()
+        """Quota and size of buffers collected without release; appended from any thread."""
         self._held = 0
         self._idle: dict[int, list[memoryview]] = {}
         self._idle_bytes = 0
-        self._waiting: dict[ReceiveShare, int] = {}
+        self._waiting: dict[ReceiveQuota, int] = {}
 
     def __repr__(self) -> str:
         return (
@@ -124,67 +126,67 @@ class ReceiveBudget:
 
     @property
     def held(self) -> int:
-        """The bytes held now."""
-        while self.lost:
-            share, size = self.lost.popleft()
-            share.held -= size
+        """Number of bytes currently in use."""
+        while self.leaked:
+            quota, size = self.leaked.popleft()
+            quota.held -= size
             self._held -= size
         return self._held
 
     @property
-    def missing(self) -> int:
-        """The bytes that have to be given back until all have room that wait for it."""
+    def shortfall(self) -> int:
+        """Number of bytes that must be released to satisfy all waiting connections."""
         if not self._waiting:
             return 0
         return max(sum(self._waiting.values()) + self.held - self.total, 0)
 
-    def share(self, wake: Callable[[], None]) -> ReceiveShare:
-        """Return the share of a new connection."""
-        return ReceiveShare(self, wake)
+    def quota(self, wake: Callable[[], None]) -> ReceiveQuota:
+        """Create the quota of a new connection; see `ReceiveQuota` for ``wake``."""
+        return ReceiveQuota(self, wake)
 
-    def take(self, share: ReceiveShare, length: int) -> ReceiveBuffer | None:
-        """Take memory for a share; None if it has to wait."""
+    def acquire(self, quota: ReceiveQuota, length: int) -> ReceiveBuffer | None:
+        """Return a buffer of ``length`` bytes charged to ``quota``, or None if it must wait."""
         size = size_class(length)
-        held = self.held if self.lost else self._held
-        share.full = share.held > 0 and share.held + size > self.total // CONNECTION_SHARE
-        if share.full:
+        held = self.held if self.leaked else self._held
+        quota.full = quota.held > 0 and quota.held + size > self.total // QUOTA_DIVISOR
+        if quota.full:
             return None
         if (held and held + size > self.total) or (
-            self._waiting and next(iter(self._waiting)) is not share
+            self._waiting and next(iter(self._waiting)) is not quota
         ):
-            self._waiting.setdefault(share, size)
+            self._waiting.setdefault(quota, size)
             return None
         buffer = ReceiveBuffer(self._memory(size), length)
-        share.held += size
+        quota.held += size
         self._held += size
-        buffer.share = share
-        self.leave(share)
+        buffer.quota = quota
+        self.cancel_wait(quota)
         return buffer
 
-    def give(self, share: ReceiveShare, whole: memoryview) -> None:
-        """Take memory back, and wake the share that waits for it."""
-        size = len(whole)
+    def release(self, quota: ReceiveQuota, block: memoryview) -> None:
+        """Return a block to the pool, and wake the connections that wait for memory."""
+        size = len(block)
         self._held -= size
-        share.held -= size
-        if self._idle_bytes + size <= self.total // IDLE_SHARE:
-            self._idle.setdefault(size, []).append(whole)
+        quota.held -= size
+        if self._idle_bytes + size <= self.total // IDLE_DIVISOR:
+            self._idle.setdefault(size, []).append(block)
             self._idle_bytes += size
-        if share.full:
-            share.wake()
+        if quota.full:
+            quota.wake()
         if self._waiting:
             self._wake_next()
 
-    def leave(self, share: ReceiveShare) -> None:
-        """Take a share out of the queue."""
-        if self._waiting and self._waiting.pop(share, None) is not None:
+    def cancel_wait(self, quota: ReceiveQuota) -> None:
+        """Remove ``quota`` from the wait queue."""
+        if self._waiting and self._waiting.pop(quota, None) is not None:
             self._wake_next()
 
     def _wake_next(self) -> None:
-        """Wake the first share that waits, if there is room for it."""
+        """Wake the first waiting connection if its body fits now."""
         if self._waiting:
-            share, size = next(iter(self._waiting.items()))
+            quota, size = next(iter(self._waiting.items()))
             if not self.held or self.held + size <= self.total:
-                share.wake()
+                quota.wake()
 
     def _memory(self, size: int) -> memoryview:
         idle = self._idle.get(size)
@@ -197,35 +199,35 @@ class ReceiveBudget:
 
 
 class BodyProgress(NamedTuple):
-    """A body on its way: its request's number, the bytes that it lacks, when the last ones came."""
+    """A partially received body: its request number, the bytes left, and when data last arrived."""
 
     request: int
     left: int
-    last_heard: float
+    last_received: float
 
 
-def slowest_first(
+def find_stalled(
     before: Mapping[T, BodyProgress], now: Mapping[T, BodyProgress], seconds: float
 ) -> list[T]:
-    """Return the bodies that would not be whole within `MAX_ARRIVAL`, the slowest first.
+    """Return the keys of bodies that will not finish within `MAX_TRANSFER_TIME`, slowest first.
 
-    The pace of a body is what it brought in the ``seconds`` between two looks. Of those that brought
-    nothing, the first is the one that has stood still for longest.
+    Rates are measured between the samples ``before`` and ``now``, taken ``seconds`` apart. Among
+    equal rates, the body that has been stalled the longest comes first.
     """
-    found: list[tuple[float, float, int, T]] = []
+    stalled: list[tuple[float, float, int, T]] = []
     for key, body in now.items():
         earlier = before.get(key)
         if earlier is None or earlier.request != body.request:
             continue
-        pace = (earlier.left - body.left) / seconds
-        if body.left > pace * MAX_ARRIVAL:
-            found.append((pace, body.last_heard, len(found), key))
-    return [key for *_, key in sorted(found)]
+        rate = (earlier.left - body.left) / seconds
+        if body.left > rate * MAX_TRANSFER_TIME:
+            stalled.append((rate, body.last_received, len(stalled), key))
+    return [key for *_, key in sorted(stalled)]
 
 
 def size_class(length: int) -> int:
-    """Round a length up so that freed memory is reused: eight sizes between powers of two."""
-    if length <= SMALLEST:
-        return SMALLEST
-    step = 1 << (length - 1).bit_length() - 1 - STEPS
+    """Round ``length`` up to a size class, so that freed buffers can be reused."""
+    if length <= MIN_BUFFER_SIZE:
+        return MIN_BUFFER_SIZE
+    step = 1 << (length - 1).bit_length() - 1 - SIZE_CLASS_BITS
     return -(-length // step) * step

@@ -1,4 +1,4 @@
-"""What the users of a connection hold: incoming requests, responses, replies; errors as messages."""
+"""Requests and responses as handlers see them, and conversion between errors and messages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from paramserver.base.arrays import Floats
 from paramserver.errors import NotReady, ParamserverError, ProtocolError, Unreachable, from_wire
-from paramserver.transport.receive_budget import ArrivedBody
+from paramserver.transport.receive_budget import RequestBody
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.handshake import Failure
 from paramserver.wire.receiver import BodySink, Discard
@@ -19,28 +19,34 @@ M_co = TypeVar("M_co", covariant=True)
 S = TypeVar("S")
 R = TypeVar("R", bound="Response | Awaitable[Response]")
 
-MAX_TEXT = 16 * 1024
-MAX_WORD = 1024
-NOTHING = memoryview(b"")
+MAX_ERROR_TEXT_LENGTH = 16 * 1024
+MAX_DETAIL_LENGTH = 1024
+EMPTY_BODY = memoryview(b"")
 
 
 class Requester(Protocol):
-    """The side that made a request, as its handler sees it."""
+    """The connection on which a request arrived, as seen by its handler."""
 
     @property
     def remote(self) -> Identity:
-        """Who asks."""
+        """The identity of the process that sent the request."""
 
     def send_interim(self, message: object, number: int) -> None:
-        """Send an answer before the answer to request ``number``; it has no body."""
+        """Send an interim reply, without a body, to request ``number``."""
 
     def add_close_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` when the way to it closes; at once if it has closed already."""
+        """Call ``callback`` when the connection closes; at once if it has closed already."""
 
 
 @dataclass(slots=True)
 class Response:
-    """An answer; ``on_sent`` is called once the body's memory is no longer needed."""
+    """A handler's response.
+
+    Attributes:
+        message: The reply message.
+        body: Buffers to send after the message, without copying.
+        on_sent: Called once the transport no longer needs ``body``.
+    """
 
     message: object
     body: Sequence[Buffer] = ()
@@ -48,7 +54,15 @@ class Response:
 
 
 class Request(Generic[M_co]):
-    """An incoming request. Its body's memory is released with the answer, unless kept."""
+    """An incoming request.
+
+    Attributes:
+        connection: The connection on which it arrived.
+        message: The decoded request message.
+        body: The request's body; valid until the response is sent, unless `keep` is called.
+        attempt: The attempt of the run or table that the request belongs to.
+        number: The request's ID on its connection.
+    """
 
     __slots__ = ("_kept", "_sink", "attempt", "body", "connection", "message", "number")
 
@@ -63,7 +77,7 @@ class Request(Generic[M_co]):
         self.connection = connection
         self.message = message
         self.attempt = attempt
-        self.body = sink.view if isinstance(sink, ArrivedBody) else NOTHING
+        self.body = sink.view if isinstance(sink, RequestBody) else EMPTY_BODY
         self._sink = sink
         self.number = number
         self._kept = False
@@ -73,46 +87,48 @@ class Request(Generic[M_co]):
         return f"<Request {name} + {len(self.body)} bytes from {self.connection.remote.name}>"
 
     def interim(self, message: object) -> None:
-        """Send an interim answer; the answer itself follows."""
+        """Send an interim reply ahead of the final response."""
         self.connection.send_interim(message, self.number)
 
     def keep(self) -> BodySink:
-        """Keep the body beyond the answer; release the sink that this returns.
+        """Take ownership of the body's buffer; the caller must release the returned sink.
 
-        A response whose own body is part of the request's must keep it, and release it in
-        ``on_sent``.
+        A handler whose response body refers to the request body must call this, and release the
+        sink in ``on_sent``.
         """
         self._kept = True
         return self._sink if self._sink is not None else Discard(0)
 
     def retain_floats(self) -> Floats | None:
-        """Return the body as numbers that may be kept, None if it must be copied for that."""
-        if not isinstance(self._sink, ArrivedBody):
+        """Return the body as a float32 array that outlives the request, or None if that needs a
+        copy.
+        """
+        if not isinstance(self._sink, RequestBody):
             return None
         numbers = self._sink.retain_floats()
         self._kept = self._kept or numbers is not None
         return numbers
 
     def finish(self) -> None:
-        """Release the body's memory, unless it was kept."""
+        """Release the body's buffer, unless the handler took ownership of it."""
         if self._sink is not None and not self._kept:
             self._sink.release()
 
 
 HandlerResult = Response | Awaitable[Response]
-"""What a handler returns: a response, or one that is still to come."""
+"""What a handler returns: a response, or an awaitable of one."""
 Handler = Callable[[Request[Any]], HandlerResult]
 
 
-async def await_response(answered: HandlerResult) -> Response:
-    """Return a response once it is there."""
-    return answered if isinstance(answered, Response) else await answered
+async def await_response(result: HandlerResult) -> Response:
+    """Return a handler's response, awaiting it if necessary."""
+    return result if isinstance(result, Response) else await result
 
 
 def handles(
     message: type[M],
 ) -> Callable[[Callable[[S, Request[M]], R]], Callable[[S, Request[M]], R]]:
-    """Mark the method that answers a message; see `collect_handlers`."""
+    """Mark a method as the handler of a message class; see `collect_handlers`."""
 
     def mark(method: Callable[[S, Request[M]], R]) -> Callable[[S, Request[M]], R]:
         method.__dict__[_HANDLES] = message
@@ -125,7 +141,7 @@ _HANDLES = "handles"
 
 
 def collect_handlers(service: object) -> dict[type, Handler]:
-    """Return a service's methods that `handles` marked, by the message that each answers."""
+    """Return the methods of ``service`` that are marked with `handles`, by message class."""
     return {
         method.__dict__[_HANDLES]: getattr(service, name)
         for name, method in vars(type(service)).items()
@@ -134,39 +150,39 @@ def collect_handlers(service: object) -> dict[type, Handler]:
 
 
 def to_failure(error: ParamserverError) -> Failure:
-    """Return an error as a message, with the values of its detail that are plain and short."""
-    detail = {key: value for key, value in error.detail.items() if _plain(value)}
-    text = str(error)[:MAX_TEXT].encode(errors="backslashreplace").decode()
+    """Convert an error to a `Failure` message, keeping only small scalars of its ``detail``."""
+    detail = {key: value for key, value in error.detail.items() if _is_small_scalar(value)}
+    text = str(error)[:MAX_ERROR_TEXT_LENGTH].encode(errors="backslashreplace").decode()
     return Failure(code=type(error).__name__, text=text, detail=detail)
 
 
 def from_failure(failure: Failure) -> ParamserverError:
-    """Return the error that a message holds."""
+    """Convert a `Failure` message back to an error."""
     detail = {key: value for key, value in failure.detail.items() if key not in ("self", "text")}
     return from_wire(failure.code, failure.text, detail)
 
 
 def handshake_error(failure: Failure) -> ParamserverError:
-    """Return the error with which the other side ended the handshake; a stranger may send no other.
+    """Convert a `Failure` from an unauthenticated peer to an error that is safe to raise and log.
 
-    Its text is made one line of printable characters: it goes into this peer's log.
+    Unexpected error classes become `Unreachable`, and the text is reduced to one printable line.
     """
-    text = "".join(one if one.isprintable() else " " for one in failure.text)
+    text = "".join(char if char.isprintable() else " " for char in failure.text)
     error = from_failure(Failure(failure.code, text, failure.detail))
     if isinstance(error, NotReady | ProtocolError | Unreachable):
         return error
-    return Unreachable(f"refused: {error}")
+    return Unreachable(f"handshake rejected: {error}")
 
 
-def flat(piece: Buffer) -> memoryview:
-    """Return a view of bytes of any contiguous buffer."""
+def byte_view(piece: Buffer) -> memoryview:
+    """Return a one-dimensional byte view of any contiguous buffer."""
     view = memoryview(piece)
     return view if view.format == "B" and view.ndim == 1 else view.cast("B")
 
 
-def _plain(value: object) -> bool:
+def _is_small_scalar(value: object) -> bool:
     if isinstance(value, int):
         return -(1 << 63) <= value < 1 << 64
     if isinstance(value, str):
-        return len(value) <= MAX_WORD
+        return len(value) <= MAX_DETAIL_LENGTH
     return isinstance(value, float) or value is None

@@ -1,9 +1,9 @@
-"""The wire: bytes in, messages out, and back. No I/O.
+"""The wire protocol: conversion between bytes and messages, without I/O.
 
-frames       a fixed header, a meta, a body; their limits
-receiver     makes frames of the bytes of a stream
-codec        the meta's values as msgpack
-registry     message classes by kind, checked when they are read
-messages/    one file a conversation: handshake, cluster, shard, scheduler
-handshake    both sides prove that they hold the cluster's secret
+frames       frame layout (header, metadata, body) and size limits
+receiver     splits a byte stream into frames
+codec        msgpack encoding of metadata
+registry     message classes by kind, validated on decoding
+messages/    message definitions, one module per service
+handshake    mutual authentication with the cluster secret
 """

@@ -1,11 +1,10 @@
-"""The receiving half of a connection, as a state machine of buffers: no sockets.
+"""A sans-I/O parser that splits a byte stream into frames.
 
-It says where the next bytes go (`Receiver.get_buffer`), takes note of them
-(`Receiver.buffer_updated`) and makes frames of them one by one (`Receiver.next_frame`). Headers and
-metas pass through a scratch buffer, so that a small frame is one read. A body goes straight to its
-sink: a buffer of the receive budget, or the views that the requester of a reply gave. If the budget
-has no room now, the receiver is stalled: the caller stops reading, and asks for the next frame again
-once there may be room.
+The caller reads into `Receiver.get_buffer`, reports the count to `Receiver.buffer_updated`, and
+collects frames from `Receiver.next_frame`. Headers and metadata pass through a scratch buffer, so a
+small frame takes one read. A body is read directly into its sink: a buffer from the receive budget,
+or the requester's own buffers for a reply. If no sink is available the receiver is ``stalled``: the
+caller stops reading, and calls `Receiver.next_frame` again when memory is freed.
 """
 
 from __future__ import annotations
@@ -25,42 +24,42 @@ from paramserver.wire.frames import (
     parse_header,
 )
 
-SCRATCH = 64 * 1024
-FIRST_SCRATCH = 4096
+SCRATCH_SIZE = 64 * 1024
+HANDSHAKE_SCRATCH_SIZE = 4096
 _REPLY = int(Flags.REPLY)
 _SHARED_BODY = int(Flags.SHARED_BODY)
 _CHECKED_BODY = int(Flags.CHECKED_BODY)
 
 
 class BodySink(Protocol):
-    """The memory that a body is read into: views of just as many bytes."""
+    """The destination of a frame's body: ``views`` whose lengths add up to the body's length."""
 
     views: Sequence[memoryview]
 
     def release(self) -> None:
-        """Give the memory back."""
+        """Release the memory."""
 
 
 class Discard:
-    """The sink of a body that is not wanted: it overwrites the same bytes over and over.
+    """A sink for an unwanted body, which overwrites one small buffer repeatedly.
 
-    The checksum cannot be verified then, so nothing may be made of such a frame.
+    The checksum cannot be verified, so such a frame must be ignored.
     """
 
     __slots__ = ("views",)
 
     def __init__(self, length: int) -> None:
-        block = memoryview(bytearray(min(length, SCRATCH)))
+        block = memoryview(bytearray(min(length, SCRATCH_SIZE)))
         whole, rest = divmod(length, max(len(block), 1))
         self.views: Sequence[memoryview] = [block] * whole + ([block[:rest]] if rest else [])
 
     def release(self) -> None:
-        """Do nothing: there is no memory to give back."""
+        """Do nothing: this sink holds no pooled memory."""
 
 
 @dataclass(slots=True)
 class Frame:
-    """A whole frame; ``sink`` holds its body, None if it has none."""
+    """A complete frame; ``sink`` holds its body, or is None if it has no body."""
 
     header: Header
     meta: bytes
@@ -71,16 +70,22 @@ class Frame:
 
 
 class Receiver:
-    """Makes frames of bytes. ``choose`` returns a body's sink, None if there is no room now.
+    """Splits a byte stream into frames.
 
-    Frames must carry the other side's ``seal`` once there is one.
+    Args:
+        limits: Maximum frame sizes until `open` is called.
+        choose: Returns the sink for a frame's body, or None if no memory is available now.
+
+    Attributes:
+        mac: Once set, every frame must carry a valid MAC.
+        stalled: True while the current frame waits for a sink.
     """
 
     def __init__(self, limits: Limits, choose: Callable[[Header], BodySink | None]) -> None:
         self._limits = limits
         self._choose = choose
-        self._largest = FIRST_SCRATCH
-        self._scratch = bytearray(FIRST_SCRATCH)
+        self._scratch_size = HANDSHAKE_SCRATCH_SIZE
+        self._scratch = bytearray(HANDSHAKE_SCRATCH_SIZE)
         self._view = memoryview(self._scratch)
         self._start = 0
         self._stop = 0
@@ -90,7 +95,7 @@ class Receiver:
         self._views: list[memoryview] = []
         self._filled = 0
         self._closed = False
-        self.seal: FrameMac | None = None
+        self.mac: FrameMac | None = None
         self.stalled = False
 
     def __repr__(self) -> str:
@@ -98,40 +103,40 @@ class Receiver:
 
     @property
     def incomplete(self) -> bool:
-        """True if a frame has begun and is not whole yet."""
+        """True if a frame has been partially received."""
         return self._header is not None or self._stop > self._start
 
     @property
     def arriving(self) -> Header | None:
-        """The header of the frame whose body is on its way into its sink."""
+        """The header of the frame whose body is currently being received, if any."""
         return self._header if self._views else None
 
     @property
     def body_left(self) -> int:
-        """The bytes that the body under way still lacks."""
+        """Number of bytes still missing from the body being received."""
         return sum(map(len, self._views)) - self._filled
 
     def open(self, limits: Limits) -> None:
-        """Take frames up to ``limits`` from here on: the other side is known now."""
+        """Raise the size limits to ``limits`` after a successful handshake."""
         self._limits = limits
-        self._largest = SCRATCH
-        self._resize(SCRATCH)
+        self._scratch_size = SCRATCH_SIZE
+        self._resize(SCRATCH_SIZE)
 
     def get_buffer(self) -> memoryview:
-        """Return the memory for the next bytes; never empty unless stalled."""
+        """Return the buffer to read into next; it is never empty unless stalled."""
         if self._views:
             view = self._views[-1]
             return view[self._filled :] if self._filled else view
         if self._start == self._stop:
             self._start = self._stop = 0
-            if len(self._scratch) > self._largest:
-                self._resize(self._largest)
+            if len(self._scratch) > self._scratch_size:
+                self._resize(self._scratch_size)
         elif self._stop == len(self._scratch):
             self._resize(len(self._scratch))
         return self._view[self._stop :]
 
     def buffer_updated(self, count: int) -> None:
-        """Take note of ``count`` bytes written into the buffer."""
+        """Record that ``count`` bytes were written to the buffer from `get_buffer`."""
         if self._closed:
             return
         if self._views:
@@ -140,11 +145,11 @@ class Receiver:
             self._stop += count
 
     def next_frame(self) -> Frame | None:
-        """Return the next whole frame, None if bytes, or room for a body, are missing.
+        """Return the next complete frame, or None if more bytes or a sink are needed.
 
         Raises:
-            ProtocolError: these bytes are no frame, or one beyond the limits.
-            VersionMismatch: they are one of another version of the protocol.
+            ProtocolError: The frame is invalid or too large.
+            VersionMismatch: The frame belongs to another protocol version.
         """
         header = self._header
         if header is None:
@@ -159,17 +164,17 @@ class Receiver:
             self.stalled = sink is None
             if sink is None:
                 return None
-            self._begin(sink)
+            self._start_body(sink)
         if self._views:
             return None
         sink = self._sink
         if not isinstance(sink, Discard) and not self._is_intact(header, sink):
-            raise BadFrame(f"{header} was damaged on its way")
+            raise BadFrame(f"frame was corrupted in transit: {header}")
         self._header = self._sink = None
         return Frame(header, self._meta, sink)
 
     def forget(self, request: int) -> None:
-        """Discard the rest of a reply's body: its requester has gone, and with it the views."""
+        """Discard the rest of the reply to ``request``, whose caller has taken its buffers back."""
         header = self._header
         if (
             self._sink is not None
@@ -184,7 +189,7 @@ class Receiver:
             self._filled = 0
 
     def close(self) -> None:
-        """Take no more: release the sink of a half-read body, drop the bytes read."""
+        """Stop receiving: release the sink of a partial body and drop buffered bytes."""
         self._closed = True
         self.stalled = False
         sink, self._sink = self._sink, None
@@ -195,14 +200,14 @@ class Receiver:
             sink.release()
 
     def _is_intact(self, header: Header, sink: BodySink | None) -> bool:
-        """Return True if the checksum of the frame that is whole now is right."""
+        """Return True if the checksum or MAC of the frame just completed is valid."""
         body = () if sink is None or not header.flags & _CHECKED_BODY else sink.views
-        if self.seal is None:
+        if self.mac is None:
             return compute_checksum(self._meta, body) == header.checksum
-        return self.seal.verify(self._raw, self._meta, body)
+        return self.mac.verify(self._raw, self._meta, body)
 
     def _next_header(self) -> Header | None:
-        """Take header and meta from the scratch buffer; None if the meta is not all here."""
+        """Consume a header and its metadata from the scratch buffer; return None if incomplete."""
         start = self._start
         begin = start + HEADER_SIZE
         self._raw = bytes(self._view[start:begin])
@@ -225,14 +230,14 @@ class Receiver:
         self._view[: len(waiting)] = waiting
         self._start, self._stop = 0, len(waiting)
 
-    def _begin(self, sink: BodySink) -> None:
-        """Fill a sink, first with the body's bytes in the scratch buffer."""
+    def _start_body(self, sink: BodySink) -> None:
+        """Start filling ``sink``, with the body bytes already in the scratch buffer."""
         self._sink = sink
         self._filled = 0
         views, start = sink.views, self._start
         if len(views) == 1 and len(views[0]) <= self._stop - start:
             self._start = start + len(views[0])
-            views[0][:] = self._view[start : self._start]  # a small body is here at once
+            views[0][:] = self._view[start : self._start]  # the whole body is buffered
             return
         self._views = [view for view in reversed(views) if len(view)]
         while self._views and self._start < self._stop:

@@ -1,8 +1,8 @@
-"""Message classes by kind; their fields travel in order as a msgpack list, and are checked when read.
+"""The registry of message classes. Fields are sent as a msgpack list and validated on decoding.
 
-Other modules define messages with the decorator `message`. Kinds: 1 to 15 the transport's own, 32 to 63
-coordination, 64 to 95 shard, 96 to 127 scheduler, 128 to 159 cluster, 160 to 175 doctor, 176 to 191
-the events of a run, 192 to 207 the members of a chain.
+Messages are defined with the `message` decorator. Each has a numeric kind: 1 to 15 transport, 32 to
+63 coordination, 64 to 95 shard, 96 to 127 scheduler, 128 to 159 cluster, 160 to 175 doctor, 176 to
+191 scheduler events, 192 to 207 replication.
 """
 
 from __future__ import annotations
@@ -41,9 +41,10 @@ A_co = TypeVar("A_co", covariant=True)
 
 
 class RequestMessage(Generic[A_co]):
-    """The base of a request: ``Pull(RequestMessage[PullReply])`` is answered by `PullReply`, or by an error.
+    """Base class of requests, parameterized by the reply type.
 
-    So a request's answer is named once, where the request is, for the type checker and at run time.
+    ``class Probe(RequestMessage[Alive])`` declares the reply both for the type checker and for
+    validation at run time. Any request may also get an error reply.
     """
 
     control = False
@@ -51,22 +52,22 @@ class RequestMessage(Generic[A_co]):
 
 
 class ReplyKinds(NamedTuple):
-    """The kinds that may answer a request: at the end, and before it."""
+    """The message kinds that are valid as a request's final and interim replies."""
 
     final: tuple[int, ...]
     interim: tuple[int, ...]
 
 
 class _MessageKind:
-    """A kind of message: its class, the validator of its fields once needed, and its answers."""
+    """A registry entry: a message class, its valid replies, and a lazily built validator."""
 
-    def __init__(self, cls: type, answers: ReplyKinds) -> None:
+    def __init__(self, cls: type, replies: ReplyKinds) -> None:
         self.cls = cls
-        self.answers = answers
+        self.replies = replies
 
     @functools.cached_property
     def validate(self) -> Callable[[Any], tuple[object, ...]]:
-        """The validator: from the list that travelled to the values of the class's fields."""
+        """A function that converts a decoded list to the validated values of the class's fields."""
         fields = tuple(self.cls.__annotations__.values())
         whole = Annotated[tuple[fields], Strict(False)]  # type: ignore[valid-type]
         adapter: TypeAdapter[tuple[object, ...]] = TypeAdapter(whole, config=STRICT)
@@ -94,45 +95,46 @@ def _repr(self: object) -> str:
 
 @dataclass_transform(frozen_default=True)
 def message(kind: int, *, interim: tuple[type, ...] = ()) -> Callable[[type[T]], type[T]]:
-    """Make an annotated class a dataclass that travels as ``kind`` (1 to 255).
+    """Turn an annotated class into a dataclass and register it as a message.
 
-    A request names its answers by its base `RequestMessage`, and here the messages that may come before them.
+    Messages are frozen for the type checker only, and share ``__eq__`` and ``__repr__``: generating
+    these methods for 60 classes would slow down the start of every command.
 
-    The type checker sees that messages are not changed. All classes share the methods that a frozen
-    dataclass would compile for itself: for 60 classes that time would delay every command's start.
+    Args:
+        kind: The message's number on the wire, from 1 to 255.
+        interim: For a request, the message classes allowed as interim replies.
 
     Raises:
-        ValueError: the kind is taken, or out of range.
+        ValueError: ``kind`` is already registered, or out of range.
     """
 
     def register(cls: type[T]) -> type[T]:
         cls.__annotations__ = {
-            name: _loosen(annotation)
+            name: _accept_lists(annotation)
             for name, annotation in get_type_hints(cls, include_extras=True).items()
         }
         for name in cls.__annotations__:
             value = getattr(cls, name, None)
             if isinstance(value, list | dict):
                 setattr(cls, name, dataclasses.field(default_factory=value.copy))
-        made = dataclasses.dataclass(eq=False, repr=False)(cls)
+        message_class = dataclasses.dataclass(eq=False, repr=False)(cls)
         if not 0 < kind < 256 or kind in _KINDS:
-            raise ValueError(
-                f"kind {kind} of message {cls.__name__} is taken or not in 1 to 255: give it another"
-            )
-        made.__eq__ = _equal  # type: ignore[method-assign]
-        made.__hash__ = None  # type: ignore[assignment]
-        made.__repr__ = _repr  # type: ignore[method-assign]
+            raise ValueError(f"kind {kind} of message {cls.__name__} is taken or not in 1 to 255")
+        message_class.__eq__ = _equal  # type: ignore[method-assign]
+        message_class.__hash__ = None  # type: ignore[assignment]
+        message_class.__repr__ = _repr  # type: ignore[method-assign]
         _KINDS[kind] = _MessageKind(
-            made, ReplyKinds((*_kinds(_answers_of(cls)), FAILURE), (*_kinds(interim), PROGRESS))
+            message_class,
+            ReplyKinds((*_kinds(_reply_classes(cls)), FAILURE), (*_kinds(interim), PROGRESS)),
         )
-        _NUMBERS[made] = kind
-        return made
+        _NUMBERS[message_class] = kind
+        return message_class
 
     return register
 
 
-def _answers_of(cls: type) -> tuple[type, ...]:
-    """Return the messages that answer a request, none for other messages."""
+def _reply_classes(cls: type) -> tuple[type, ...]:
+    """Return the reply classes of a request class, or an empty tuple for other messages."""
     for base in getattr(cls, "__orig_bases__", ()):
         if get_origin(base) is RequestMessage:
             (answer,) = get_args(base)
@@ -141,20 +143,20 @@ def _answers_of(cls: type) -> tuple[type, ...]:
 
 
 def _kinds(classes: Iterable[type]) -> tuple[int, ...]:
-    return tuple(_NUMBERS[one] for one in classes)
+    return tuple(_NUMBERS[item] for item in classes)
 
 
-def _loosen(annotation: Any) -> Any:
-    """Let tuples be read from lists, since msgpack has lists only; all else stays strict.
+def _accept_lists(annotation: Any) -> Any:
+    """Rewrite a type so that tuples validate from lists, since msgpack has no tuples.
 
-    A NamedTuple is read as a tuple of its fields, and made of that: pydantic's own way takes thrice as
-    long.
+    Everything else stays strict. A NamedTuple is validated as a plain tuple and then converted,
+    which is three times faster than pydantic's own support.
     """
     if isinstance(annotation, type) and issubclass(annotation, tuple):
         fields = get_type_hints(annotation, include_extras=True).values()
         make = functools.partial(tuple.__new__, annotation)
         return Annotated[
-            _loosen(tuple[tuple(fields)]),  # type: ignore[misc]
+            _accept_lists(tuple[tuple(fields)]),  # type: ignore[misc]
             GetPydanticSchema(
                 lambda source, read: core_schema.no_info_after_validator_function(
                     make, read(source)
@@ -165,38 +167,38 @@ def _loosen(annotation: Any) -> Any:
     if not inner:
         return annotation
     if origin in (Union, UnionType):
-        return Union[tuple(_loosen(one) for one in inner)]  # noqa: UP007
-    rebuilt = origin[tuple(one if one is ... else _loosen(one) for one in inner)]
+        return Union[tuple(_accept_lists(item) for item in inner)]  # noqa: UP007
+    rebuilt = origin[tuple(item if item is ... else _accept_lists(item) for item in inner)]
     return Annotated[rebuilt, Strict(False)] if origin is tuple else rebuilt
 
 
 def encode(value: object) -> tuple[int, bytes]:
-    """Return a message's kind and meta."""
+    """Return a message's kind and its serialized fields."""
     return _NUMBERS[type(value)], pack([*value.__dict__.values()])
 
 
 def reply_kinds(cls: type) -> ReplyKinds:
-    """Return the kinds that may answer a request of a class.
+    """Return the valid reply kinds of a request class.
 
     Raises:
-        KeyError: it is no message.
+        KeyError: ``cls`` is not a registered message.
     """
-    return _KINDS[_NUMBERS[cls]].answers
+    return _KINDS[_NUMBERS[cls]].replies
 
 
 def decode(kind: int, meta: bytes | memoryview, *, max_size: int = MAX_MESSAGE_SIZE) -> Any:
-    """Read a message, whose meta has ``max_size`` bytes at most.
+    """Deserialize and validate a message of at most ``max_size`` bytes.
 
     Raises:
-        BadMessage: the kind is unknown, or the meta does not hold its fields.
+        BadMessage: ``kind`` is unknown, or ``meta`` does not match the message's fields.
     """
     known = _KINDS.get(kind)
     if known is None:
-        raise BadMessage(f"unknown kind of message {kind}: install the same release on every peer")
+        raise BadMessage(f"unknown message kind {kind}: install the same release on every peer")
     values = unpack(meta, max_size=max_size)
     cls = known.cls
     if not isinstance(values, list):
-        raise BadMessage(f"the meta of {cls.__name__} (kind {kind}) is no list")
+        raise BadMessage(f"the metadata of {cls.__name__} (kind {kind}) is not a list")
     try:
         return cls(*known.validate(values))
     except ValidationError as error:

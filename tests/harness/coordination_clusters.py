@@ -310,13 +310,13 @@ def play_remote(scenario: Scenario) -> None:
     from paramserver.transport.tcp.network import TcpNetwork
     from paramserver.transport.tcp.server import Server
     from paramserver.wire.handshake import Identity
-    from tests.harness.wire import answering
+    from tests.harness.wire import dispatching
 
     async def main() -> None:
         host = TreeHost()
         secret = b"secret"
         server = Server(
-            Identity("test", "host", 1, "host"), secret, answering(host.service.handlers)
+            Identity("test", "host", 1, "host"), secret, dispatching(host.service.handlers)
         )
         address = await server.listen("127.0.0.1", 0)
         try:

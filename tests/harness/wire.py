@@ -1,4 +1,4 @@
-"""Both event loops, and peers that speak the wire by hand."""
+"""Transport test helpers: both event loops, test messages, and raw protocol endpoints."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ LOOPS = _loops()
 
 
 def both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run an async test on asyncio and on uvloop; fail it where a task or an error is left over."""
+    """Run an async test on asyncio and on uvloop; fail on leaked tasks or unhandled errors."""
 
     @functools.wraps(test)
     def run(loop_name: str, **fixtures: Any) -> None:
@@ -77,7 +77,7 @@ def both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., 
 
 
 async def until(condition: Callable[[], bool], seconds: float = SECONDS) -> None:
-    """Let the loop turn until ``condition`` holds, and no longer: a pause would miss short moments."""
+    """Poll ``condition`` on every loop iteration; sleeping could miss a transient state."""
     async with asyncio.timeout(seconds):
         while not condition():
             await asyncio.sleep(0)
@@ -87,23 +87,23 @@ async def until(condition: Callable[[], bool], seconds: float = SECONDS) -> None
 
 
 @message(241)
-class Told:
-    """Its answer."""
+class Reply:
+    """The reply to `Query`."""
 
     word: str
     size: int = 0
 
 
-@message(240, interim=(Told,))
-class Ask(RequestMessage[Told]):
-    """A request of tests."""
+@message(240, interim=(Reply,))
+class Query(RequestMessage[Reply]):
+    """A request message for tests."""
 
     word: str
 
 
 @message(242)
 class Unregistered:
-    """A message that no handler of tests knows."""
+    """A message without a handler."""
 
 
 # Peers
@@ -119,7 +119,7 @@ async def serving(
     budget: ReceiveBudget | None = None,
     **options: Any,
 ) -> AsyncIterator[Server]:
-    """Serve; at the end nothing of what was received may be held any more."""
+    """Run a server; on exit, check that it released all receive buffers."""
     budget = budget if budget is not None else ReceiveBudget()
     server = Server(identity, secret, handler, budget=budget, **options)
     await server.listen(host, 0)
@@ -144,8 +144,8 @@ async def connected(
         assert connection.ended.done()
 
 
-def answering(handlers: Mapping[type, Handler]) -> Handler:
-    """Return the handler of a server that has these handlers, by message."""
+def dispatching(handlers: Mapping[type, Handler]) -> Handler:
+    """Return a handler that dispatches to ``handlers`` by message class."""
 
     def answer(request: Request[Any]) -> Response | Awaitable[Response]:
         handler = handlers.get(type(request.message))
@@ -156,16 +156,16 @@ def answering(handlers: Mapping[type, Handler]) -> Handler:
     return answer
 
 
-def tell(request: Request[Any]) -> Response:
-    """Answer with the word and the length of the body."""
-    return Response(Told(request.message.word, len(request.body)))
+def reply_with_size(request: Request[Any]) -> Response:
+    """Reply with the request's word and body length."""
+    return Response(Reply(request.message.word, len(request.body)))
 
 
 def echo(request: Request[Any]) -> Response:
-    """Answer with the body."""
+    """Reply with the request's body."""
     sink = request.keep()
     return Response(
-        Told(request.message.word, len(request.body)), [request.body], on_sent=sink.release
+        Reply(request.message.word, len(request.body)), [request.body], on_sent=sink.release
     )
 
 
@@ -180,7 +180,7 @@ def frame(
 ) -> bytes:
     """Return a frame's bytes.
 
-    ``damage`` changes the checksum; ``announce`` is a length of the body other than its own.
+    ``damage`` is XORed into the checksum; ``announce`` overrides the declared body length.
     """
     return framed(*encode(sent), request, flags, body, damage=damage, announce=announce)
 
@@ -195,7 +195,7 @@ def framed(
     damage: int = 0,
     announce: int | None = None,
 ) -> bytes:
-    """Return the bytes of a frame with any meta."""
+    """Return the bytes of a frame with arbitrary metadata."""
     covered = [memoryview(body)] if flags & Flags.CHECKED_BODY else []
     length = len(body) if announce is None else announce
     header = Header(
@@ -204,8 +204,8 @@ def framed(
     return header.serialize() + meta + body
 
 
-def sealed(seal: FrameMac, data: bytes) -> bytes:
-    """Return ``data`` with the seal on each frame in it; damage stays, as does what is no frame."""
+def signed(mac: FrameMac, data: bytes) -> bytes:
+    """Sign each frame in ``data``, preserving deliberate corruption and trailing garbage."""
     found = b""
     while len(data) >= HEADER_SIZE:
         try:
@@ -217,7 +217,7 @@ def sealed(seal: FrameMac, data: bytes) -> bytes:
         meta = data[HEADER_SIZE:begin]
         body = [memoryview(data)[begin:end]] if header.flags & Flags.CHECKED_BODY else []
         damage = header.checksum ^ compute_checksum(meta, body)
-        whole = parse_header(seal.serialize(*header[:4], meta, header.body, body), Limits())
+        whole = parse_header(mac.serialize(*header[:4], meta, header.body, body), Limits())
         header = header._replace(checksum=whole.checksum ^ damage)
         found += header.serialize() + data[HEADER_SIZE:end]
         data = data[end:]
@@ -225,30 +225,30 @@ def sealed(seal: FrameMac, data: bytes) -> bytes:
 
 
 class Raw:
-    """The other end of a connection, by hand: it reads only when asked to."""
+    """A manually driven end of a connection, which reads only on demand."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
-        self.seal: FrameMac | None = None
+        self.mac: FrameMac | None = None
 
     def send(self, data: bytes) -> None:
-        """Write bytes; frames in them are sealed after the handshake."""
-        self.writer.write(data if self.seal is None else sealed(self.seal, data))
+        """Write bytes; frames are signed after the handshake."""
+        self.writer.write(data if self.mac is None else signed(self.mac, data))
 
-    async def read(self, *, signs: bool = False) -> tuple[Header, Any, bytes]:
-        """Return the next frame's header, message and body; signs of life only if asked."""
+    async def read(self, *, keepalives: bool = False) -> tuple[Header, Any, bytes]:
+        """Return the next frame's header, message and body; skip keep-alives unless ``keepalives``."""
         async with asyncio.timeout(SECONDS):
             while True:
                 header = parse_header(await self.reader.readexactly(HEADER_SIZE), Limits())
                 meta = await self.reader.readexactly(header.meta)
                 message = decode(header.kind, meta)
                 body = await self.reader.readexactly(header.body)
-                if signs or not isinstance(message, Ping | Pong | Progress):
+                if keepalives or not isinstance(message, Ping | Pong | Progress):
                     return header, message, body
 
     async def rest(self) -> bytes:
-        """Return all bytes until the end; a connection reset is an end."""
+        """Read until EOF or a connection reset."""
         found = bytearray()
         async with asyncio.timeout(SECONDS):
             with contextlib.suppress(ConnectionError):
@@ -264,19 +264,19 @@ class Raw:
 
 
 @contextlib.asynccontextmanager
-async def raw_client(address: str, *, shake: bool = True) -> AsyncIterator[Raw]:
-    """Connect by hand, as far as the handshake's end where ``shake``."""
+async def raw_client(address: str, *, handshake_first: bool = True) -> AsyncIterator[Raw]:
+    """Open a raw connection, and complete the handshake if ``handshake_first`` is True."""
     host, _, port = address.rpartition(":")
     raw = Raw(*await asyncio.open_connection(host, int(port), limit=1 << 16))
     try:
-        if shake:
+        if handshake_first:
             handshake = ClientHandshake(YOU, SECRET, IDLE_TIMEOUT)
             raw.send(frame(handshake.hello))
             while not handshake.done:
                 answer = handshake.receive((await raw.read())[1])
                 if answer is not None:
                     raw.send(frame(answer))
-            raw.seal = FrameMac(handshake.sending_key)
+            raw.mac = FrameMac(handshake.sending_key)
         yield raw
     finally:
         await raw.close()
@@ -284,20 +284,20 @@ async def raw_client(address: str, *, shake: bool = True) -> AsyncIterator[Raw]:
 
 @contextlib.asynccontextmanager
 async def raw_server(
-    serve: Callable[[Raw], Awaitable[None]], *, shake: bool = True
+    serve: Callable[[Raw], Awaitable[None]], *, handshake_first: bool = True
 ) -> AsyncIterator[str]:
-    """Accept connections by hand; gives the address."""
+    """Serve raw connections with ``serve``; yield the address."""
     open_ones: set[Raw] = set()
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         raw = Raw(reader, writer)
         open_ones.add(raw)
         try:
-            if shake:
+            if handshake_first:
                 handshake = ServerHandshake(ME, SECRET, IDLE_TIMEOUT)
                 while not handshake.done:
                     raw.send(frame(handshake.receive((await raw.read())[1])))
-                raw.seal = FrameMac(handshake.sending_key)
+                raw.mac = FrameMac(handshake.sending_key)
             await serve(raw)
         except (ConnectionError, asyncio.IncompleteReadError):
             pass
@@ -314,7 +314,7 @@ async def raw_server(
 
 
 def replies(*make: Callable[[int], bytes]) -> Callable[[Raw], Awaitable[None]]:
-    """Return how to serve by hand: the n-th request is answered by ``make[n](number)``."""
+    """Return a raw server function that replies to request n with ``make[n](number)``."""
 
     async def serve(raw: Raw) -> None:
         for one in make:

@@ -28,17 +28,17 @@ from tests.harness.wire import (
     ME,
     SECRET,
     YOU,
-    Ask,
+    Query,
     Raw,
-    Told,
+    Reply,
     Unregistered,
     both_loops,
     connected,
     echo,
     frame,
     raw_server,
+    reply_with_size,
     serving,
-    tell,
     until,
 )
 
@@ -51,7 +51,7 @@ def noise(size: int, seed: int = 1) -> bytes:
 
 @pytest.mark.parametrize("checksum", [False, True])
 @both_loops
-async def test_bodies_of_any_size_come_back_as_they_were(checksum: bool) -> None:
+async def test_bodies_of_any_size_round_trip(checksum: bool) -> None:
     async with (
         serving(echo) as server,
         connected(server.address, checksum=checksum) as connection,
@@ -59,39 +59,41 @@ async def test_bodies_of_any_size_come_back_as_they_were(checksum: bool) -> None
         for size in SIZES:
             body = noise(size)
             found = bytearray(size)
-            reply = await connection.request(Ask("x"), [body], timeout=5, into=[memoryview(found)])
-            assert reply == Told("x", size)
+            reply = await connection.request(
+                Query("x"), [body], timeout=5, into=[memoryview(found)]
+            )
+            assert reply == Reply("x", size)
             assert found == body
 
 
 @both_loops
-async def test_a_unix_socket_serves_its_owner_alone_and_is_removed(tmp_path: Path) -> None:
+async def test_unix_socket_is_private_and_removed_on_close(tmp_path: Path) -> None:
     path = tmp_path / "peer.sock"
     async with serving(echo, host=f"unix:{path}") as server:
         assert path.stat().st_mode & 0o777 == 0o600
         async with connected(server.address) as connection:
             found = bytearray(100_000)
             body = noise(100_000)
-            await connection.request(Ask("x"), [body], timeout=5, into=[memoryview(found)])
+            await connection.request(Query("x"), [body], timeout=5, into=[memoryview(found)])
             assert found == body
     assert not path.exists()
 
 
 @both_loops
-async def test_a_transport_that_is_gone_is_told_nothing() -> None:
-    async with serving(tell) as server, connected(server.address) as connection:
+async def test_reject_after_transport_abort_is_harmless() -> None:
+    async with serving(reply_with_size) as server, connected(server.address) as connection:
         assert connection._transport is not None
         connection._transport.abort()
-        connection.refuse(Unreachable("it took too long"))
+        connection.reject(Unreachable("it took too long"))
 
 
 @both_loops
-async def test_bodies_are_cut_into_pieces_and_views_of_any_kind() -> None:
+async def test_scatter_gather_with_any_buffer_type() -> None:
     whole = np.arange(50_000, dtype=np.float32)
     into = np.zeros((2, 25_000), np.float32)
     async with serving(echo) as server, connected(server.address) as connection:
         await connection.request(
-            Ask("x"),
+            Query("x"),
             [whole[:10].data, b"", memoryview(whole[10:]).cast("B")],
             timeout=5,
             into=[into[0].data, into[1].data],
@@ -110,12 +112,12 @@ async def test_many_requests_share_a_connection() -> None:
         for _ in range(int(request.message.word) % 7):
             await asyncio.sleep(0)
         open_now -= 1
-        return Response(Told(request.message.word))
+        return Response(Reply(request.message.word))
 
     async with serving(handler) as server, connected(server.address) as connection:
         words = [str(number) for number in range(3 * MAX_IN_FLIGHT)]
         replies = await asyncio.gather(
-            *(connection.request(Ask(word), timeout=5) for word in words)
+            *(connection.request(Query(word), timeout=5) for word in words)
         )
         assert [reply.word for reply in replies] == words
         assert len(server.connections) == 1
@@ -123,34 +125,34 @@ async def test_many_requests_share_a_connection() -> None:
 
 
 @both_loops
-async def test_answers_before_the_answer_are_told() -> None:
+async def test_interim_replies_arrive_in_order() -> None:
     async def handler(request: Request) -> Response:
         for word in ("one", "two"):
-            request.interim(Told(word))
+            request.interim(Reply(word))
             await asyncio.sleep(0)
-        return Response(Told("three"))
+        return Response(Reply("three"))
 
     heard: list[Any] = []
     async with serving(handler) as server, connected(server.address) as connection:
-        reply = await connection.request(Ask("x"), timeout=5, on_interim=heard.append)
+        reply = await connection.request(Query("x"), timeout=5, on_interim=heard.append)
         assert [one.word for one in [*heard, reply]] == ["one", "two", "three"]
-        await connection.request(Ask("x"), timeout=5)
+        await connection.request(Query("x"), timeout=5)
 
 
 @both_loops
-async def test_a_bug_of_the_requester_fails_its_request_alone() -> None:
+async def test_interim_callback_error_fails_only_its_request() -> None:
     async def handler(request: Request) -> Response:
-        request.interim(Told("first"))
+        request.interim(Reply("first"))
         await asyncio.sleep(0)
-        return tell(request)
+        return reply_with_size(request)
 
     def bug(_: Any) -> None:
         raise LookupError("mine")
 
     async with serving(handler) as server, connected(server.address) as connection:
         with pytest.raises(LookupError, match="mine"):
-            await connection.request(Ask("x"), timeout=5, on_interim=bug)
-        assert (await connection.request(Ask("x"), timeout=5)) == Told("x")
+            await connection.request(Query("x"), timeout=5, on_interim=bug)
+        assert (await connection.request(Query("x"), timeout=5)) == Reply("x")
 
 
 # Errors
@@ -158,7 +160,7 @@ async def test_a_bug_of_the_requester_fails_its_request_alone() -> None:
 
 @pytest.mark.parametrize("late", [False, True])
 @both_loops
-async def test_an_error_is_raised_again_with_its_detail(late: bool) -> None:
+async def test_remote_error_is_reraised_with_detail(late: bool) -> None:
     error = Moved(
         "elsewhere", chain_version=3, huge=2**80, words=["x"], self="a", long="x" * 5000, name=None
     )
@@ -174,13 +176,13 @@ async def test_an_error_is_raised_again_with_its_detail(late: bool) -> None:
     async with serving(handler) as server, connected(server.address) as connection:
         for _ in range(2):
             with pytest.raises(Moved, match="elsewhere") as found:
-                await connection.request(Ask("x"), [bytes(100_000)], timeout=5)
+                await connection.request(Query("x"), [bytes(100_000)], timeout=5)
             assert found.value.detail == {"chain_version": 3, "name": None}
 
 
 @pytest.mark.parametrize("late", [False, True])
 @both_loops
-async def test_a_bug_in_a_handler_is_logged_and_told(
+async def test_handler_exception_is_logged_and_reported(
     late: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def answer_late(request: Request) -> Response:
@@ -191,77 +193,77 @@ async def test_a_bug_in_a_handler_is_logged_and_told(
 
     handler = answer_late if late else answer
     async with serving(handler) as server, connected(server.address) as connection:
-        with pytest.raises(ParamserverError, match="internal error while serving Ask"):
-            await connection.request(Ask("x"), [bytes(100_000)], timeout=5)
+        with pytest.raises(ParamserverError, match="internal error while serving Query"):
+            await connection.request(Query("x"), [bytes(100_000)], timeout=5)
         assert not connection.closed
     assert "KeyError: 'bug'" in caplog.text
 
 
 @both_loops
-async def test_a_message_that_is_none_ends_its_request_and_nothing_else() -> None:
-    async with serving(tell) as server, connected(server.address) as connection:
-        slow = asyncio.create_task(connection.request(Ask("x"), timeout=5))
+async def test_invalid_message_fails_only_its_request() -> None:
+    async with serving(reply_with_size) as server, connected(server.address) as connection:
+        slow = asyncio.create_task(connection.request(Query("x"), timeout=5))
         connection._send(Unregistered(), 0, 500)
         with pytest.raises(KeyError):
             await connection.request(object(), [bytes(100_000)], timeout=5)
-        assert (await slow) == Told("x")
-        assert (await connection.request(Ask("y"), timeout=5)) == Told("y")
+        assert (await slow) == Reply("x")
+        assert (await connection.request(Query("y"), timeout=5)) == Reply("y")
 
 
 @both_loops
-async def test_what_is_too_large_is_refused_before_it_is_sent() -> None:
+async def test_oversized_frame_is_rejected_before_sending() -> None:
     small = Limits(meta=1000, body=100_000)
     released = []
 
     def handler(request: Request) -> Response:
         if request.message.word == "meta":
-            return Response(Told("x" * 2000))
-        return Response(Told("x"), [bytes(200_000)], on_sent=lambda: released.append(1))
+            return Response(Reply("x" * 2000))
+        return Response(Reply("x"), [bytes(200_000)], on_sent=lambda: released.append(1))
 
     async with (
         serving(handler, limits=small) as server,
         connected(server.address, limits=small) as connection,
     ):
-        for message, body in ((Ask("x"), [bytes(100_001)]), (Ask("x" * 1000), [])):
+        for message, body in ((Query("x"), [bytes(100_001)]), (Query("x" * 1000), [])):
             with pytest.raises(TooLarge, match="the limits are 1000 \\+ 100000"):
                 await connection.request(message, body, timeout=5)
         for word in ("meta", "body"):
             with pytest.raises(TooLarge):
-                await connection.request(Ask(word), timeout=5)
+                await connection.request(Query(word), timeout=5)
         assert not connection.closed
     assert released == [1]
 
 
 @pytest.mark.parametrize("room", [None, 0, 9, 11])
 @both_loops
-async def test_a_reply_of_another_length_ends_the_connection(room: int | None) -> None:
+async def test_reply_of_wrong_length_closes_connection(room: int | None) -> None:
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
     async with serving(echo) as server:
         found = bytearray(room or 0)
         into = None if room is None else [memoryview(found)]
-        text = f"the reply of shard-1 to Ask has 10 bytes, not {room or 0}"
+        text = f"the reply of shard-1 to Query has 10 bytes, not {room or 0}"
         with pytest.raises(ConnectionLost, match=text):
-            await pool.request(server.address, Ask("x"), [b"\1" * 10], timeout=5, into=into)
+            await pool.request(server.address, Query("x"), [b"\1" * 10], timeout=5, into=into)
         assert not any(found)
-        await pool.request(server.address, Ask("x"), [bytes(9)], timeout=5, into=[bytearray(9)])
+        await pool.request(server.address, Query("x"), [bytes(9)], timeout=5, into=[bytearray(9)])
         await pool.close()
 
 
 @both_loops
-async def test_numbers_wrap_around_past_those_in_use_and_zero() -> None:
+async def test_request_numbers_wrap_and_skip_zero_and_pending() -> None:
     release = asyncio.Event()
 
     async def handler(request: Request) -> Response:
         if request.message.word == "wait":
             await release.wait()
-        return Response(Told(request.message.word))
+        return Response(Reply(request.message.word))
 
     async with serving(handler) as server, connected(server.address) as connection:
-        waiting = asyncio.create_task(connection.request(Ask("wait"), timeout=5))
+        waiting = asyncio.create_task(connection.request(Query("wait"), timeout=5))
         await until(lambda: connection._pending._number == 1)
         connection._pending._number = 2**32 - 2
         for word in "abc":
-            assert (await connection.request(Ask(word), timeout=5)).word == word
+            assert (await connection.request(Query(word), timeout=5)).word == word
         assert connection._pending._number == 3
         release.set()
         assert (await waiting).word == "wait"
@@ -271,46 +273,46 @@ async def test_numbers_wrap_around_past_those_in_use_and_zero() -> None:
 
 
 @both_loops
-async def test_a_missed_timeout_names_the_peer() -> None:
+async def test_timeout_error_names_the_peer() -> None:
     async def handler(request: Request) -> Response:
         if request.message.word == "never":
             await asyncio.Event().wait()
-        return Response(Told("x"))
+        return Response(Reply("x"))
 
     async with serving(handler) as server, connected(server.address) as connection:
         with pytest.raises(DeadlineExceeded) as found:
-            await connection.request(Ask("never"), timeout=0.05)
+            await connection.request(Query("never"), timeout=0.05)
         text = str(found.value)
-        assert text.startswith(f"no answer to Ask from shard-1 at {server.address} after 0.1 s")
+        assert text.startswith(f"no reply to Query from shard-1 at {server.address} after 0.1 s")
         assert text.endswith("check that peer, or raise cluster.timeout")
         assert not connection.closed
-        assert (await connection.request(Ask("x"), timeout=5)) == Told("x")
+        assert (await connection.request(Query("x"), timeout=5)) == Reply("x")
         assert len(connection._pending) == 0
 
 
 @pytest.mark.parametrize("how", ["timeout", "cancel"])
 @pytest.mark.parametrize("cut", [0, 100, 300_000])
 @both_loops
-async def test_views_are_not_written_after_a_request_gave_up(how: str, cut: int) -> None:
+async def test_buffers_are_not_written_after_timeout_or_cancel(how: str, cut: int) -> None:
     arrived, go_on = asyncio.Event(), asyncio.Event()
     size = 500_000
 
     async def serve(raw: Raw) -> None:
         header, _, _ = await raw.read()
         arrived.set()
-        reply = frame(Told("x"), header.request, Flags.REPLY, b"\1" * size)
+        reply = frame(Reply("x"), header.request, Flags.REPLY, b"\1" * size)
         raw.send(reply[:cut])
         await go_on.wait()
         raw.send(reply[cut:])
         while True:
             header, _, _ = await raw.read()
-            raw.send(frame(Told("next"), header.request, Flags.REPLY))
+            raw.send(frame(Reply("next"), header.request, Flags.REPLY))
 
     async with raw_server(serve) as address, connected(address) as connection:
         into = bytearray(size)
         asked = asyncio.create_task(
             connection.request(
-                Ask("x"), timeout=0.1 if how == "timeout" else 5, into=[memoryview(into)]
+                Query("x"), timeout=0.1 if how == "timeout" else 5, into=[memoryview(into)]
             )
         )
         if how == "cancel":
@@ -321,12 +323,12 @@ async def test_views_are_not_written_after_a_request_gave_up(how: str, cut: int)
             await asked
         before = bytes(into)
         go_on.set()
-        assert (await connection.request(Ask("y"), timeout=5)) == Told("next")
+        assert (await connection.request(Query("y"), timeout=5)) == Reply("next")
         assert into == before
 
 
 @both_loops
-async def test_a_server_that_closes_cancels_what_is_under_way_and_fails_what_is_asked() -> None:
+async def test_server_close_cancels_handlers_and_fails_requests() -> None:
     cancelled = []
 
     async def handler(request: Request) -> Response:
@@ -335,16 +337,16 @@ async def test_a_server_that_closes_cancels_what_is_under_way_and_fails_what_is_
         except asyncio.CancelledError:
             cancelled.append(request.message.word)
             raise
-        return Response(Told("never"))
+        return Response(Reply("never"))
 
     budget = ReceiveBudget()
     async with serving(handler, budget=budget) as server, connected(server.address) as connection:
         asked = [
-            asyncio.create_task(connection.request(Ask(word), [bytes(100_000)], timeout=5))
+            asyncio.create_task(connection.request(Query(word), [bytes(100_000)], timeout=5))
             for word in "abc"
         ]
         await until(lambda: budget.held >= 300_000)
-        one_more = asyncio.create_task(connection.request(Ask("d"), timeout=5))
+        one_more = asyncio.create_task(connection.request(Query("d"), timeout=5))
         await asyncio.sleep(0)
         await server.close(5.0)
         for task in [*asked, one_more]:
@@ -353,7 +355,7 @@ async def test_a_server_that_closes_cancels_what_is_under_way_and_fails_what_is_
         assert set(cancelled) >= set("abc")
         assert budget.held == 0
         with pytest.raises(ConnectionLost):
-            await connection.request(Ask("x"), timeout=5)
+            await connection.request(Query("x"), timeout=5)
 
 
 @both_loops
@@ -364,12 +366,12 @@ async def test_closing_calls_the_close_callbacks() -> None:
     def handler(request: Request) -> Response:
         seen.append(request)
         request.connection.add_close_callback(lambda: told.append("server"))
-        return Response(Told("x"))
+        return Response(Reply("x"))
 
     async with serving(handler) as server:
         async with connected(server.address) as connection:
             connection.add_close_callback(lambda: told.append("client"))
-            await connection.request(Ask("x"), timeout=5)
+            await connection.request(Query("x"), timeout=5)
         connection.add_close_callback(lambda: told.append("late"))
         assert [one for one in told if one != "server"] == ["client", "late"]
         await until(lambda: "server" in told)
@@ -381,35 +383,35 @@ async def test_closing_calls_the_close_callbacks() -> None:
 
 
 @both_loops
-async def test_a_pool_shares_one_connection_and_makes_it_anew() -> None:
+async def test_pool_shares_a_connection_and_reconnects() -> None:
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
-    async with serving(tell) as server:
+    async with serving(reply_with_size) as server:
         address = server.address
-        await asyncio.gather(*(pool.request(address, Ask("x"), timeout=5) for _ in range(20)))
+        await asyncio.gather(*(pool.request(address, Query("x"), timeout=5) for _ in range(20)))
         assert len(server.connections) == 1
         for connection in server.connections:
             connection.abort()
         await until(lambda: repr(pool) == "<ConnectionPool to no address>")
-        assert (await pool.request(address, Ask("y"), timeout=5)) == Told("y")
+        assert (await pool.request(address, Query("y"), timeout=5)) == Reply("y")
         assert repr(pool) == f"<ConnectionPool to {address}>"
     with pytest.raises((ConnectionLost, Unreachable)):
-        await pool.request(address, Ask("x"), timeout=1)
+        await pool.request(address, Query("x"), timeout=1)
     await pool.close()
     with pytest.raises(ConnectionLost, match="this peer is shutting down"):
-        await pool.request(address, Ask("x"), timeout=1)
+        await pool.request(address, Query("x"), timeout=1)
 
 
 @both_loops
-async def test_a_wait_for_anothers_connection_keeps_its_own_timeout() -> None:
+async def test_waiting_for_shared_connect_uses_own_timeout() -> None:
     async def mute(raw: Raw) -> None:
         await raw.rest()
 
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
-    async with raw_server(mute, shake=False) as address:
-        patient = asyncio.create_task(pool.request(address, Ask("x"), timeout=30))
+    async with raw_server(mute, handshake_first=False) as address:
+        patient = asyncio.create_task(pool.request(address, Query("x"), timeout=30))
         await asyncio.sleep(0)
         with pytest.raises(Unreachable, match=r"no connection within 0\.1 s"):
-            await pool.request(address, Ask("y"), timeout=0.1)
+            await pool.request(address, Query("y"), timeout=0.1)
         patient.cancel()
         with pytest.raises(asyncio.CancelledError):
             await patient
@@ -417,7 +419,7 @@ async def test_a_wait_for_anothers_connection_keeps_its_own_timeout() -> None:
 
 
 @both_loops
-async def test_nobody_waits_for_a_connection_to_an_address_that_is_dropped() -> None:
+async def test_drop_aborts_connect_attempts() -> None:
     reached = asyncio.Event()
 
     async def frozen(raw: Raw) -> None:
@@ -425,8 +427,8 @@ async def test_nobody_waits_for_a_connection_to_an_address_that_is_dropped() -> 
         await raw.rest()
 
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
-    async with raw_server(frozen, shake=False) as address:
-        asked = [asyncio.create_task(pool.request(address, Ask("x"), timeout=30)) for _ in "ab"]
+    async with raw_server(frozen, handshake_first=False) as address:
+        asked = [asyncio.create_task(pool.request(address, Query("x"), timeout=30)) for _ in "ab"]
         await reached.wait()
         await pool.drop(address)
         for one in asked:
@@ -436,10 +438,10 @@ async def test_nobody_waits_for_a_connection_to_an_address_that_is_dropped() -> 
 
 
 @both_loops
-async def test_a_connection_made_while_leaving_does_not_stay() -> None:
+async def test_connection_opened_during_pool_close_is_closed() -> None:
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
-    async with serving(tell) as server:
-        asked = asyncio.create_task(pool.request(server.address, Ask("x"), timeout=5))
+    async with serving(reply_with_size) as server:
+        asked = asyncio.create_task(pool.request(server.address, Query("x"), timeout=5))
         await until(lambda: len(server.connections) == 1)
         await pool.close()
         with pytest.raises(ConnectionLost):
@@ -449,32 +451,32 @@ async def test_a_connection_made_while_leaving_does_not_stay() -> None:
 
 @both_loops
 async def test_a_port_in_use_is_named() -> None:
-    async with serving(tell) as server:
+    async with serving(reply_with_size) as server:
         port = int(server.address.rpartition(":")[2])
         with pytest.raises(AddressInUse, match=f"port {port} of 127.0.0.1 is in use"):
-            await Server(ME, SECRET, tell).listen("127.0.0.1", port)
+            await Server(ME, SECRET, reply_with_size).listen("127.0.0.1", port)
 
 
 @both_loops
-async def test_addresses_of_ip_6_are_written_with_brackets() -> None:
+async def test_ipv6_addresses_use_brackets() -> None:
     seen = []
 
     def handler(request: Request) -> Response:
         seen.append(request.connection.address)
-        return tell(request)
+        return reply_with_size(request)
 
     try:
         async with serving(handler, host="::1") as server:
             assert server.address.startswith("[::1]:")
             async with connected(server.address) as connection:
-                await connection.request(Ask("x"), timeout=5)
+                await connection.request(Query("x"), timeout=5)
             assert seen[0].startswith("[::1]:")
     except ParamserverError as error:
         pytest.skip(f"no IPv6 here: {error}")
 
 
 @both_loops
-async def test_bodies_wait_for_room_in_the_budget_in_their_order() -> None:
+async def test_bodies_wait_for_memory_in_fifo_order() -> None:
     budget = ReceiveBudget(1 << 20)
     turn = itertools.count()
     order: list[tuple[int, str]] = []
@@ -483,7 +485,7 @@ async def test_bodies_wait_for_room_in_the_budget_in_their_order() -> None:
     async def handler(request: Request) -> Response:
         order.append((next(turn), request.message.word))
         await gate.wait()
-        return tell(request)
+        return reply_with_size(request)
 
     async with serving(handler, budget=budget) as server:
         pools = [ConnectionPool(TcpNetwork(YOU, SECRET)) for _ in range(4)]
@@ -492,7 +494,7 @@ async def test_bodies_wait_for_room_in_the_budget_in_their_order() -> None:
             await one.connection(server.address, 5, bulk=True)
             asked.append(
                 asyncio.create_task(
-                    one.request(server.address, Ask(word), [bytes(1 << 20)], timeout=5)
+                    one.request(server.address, Query(word), [bytes(1 << 20)], timeout=5)
                 )
             )
             await until(lambda: len(order) == 1)
@@ -507,23 +509,23 @@ async def test_bodies_wait_for_room_in_the_budget_in_their_order() -> None:
 
 
 @both_loops
-async def test_a_connection_that_ends_while_it_waits_for_room_leaves_the_queue() -> None:
+async def test_closed_connection_leaves_the_memory_queue() -> None:
     budget = ReceiveBudget(1 << 20)
     gate = asyncio.Event()
 
     async def handler(request: Request) -> Response:
         await gate.wait()
-        return tell(request)
+        return reply_with_size(request)
 
     async with serving(handler, budget=budget) as server, connected(server.address) as holder:
-        first = asyncio.create_task(holder.request(Ask("a"), [bytes(1 << 20)], timeout=5))
+        first = asyncio.create_task(holder.request(Query("a"), [bytes(1 << 20)], timeout=5))
         await until(lambda: budget.held > 0)
         async with connected(server.address) as other:
-            second = asyncio.create_task(other.request(Ask("b"), [bytes(9000)], timeout=5))
+            second = asyncio.create_task(other.request(Query("b"), [bytes(9000)], timeout=5))
             await until(lambda: "1 waiting" in repr(budget))
             server.connections[-1].abort()
             with pytest.raises(ConnectionLost):
                 await second
         assert "0 waiting" in repr(budget)
         gate.set()
-        assert (await first) == Told("a", 1 << 20)
+        assert (await first) == Reply("a", 1 << 20)

@@ -1,4 +1,4 @@
-"""What a connection serves at a time: answers under way, bodies that wait, readers held up."""
+"""Flow control: limits on in-flight requests, buffered bodies and slow readers."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.messages.handshake import Failure
 from tests.harness.wire import (
     SECONDS,
-    Ask,
-    Told,
+    Query,
+    Reply,
     both_loops,
     connected,
     frame,
     raw_client,
+    reply_with_size,
     serving,
-    tell,
     until,
 )
 
@@ -30,16 +30,16 @@ MIB = 1 << 20
 
 
 def asks(count: int) -> bytes:
-    """Return requests in one packet, numbered from 1; each says its number."""
-    return b"".join(frame(Ask(str(number)), number) for number in range(1, count + 1))
+    """Return requests in one packet, numbered from 1; each carries its number."""
+    return b"".join(frame(Query(str(number)), number) for number in range(1, count + 1))
 
 
-# A reader by hand
+# A raw reader
 
 
 @both_loops
-async def test_a_slow_reader_is_not_served_ahead() -> None:
-    """Small requests in one packet for large answers, and no reader for them."""
+async def test_slow_reader_causes_backpressure() -> None:
+    """Small requests in one packet for large replies that are never read."""
     body = bytes(8 * MIB)
     held = most = served = 0
 
@@ -52,39 +52,39 @@ async def test_a_slow_reader_is_not_served_ahead() -> None:
         held += 1
         served += 1
         most = max(most, held)
-        return Response(Told(request.message.word), [body], sent)
+        return Response(Reply(request.message.word), [body], sent)
 
     async with serving(serve) as server:
         async with raw_client(server.address) as raw:
             raw.send(asks(300))
             await until(lambda: served > 0)
             for _ in range(300):
-                await asyncio.sleep(0)  # turns enough to serve them all, if it would
+                await asyncio.sleep(0)  # enough iterations to serve them all without backpressure
             ahead = most
         await until(lambda: not server.connections)
         await until(lambda: held == 0)
-    assert ahead * len(body) <= MAX_UNSENT + 2 * len(body), f"{ahead} answers of 8 MiB held"
+    assert ahead * len(body) <= MAX_UNSENT + 2 * len(body), f"{ahead} replies of 8 MiB held"
 
 
 @both_loops
-async def test_answers_come_on_when_a_slow_reader_reads() -> None:
+async def test_replies_resume_when_slow_reader_reads() -> None:
     body = bytes(4 * MIB)
     sent: list[str] = []
 
     def serve(request: Request) -> Response:
         word = request.message.word
-        return Response(Told(word), [body], lambda: sent.append(word))
+        return Response(Reply(word), [body], lambda: sent.append(word))
 
     async with serving(serve) as server, raw_client(server.address) as raw:
         raw.send(asks(40))
         for number in range(1, 41):
             header, answer, _ = await raw.read()
-            assert (answer, header.body) == (Told(str(number)), len(body))
+            assert (answer, header.body) == (Reply(str(number)), len(body))
         await until(lambda: len(sent) == 40)
 
 
 @both_loops
-async def test_requests_under_way_are_bounded() -> None:
+async def test_in_flight_requests_are_bounded() -> None:
     go = asyncio.Event()
     running = most = 0
 
@@ -94,7 +94,7 @@ async def test_requests_under_way_are_bounded() -> None:
         most = max(most, running)
         await go.wait()
         running -= 1
-        return tell(request)
+        return reply_with_size(request)
 
     async with serving(serve) as server, raw_client(server.address) as raw:
         raw.send(asks(1200))
@@ -105,19 +105,21 @@ async def test_requests_under_way_are_bounded() -> None:
     assert most == MAX_IN_FLIGHT
 
 
-@pytest.mark.parametrize("sent", [Failure("Rejected", "x", {}), Ask("x")], ids=["failure", "other"])
+@pytest.mark.parametrize(
+    "sent", [Failure("Rejected", "x", {}), Query("x")], ids=["failure", "other"]
+)
 @both_loops
 async def test_a_frame_outside_of_a_request_leaks_no_memory(sent: Any) -> None:
     budget = ReceiveBudget(16 * MIB)
-    async with serving(tell, budget=budget) as server, raw_client(server.address) as raw:
+    async with serving(reply_with_size, budget=budget) as server, raw_client(server.address) as raw:
         raw.send(frame(sent, 0, body=bytes(MIB)))
         await until(lambda: not server.connections)
         assert budget.held == 0
 
 
 @both_loops
-async def test_memory_is_free_as_soon_as_its_own_bytes_left() -> None:
-    """Answers behind one another: each body is overwritten when its on_sent says that it may be."""
+async def test_each_buffer_is_released_once_sent() -> None:
+    """Each queued reply's body is overwritten as soon as its on_sent is called."""
     bodies = {str(number): bytearray(bytes([number]) * (6 * MIB)) for number in range(1, 9)}
     freed: list[str] = []
 
@@ -128,7 +130,7 @@ async def test_memory_is_free_as_soon_as_its_own_bytes_left() -> None:
             freed.append(word)
             bodies[word][:] = b"z" * len(bodies[word])
 
-        return Response(Told(word), [bodies[word]], sent)
+        return Response(Reply(word), [bodies[word]], sent)
 
     async with serving(serve) as server, raw_client(server.address) as raw:
         raw.send(asks(8))
@@ -143,28 +145,28 @@ async def test_on_sent_is_called_when_the_reader_dies() -> None:
     freed: list[int] = []
 
     def serve(request: Request) -> Response:
-        return Response(Told("x"), [bytes(24 * MIB)], lambda: freed.append(1))
+        return Response(Reply("x"), [bytes(24 * MIB)], lambda: freed.append(1))
 
     async with serving(serve) as server, raw_client(server.address) as raw:
-        raw.send(frame(Ask("x"), 1))
+        raw.send(frame(Query("x"), 1))
         await raw.reader.readexactly(HEADER_SIZE)
         assert freed == []
         raw.writer.transport.abort()
         await until(lambda: freed == [1])
 
 
-# Answers while bodies are under way
+# Replies during uploads
 
 
 @both_loops
-async def test_an_answer_while_another_body_is_still_leaving() -> None:
-    """The first push is answered while the second one's bytes still wait: both are well."""
+async def test_reply_arrives_during_another_upload() -> None:
+    """The first request gets its reply while the second one's body is still buffered."""
     first = asyncio.Event()
 
     async def serve(request: Request) -> Response:
         if request.message.word == "2":
             await first.wait()
-        return Response(Told(request.message.word))
+        return Response(Reply(request.message.word))
 
     body = [memoryview(bytes(32 * MIB))]
     async with (
@@ -172,7 +174,7 @@ async def test_an_answer_while_another_body_is_still_leaving() -> None:
         connected(server.address) as connection,
     ):
         asked = [
-            asyncio.create_task(connection.request(Ask(word), body, timeout=SECONDS))
+            asyncio.create_task(connection.request(Query(word), body, timeout=SECONDS))
             for word in "1234"
         ]
         await asked[0]
@@ -182,34 +184,34 @@ async def test_an_answer_while_another_body_is_still_leaving() -> None:
 
 
 @both_loops
-async def test_an_early_answer_while_another_body_is_stuck() -> None:
-    """As above, sure: the second body has no room at the server, so its bytes cannot leave."""
+async def test_reply_arrives_while_another_upload_is_blocked() -> None:
+    """Deterministic variant: the server has no memory for the second body, which blocks it."""
     body = [memoryview(bytes(32 * MIB))]
     kept: list[Any] = []
 
     def serve(request: Request) -> Response:
         if request.message.word == "first":
             kept.append(request.keep())
-        return Response(Told(request.message.word))
+        return Response(Reply(request.message.word))
 
     async with (
         serving(serve, budget=ReceiveBudget(32 * MIB)) as server,
         connected(server.address) as connection,
     ):
-        first = asyncio.create_task(connection.request(Ask("first"), body, timeout=SECONDS))
-        second = asyncio.create_task(connection.request(Ask("second"), body, timeout=SECONDS))
-        assert (await first) == Told("first")
+        first = asyncio.create_task(connection.request(Query("first"), body, timeout=SECONDS))
+        second = asyncio.create_task(connection.request(Query("second"), body, timeout=SECONDS))
+        assert (await first) == Reply("first")
         assert not connection.closed
         kept[0].release()
-        assert (await second) == Told("second")
+        assert (await second) == Reply("second")
 
 
 @both_loops
-async def test_closing_ends_requests_that_were_answered_in_part() -> None:
+async def test_close_fails_requests_with_interim_replies() -> None:
     cancelled = asyncio.Event()
 
     async def serve(request: Request) -> Response:
-        request.interim(Told("held"))
+        request.interim(Reply("held"))
         try:
             await asyncio.Event().wait()
         finally:
@@ -219,9 +221,9 @@ async def test_closing_ends_requests_that_were_answered_in_part() -> None:
     heard: list[Any] = []
     async with serving(serve) as server, connected(server.address) as connection:
         asked = asyncio.create_task(
-            connection.request(Ask("x"), timeout=SECONDS, on_interim=heard.append)
+            connection.request(Query("x"), timeout=SECONDS, on_interim=heard.append)
         )
-        await until(lambda: heard == [Told("held")])
+        await until(lambda: heard == [Reply("held")])
         async with asyncio.timeout(2.0):
             await server.close(1.0)
             with pytest.raises(ConnectionLost, match="shard-1"):

@@ -1,4 +1,4 @@
-"""Garbage, strangers, liars and the mute: each ends its own connection and nothing else."""
+"""Malformed, unauthenticated and malicious peers affect only their own connection."""
 
 import asyncio
 import contextlib
@@ -29,9 +29,9 @@ from paramserver.wire.registry import encode
 from tests.harness.wire import (
     SECRET,
     YOU,
-    Ask,
+    Query,
     Raw,
-    Told,
+    Reply,
     both_loops,
     connected,
     frame,
@@ -39,8 +39,8 @@ from tests.harness.wire import (
     raw_client,
     raw_server,
     replies,
+    reply_with_size,
     serving,
-    tell,
     until,
 )
 
@@ -48,19 +48,19 @@ HELLO = frame(ClientHandshake(YOU, SECRET, 5.0).hello)
 
 
 def of_version(data: bytes, version: int) -> bytes:
-    """Return a frame as another version of the protocol would begin it."""
+    """Return a frame with another protocol version in its header."""
     plain = data[:2] + bytes([version]) + data[3:36]
     return plain + struct.pack("<I", zlib.crc32(plain)) + data[40:]
 
 
 async def still_serves(server: Server) -> None:
-    """Ask once as a peer does, and see that no other connection is left."""
+    """Check that the server still serves a request and has no leftover connections."""
     async with connected(server.address) as connection:
-        assert (await connection.request(Ask("x"), [b"abc"], timeout=5)) == Told("x", 3)
+        assert (await connection.request(Query("x"), [b"abc"], timeout=5)) == Reply("x", 3)
     await until(lambda: server.connections == [])
 
 
-STRANGE = {
+INVALID_HANDSHAKES = {
     "http": b"GET / HTTP/1.1\r\nHost: shard\r\nUser-Agent: curl/8.0\r\n\r\n",
     "short http": b"GET / HTTP/1.0\r\n\r\n",
     "tls": bytes.fromhex("16030100f8010000f40303") + bytes(240),
@@ -74,12 +74,12 @@ STRANGE = {
     "a huge body": Header(1, 0, 0, 0, 10, 2**64 - 1, 0).serialize(),
     "proof first": frame(Proof(b"x" * 32, 5.0)),
     "welcome first": frame(Welcome(5.0)),
-    "a request first": frame(Ask("x"), 1),
-    "a reply first": frame(Told("x"), 1, Flags.REPLY),
-    "a message of others": frame(Ask("x")),
+    "a request first": frame(Query("x"), 1),
+    "a reply first": frame(Reply("x"), 1, Flags.REPLY),
+    "a message of others": frame(Query("x")),
     "hello twice": HELLO + HELLO,
     "hello, wrong proof": HELLO + frame(Proof(b"x" * 32, 5.0)),
-    "hello, request": HELLO + frame(Ask("x"), 1),
+    "hello, request": HELLO + frame(Query("x"), 1),
     "hello, garbage": HELLO + b"\xff" * 100,
     "a farewell": frame(Failure("Evicted", "go away", {"text": 1, "self": 2})),
     "no map": framed(1, b"\xc0"),
@@ -91,48 +91,50 @@ STRANGE = {
 }
 
 
-@pytest.mark.parametrize("name", STRANGE)
+@pytest.mark.parametrize("name", INVALID_HANDSHAKES)
 @both_loops
-async def test_strangers_are_shown_the_door(name: str) -> None:
+async def test_invalid_handshake_closes_connection(name: str) -> None:
     budget = ReceiveBudget()
-    async with serving(tell, budget=budget, handshake_timeout=0.1) as server:
-        async with raw_client(server.address, shake=False) as raw:
-            raw.send(STRANGE[name])
+    async with serving(reply_with_size, budget=budget, handshake_timeout=0.1) as server:
+        async with raw_client(server.address, handshake_first=False) as raw:
+            raw.send(INVALID_HANDSHAKES[name])
             await raw.rest()
         await still_serves(server)
         assert budget.held == 0
 
 
 @both_loops
-async def test_random_bytes_and_endings_leave_nothing_behind() -> None:
+async def test_random_bytes_and_resets_leak_nothing() -> None:
     rng = random.Random(1)
-    async with serving(tell) as server:
+    async with serving(reply_with_size) as server:
 
-        async def stranger(shake: bool, data: bytes) -> None:
-            async with raw_client(server.address, shake=shake) as raw:
+        async def intruder(handshake_first: bool, data: bytes) -> None:
+            async with raw_client(server.address, handshake_first=handshake_first) as raw:
                 raw.send(data)
                 if rng.random() < 0.5:
                     with contextlib.suppress(ConnectionError):
                         await raw.writer.drain()
                     raw.writer.transport.abort()
 
-        valid = frame(Ask("x"), 1, body=b"body" * 5000)
+        valid = frame(Query("x"), 1, body=b"body" * 5000)
         for _ in range(60):
             damaged = bytearray(valid)
             for _ in range(rng.randrange(3)):
                 damaged[rng.randrange(100)] ^= 1 << rng.randrange(8)
             cut = rng.randrange(len(valid))
-            shake = rng.random() < 0.7
-            await stranger(shake, rng.choice([rng.randbytes(500), bytes(damaged), valid[:cut]]))
+            handshake_first = rng.random() < 0.7
+            await intruder(
+                handshake_first, rng.choice([rng.randbytes(500), bytes(damaged), valid[:cut]])
+            )
         for connection in server.connections:
             connection.abort()
         await still_serves(server)
 
 
 @both_loops
-async def test_a_silent_client_is_dropped_and_told_why() -> None:
-    async with serving(tell, handshake_timeout=0.05) as server:
-        async with raw_client(server.address, shake=False) as raw:
+async def test_silent_client_gets_handshake_timeout_error() -> None:
+    async with serving(reply_with_size, handshake_timeout=0.05) as server:
+        async with raw_client(server.address, handshake_first=False) as raw:
             header, message, _ = await raw.read()
             assert header.request == 0
             assert "did not finish the handshake in 0.05 s" in message.text
@@ -143,48 +145,48 @@ async def test_a_silent_client_is_dropped_and_told_why() -> None:
 @both_loops
 async def test_a_connected_peer_outlives_the_timeout_of_the_handshake() -> None:
     async with (
-        serving(tell, handshake_timeout=0.05) as server,
+        serving(reply_with_size, handshake_timeout=0.05) as server,
         connected(server.address) as connection,
         raw_client(server.address) as raw,
     ):
-        async with raw_client(server.address, shake=False) as mute:
+        async with raw_client(server.address, handshake_first=False) as mute:
             await mute.rest()
-        assert (await connection.request(Ask("x"), timeout=5)) == Told("x")
-        raw.send(frame(Ask("x"), 1))
-        assert (await raw.read())[1] == Told("x")
+        assert (await connection.request(Query("x"), timeout=5)) == Reply("x")
+        raw.send(frame(Query("x"), 1))
+        assert (await raw.read())[1] == Reply("x")
 
 
-AFTER = {
+PROTOCOL_VIOLATIONS = {
     "garbage": b"\xff" * 100,
     "too large": Header(240, 0, 1, 0, 10, 2**40, 0).serialize(),
-    "damaged": frame(Ask("x"), 1, Flags.CHECKED_BODY, b"body", damage=1),
+    "damaged": frame(Query("x"), 1, Flags.CHECKED_BODY, b"body", damage=1),
     "an unknown flag": (lambda plain: plain + struct.pack("<I", zlib.crc32(plain)))(
         Header(240, 128, 1, 0, 10, 0, 0).serialize()[:36]
     ),
     "hello again": HELLO,
-    "no request": frame(Ask("x")),
-    "no request, a body": frame(Ask("x"), body=bytes(100_000)),
+    "no request": frame(Query("x")),
+    "no request, a body": frame(Query("x"), body=bytes(100_000)),
 }
 
 
-@pytest.mark.parametrize("name", AFTER)
+@pytest.mark.parametrize("name", PROTOCOL_VIOLATIONS)
 @both_loops
-async def test_a_peer_that_breaks_the_protocol_is_told_and_left(name: str) -> None:
-    async with serving(tell) as server, connected(server.address) as other:
+async def test_protocol_violation_is_reported_and_closes_connection(name: str) -> None:
+    async with serving(reply_with_size) as server, connected(server.address) as other:
         async with raw_client(server.address) as raw:
-            raw.send(frame(Ask("before"), 7) + AFTER[name])
-            assert (await raw.read())[1] == Told("before")
+            raw.send(frame(Query("before"), 7) + PROTOCOL_VIOLATIONS[name])
+            assert (await raw.read())[1] == Reply("before")
             header, message, _ = await raw.read()
             assert header.request == 0
             assert isinstance(message, Failure)
             assert await raw.rest() == b""
-        assert (await other.request(Ask("x"), timeout=5)) == Told("x")
+        assert (await other.request(Query("x"), timeout=5)) == Reply("x")
 
 
 @both_loops
-async def test_a_request_that_cannot_be_read_fails_alone() -> None:
+async def test_malformed_request_does_not_close_connection() -> None:
     budget = ReceiveBudget()
-    kind, _ = encode(Ask("x"))
+    kind, _ = encode(Query("x"))
     bad = [
         framed(99, b"\x80", 1, body=b"body"),
         framed(kind, b"\x80", 1, body=b"body"),
@@ -192,40 +194,40 @@ async def test_a_request_that_cannot_be_read_fails_alone() -> None:
         framed(kind, b"", 1, body=b"body"),
         frame(Proof(b"", 5.0), 1, body=b"body"),
     ]
-    async with serving(tell, budget=budget) as server, raw_client(server.address) as raw:
+    async with serving(reply_with_size, budget=budget) as server, raw_client(server.address) as raw:
         for data in bad[:-1]:
             raw.send(data)
             header, message, _ = await raw.read()
             assert (header.request, message.code) == (1, "BadMessage")
             assert budget.held == 0
-        raw.send(frame(Ask("x"), 2))
-        assert (await raw.read())[1] == Told("x")
+        raw.send(frame(Query("x"), 2))
+        assert (await raw.read())[1] == Reply("x")
 
 
-# What a client meets
+# Client-side errors
 
 
 @both_loops
-async def test_another_secret_names_both_in_the_error_and_in_one_log(
+async def test_secret_mismatch_names_both_peers(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     text = "worker-1 and shard-1 of cluster north hold different secrets: give both the same "
-    async with serving(tell) as server:
+    async with serving(reply_with_size) as server:
         with pytest.raises(AuthenticationFailed, match=text):
             await connect(server.address, YOU, b"another", timeout=5)
         await still_serves(server)
     (there,) = (record.getMessage() for record in caplog.records)
     assert text in there
-    assert server.address not in there, "it is the server's, and names the other's address"
+    assert server.address not in there, "the server's log names the client's address"
 
 
 @both_loops
-async def test_a_stranger_writes_one_plain_line_into_the_log(
+async def test_unauthenticated_text_is_sanitized_in_log(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("DEBUG")
-    async with serving(tell) as server:
-        async with raw_client(server.address, shake=False) as raw:
+    async with serving(reply_with_size) as server:
+        async with raw_client(server.address, handshake_first=False) as raw:
             raw.send(HELLO + frame(Failure("AuthenticationFailed", "a\n2026 \x1b[2Jb\u2028c", {})))
             await raw.rest()
         await still_serves(server)
@@ -234,25 +236,25 @@ async def test_a_stranger_writes_one_plain_line_into_the_log(
 
 
 @both_loops
-async def test_another_cluster_is_named() -> None:
-    async with serving(tell) as server:
-        with pytest.raises(AuthenticationFailed, match="'south', the server of 'north'"):
+async def test_cluster_mismatch_is_reported() -> None:
+    async with serving(reply_with_size) as server:
+        with pytest.raises(AuthenticationFailed, match="'south', the server in 'north'"):
             await connect(server.address, Identity("south", "a", 1), SECRET, timeout=5)
         await still_serves(server)
 
 
 @both_loops
-async def test_another_version_is_named_by_either_side() -> None:
+async def test_version_mismatch_is_reported_by_both_ends() -> None:
     newer = of_version(frame(Welcome(5.0)), PROTOCOL + 1)
-    async with raw_server(replies(lambda _: newer), shake=False) as address:
+    async with raw_server(replies(lambda _: newer), handshake_first=False) as address:
         with pytest.raises(VersionMismatch, match=f"{address}: .* speaks protocol {PROTOCOL + 1}"):
             await connect(address, YOU, SECRET, timeout=5)
 
     theirs = f"this is {PROTOCOL - 1}"
-    text = f"the other side speaks protocol {PROTOCOL}, {theirs}: install the same release on both"
+    text = f"the remote peer speaks protocol {PROTOCOL}, {theirs}: install the same release on both"
     older = frame(Failure("VersionMismatch", text, {}))
-    async with raw_server(replies(lambda _: older), shake=False) as address:
-        with pytest.raises(VersionMismatch, match=f"cannot work with {address}: .* {theirs}"):
+    async with raw_server(replies(lambda _: older), handshake_first=False) as address:
+        with pytest.raises(VersionMismatch, match=f"incompatible peer at {address}: .* {theirs}"):
             await connect(address, YOU, SECRET, timeout=5)
 
 
@@ -268,15 +270,15 @@ async def test_an_absent_peer_is_reported_within_the_timeout() -> None:
         raw.send(b"SSH-2.0-OpenSSH_9.2p1 Debian-2+deb12u3 and more than forty bytes\r\n")
         await raw.rest()
 
-    async with raw_server(mute, shake=False) as address:
-        with pytest.raises(Unreachable, match=f"reach {address}: no answer within 0.1 s"):
+    async with raw_server(mute, handshake_first=False) as address:
+        with pytest.raises(Unreachable, match=f"reach {address}: no response within 0.1 s"):
             await connect(address, YOU, SECRET, timeout=0.1)
     with pytest.raises(Unreachable, match=f"cannot reach {address}: "):
         await connect(address, YOU, SECRET, timeout=5)
-    async with raw_server(gone, shake=False) as address:
+    async with raw_server(gone, handshake_first=False) as address:
         with pytest.raises(Unreachable, match=f"cannot reach {address}: .* in the handshake"):
             await connect(address, YOU, SECRET, timeout=5)
-    async with raw_server(banner, shake=False) as address:
+    async with raw_server(banner, handshake_first=False) as address:
         with pytest.raises(Unreachable, match="does not speak this protocol: .*SSH-2.0"):
             await connect(address, YOU, SECRET, timeout=5)
 
@@ -285,27 +287,27 @@ async def test_an_absent_peer_is_reported_within_the_timeout() -> None:
     "address", ["", "nowhere", "host:port", "127.0.0.1:99999", "127.0.0.1:-1", "x" * 300 + ":1"]
 )
 @both_loops
-async def test_what_is_no_address_is_told(address: str) -> None:
+async def test_invalid_address_is_reported(address: str) -> None:
     with pytest.raises(Unreachable):
         await connect(address, YOU, SECRET, timeout=5)
 
 
 @both_loops
-async def test_no_socket_file_is_told() -> None:
+async def test_missing_socket_file_is_reported() -> None:
     with pytest.raises(Unreachable, match="unix:/nowhere/peer.sock"):
         await connect("unix:/nowhere/peer.sock", YOU, SECRET, timeout=5)
 
 
 @both_loops
-async def test_a_stranger_cannot_speak_for_the_cluster() -> None:
+async def test_unauthenticated_server_cannot_send_cluster_errors() -> None:
     lie = frame(Failure("Evicted", "you were dropped", {"self": 1, "text": 2}))
-    async with raw_server(replies(lambda _: lie), shake=False) as address:
-        with pytest.raises(Unreachable, match="refused: you were dropped"):
+    async with raw_server(replies(lambda _: lie), handshake_first=False) as address:
+        with pytest.raises(Unreachable, match="rejected: you were dropped"):
             await connect(address, YOU, SECRET, timeout=5)
 
 
 @both_loops
-async def test_cancelled_in_the_handshake_nothing_is_left() -> None:
+async def test_cancel_during_handshake_leaks_nothing() -> None:
     began, ended = asyncio.Event(), asyncio.Event()
 
     async def mute(raw: Raw) -> None:
@@ -313,7 +315,7 @@ async def test_cancelled_in_the_handshake_nothing_is_left() -> None:
         await raw.rest()
         ended.set()
 
-    async with raw_server(mute, shake=False) as address:
+    async with raw_server(mute, handshake_first=False) as address:
         connecting = asyncio.create_task(connect(address, YOU, SECRET, timeout=5))
         await began.wait()
         connecting.cancel()
@@ -322,17 +324,17 @@ async def test_cancelled_in_the_handshake_nothing_is_left() -> None:
         await asyncio.wait_for(ended.wait(), 5)
 
 
-# A server that lies
+# A malicious server
 
 
 @both_loops
-async def test_replies_that_nobody_waits_for_do_no_harm() -> None:
+async def test_unsolicited_replies_are_ignored() -> None:
     def stray(number: int) -> bytes:
         return (
-            frame(Told("x"), number + 77, Flags.REPLY, bytes(100_000))
+            frame(Reply("x"), number + 77, Flags.REPLY, bytes(100_000))
             + framed(99, b"\xc1", number + 77, Flags.REPLY)
-            + frame(Told("good"), number, Flags.REPLY)
-            + frame(Told("again"), number, Flags.REPLY, b"again")
+            + frame(Reply("good"), number, Flags.REPLY)
+            + frame(Reply("again"), number, Flags.REPLY, b"again")
         )
 
     def failure(number: int) -> bytes:
@@ -341,41 +343,41 @@ async def test_replies_that_nobody_waits_for_do_no_harm() -> None:
         )
 
     async with raw_server(replies(stray, failure)) as address, connected(address) as connection:
-        assert (await connection.request(Ask("x"), timeout=5)) == Told("good")
+        assert (await connection.request(Query("x"), timeout=5)) == Reply("good")
         with pytest.raises(Rejected, match="no") as found:
-            await connection.request(Ask("x"), timeout=5)
+            await connection.request(Query("x"), timeout=5)
         assert found.value.detail == {"x": 3}
 
 
-TOLD = encode(Told("x"))
+REPLY_MESSAGE = encode(Reply("x"))
 INTERIM = Flags.REPLY | Flags.INTERIM
-FALSE_REPLIES = {
-    "no msgpack": lambda number: framed(TOLD[0], b"\xc1", number, Flags.REPLY),
-    "no map": lambda number: framed(TOLD[0], b"\xc0", number, Flags.REPLY),
-    "an unknown kind": lambda number: framed(99, TOLD[1], number, Flags.REPLY),
-    "a request": lambda number: frame(Ask("x"), number, Flags.REPLY),
+INVALID_REPLIES = {
+    "no msgpack": lambda number: framed(REPLY_MESSAGE[0], b"\xc1", number, Flags.REPLY),
+    "no map": lambda number: framed(REPLY_MESSAGE[0], b"\xc0", number, Flags.REPLY),
+    "an unknown kind": lambda number: framed(99, REPLY_MESSAGE[1], number, Flags.REPLY),
+    "a request": lambda number: frame(Query("x"), number, Flags.REPLY),
     "a pong": lambda number: frame(Pong(), number, Flags.REPLY),
-    "a damaged meta": lambda number: frame(Told("x"), number, Flags.REPLY, damage=1),
+    "a damaged meta": lambda number: frame(Reply("x"), number, Flags.REPLY, damage=1),
     "a damaged failure": lambda number: frame(
         Failure("Evicted", "x", {}), number, Flags.REPLY, damage=1
     ),
-    "an interim reply of another kind": lambda number: frame(Ask("x"), number, INTERIM),
+    "an interim reply of another kind": lambda number: frame(Query("x"), number, INTERIM),
     "an interim failure": lambda number: frame(Failure("Evicted", "x", {}), number, INTERIM),
-    "a damaged interim reply": lambda number: frame(Told("x"), number, INTERIM, damage=1),
-    "an interim reply with a body": lambda number: frame(Told("x"), number, INTERIM, b"body"),
-    "a request of its own": lambda number: frame(Ask("x"), 5),
-    "a request with a body": lambda number: frame(Ask("x"), 5, body=bytes(100_000)),
+    "a damaged interim reply": lambda number: frame(Reply("x"), number, INTERIM, damage=1),
+    "an interim reply with a body": lambda number: frame(Reply("x"), number, INTERIM, b"body"),
+    "a request of its own": lambda number: frame(Query("x"), 5),
+    "a request with a body": lambda number: frame(Query("x"), 5, body=bytes(100_000)),
 }
 
 
-@pytest.mark.parametrize("name", FALSE_REPLIES)
+@pytest.mark.parametrize("name", INVALID_REPLIES)
 @both_loops
-async def test_a_reply_that_cannot_be_read_is_a_lost_connection(name: str) -> None:
+async def test_malformed_reply_closes_connection(name: str) -> None:
     heard: list[Any] = []
-    async with raw_server(replies(FALSE_REPLIES[name])) as address, connected(address) as one:
+    async with raw_server(replies(INVALID_REPLIES[name])) as address, connected(address) as one:
         with pytest.raises(ConnectionLost, match="the connection to shard-1 at .* ended before"):
             await one.request(
-                Ask("x"), timeout=5, into=[memoryview(bytearray(4))], on_interim=heard.append
+                Query("x"), timeout=5, into=[memoryview(bytearray(4))], on_interim=heard.append
             )
         assert one.closed
     assert heard == []
@@ -386,15 +388,15 @@ async def test_a_reply_that_cannot_be_read_is_a_lost_connection(name: str) -> No
     [
         lambda number: b"\xff" * 100,
         lambda number: frame(
-            Told("x"), number, Flags.REPLY | Flags.CHECKED_BODY, b"body", damage=1
+            Reply("x"), number, Flags.REPLY | Flags.CHECKED_BODY, b"body", damage=1
         ),
         lambda number: frame(Failure("NotReady", "leaving", {})),
-        lambda number: frame(Told("x"), number, Flags.REPLY)[:-1] + b"",
+        lambda number: frame(Reply("x"), number, Flags.REPLY)[:-1] + b"",
     ],
     ids=["garbage", "damaged", "farewell", "half"],
 )
 @both_loops
-async def test_a_connection_that_ends_fails_its_requests_and_says_why(make: Any) -> None:
+async def test_closed_connection_fails_requests_with_reason(make: Any) -> None:
     async def serve(raw: Raw) -> None:
         header, _, _ = await raw.read()
         raw.send(make(header.request))
@@ -402,43 +404,43 @@ async def test_a_connection_that_ends_fails_its_requests_and_says_why(make: Any)
 
     async with raw_server(serve) as address, connected(address) as connection:
         with pytest.raises(ConnectionLost, match="the connection to shard-1 at .* ended before"):
-            await connection.request(Ask("x"), timeout=5, into=[memoryview(bytearray(4))])
+            await connection.request(Query("x"), timeout=5, into=[memoryview(bytearray(4))])
         with pytest.raises(ConnectionLost):
-            await connection.request(Ask("x"), timeout=5)
+            await connection.request(Query("x"), timeout=5)
 
 
-# Too many
+# Connection limits
 
 
 @both_loops
-async def test_when_it_is_full_strangers_go_first_and_newcomers_are_told() -> None:
-    async with serving(tell, most_connections=2) as server:
-        async with raw_client(server.address, shake=False) as stranger:
+async def test_connection_limit_sheds_unauthenticated_clients_first() -> None:
+    async with serving(reply_with_size, max_connections=2) as server:
+        async with raw_client(server.address, handshake_first=False) as intruder:
             await until(lambda: len(server.connections) == 1)
             async with connected(server.address) as one:
                 async with connected(server.address) as two:
-                    assert "connections already: try again later" in (await stranger.read())[1].text
+                    assert "connections already: try again later" in (await intruder.read())[1].text
                     with pytest.raises(NotReady, match="shard-1 has 2 connections already"):
                         await connect(server.address, YOU, SECRET, timeout=5)
                     for connection in (one, two):
-                        await connection.request(Ask("x"), timeout=5)
+                        await connection.request(Query("x"), timeout=5)
                 await until(lambda: len(server.connections) == 1)
                 async with connected(server.address) as three:
-                    await three.request(Ask("x"), timeout=5)
+                    await three.request(Query("x"), timeout=5)
         await until(lambda: server.connections == [])
 
 
 @both_loops
-async def test_hundreds_of_strangers_cost_little() -> None:
-    async with serving(tell, handshake_timeout=5) as server:
+async def test_unauthenticated_connections_use_little_memory() -> None:
+    async with serving(reply_with_size, handshake_timeout=5) as server:
         async with contextlib.AsyncExitStack() as stack:
             for _ in range(200):
-                await stack.enter_async_context(raw_client(server.address, shake=False))
+                await stack.enter_async_context(raw_client(server.address, handshake_first=False))
             await until(lambda: len(server.connections) == 200)
             held = sum(len(one._receiver._scratch) for one in server.connections)
             assert held <= 200 * 4096
             async with connected(server.address) as connection:
-                await connection.request(Ask("x"), timeout=5)
+                await connection.request(Query("x"), timeout=5)
         await still_serves(server)
 
 
@@ -449,4 +451,4 @@ async def test_a_handler_may_close_the_connection_it_serves() -> None:
 
     async with serving(handler) as server, connected(server.address) as connection:
         with pytest.raises(ParamserverError):
-            await connection.request(Ask("x"), timeout=5)
+            await connection.request(Query("x"), timeout=5)

@@ -1,4 +1,4 @@
-"""Which silence ends a connection, tick by tick."""
+"""The liveness state machine, tick by tick."""
 
 from __future__ import annotations
 
@@ -7,72 +7,72 @@ import itertools
 import pytest
 
 from paramserver.transport.tcp.liveness import (
-    ANSWER_TICKS,
-    TICKS,
-    UNREAD_TICKS,
+    PONG_TIMEOUT_TICKS,
+    TICKS_PER_IDLE_TIMEOUT,
+    WRITE_TIMEOUT_TICKS,
     Liveness,
     LivenessAction,
     idle_timeout_for,
 )
 
-NOTHING, CLIENT_IDLE_TICKS, PING, PONG = (
+NOTHING, IDLE, PING, PONG = (
     LivenessAction.NOTHING,
     LivenessAction.IDLE,
     LivenessAction.PING,
     LivenessAction.PONG,
 )
-SILENT, UNREAD = LivenessAction.GIVE_UP_SILENT, LivenessAction.GIVE_UP_UNREAD
+SILENT, UNREAD = LivenessAction.READ_TIMEOUT, LivenessAction.WRITE_TIMEOUT
 
 
 class Link:
-    """A connection whose other side says nothing, unless a tick says otherwise."""
+    """A connection that receives nothing unless a tick's arguments say so."""
 
     def __init__(self) -> None:
         self.liveness = Liveness()
 
     def tick(self, **facts: bool) -> LivenessAction:
-        quiet = {"heard": False, "taken": True, "reading": True, "incomplete": False}
+        quiet = {"received": False, "sent": True, "reading": True, "incomplete": False}
         return self.liveness.tick(**{**quiet, "expecting": False, **facts})
 
 
 @pytest.mark.parametrize("need", ["expecting", "incomplete"])
-def test_silence_ends_a_connection_that_owes_something_within_the_patience(need: str) -> None:
+def test_missing_reply_closes_connection_within_idle_timeout(need: str) -> None:
     link = Link()
-    # Something came in the tick in which the request was sent.
-    steps = [link.tick(heard=True, expecting=True)]
-    steps += [link.tick(**{need: True}) for _ in range(TICKS - 1)]
+    # Data arrived in the tick in which the request was sent.
+    steps = [link.tick(received=True, expecting=True)]
+    steps += [link.tick(**{need: True}) for _ in range(TICKS_PER_IDLE_TIMEOUT - 1)]
     assert steps == [NOTHING, PING, NOTHING, NOTHING, SILENT]
 
 
-def test_an_idle_connection_is_pinged_after_a_rest_and_ends_if_it_does_not_answer() -> None:
+def test_idle_connection_is_pinged_and_closed_without_pong() -> None:
     link = Link()
-    assert link.tick() is CLIENT_IDLE_TICKS
+    assert link.tick() is IDLE
     for _ in range(3):
-        assert [link.tick(), link.tick(heard=True)] == [PING, CLIENT_IDLE_TICKS]
+        assert [link.tick(), link.tick(received=True)] == [PING, IDLE]
     assert link.tick() is PING
-    assert [link.tick() for _ in range(ANSWER_TICKS)] == [NOTHING] * (ANSWER_TICKS - 1) + [SILENT]
+    assert [link.tick() for _ in range(PONG_TIMEOUT_TICKS)] == [NOTHING] * (
+        PONG_TIMEOUT_TICKS - 1
+    ) + [SILENT]
 
 
 def test_a_busy_connection_costs_no_ping() -> None:
     link = Link()
     for number in range(100):
-        # Now and then a tick passes between an answer and the next request.
+        # Now and then a tick passes between a reply and the next request.
         expecting = bool(number % 3)
-        assert link.tick(heard=True, expecting=expecting) is (
-            NOTHING if expecting else CLIENT_IDLE_TICKS
-        )
+        assert link.tick(received=True, expecting=expecting) is (NOTHING if expecting else IDLE)
 
 
-def test_anything_heard_answers_a_ping() -> None:
+def test_any_data_counts_as_pong() -> None:
     link = Link()
     for _ in range(20):
         assert link.tick(expecting=True) is PING
         assert link.tick(expecting=True) is NOTHING
         assert link.tick(expecting=True) is NOTHING
-        assert link.tick(expecting=True, heard=True) is NOTHING
+        assert link.tick(expecting=True, received=True) is NOTHING
 
 
-def test_a_side_that_does_not_read_says_that_it_lives_and_blames_nobody() -> None:
+def test_backpressured_end_sends_pongs_and_never_times_out() -> None:
     link = Link()
     assert link.tick(expecting=True) is PING
     for _ in range(100):
@@ -80,17 +80,17 @@ def test_a_side_that_does_not_read_says_that_it_lives_and_blames_nobody() -> Non
     assert link.tick(expecting=True) is PING
 
 
-def test_a_side_into_which_a_long_body_comes_says_that_it_lives() -> None:
+def test_end_receiving_long_body_sends_pongs() -> None:
     link = Link()
     for _ in range(100):
-        assert link.tick(heard=True, incomplete=True) is PONG
+        assert link.tick(received=True, incomplete=True) is PONG
 
 
-def test_a_side_that_takes_nothing_is_left_though_it_speaks() -> None:
+def test_write_timeout_fires_despite_incoming_data() -> None:
     link = Link()
-    for taken in itertools.chain([False] * 5, [True], [False] * (UNREAD_TICKS - 1)):
-        assert link.tick(heard=True, taken=taken) is (CLIENT_IDLE_TICKS if taken else NOTHING)
-    assert link.tick(heard=True, taken=False) is UNREAD
+    for sent in itertools.chain([False] * 5, [True], [False] * (WRITE_TIMEOUT_TICKS - 1)):
+        assert link.tick(received=True, sent=sent) is (IDLE if sent else NOTHING)
+    assert link.tick(received=True, sent=False) is UNREAD
 
 
 @pytest.mark.parametrize(("timeout", "idle_timeout"), [(10.0, 5.0), (60.0, 30.0), (0.5, 1.0)])

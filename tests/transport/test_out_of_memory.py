@@ -1,4 +1,4 @@
-"""Memory that runs out at any step of a request: the next request finds its buffer all the same."""
+"""A MemoryError at any point of a request leaks no receive buffer."""
 
 from __future__ import annotations
 
@@ -22,33 +22,33 @@ from paramserver.transport.tcp.network import TcpNetwork
 from tests.harness.wire import (
     SECRET,
     YOU,
-    Ask,
-    Told,
+    Query,
+    Reply,
     both_loops,
     connected,
     echo,
     frame,
     raw_client,
+    reply_with_size,
     serving,
-    tell,
     until,
 )
 
 SIZE = 1 << 17
-ROOMS = tuple(str(Path(paramserver.__file__).parent / room) for room in ("transport", "wire"))
-SURE = {"take", "give", "leave", "release", "held", "__del__"}
-"""Steps that only count bytes: these cannot fail."""
+PACKAGES = tuple(str(Path(paramserver.__file__).parent / room) for room in ("transport", "wire"))
+INFALLIBLE = {"acquire", "cancel_wait", "release", "held", "__del__"}
+"""Functions that only update counters, and so cannot fail."""
 
 
-class Shortage:
-    """Raises a MemoryError at the step ``at``: a call of a function of transport or wire."""
+class MemoryFault:
+    """A trace function that raises MemoryError at call number ``at`` into transport or wire."""
 
     def __init__(self, at: int) -> None:
         self.left = at
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> None:
         code = frame.f_code
-        if code.co_filename.startswith(ROOMS) and code.co_name not in SURE:
+        if code.co_filename.startswith(PACKAGES) and code.co_name not in INFALLIBLE:
             self.left -= 1
             if self.left == 0:
                 raise MemoryError(code.co_qualname)
@@ -56,15 +56,15 @@ class Shortage:
 
 async def later(request: Request) -> Response:
     await asyncio.sleep(0)
-    return tell(request)
+    return reply_with_size(request)
 
 
-HANDLERS = {"now": tell, "later": later, "kept": echo}
+HANDLERS = {"now": reply_with_size, "later": later, "kept": echo}
 
 
 @pytest.mark.filterwarnings("ignore:coroutine '.*' was never awaited:RuntimeWarning")
 @pytest.mark.parametrize("kind", HANDLERS)
-def test_a_buffer_comes_back_whatever_step_fails(
+def test_buffer_is_released_whichever_call_fails(
     kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL)  # a log would keep errors, and with them buffers
@@ -75,15 +75,15 @@ async def _fail_at_each_step(kind: str) -> None:
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     budget = ReceiveBudget(SIZE)
     into = [memoryview(bytearray(SIZE))] if kind == "kept" else None
-    step, shortage = 0, Shortage(0)
+    step, fault = 0, MemoryFault(0)
     async with serving(HANDLERS[kind], budget=budget) as server:
-        while shortage.left <= 0:
+        while fault.left <= 0:
             step += 1
-            shortage = Shortage(step)
+            fault = MemoryFault(step)
             async with connected(server.address) as connection:
-                sys.settrace(shortage)
+                sys.settrace(fault)
                 try:
-                    await connection.request(Ask("x"), [bytes(SIZE)], timeout=5, into=into)
+                    await connection.request(Query("x"), [bytes(SIZE)], timeout=5, into=into)
                 except (MemoryError, ConnectionLost):
                     pass
                 except ParamserverError as error:
@@ -97,9 +97,7 @@ async def _fail_at_each_step(kind: str) -> None:
 @pytest.mark.parametrize("error", [MemoryError, asyncio.CancelledError, RecursionError])
 @pytest.mark.parametrize("when", ["now", "later", "after the sender left"])
 @both_loops
-async def test_one_request_more_than_fit_is_served_after_a_handler_that_fails(
-    error: type[BaseException], when: str
-) -> None:
+async def test_failing_handlers_leak_no_budget(error: type[BaseException], when: str) -> None:
     gone = asyncio.Event()
 
     async def fail_later() -> Response:
@@ -108,7 +106,7 @@ async def test_one_request_more_than_fit_is_served_after_a_handler_that_fails(
 
     def handler(request: Request) -> Any:
         if request.message.word == "good":
-            return tell(request)
+            return reply_with_size(request)
         if when == "now":
             raise error
         return fail_later()
@@ -120,17 +118,17 @@ async def test_one_request_more_than_fit_is_served_after_a_handler_that_fails(
             for _ in range(4):
                 async with raw_client(server.address) as raw:
                     for number in range(1, MAX_IN_FLIGHT // 4 + 1):
-                        raw.send(frame(Ask("bad"), number, body=bytes(4096)))
+                        raw.send(frame(Query("bad"), number, body=bytes(4096)))
                     await until(lambda: budget.held >= MAX_IN_FLIGHT // 4 * 4096)
             gone.set()
         else:
             bad = [
-                pool.request(server.address, Ask("bad"), [bytes(4096)], timeout=5)
+                pool.request(server.address, Query("bad"), [bytes(4096)], timeout=5)
                 for _ in range(2 * MAX_IN_FLIGHT)
             ]
             for outcome in await asyncio.gather(*bad, return_exceptions=True):
                 assert isinstance(outcome, OutOfMemory) == (error is MemoryError)
-                assert "while serving Ask" in str(outcome)
-        reply = await pool.request(server.address, Ask("good"), [bytes(4096)], timeout=5)
-        assert reply == Told("good", 4096)
+                assert "while serving Query" in str(outcome)
+        reply = await pool.request(server.address, Query("good"), [bytes(4096)], timeout=5)
+        assert reply == Reply("good", 4096)
         await pool.close()

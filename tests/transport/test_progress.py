@@ -11,17 +11,17 @@ from paramserver.errors import DeadlineExceeded
 from paramserver.transport.requests import Request, Response
 from paramserver.wire.frames import Flags
 from tests.harness.wire import (
-    Ask,
+    Query,
     Raw,
-    Told,
+    Reply,
     both_loops,
     connected,
     frame,
     raw_server,
+    reply_with_size,
     serving,
-    tell,
 )
-from tests.transport.test_silence import pooled, way_to
+from tests.transport.test_idle_timeout import pooled, proxied
 
 TIMEOUT = 0.5
 RATE = 2 << 20
@@ -29,8 +29,8 @@ RATE = 2 << 20
 BODY = bytes(int(1.5 * TIMEOUT * RATE))
 
 
-def download(request: Request[Ask]) -> Response:
-    return Response(Told(request.message.word), [BODY] if request.message.word == "get" else [])
+def download(request: Request[Query]) -> Response:
+    return Response(Reply(request.message.word), [BODY] if request.message.word == "get" else [])
 
 
 @pytest.mark.parametrize("direction", ["put", "get"])
@@ -38,30 +38,30 @@ def download(request: Request[Ask]) -> Response:
 async def test_slow_transfer_and_the_one_behind_it_outlast_the_timeout(direction: str) -> None:
     async with (
         serving(download, idle_timeout=TIMEOUT) as server,
-        way_to(server.address) as (address, proxy),
+        proxied(server.address) as (address, proxy),
         connected(address, idle_timeout=TIMEOUT) as connection,
     ):
         proxy.rate = RATE
         body, into = ([BODY], None) if direction == "put" else ([], [bytearray(len(BODY))])
         replies = await asyncio.gather(
-            connection.request(Ask(direction), body, timeout=TIMEOUT, into=into),
-            connection.request(Ask("behind"), timeout=TIMEOUT),
+            connection.request(Query(direction), body, timeout=TIMEOUT, into=into),
+            connection.request(Query("behind"), timeout=TIMEOUT),
         )
-        assert replies == [Told(direction), Told("behind")]
+        assert replies == [Reply(direction), Reply("behind")]
 
 
 @both_loops
 async def test_control_request_does_not_queue_behind_bulk_data() -> None:
     async with (
-        serving(tell) as server,
-        way_to(server.address) as (address, proxy),
+        serving(reply_with_size) as server,
+        proxied(server.address) as (address, proxy),
         pooled(5.0) as pool,
     ):
         proxy.rate = RATE
-        await pool.request(address, Ask("connect"), [b"x"], timeout=5)
-        upload = asyncio.create_task(pool.request(address, Ask("put"), [BODY], timeout=5))
+        await pool.request(address, Query("connect"), [b"x"], timeout=5)
+        upload = asyncio.create_task(pool.request(address, Query("put"), [BODY], timeout=5))
         await asyncio.sleep(0)
-        await pool.request(address, Ask("heartbeat"), timeout=5)
+        await pool.request(address, Query("heartbeat"), timeout=5)
         assert not upload.done()
         await upload
 
@@ -70,7 +70,7 @@ async def test_control_request_does_not_queue_behind_bulk_data() -> None:
 async def test_trickling_reply_times_out() -> None:
     async def trickle(raw: Raw) -> None:
         header, _, _ = await raw.read()
-        raw.send(frame(Told("x"), header.request, Flags.REPLY, announce=len(BODY)))
+        raw.send(frame(Reply("x"), header.request, Flags.REPLY, announce=len(BODY)))
         while not done.is_set():
             raw.writer.write(b"x")
             await asyncio.sleep(TIMEOUT / 20)
@@ -79,7 +79,7 @@ async def test_trickling_reply_times_out() -> None:
     async with raw_server(trickle) as address, connected(address, idle_timeout=TIMEOUT) as client:
         start = time.monotonic()
         with pytest.raises(DeadlineExceeded):
-            await client.request(Ask("get"), timeout=TIMEOUT, into=[bytearray(len(BODY))])
+            await client.request(Query("get"), timeout=TIMEOUT, into=[bytearray(len(BODY))])
         assert time.monotonic() - start < 3 * TIMEOUT
         done.set()
 
@@ -87,20 +87,20 @@ async def test_trickling_reply_times_out() -> None:
 @pytest.mark.parametrize("direction", ["put", "get"])
 @both_loops
 async def test_later_transfers_do_not_keep_a_stuck_request_alive(direction: str) -> None:
-    async def handler(request: Request[Ask]) -> Response:
+    async def handler(request: Request[Query]) -> Response:
         if request.message.word == "stuck":
             await asyncio.Event().wait()
         return download(request)
 
     async with (
         serving(handler, idle_timeout=TIMEOUT) as server,
-        way_to(server.address) as (address, proxy),
+        proxied(server.address) as (address, proxy),
         connected(address, idle_timeout=TIMEOUT) as connection,
     ):
         proxy.rate = RATE
         body, into = ([BODY], None) if direction == "put" else ([], [bytearray(len(BODY))])
-        stuck = asyncio.create_task(connection.request(Ask("stuck"), timeout=TIMEOUT))
+        stuck = asyncio.create_task(connection.request(Query("stuck"), timeout=TIMEOUT))
         await asyncio.sleep(0)
         for _ in range(2):
-            await connection.request(Ask(direction), body, timeout=5, into=into)
+            await connection.request(Query(direction), body, timeout=5, into=into)
         assert isinstance(stuck.exception(), DeadlineExceeded)

@@ -1,4 +1,4 @@
-"""Memory of bodies: it is free when it is reported free, and never beyond the budget."""
+"""Body buffers are never used after release, and stay within the budget."""
 
 import asyncio
 import contextlib
@@ -13,30 +13,30 @@ from paramserver.errors import ConnectionLost, DeadlineExceeded
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.connection import MAX_UNSENT, Connection
-from paramserver.transport.tcp.server import LOOK_EVERY
+from paramserver.transport.tcp.server import STALL_CHECK_INTERVAL
 from paramserver.wire.frames import Flags
 from tests.harness.wire import (
     SECONDS,
-    Ask,
+    Query,
     Raw,
-    Told,
+    Reply,
     both_loops,
     connected,
     frame,
     raw_client,
     raw_server,
     replies,
+    reply_with_size,
     serving,
-    tell,
     until,
 )
 
 LARGE = 32 << 20
-"""More than the buffers of two sockets on one machine take."""
+"""Larger than the kernel buffers of a loopback connection."""
 
 
 @both_loops
-async def test_a_responses_memory_is_free_only_when_all_of_it_has_left() -> None:
+async def test_response_buffer_is_released_only_when_fully_sent() -> None:
     body = bytearray(b"\1" * LARGE)
     sent = []
 
@@ -46,27 +46,27 @@ async def test_a_responses_memory_is_free_only_when_all_of_it_has_left() -> None
 
     def handler(request: Request) -> Response:
         if request.message.word == "small":
-            return Response(Told("small"))
-        return Response(Told("large"), [memoryview(body)], on_sent=done)
+            return Response(Reply("small"))
+        return Response(Reply("large"), [memoryview(body)], on_sent=done)
 
     async with serving(handler) as server, raw_client(server.address) as raw:
-        raw.send(frame(Ask("large"), 1) + frame(Ask("small"), 2))
+        raw.send(frame(Query("large"), 1) + frame(Query("small"), 2))
         _, message, found = await raw.read()
-        assert message == Told("large")
+        assert message == Reply("large")
         assert found.count(1) == LARGE
-        assert (await raw.read())[1] == Told("small")
+        assert (await raw.read())[1] == Reply("small")
         await until(lambda: sent == [1])
 
 
 @both_loops
-async def test_memory_that_is_not_read_is_not_free() -> None:
+async def test_unread_response_buffer_stays_pinned() -> None:
     sent = []
     body = bytes(LARGE)
 
     def handler(request: Request) -> Response:
         if request.message.word == "small":
-            return tell(request)
-        return Response(Told("x"), [body], on_sent=lambda: sent.append(1))
+            return reply_with_size(request)
+        return Response(Reply("x"), [body], on_sent=lambda: sent.append(1))
 
     async with (
         serving(handler) as server,
@@ -74,10 +74,10 @@ async def test_memory_that_is_not_read_is_not_free() -> None:
         raw_client(server.address) as raw,
     ):
         reader = server.connections[-1]
-        raw.send(frame(Ask("x"), 1))
+        raw.send(frame(Query("x"), 1))
         await until(lambda: _waiting(reader) > 0)
         for _ in range(100):
-            await other.request(Ask("small"), timeout=5)
+            await other.request(Query("small"), timeout=5)
         assert 0 < _waiting(reader) < LARGE
         reader.abort()
         assert sent == []
@@ -86,8 +86,8 @@ async def test_memory_that_is_not_read_is_not_free() -> None:
 
 
 @contextlib.asynccontextmanager
-async def deaf_peer() -> AsyncIterator[tuple[str, asyncio.Event, list[bytes]]]:
-    """Serve by hand a peer that reads nothing until the event, then all there is."""
+async def non_reading_server() -> AsyncIterator[tuple[str, asyncio.Event, list[bytes]]]:
+    """Run a raw server that reads nothing until the event is set, then reads to EOF."""
     listen = asyncio.Event()
     heard: list[bytes] = []
 
@@ -106,15 +106,15 @@ async def deaf_peer() -> AsyncIterator[tuple[str, asyncio.Event, list[bytes]]]:
 
 @pytest.mark.parametrize("how", ["timeout", "cancel", "close", "abort"])
 @both_loops
-async def test_a_request_that_gave_up_sends_nothing_of_what_its_memory_holds_later(
+async def test_abandoned_request_never_sends_reused_buffer(
     how: str,
 ) -> None:
     body = bytearray(b"\1" * LARGE)
-    async with deaf_peer() as (address, listen, heard), connected(address) as connection:
+    async with non_reading_server() as (address, listen, heard), connected(address) as connection:
         asked = asyncio.create_task(
-            connection.request(Ask("x"), [body], timeout=0.2 if how == "timeout" else 5)
+            connection.request(Query("x"), [body], timeout=0.2 if how == "timeout" else 5)
         )
-        other = asyncio.create_task(connection.request(Ask("y"), timeout=5))
+        other = asyncio.create_task(connection.request(Query("y"), timeout=5))
         await until(lambda: len(connection._pending) == 2)
         closing = None
         if how == "cancel":
@@ -137,13 +137,13 @@ async def test_a_request_that_gave_up_sends_nothing_of_what_its_memory_holds_lat
 
 
 @both_loops
-async def test_not_even_in_the_turn_of_the_loop_that_follows() -> None:
+async def test_reused_buffer_is_not_sent_in_next_loop_iteration() -> None:
     body = bytearray(b"\1" * LARGE)
     listen, empty = threading.Event(), threading.Event()
     heard = bytearray()
 
     def read(raw: socket.socket) -> None:
-        """Empty the socket while the loop stands still, then read what comes until the end."""
+        """Drain the socket while the event loop is blocked, then read to EOF."""
         listen.wait(SECONDS)
         raw.setblocking(False)
         with contextlib.suppress(BlockingIOError):
@@ -165,7 +165,7 @@ async def test_not_even_in_the_turn_of_the_loop_that_follows() -> None:
     done = asyncio.Event()
     async with raw_server(serve) as address, connected(address) as connection:
         with pytest.raises(DeadlineExceeded):
-            await connection.request(Ask("x"), [body], timeout=0.2)
+            await connection.request(Query("x"), [body], timeout=0.2)
         body[:] = b"\2" * LARGE
         listen.set()
         assert empty.wait(SECONDS)
@@ -174,40 +174,40 @@ async def test_not_even_in_the_turn_of_the_loop_that_follows() -> None:
 
 
 @both_loops
-async def test_a_cancelled_request_whose_body_leaves_at_once_does_no_harm(
+async def test_cancel_keeps_connection_if_body_flushes_in_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # "At once" on a busy machine.
+    # Allow for a busy machine.
     monkeypatch.setattr("paramserver.transport.tcp.connection.FLUSH_TIMEOUT", 5.0)
     forever = asyncio.Event()
 
     async def handler(request: Request) -> Response:
         if request.message.word == "never":
             await forever.wait()
-        return tell(request)
+        return reply_with_size(request)
 
     async with serving(handler) as server, connected(server.address) as connection:
-        asked = asyncio.create_task(connection.request(Ask("never"), [bytes(LARGE)], timeout=5))
-        other = asyncio.create_task(connection.request(Ask("x"), timeout=5))
+        asked = asyncio.create_task(connection.request(Query("never"), [bytes(LARGE)], timeout=5))
+        other = asyncio.create_task(connection.request(Query("x"), timeout=5))
         await until(lambda: len(connection._pending) == 2)
         asked.cancel()
         with pytest.raises(asyncio.CancelledError):
             await asked
-        assert (await other) == Told("x")
+        assert (await other) == Reply("x")
         assert not connection.closed
         forever.set()
 
 
 @pytest.mark.parametrize(("word", "count"), [("large", 1000), ("small", 20_000)])
 @both_loops
-async def test_a_slow_reader_holds_up_neither_memory_nor_others(word: str, count: int) -> None:
+async def test_slow_reader_has_bounded_memory_and_blocks_no_one(word: str, count: int) -> None:
     piece = bytes(1 << 20)
     small = bytes(60_000)
 
     def handler(request: Request) -> Response:
         if request.message.word == "push":
-            return tell(request)
-        return Response(Told("x"), [piece if request.message.word == "large" else small])
+            return reply_with_size(request)
+        return Response(Reply("x"), [piece if request.message.word == "large" else small])
 
     budget = ReceiveBudget(16 << 20)
     async with (
@@ -216,9 +216,9 @@ async def test_a_slow_reader_holds_up_neither_memory_nor_others(word: str, count
         connected(server.address) as fast,
     ):
         reader = server.connections[0]
-        slow.send(b"".join(frame(Ask(word), number + 1) for number in range(count)))
+        slow.send(b"".join(frame(Query(word), number + 1) for number in range(count)))
         for _ in range(30):
-            await fast.request(Ask("push"), [piece], timeout=5)
+            await fast.request(Query("push"), [piece], timeout=5)
             await slow.reader.read(1000)
             assert _waiting(reader) <= MAX_UNSENT + (2 << 20)
         await until(lambda: not reader._reading)
@@ -229,156 +229,156 @@ async def test_a_slow_reader_holds_up_neither_memory_nor_others(word: str, count
 
 def _waiting(connection: Connection) -> int:
     assert connection._sender is not None
-    return connection._sender.waiting
+    return connection._sender.buffered
 
 
 @both_loops
-async def test_two_sides_with_much_to_say_do_not_wait_for_each_other() -> None:
+async def test_large_transfers_in_both_directions_do_not_deadlock() -> None:
     body = bytes(48 << 20)
 
     def handler(request: Request) -> Response:
-        return Response(Told("x"), [body])
+        return Response(Reply("x"), [body])
 
     async with serving(handler) as server, connected(server.address) as connection:
         into = [memoryview(bytearray(len(body))) for _ in range(4)]
         await asyncio.gather(
-            *(connection.request(Ask("x"), [body], timeout=20, into=[view]) for view in into)
+            *(connection.request(Query("x"), [body], timeout=20, into=[view]) for view in into)
         )
 
 
-# What stops half-way
+# Partial frames
 
 
 @both_loops
-async def test_memory_comes_back_from_a_connection_that_ends_half_way() -> None:
+async def test_partial_body_is_released_on_close() -> None:
     budget = ReceiveBudget(1 << 20)
-    async with serving(tell, budget=budget) as server:
+    async with serving(reply_with_size, budget=budget) as server:
         for _ in range(3):
             async with raw_client(server.address) as raw:
-                raw.send(frame(Ask("x"), 1, body=b"half", announce=1 << 20))
+                raw.send(frame(Query("x"), 1, body=b"half", announce=1 << 20))
                 await until(lambda: budget.held > 0)
             await until(lambda: budget.held == 0)
         async with connected(server.address) as connection:
-            await connection.request(Ask("x"), [bytes(1 << 20)], timeout=5)
+            await connection.request(Query("x"), [bytes(1 << 20)], timeout=5)
 
 
 @both_loops
-async def test_a_peer_that_stops_in_the_middle_of_a_frame_is_dropped() -> None:
+async def test_client_stalled_mid_frame_is_disconnected() -> None:
     budget = ReceiveBudget(1 << 20)
-    async with serving(tell, budget=budget, idle_timeout=0.5) as server:
+    async with serving(reply_with_size, budget=budget, idle_timeout=0.5) as server:
         async with raw_client(server.address) as raw, connected(server.address) as idle:
-            raw.send(frame(Ask("x"), 1, body=b"half", announce=1 << 20))
+            raw.send(frame(Query("x"), 1, body=b"half", announce=1 << 20))
             await until(lambda: budget.held > 0)
-            assert b"nothing came from " in await raw.rest()
+            assert b"no data from " in await raw.rest()
             await until(lambda: budget.held == 0)
-            # Who is silent between frames is left alone.
-            assert (await idle.request(Ask("x"), timeout=5)) == Told("x")
+            # A connection that is idle between frames stays open.
+            assert (await idle.request(Query("x"), timeout=5)) == Reply("x")
         async with raw_client(server.address) as raw:
-            raw.send(frame(Ask("x"), 1)[:10])
-            assert b"nothing came from " in await raw.rest()
+            raw.send(frame(Query("x"), 1)[:10])
+            assert b"no data from " in await raw.rest()
 
 
 @both_loops
-async def test_a_peer_that_reads_nothing_is_dropped() -> None:
+async def test_client_that_never_reads_is_disconnected() -> None:
     sent = []
     body = bytes(LARGE)
 
     def handler(request: Request) -> Response:
-        return Response(Told("x"), [body], on_sent=lambda: sent.append(1))
+        return Response(Reply("x"), [body], on_sent=lambda: sent.append(1))
 
     async with serving(handler, idle_timeout=0.1) as server, raw_client(server.address) as raw:
-        raw.send(frame(Ask("x"), 1))
+        raw.send(frame(Query("x"), 1))
         await until(lambda: sent == [1])
         assert server.connections == []
         assert len(await raw.rest()) < LARGE
 
 
 @both_loops
-async def test_a_server_that_stops_in_the_middle_of_a_reply_is_left() -> None:
+async def test_server_stalled_mid_reply_is_disconnected() -> None:
     def half(number: int) -> bytes:
-        return frame(Told("x"), number, Flags.REPLY, b"half", announce=1000)
+        return frame(Reply("x"), number, Flags.REPLY, b"half", announce=1000)
 
     async with (
         raw_server(replies(half)) as address,
         connected(address, idle_timeout=0.5) as connection,
     ):
-        with pytest.raises(ConnectionLost, match=r"nothing came from .*, not even an answer"):
-            await connection.request(Ask("x"), timeout=5, into=[memoryview(bytearray(1000))])
+        with pytest.raises(ConnectionLost, match=r"no data from .*, and no reply"):
+            await connection.request(Query("x"), timeout=5, into=[memoryview(bytearray(1000))])
 
 
-# Bodies that stand still while others have no room
+# Stalled uploads under memory pressure
 
 
 @pytest.mark.parametrize("brings", [b"", b"x"], ids=["nothing", "a byte now and then"])
 @both_loops
-async def test_who_stops_in_a_body_makes_room_for_others_in_time(brings: bytes) -> None:
+async def test_stalled_uploads_are_closed_to_free_memory(brings: bytes) -> None:
     size = 1 << 20
     budget = ReceiveBudget(4 * size)
     async with (
         contextlib.AsyncExitStack() as stack,
-        serving(tell, budget=budget) as server,
+        serving(reply_with_size, budget=budget) as server,
         connected(server.address) as honest,
     ):
         stalled = []
         for _ in range(12):
             raw = await stack.enter_async_context(raw_client(server.address))
-            raw.send(frame(Ask("x"), 1, body=b"half", announce=size))
+            raw.send(frame(Query("x"), 1, body=b"half", announce=size))
             stalled.append(raw)
-        await until(lambda: budget.missing == 8 * size)
-        asked = asyncio.create_task(honest.request(Ask("x"), [bytes(size)], timeout=10))
+        await until(lambda: budget.shortfall == 8 * size)
+        asked = asyncio.create_task(honest.request(Query("x"), [bytes(size)], timeout=10))
         while not asked.done():
             for raw in stalled:
                 if not raw.writer.is_closing():
                     raw.send(brings)
             await asyncio.sleep(0.05)
-        assert (await asked) == Told("x", size)
+        assert (await asked) == Reply("x", size)
 
 
 @both_loops
-async def test_no_more_are_cut_than_have_to_be_and_the_slow_are_spared() -> None:
+async def test_only_as_many_stalled_uploads_as_needed_are_closed() -> None:
     size = 1 << 20
     budget = ReceiveBudget(4 * size)
     async with (
-        serving(tell, budget=budget) as server,
+        serving(reply_with_size, budget=budget) as server,
         raw_client(server.address) as first,
         raw_client(server.address) as second,
         raw_client(server.address) as slow,
         connected(server.address) as honest,
     ):
         for count, raw in enumerate((first, second, slow), 1):
-            raw.send(frame(Ask("x"), 1, body=b"half", announce=size))
+            raw.send(frame(Query("x"), 1, body=b"half", announce=size))
             await until(lambda: budget.held == count * size)  # noqa: B023
             await asyncio.sleep(0.01)
-        asked = asyncio.create_task(honest.request(Ask("x"), [bytes(2 * size)], timeout=5))
+        asked = asyncio.create_task(honest.request(Query("x"), [bytes(2 * size)], timeout=5))
         sent = 4
         while not asked.done():
             slow.send(bytes(size // 100))
             sent += size // 100
             await asyncio.sleep(0.05)
-        assert (await asked) == Told("x", 2 * size)
-        text = b"stood still while others had no room at shard-1"
+        assert (await asked) == Reply("x", 2 * size)
+        text = b"stalled while shard-1 was out of receive buffers"
         assert text in await first.rest()
         slow.send(bytes(size - sent))
         second.send(bytes(size - 4))
         for raw in (slow, second):
-            assert (await raw.read())[1] == Told("x", size)
+            assert (await raw.read())[1] == Reply("x", size)
 
 
 @both_loops
-async def test_a_peer_that_was_frozen_itself_cuts_nobody_when_it_wakes() -> None:
+async def test_server_pause_closes_no_uploads() -> None:
     size = 1 << 20
     budget = ReceiveBudget(2 * size)
     async with (
-        serving(tell, budget=budget) as server,
+        serving(reply_with_size, budget=budget) as server,
         raw_client(server.address) as slow,
         connected(server.address) as other,
     ):
-        slow.send(frame(Ask("x"), 1, body=b"half", announce=size))
+        slow.send(frame(Query("x"), 1, body=b"half", announce=size))
         await until(lambda: budget.held == size)
-        asked = asyncio.create_task(other.request(Ask("x"), [bytes(2 * size)], timeout=5))
+        asked = asyncio.create_task(other.request(Query("x"), [bytes(2 * size)], timeout=5))
         await until(lambda: len(server._arriving) == 1)
         slow.send(bytes(size // 2))
-        time.sleep(3 * LOOK_EVERY)  # noqa: ASYNC251
+        time.sleep(3 * STALL_CHECK_INTERVAL)  # noqa: ASYNC251
         slow.send(bytes(size // 2 - 4))
-        assert (await slow.read())[1] == Told("x", size)
-        assert (await asked) == Told("x", 2 * size)
+        assert (await slow.read())[1] == Reply("x", size)
+        assert (await asked) == Reply("x", 2 * size)

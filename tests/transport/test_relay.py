@@ -1,4 +1,4 @@
-"""A process in between that has no secret: it can pass frames on, and make none."""
+"""A man in the middle without the secret can relay frames, but not forge them."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from paramserver.wire.messages.handshake import Failure, Welcome
 from tests.harness.wire import (
     SECRET,
     YOU,
-    Ask,
+    Query,
     Raw,
-    Told,
+    Reply,
     both_loops,
     connected,
     frame,
     raw_client,
     raw_server,
+    reply_with_size,
     serving,
-    tell,
     until,
 )
 
 
 async def pass_handshake(client: Raw, server: Raw) -> Welcome:
-    """Pass a handshake on up to the server's last word, and return that."""
+    """Relay a handshake, and return the server's final message instead of relaying it."""
     server.send(frame((await client.read())[1]))
     client.send(frame((await server.read())[1]))
     server.send(frame((await client.read())[1]))
@@ -39,70 +39,70 @@ async def pass_handshake(client: Raw, server: Raw) -> Welcome:
 
 
 @both_loops
-async def test_a_relay_cannot_ask_in_the_name_of_its_victim() -> None:
+async def test_relay_cannot_forge_requests() -> None:
     asked: list[Any] = []
     answers: list[Any] = []
 
     def handler(request: Request) -> Response:
         asked.append(request.message)
-        return tell(request)
+        return reply_with_size(request)
 
     async def relay(victim: Raw) -> None:
-        async with raw_client(server.address, shake=False) as peer:
+        async with raw_client(server.address, handshake_first=False) as peer:
             await pass_handshake(victim, peer)
-            peer.send(frame(Ask("x"), 1))
+            peer.send(frame(Query("x"), 1))
             answers.append((await peer.read())[1])
 
-    async with serving(handler) as server, raw_server(relay, shake=False) as address:
+    async with serving(handler) as server, raw_server(relay, handshake_first=False) as address:
         with pytest.raises(Unreachable):
             await connect(address, YOU, SECRET, timeout=5)
     (answer,) = answers
     assert isinstance(answer, Failure)
-    assert "was damaged on its way" in answer.text
+    assert "was corrupted in transit" in answer.text
     assert asked == []
 
 
 @both_loops
-async def test_a_relay_cannot_answer_its_victim() -> None:
+async def test_relay_cannot_forge_replies() -> None:
     async def relay(victim: Raw) -> None:
-        async with raw_client(server.address, shake=False) as peer:
+        async with raw_client(server.address, handshake_first=False) as peer:
             victim.send(frame(await pass_handshake(victim, peer)))
             header, _, _ = await victim.read()
-            victim.send(frame(Told("forged"), header.request, Flags.REPLY))
+            victim.send(frame(Reply("forged"), header.request, Flags.REPLY))
             await victim.rest()
 
     async with (
-        serving(tell) as server,
-        raw_server(relay, shake=False) as address,
+        serving(reply_with_size) as server,
+        raw_server(relay, handshake_first=False) as address,
         connected(address) as connection,
     ):
-        with pytest.raises(ConnectionLost, match="was damaged on its way"):
-            await connection.request(Ask("x"), timeout=5)
+        with pytest.raises(ConnectionLost, match="was corrupted in transit"):
+            await connection.request(Query("x"), timeout=5)
 
 
 @both_loops
-async def test_an_answer_that_began_before_its_request_is_not_taken() -> None:
+async def test_reply_started_before_its_request_is_ignored() -> None:
     """Its body was discarded, so that its checksum could not be verified."""
 
     async def serve(raw: Raw) -> None:
-        forged = frame(Told("forged"), 1, Flags.REPLY, b"body")
+        forged = frame(Reply("forged"), 1, Flags.REPLY, b"body")
         raw.writer.write(forged[:-1])
         header, _, _ = await raw.read()
         raw.writer.write(forged[-1:])
-        raw.send(frame(Told("true"), header.request, Flags.REPLY))
+        raw.send(frame(Reply("true"), header.request, Flags.REPLY))
         await raw.rest()
 
     async with raw_server(serve) as address, connected(address) as connection:
         await until(lambda: connection._receiver.arriving is not None)
-        assert (await connection.request(Ask("x"), timeout=5)) == Told("true")
+        assert (await connection.request(Query("x"), timeout=5)) == Reply("true")
 
 
 @both_loops
-async def test_a_frame_that_comes_back_to_its_sender_is_refused() -> None:
-    async with serving(tell) as server, raw_client(server.address) as raw:
-        raw.send(frame(Ask("x"), 1))
-        answer = await raw.reader.readexactly(len(frame(Told("x"), 1, Flags.REPLY)))
+async def test_reflected_frame_is_rejected() -> None:
+    async with serving(reply_with_size) as server, raw_client(server.address) as raw:
+        raw.send(frame(Query("x"), 1))
+        answer = await raw.reader.readexactly(len(frame(Reply("x"), 1, Flags.REPLY)))
         raw.writer.write(answer)
         _, message, _ = await raw.read()
         assert isinstance(message, Failure)
-        assert "was damaged on its way" in message.text
+        assert "was corrupted in transit" in message.text

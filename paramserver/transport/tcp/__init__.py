@@ -1,15 +1,17 @@
-"""The network port over TCP and Unix sockets.
+"""The transport over TCP and Unix sockets.
 
-    network           the port's implementation
-    dial              opens a connection to an address
-    server            accepts connections at an address
-    connection        the handshake, requests in both directions
-    pending           the requests that this side made
-    frame_stream      frames in and out, signs of life, the end of a connection
-    liveness          decides if the other side is alive
-    sender            what leaves
-    sockets           options and addresses
+    network           implements `paramserver.transport.network.Network`
+    dial              opens a connection
+    server            accepts connections
+    connection        handshake, requests and replies
+    pending           outgoing requests and their timeouts
+    frame_stream      frame I/O, backpressure and closing
+    liveness          detects dead connections
+    sender            zero-copy writes
+    same_host         Unix sockets between local processes
+    shared_memory     large bodies between local processes
+    sockets           socket options and addresses
 
-If a connection breaks or falls silent, `frame_stream` closes it, `pending` fails what waits for a reply
-with ConnectionLost, and the next request through the pool makes another connection.
+If a connection breaks or times out, `frame_stream` closes it, `pending` fails its requests with
+ConnectionLost, and the pool opens a new connection for the next request.
 """

@@ -1,8 +1,8 @@
-"""One connection: requests in both directions over one stream of frames.
+"""A connection: multiplexes requests and replies over one stream of frames.
 
-The same class serves both ends. `paramserver.transport.tcp.pending` holds the requests that this end
-made, `paramserver.transport.incoming` those that it answers; `paramserver.transport.tcp.liveness`
-decides when the other end is given up.
+Client and server use the same class. `paramserver.transport.tcp.pending` tracks outgoing requests,
+`paramserver.transport.incoming` incoming ones, and `paramserver.transport.tcp.liveness` detects a
+dead remote end.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from paramserver.errors import (
     Unreachable,
 )
 from paramserver.transport.incoming import IncomingRequests
-from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, ReceiveShare
+from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, ReceiveQuota
 from paramserver.transport.requests import (
     Buffer,
     Handler,
     Request,
     Response,
-    flat,
+    byte_view,
     from_failure,
     handshake_error,
 )
@@ -38,10 +38,10 @@ from paramserver.transport.tcp.liveness import (
     idle_timeout_for,
 )
 from paramserver.transport.tcp.pending import PendingRequest, PendingRequests, RequesterMemory
-from paramserver.transport.tcp.same_host import is_of_same_user, process_of
+from paramserver.transport.tcp.same_host import is_same_user, peer_pid
 from paramserver.transport.tcp.shared_memory import (
-    HAS_MEMORY,
-    PLACE_SIZE,
+    HAS_MEMFD,
+    SHM_REF_SIZE,
     ShmReader,
     ShmRef,
     ShmWriter,
@@ -63,15 +63,15 @@ from paramserver.wire.registry import RequestMessage, decode
 A = TypeVar("A")
 
 MAX_UNSENT = 64 << 20
-"""The most bytes of answers that may be unsent before no further request is taken."""
+"""Backpressure: stop reading requests while more bytes of replies than this are unsent."""
 MAX_IN_FLIGHT = 256
-"""The most requests of the other side that may be under way at once."""
+"""Maximum number of incoming requests served concurrently on one connection."""
 HANDSHAKE_TIMEOUT = 5.0
 IDLE_TIMEOUT = idle_timeout_for(10.0)
 FLUSH_TIMEOUT = 0.25
-"""The most seconds that the body of a cancelled request may take to leave."""
+"""Seconds to wait for the body of a canceled request to be sent before aborting the connection."""
 TRANSPORT_KINDS = 16
-"""Messages of lower kinds are the transport's own."""
+"""Message kinds below this number are transport-level messages."""
 
 _NONE = int(Flags.NONE)
 _REPLY = int(Flags.REPLY)
@@ -80,11 +80,15 @@ _SHARED_BODY = int(Flags.SHARED_BODY)
 
 
 class Connection(FrameStream):
-    """One end of a connection.
+    """One end of a connection; implements `paramserver.transport.network.Channel`.
 
-    ``handler`` answers the requests of the other end, and ``budget`` bounds their bodies. Without them
-    the other end may make none. It has ``handshake_timeout`` seconds to prove that it holds the
-    secret.
+    Args:
+        handshake: The client's or the server's handshake state machine.
+        limits: Maximum frame sizes after the handshake.
+        checksum: Whether to checksum bodies; by default only between different hosts.
+        handler: Serves incoming requests. Without a handler they are protocol errors.
+        budget: Bounds the memory of incoming request bodies; required with ``handler``.
+        handshake_timeout: Seconds that the remote end has to authenticate.
     """
 
     def __init__(
@@ -99,18 +103,20 @@ class Connection(FrameStream):
     ) -> None:
         super().__init__(limits, checksum)
         self._handshake = handshake
-        self.connects = isinstance(handshake, ClientHandshake)
+        self.is_client = isinstance(handshake, ClientHandshake)
         self._handshake_timeout = handshake_timeout
-        self._pending = PendingRequests(self._loop, self._late)
+        self._pending = PendingRequests(self._loop, self._timeout_error)
         self._incoming: IncomingRequests | None = None
-        self._share: ReceiveShare | None = None
+        self._quota: ReceiveQuota | None = None
         if handler is not None and budget is not None:
-            self._incoming = IncomingRequests(self._loop, handler, self._respond, self._answered)
-            self._share = budget.share(self._wake)
-        self._outbox: ShmWriter | None = None
-        self._inbox: ShmReader | None = None
-        self._refusal: ParamserverError | None = None
-        self._unread = False
+            self._incoming = IncomingRequests(
+                self._loop, handler, self._respond, self._on_handler_done
+            )
+            self._quota = budget.quota(self._wake)
+        self._shm_writer: ShmWriter | None = None
+        self._shm_reader: ShmReader | None = None
+        self._rejection: ParamserverError | None = None
+        self._requests_unread = False
         self.opened: asyncio.Future[None] = self._loop.create_future()
         self.remote = Identity("", "", 0, "")
 
@@ -120,93 +126,93 @@ class Connection(FrameStream):
 
     # The handshake
 
-    def _begin(self) -> None:
-        if isinstance(self._handshake, ServerHandshake) and self._is_strange():
-            self._refusal = AuthenticationFailed("peers of another user connect over TCP")
-        if self._refusal is not None:
-            self.refuse(self._refusal)
+    def _on_connected(self) -> None:
+        if isinstance(self._handshake, ServerHandshake) and self._is_other_user():
+            self._rejection = AuthenticationFailed("peers of another user connect over TCP")
+        if self._rejection is not None:
+            self.reject(self._rejection)
         if self.closed:
-            self._leave()
+            self._close_transport()
             return
-        self._call_later(self._handshake_timeout, self._handshake_late)
+        self._call_later(self._handshake_timeout, self._on_handshake_timeout)
         if isinstance(self._handshake, ClientHandshake):
             self._send(self._handshake.hello, _NONE, 0)
 
-    def _is_strange(self) -> bool:
-        """Return True if a Unix socket connects a process of another user."""
+    def _is_other_user(self) -> bool:
+        """Return True if this is a Unix socket whose remote process belongs to another user."""
         assert self._transport is not None
         with unix_socket(self._transport) as raw:
-            return raw is not None and not is_of_same_user(raw)
+            return raw is not None and not is_same_user(raw)
 
-    def _shake(self, frame: Frame) -> None:
-        message = _decode_own(frame)
+    def _handle_handshake(self, frame: Frame) -> None:
+        message = _decode_transport_message(frame)
         if isinstance(message, Failure):
-            self._abandon(handshake_error(message))
+            self._begin_close(handshake_error(message))
             return
-        answer = self._handshake.receive(message)
-        if answer is not None:
-            self._send(answer, _NONE, 0)
+        reply = self._handshake.receive(message)
+        if reply is not None:
+            self._send(reply, _NONE, 0)
         if self._handshake.done:
             assert self._handshake.remote is not None
             assert self._sender is not None
             self.remote = self._handshake.remote
-            self._sender.seal = FrameMac(self._handshake.sending_key)
-            self._receiver.seal = FrameMac(self._handshake.receiving_key)
+            self._sender.mac = FrameMac(self._handshake.sending_key)
+            self._receiver.mac = FrameMac(self._handshake.receiving_key)
             self._receiver.open(self._limits)
-            self._watch(
+            self._start_liveness_checks(
                 self._handshake.idle_timeout,
                 CLIENT_IDLE_TICKS if self._incoming is None else SERVER_IDLE_TICKS,
             )
             self.opened.set_result(None)
-            self._offer_memory()
+            self._offer_shm()
 
-    def _handshake_late(self) -> None:
-        self.refuse(
+    def _on_handshake_timeout(self) -> None:
+        self.reject(
             Unreachable(
                 f"{self.address} did not finish the handshake in {self._handshake_timeout:g} s"
             )
         )
 
-    def refuse(self, why: ParamserverError) -> None:
-        """End a connection that is not wanted, and tell the other side why."""
+    def reject(self, reason: ParamserverError) -> None:
+        """Close an unwanted connection, and send ``reason`` to the remote end."""
         if self._transport is None:
-            self._refusal = why
+            self._rejection = reason
             return
-        self._end_with(why)
+        self._close_with_error(reason)
 
-    # Memory that both sides share
+    # Shared memory
 
-    def _offer_memory(self) -> None:
-        """Offer memory for large bodies to a process of this machine."""
+    def _offer_shm(self) -> None:
+        """Offer shared memory for large bodies if the remote process is on this machine."""
         assert self._transport is not None
-        if not HAS_MEMORY:
+        if not HAS_MEMFD:
             return
         with unix_socket(self._transport) as raw, contextlib.suppress(OSError):
             if raw is not None:
-                self._outbox = ShmWriter()
-                self._send(OfferMemory(self._outbox.descriptor), _NONE, 0)
+                self._shm_writer = ShmWriter()
+                self._send(OfferMemory(self._shm_writer.descriptor), _NONE, 0)
 
-    def _open_memory(self, descriptor: int) -> None:
+    def _open_shm(self, descriptor: int) -> None:
         assert self._transport is not None
         with unix_socket(self._transport) as raw:
             if raw is not None:
-                self._inbox = ShmReader.open(process_of(raw), descriptor)
-        if self._inbox is not None:
+                self._shm_reader = ShmReader.open(peer_pid(raw), descriptor)
+        if self._shm_reader is not None:
             self._send(MemoryOpened(), _NONE, 0)
 
-    def _use_memory(self) -> None:
+    def _enable_shm(self) -> None:
         if self._sender is not None:
-            self._sender.outbox = self._outbox
+            self._sender.shm_writer = self._shm_writer
 
-    def _find_body(self, frame: Frame) -> Frame:
-        """Return a frame with its body, which lies in the other side's memory.
+    def _resolve_shared_body(self, frame: Frame) -> Frame:
+        """Return ``frame`` with its shared memory reference replaced by the actual body.
 
         Raises:
-            BadMessage: no body lies there, or none of the length that is expected.
+            BadMessage: The reference is invalid, or the body has an unexpected length.
         """
-        if self._inbox is None or frame.sink is None:
-            raise BadMessage(f"a body in memory that was not opened: {frame.header}")
-        body = self._inbox.body(frame.sink.views[0], self._limits.body)
+        if self._shm_reader is None or frame.sink is None:
+            raise BadMessage(f"frame refers to shared memory that is not mapped: {frame.header}")
+        body = self._shm_reader.body(frame.sink.views[0], self._limits.body)
         header = frame.header._replace(body=len(body.view))
         if not header.flags & _REPLY:
             return Frame(header, frame.meta, body)
@@ -222,22 +228,22 @@ class Connection(FrameStream):
 
     def _choose_sink(self, header: Header) -> BodySink | None:
         if header.flags & _SHARED_BODY:
-            if header.body != PLACE_SIZE:
-                raise BadMessage(f"no place of a body: {header}")
+            if header.body != SHM_REF_SIZE:
+                raise BadMessage(f"invalid shared memory reference: {header}")
             return ShmRef()
         if header.flags & _REPLY:
             return self._pending.choose_sink(header, self.remote.name)
-        if self._share is None or header.request == 0:
-            raise BadMessage(f"a body where none belongs: {header}")
-        return self._share.take(header.body)
+        if self._quota is None or header.request == 0:
+            raise BadMessage(f"unexpected frame body: {header}")
+        return self._quota.acquire(header.body)
 
     @property
-    def arrival(self) -> BodyProgress | None:
-        """The body of a request that is on its way into memory; None if there is none."""
+    def body_progress(self) -> BodyProgress | None:
+        """The progress of the request body being received, or None if there is none."""
         header = self._receiver.arriving
         if header is None or not self._reading or header.flags & _REPLY:
             return None
-        return BodyProgress(header.request, self._receiver.body_left, self.last_heard)
+        return BodyProgress(header.request, self._receiver.body_left, self.last_received)
 
     def _report_progress(self, header: Header, size: int) -> None:
         if header.flags & _REPLY:
@@ -246,72 +252,71 @@ class Connection(FrameStream):
             self.send_interim(Progress(size, upload=True), header.request)
 
     def _wake(self) -> None:
-        """Ask for memory again in the loop's next turn: there may be room for the body that waits."""
-        self._loop.call_soon(self._take)
+        """Retry acquiring memory for the stalled body in the next event loop iteration."""
+        self._loop.call_soon(self._process_frames)
 
     def _receive(self, frame: Frame) -> None:
         header = frame.header
         if header.flags & _SHARED_BODY:
-            frame = self._find_body(frame)
+            frame = self._resolve_shared_body(frame)
         if not self.opened.done():
-            self._shake(frame)
+            self._handle_handshake(frame)
         elif header.flags & _REPLY:
             self._pending.receive(frame, self.remote.name)
         elif header.request == 0:
-            self._receive_own(_decode_own(frame))
+            self._handle_transport_message(_decode_transport_message(frame))
         elif self._incoming is None:
-            raise BadMessage(f"a request to a side that serves none: {header}")
+            raise BadMessage(f"unexpected request on a client connection: {header}")
         else:
             self._incoming.receive(
                 Request(self, None, frame.sink, header.request, header.attempt), frame
             )
 
-    def _receive_own(self, message: object) -> None:
-        """Take a message of the transport itself."""
+    def _handle_transport_message(self, message: object) -> None:
+        """Handle a transport-level message, which belongs to no request."""
         if isinstance(message, Ping):
-            self._say_alive()
+            self._send_pong()
         elif isinstance(message, Failure):
             error = from_failure(message)
-            self._unread = isinstance(error, Unreachable)
-            self._abandon(error)
+            self._requests_unread = isinstance(error, Unreachable)
+            self._begin_close(error)
         elif isinstance(message, OfferMemory):
-            self._open_memory(message.descriptor)
+            self._open_shm(message.descriptor)
         elif isinstance(message, MemoryOpened):
-            self._use_memory()
+            self._enable_shm()
         elif not isinstance(message, Pong):
-            raise BadMessage(f"{type(message).__name__} outside of a request")
+            raise BadMessage(f"unexpected {type(message).__name__} outside a request")
 
-    def _has_room(self) -> bool:
-        """Return True if one more frame may be taken.
+    def _can_read(self) -> bool:
+        """Return False if too many requests are in flight or too many reply bytes are unsent.
 
-        False if too many answers are under way or unsent. A side that serves nothing takes every
-        frame, whatever it has not sent yet: two sides that both wait for the other to read would wait
-        for ever.
+        An end without a handler always reads: if both ends waited for the other to read, they would
+        deadlock.
         """
         if self.closed or self._incoming is None or self._sender is None:
             return not self.closed
-        return len(self._incoming) < MAX_IN_FLIGHT and self._sender.waiting <= MAX_UNSENT
+        return len(self._incoming) < MAX_IN_FLIGHT and self._sender.buffered <= MAX_UNSENT
 
-    def _is_answering(self) -> bool:
+    def _has_incoming(self) -> bool:
         return self._incoming is not None and len(self._incoming) > 0
 
-    def _expects(self) -> bool:
+    def _has_pending(self) -> bool:
         return len(self._pending) > 0
 
-    # Answering
+    # Incoming requests
 
-    def _respond(self, number: int, answer: Response) -> None:
-        self._send(answer.message, _REPLY, number, answer.body, on_sent=answer.on_sent)
+    def _respond(self, number: int, reply: Response) -> None:
+        self._send(reply.message, _REPLY, number, reply.body, on_sent=reply.on_sent)
 
     def send_interim(self, message: object, number: int) -> None:
-        """Send an answer before the answer to request ``number``; it has no body."""
+        """Send an interim reply, without a body, to request ``number``."""
         self._send(message, _REPLY | _INTERIM, number)
 
-    def _answered(self) -> None:
+    def _on_handler_done(self) -> None:
         if not self._reading:
-            self._steer(self._has_room())
+            self._update_reading(self._can_read())
 
-    # Asking
+    # Outgoing requests
 
     async def request(
         self,
@@ -324,36 +329,24 @@ class Connection(FrameStream):
         on_interim: Callable[[object], None] | None = None,
         on_progress: Callable[[int], None] | None = None,
     ) -> A:
-        """Send a request, and return its answer; wait for ``timeout`` seconds at most.
+        """Send a request; see `paramserver.transport.network.Channel.request`.
 
-        The body must stay unchanged until the answer. If the reply has a body, it fills the views of
-        ``into`` one after another, which hold just as many bytes.
-
-        When this returns or raises, the memory of ``body`` and ``into`` is the caller's again: it is
-        neither read nor written any more. So a request that ends early (its timeout passed, it was
-        cancelled) while its body is only partly written ends the whole connection, since the rest of
-        the frame cannot be taken back. A cancelled request waits a quarter of a second for the rest to
-        leave first.
-
-        Raises:
-            DeadlineExceeded: no answer in time; the text names the peer.
-            ConnectionLost: the connection ended before the answer, or by an answer that is none.
-            Unreachable: the other side ended the connection before it read the request.
-            TooLarge: the request is beyond the limits; it was not sent.
-            ParamserverError: the other side's answer.
+        If the request times out or is canceled while its body is only partly sent, the connection
+        is aborted: the frame can be neither retracted nor finished from the caller's memory. A
+        canceled request first waits up to `FLUSH_TIMEOUT` for the rest to be sent.
         """
         if self.closed:
-            raise self._lost()
-        if self._rests:
-            self._stir()
-        views = None if into is None else [*map(flat, into)]
+            raise self._connection_error()
+        if self._idle:
+            self._leave_idle()
+        views = None if into is None else [*map(byte_view, into)]
         number, future = self._pending.add(type(message), timeout, views, on_interim, on_progress)
         unsent: list[Sequence[Buffer]] = []
         try:
             if body:
                 unsent.append(body)
             self._send(message, _NONE, number, body, attempt=attempt, on_sent=unsent.clear)
-            answer = await future
+            reply = await future
         except asyncio.CancelledError:
             if unsent and self._sender is not None and not self.closed:
                 await self._sender.flush(FLUSH_TIMEOUT)
@@ -364,23 +357,23 @@ class Connection(FrameStream):
             if into is not None:
                 self._receiver.forget(number)
             if unsent and self._sender is not None:
-                self._sender.settle()
+                self._sender.release_sent()
             if unsent:
                 self.abort(ConnectionLost(f"{type(message).__name__} was only partly sent"))
-        if isinstance(answer, Failure):
-            raise from_failure(answer)
-        found: A = answer  # its kind was checked when it came
-        return found
+        if isinstance(reply, Failure):
+            raise from_failure(reply)
+        result: A = reply  # its kind was validated on receipt
+        return result
 
-    def _late(self, pending: PendingRequest) -> DeadlineExceeded:
-        silent = self._loop.time() - self.last_heard
+    def _timeout_error(self, pending: PendingRequest) -> DeadlineExceeded:
+        silent = self._loop.time() - self.last_received
         return DeadlineExceeded(
-            f"no answer to {pending.name} from {self.remote.name} at {self.address} after "
-            f"{pending.timeout:.1f} s, last heard {silent:.1f} s ago: check that peer, or raise "
-            "cluster.timeout"
+            f"no reply to {pending.name} from {self.remote.name} at {self.address} after "
+            f"{pending.timeout:.1f} s without progress (last data {silent:.1f} s ago): check that "
+            "peer, or raise cluster.timeout"
         )
 
-    # The end
+    # Closing
 
     def add_close_callback(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` when the connection closes; at once if it has closed already."""
@@ -390,40 +383,46 @@ class Connection(FrameStream):
             self.changes.subscribe(callback)
 
     async def close(self) -> None:
-        """Close the connection and cancel the requests under way, within a second."""
+        """Close the connection and cancel its running handlers, within a second."""
         await super().close()
         if self._incoming is not None:
             await self._incoming.ended()
 
     def _fail_all(self) -> None:
         if not self.opened.done():
-            why = self._why
+            reason = self._close_reason
             self.opened.set_exception(
-                why if isinstance(why, ParamserverError) else self._lost("in the handshake")
+                reason
+                if isinstance(reason, ParamserverError)
+                else self._connection_error("in the handshake")
             )
             self.opened.exception()
-        self._pending.fail(self._lost)
+        self._pending.fail(self._connection_error)
         if self._incoming is not None:
             self._incoming.cancel()
-        if self._share is not None:
-            self._share.leave()
-        if self._outbox is not None:
-            self._outbox.close()
-        # Their memory goes with the last reference, and a connection may be garbage for long.
-        self._outbox = self._inbox = None
+        if self._quota is not None:
+            self._quota.cancel_wait()
+        if self._shm_writer is not None:
+            self._shm_writer.close()
+        # Unmap the segments now: the connection itself may not be collected for a long time.
+        self._shm_writer = self._shm_reader = None
         if self._sender is not None:
-            self._sender.outbox = None
+            self._sender.shm_writer = None
 
-    def _lost(self, when: str = "before the answer") -> ConnectionLost | Unreachable:
-        why = f": {self._why}" if self._why is not None and str(self._why) else ""
-        return (Unreachable if self._unread else ConnectionLost)(
+    def _connection_error(self, when: str = "before the reply") -> ConnectionLost | Unreachable:
+        reason = (
+            f": {self._close_reason}"
+            if self._close_reason is not None and str(self._close_reason)
+            else ""
+        )
+        return (Unreachable if self._requests_unread else ConnectionLost)(
             f"the connection to {self.remote.name or 'the peer'} at {self.address} ended "
-            f"{when}{why}"
+            f"{when}{reason}"
         )
 
 
-def _decode_own(frame: Frame) -> object:
-    """Read one of the transport's own messages: a stranger may send no other."""
+def _decode_transport_message(frame: Frame) -> object:
+    """Decode a transport-level message; no other kind is valid outside a request."""
     if frame.header.kind >= TRANSPORT_KINDS:
-        raise BadMessage(f"a message of kind {frame.header.kind} outside of a request")
+        raise BadMessage(f"unexpected message kind {frame.header.kind} outside a request")
     return decode(frame.header.kind, frame.meta)

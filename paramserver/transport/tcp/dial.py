@@ -1,4 +1,4 @@
-"""Opens a connection to an address, and says in one error why that failed."""
+"""Opens a client connection, and translates failures into one descriptive error."""
 
 from __future__ import annotations
 
@@ -22,19 +22,25 @@ async def connect(
     limits: Limits | None = None,
     checksum: bool | None = None,
 ) -> Connection:
-    """Connect to ``address`` (host:port, or unix:/path) and shake hands within ``timeout`` seconds.
+    """Connect to a server and complete the handshake.
 
-    ``idle_timeout`` is the seconds of silence after which the connection is given up. ``checksum`` says if
-    bodies carry a checksum: by default between hosts only.
+    Args:
+        address: ``host:port`` or ``unix:/path``.
+        identity: This process's identity.
+        secret: The cluster secret; may be empty.
+        timeout: Seconds allowed for connecting and the handshake together.
+        idle_timeout: Seconds without data, while a reply is due, that close the connection.
+        limits: Maximum frame sizes.
+        checksum: Whether to checksum bodies; by default only between different hosts.
 
     Raises:
-        Unreachable: no process answers there in time, or one that does not speak this protocol.
-        AuthenticationFailed: the other side has another secret or cluster.
-        VersionMismatch: it speaks another version of the protocol.
+        Unreachable: Nothing responded in time, or the server does not speak this protocol.
+        AuthenticationFailed: The server has another secret or belongs to another cluster.
+        VersionMismatch: The server uses another protocol version.
     """
     loop = asyncio.get_running_loop()
 
-    def make() -> Connection:
+    def create_protocol() -> Connection:
         return Connection(
             ClientHandshake(identity, secret, idle_timeout),
             limits if limits is not None else Limits(),
@@ -46,35 +52,37 @@ async def connect(
     try:
         async with asyncio.timeout(timeout):
             if address.startswith("unix:"):
-                _, connection = await loop.create_unix_connection(make, address[5:])
-            elif (near := same_host.connect(address)) is not None:
-                _, connection = await loop.create_unix_connection(make, sock=near)
+                _, connection = await loop.create_unix_connection(create_protocol, address[5:])
+            elif (unix_sock := same_host.connect(address)) is not None:
+                _, connection = await loop.create_unix_connection(create_protocol, sock=unix_sock)
             else:
                 host, _, port = address.rpartition(":")
-                far = await connect_to(host.strip("[]"), int(port), timeout=timeout)
-                _, connection = await loop.create_connection(make, sock=far)
+                tcp_sock = await connect_to(host.strip("[]"), int(port), timeout=timeout)
+                _, connection = await loop.create_connection(create_protocol, sock=tcp_sock)
             connection.address = address
             await asyncio.shield(connection.opened)
     except TimeoutError:
         if connection is not None:
             connection.abort()
         raise Unreachable(
-            f"cannot reach {address}: no answer within {timeout:.1f} s; check that the peer runs "
-            "there and that no firewall is between"
+            f"cannot reach {address}: no response within {timeout:.1f} s; check that the peer is "
+            "running and that no firewall blocks it"
         ) from None
     except OSError as error:
         raise Unreachable(
             f"cannot reach {address}: {error.strerror or error}; check the address and that the "
-            "peer runs"
+            "peer is running"
         ) from error
     except (ValueError, OverflowError) as error:
-        raise Unreachable(f"{address!r} is no address: give host:port or unix:/path") from error
+        raise Unreachable(
+            f"invalid address {address!r}: expected host:port or unix:/path"
+        ) from error
     except ProtocolError as error:
         raise Unreachable(
-            f"what answers at {address} does not speak this protocol: {error}; check the address"
+            f"the server at {address} does not speak this protocol: {error}; check the address"
         ) from error
     except VersionMismatch as error:
-        raise VersionMismatch(f"cannot work with {address}: {error}") from error
+        raise VersionMismatch(f"incompatible peer at {address}: {error}") from error
     except ConnectionLost as error:
         raise Unreachable(f"cannot reach {address}: {error}") from error
     except asyncio.CancelledError:

@@ -1,11 +1,11 @@
-"""Frames over one transport: whole frames in, frames out, and the end of both.
+"""Frame I/O over an asyncio transport: backpressure, liveness checks and closing.
 
-What arrives is parsed by `paramserver.wire.receiver.Receiver`. What leaves goes through
-`paramserver.transport.tcp.sender.Sender`, without copies if it is large.
+`paramserver.wire.receiver.Receiver` parses incoming bytes, and
+`paramserver.transport.tcp.sender.Sender` writes frames, large ones without copying.
 
-A stream ends in two steps. First it is *closed*: nothing is sent or received any more, and everything
-that waited for it has failed. Then, once its transport holds no memory any more, it has *ended*: at
-once if that is possible, after half a second at most.
+A stream shuts down in two stages. Once *closed*, it sends and receives nothing, and all its
+requests have failed. It has *ended* once the transport has released all buffers, at most
+`CLOSE_TIMEOUT` later.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from paramserver.errors import (
     VersionMismatch,
 )
 from paramserver.transport.requests import Buffer, to_failure
-from paramserver.transport.tcp.liveness import TICKS, Liveness, LivenessAction
+from paramserver.transport.tcp.liveness import TICKS_PER_IDLE_TIMEOUT, Liveness, LivenessAction
 from paramserver.transport.tcp.sender import Sender
 from paramserver.transport.tcp.sockets import is_local, peer_address, tune
 from paramserver.wire.frames import HANDSHAKE_LIMITS, Flags, Header, Limits
@@ -36,21 +36,25 @@ from paramserver.wire.receiver import BodySink, Frame, Receiver
 
 log = logging.getLogger(__name__)
 
-CLOSING_TIMEOUT = 0.5
-"""The most seconds that bytes written before the close may take to leave."""
+CLOSE_TIMEOUT = 0.5
+"""Seconds to wait for buffered bytes to be sent when closing."""
 
 _NONE = int(Flags.NONE)
 
 
 class FrameStream(asyncio.BufferedProtocol, abc.ABC):
-    """One end of a stream of frames. A subclass takes the frames and gives the sinks of bodies.
+    """One end of a stream of frames. Subclasses handle the frames and provide sinks for bodies.
 
-    ``checksum`` says if bodies are covered by a checksum: by default between hosts only. ``changes`` is
-    notified when the stream closes.
+    Args:
+        limits: Maximum sizes of outgoing frames.
+        checksum: Whether to checksum bodies; if None, only between different hosts.
+
+    Attributes:
+        changes: Notified when the stream closes.
     """
 
-    connects = False
-    """True if this end asked for the stream: who did so gets the error that ends its handshake."""
+    is_client = False
+    """True if this end opened the stream; handshake errors are then raised instead of logged."""
 
     def __init__(self, limits: Limits, checksum: bool | None) -> None:
         self._limits = limits
@@ -60,34 +64,34 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         self._transport: asyncio.Transport | None = None
         self._sender: Sender | None = None
         self._reading = True
-        self._why: Exception | None = None
+        self._close_reason: Exception | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.address = ""
-        self.last_heard = self._loop.time()
+        self.last_received = self._loop.time()
         self._received = 0  # bytes since the last tick
         self._liveness = Liveness()
-        self._interval = self._rest = 0.0
-        self._rests = False
+        self._interval = self._idle_interval = 0.0
+        self._idle = False
         self.changes = Notifier()
         self.closed = False
 
-    # What a subclass decides
+    # Hooks for subclasses
 
     @abc.abstractmethod
-    def _begin(self) -> None:
-        """Begin to speak: the transport is there."""
+    def _on_connected(self) -> None:
+        """Start the protocol once the transport is connected."""
 
     @abc.abstractmethod
     def _choose_sink(self, header: Header) -> BodySink | None:
-        """Return the sink of a body, None if there is no room for it now."""
+        """Return the sink for a frame's body, or None if no memory is available now."""
 
     @abc.abstractmethod
     def _receive(self, frame: Frame) -> None:
-        """Take a whole frame.
+        """Handle a complete frame.
 
         Raises:
-            ProtocolError, VersionMismatch, AuthenticationFailed: the stream ends.
+            ProtocolError, VersionMismatch, AuthenticationFailed: The stream will be closed.
         """
 
     @abc.abstractmethod
@@ -95,86 +99,88 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         """Handle a tick in which ``size`` bytes arrived and a frame's body is still incomplete."""
 
     @abc.abstractmethod
-    def _has_room(self) -> bool:
-        """Return True if one more frame may be taken."""
+    def _can_read(self) -> bool:
+        """Return True if backpressure allows processing another frame."""
 
     @abc.abstractmethod
-    def _expects(self) -> bool:
-        """Return True if the other side owes an answer."""
+    def _has_pending(self) -> bool:
+        """Return True if this end is waiting for a reply."""
 
     @abc.abstractmethod
-    def _is_answering(self) -> bool:
-        """Return True if this side owes an answer."""
+    def _has_incoming(self) -> bool:
+        """Return True if this end is serving a request."""
 
     @abc.abstractmethod
     def _fail_all(self) -> None:
-        """Fail everything that waits for this stream: it has closed."""
+        """Fail all pending requests and release resources because the stream has closed."""
 
-    # The event loop's side
+    # asyncio protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take the transport, and begin."""
+        """Configure the new transport and start the protocol."""
         self._transport = cast(asyncio.Transport, transport)
         self.address = peer_address(self._transport)
         tune(self._transport)
         if self._checksum is None:
             self._checksum = not is_local(self.address)
         self._sender = Sender(self._transport, self._checksum)
-        self._begin()
+        self._on_connected()
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return the memory for the next bytes."""
+        """Return the buffer to read into next."""
         return self._receiver.get_buffer()
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Take bytes that arrived. Bytes that are no frame end this stream and nothing else."""
-        if self._rests:
-            self._stir()
-        self.last_heard = self._loop.time()
+        """Process received bytes. An invalid frame closes this stream only."""
+        if self._idle:
+            self._leave_idle()
+        self.last_received = self._loop.time()
         self._received += nbytes
         self._receiver.buffer_updated(nbytes)
-        self._take()
+        self._process_frames()
 
     def eof_received(self) -> bool:
-        """Close: there are no half-open connections."""
-        self._abandon(None)
+        """Close the stream; half-open connections are not supported."""
+        self._begin_close(None)
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fail everything that waits, and free all memory."""
-        self._stop(exc)
+        """Fail all pending requests, and release all buffers."""
+        self._mark_closed(exc)
         self._cancel_timer()
         if self._sender is not None:
-            self._sender.let_go()
+            self._sender.release_all()
         if not self.ended.done():
             self.ended.set_result(None)
 
     def resume_writing(self) -> None:
-        """Go on: all bytes written have left."""
-        self._steer(self._has_room())
+        """Release sent buffers and resume reading, now that the write buffer is empty."""
+        self._update_reading(self._can_read())
 
     # Frames
 
-    def _take(self) -> None:
-        """Take the frames that are whole, as long as there is room for their answers.
+    def _process_frames(self) -> None:
+        """Handle all complete frames, as far as backpressure allows.
 
-        A body that waited for memory takes it in any case, so that it does not hold up others.
+        A body that was waiting for memory always acquires it, so that it does not block the queue.
         """
-        if self.closed or not (self._reading or self._receiver.stalled or self._has_room()):
+        if self.closed or not (self._reading or self._receiver.stalled or self._can_read()):
             return
         room = True
         try:
             while room and (frame := self._receiver.next_frame()) is not None:
                 self._receive(frame)
-                room = self._has_room()
+                room = self._can_read()
         except (ProtocolError, VersionMismatch, AuthenticationFailed) as error:
-            self._end_with(error)
+            self._close_with_error(error)
             return
         except Exception as error:
-            log.error("while reading from %s", self.address, exc_info=error)
-            self._end_with(ConnectionLost(f"{type(error).__name__} while reading: see that log"))
+            log.error("error while reading from %s", self.address, exc_info=error)
+            self._close_with_error(
+                ConnectionLost(f"{type(error).__name__} while reading: see the log")
+            )
             return
-        self._steer(room)
+        self._update_reading(room)
 
     def _send(
         self,
@@ -192,127 +198,129 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         elif on_sent is not None:
             on_sent()
 
-    def _steer(self, room: bool) -> None:
-        """Read only while there is ``room``; take the frames that were left when there was none."""
+    def _update_reading(self, room: bool) -> None:
+        """Pause or resume reading; on resuming, process the frames that are already buffered."""
         if self._sender is not None:
-            self._sender.settle()
+            self._sender.release_sent()
         if self.closed or self._transport is None:
             return
-        wanted = room and not self._receiver.stalled
-        if wanted != self._reading:
-            self._reading = wanted
-            if wanted:
+        should_read = room and not self._receiver.stalled
+        if should_read != self._reading:
+            self._reading = should_read
+            if should_read:
                 self._transport.resume_reading()
-                self._loop.call_soon(self._take)
+                self._loop.call_soon(self._process_frames)
             else:
                 self._transport.pause_reading()
 
-    # Signs of life
+    # Liveness
 
-    def _watch(self, idle_timeout: float, rest: int) -> None:
-        """Look from now on if the other side is alive; see `paramserver.transport.tcp.liveness`."""
-        self._interval = idle_timeout / TICKS
-        self._rest = rest * self._interval
+    def _start_liveness_checks(self, idle_timeout: float, idle_ticks: int) -> None:
+        """Start the periodic liveness check; see `paramserver.transport.tcp.liveness`."""
+        self._interval = idle_timeout / TICKS_PER_IDLE_TIMEOUT
+        self._idle_interval = idle_ticks * self._interval
         self._call_later(self._interval, self._tick)
 
     def _tick(self) -> None:
-        """Do what is to be done at a tick."""
+        """Run one liveness check, and report the progress of a body being received."""
         assert self._sender is not None
         received, self._received = self._received, 0
-        step = self._liveness.tick(
-            heard=received > 0,
-            taken=self._sender.is_taken(),
+        action = self._liveness.tick(
+            received=received > 0,
+            sent=self._sender.made_progress(),
             reading=self._reading,
             incomplete=self._receiver.incomplete,
-            expecting=self._expects(),
+            expecting=self._has_pending(),
         )
-        self._rests = step is LivenessAction.IDLE
-        self._call_later(self._rest if self._rests else self._interval, self._tick)
-        if step is LivenessAction.PING:
+        self._idle = action is LivenessAction.IDLE
+        self._call_later(self._idle_interval if self._idle else self._interval, self._tick)
+        if action is LivenessAction.PING:
             self._send(Ping(), _NONE, 0)
-        elif step is LivenessAction.PONG:
-            self._say_alive()
-        elif step is LivenessAction.GIVE_UP_SILENT:
-            self._give_up()
-        elif step is LivenessAction.GIVE_UP_UNREAD:
-            self.abort(ConnectionLost(f"{self.address} takes nothing of what is sent to it"))
+        elif action is LivenessAction.PONG:
+            self._send_pong()
+        elif action is LivenessAction.READ_TIMEOUT:
+            self._close_unresponsive()
+        elif action is LivenessAction.WRITE_TIMEOUT:
+            self.abort(ConnectionLost(f"{self.address} has stopped reading from the connection"))
         if received and (header := self._receiver.arriving) is not None:
             self._report_progress(header, received)
         if self._receiver.stalled:
-            self._take()
+            self._process_frames()
 
-    def _stir(self) -> None:
-        """Look again after one tick: something goes on."""
-        self._rests = False
+    def _leave_idle(self) -> None:
+        """Return to the normal check interval because there is traffic again."""
+        self._idle = False
         self._call_later(self._interval, self._tick)
 
-    def _say_alive(self) -> None:
-        # Bytes that wait already will be a sign of life.
-        if self._sender is not None and not self._sender.waiting:
+    def _send_pong(self) -> None:
+        # Buffered bytes will prove liveness just as well.
+        if self._sender is not None and not self._sender.buffered:
             self._send(Pong(), _NONE, 0)
 
-    def _give_up(self) -> None:
-        """End a silent stream. `Unreachable` tells the other side that no request of it was lost."""
-        silent = self._loop.time() - self.last_heard
-        text = f"nothing came from {self.address} for {silent:.1f} s, not even an answer to a ping"
-        self._end_with(ConnectionLost(text) if self._is_answering() else Unreachable(text))
+    def _close_unresponsive(self) -> None:
+        """Close after the idle timeout. `Unreachable` tells the remote end that a retry is safe."""
+        silent = self._loop.time() - self.last_received
+        text = f"no data from {self.address} for {silent:.1f} s, and no reply to a ping"
+        self._close_with_error(ConnectionLost(text) if self._has_incoming() else Unreachable(text))
 
-    # The end
+    # Closing
 
-    def abort(self, why: Exception | None = None) -> None:
-        """End the stream now; no further byte leaves."""
-        self._stop(why)
+    def abort(self, reason: Exception | None = None) -> None:
+        """Close immediately, discarding unsent bytes."""
+        self._mark_closed(reason)
         if self._sender is not None:
-            self._sender.cut()
+            self._sender.abort()
 
     async def close(self) -> None:
-        """Close the stream; it has ended within a second."""
-        self._abandon(None)
+        """Close the stream, and wait at most a second for the transport to finish."""
+        self._begin_close(None)
         if self._transport is not None and not self.ended.done():
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(2 * CLOSING_TIMEOUT):
+                async with asyncio.timeout(2 * CLOSE_TIMEOUT):
                     await asyncio.shield(self.ended)
 
-    def _end_with(self, error: ParamserverError) -> None:
-        """Tell the other side an error, and close.
+    def _close_with_error(self, error: ParamserverError) -> None:
+        """Send ``error`` to the remote end, and close.
 
-        The transport may be gone already, and not have said so: if connecting was cancelled.
+        If connecting was canceled, the transport may already be closed without having notified us.
         """
         try:
             if self._transport is not None and not self._transport.is_closing():
                 self._send(to_failure(error), _NONE, 0)
         finally:
-            self._abandon(error)
+            self._begin_close(error)
 
-    def _abandon(self, why: Exception | None) -> None:
-        """Close; bytes already written may still leave, for half a second."""
-        if why is not None and not self.closed:
-            serious = isinstance(why, AuthenticationFailed | VersionMismatch) and not self.connects
+    def _begin_close(self, reason: Exception | None) -> None:
+        """Close the stream; buffered bytes may still be sent for `CLOSE_TIMEOUT` seconds."""
+        if reason is not None and not self.closed:
+            serious = (
+                isinstance(reason, AuthenticationFailed | VersionMismatch) and not self.is_client
+            )
             level = logging.WARNING if serious else logging.DEBUG
-            log.log(level, "closing the connection to %s: %s", self.address, why)
-        self._stop(why)
-        self._leave()
+            log.log(level, "closing the connection to %s: %s", self.address, reason)
+        self._mark_closed(reason)
+        self._close_transport()
 
-    def _leave(self) -> None:
-        """Close the transport, by force if the other side does not take the last bytes."""
+    def _close_transport(self) -> None:
+        """Close the transport, and abort it if the remote end does not read the remaining bytes."""
         if self._transport is None or self._transport.is_closing():
             return
         self._transport.close()
-        self._call_later(CLOSING_TIMEOUT, self.abort)
+        self._call_later(CLOSE_TIMEOUT, self.abort)
 
-    def _stop(self, why: Exception | None) -> None:
-        """Stop sending and receiving; fail everything that waits for this stream."""
+    def _mark_closed(self, reason: Exception | None) -> None:
+        """Stop sending and receiving, and fail all pending requests."""
         if self.closed:
             return
         self.closed = True
         # A traceback would keep the buffer of the failed read alive as long as the connection.
-        self._why = why.with_traceback(None) if why is not None else None
+        self._close_reason = reason.with_traceback(None) if reason is not None else None
         self._cancel_timer()
         self._fail_all()
         self._receiver.close()
         self.changes.notify()
 
-    # The timer: for the handshake, then for signs of life, then for the last bytes
+    # One timer serves the handshake timeout, then liveness checks, then the close timeout
 
     def _call_later(self, seconds: float, callback: Callable[[], None]) -> None:
         self._cancel_timer()

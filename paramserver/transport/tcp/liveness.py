@@ -1,13 +1,12 @@
-"""Decides if the other side of a connection is alive. It knows no clock: it counts ticks.
+"""Detects dead connections by counting timer ticks, without reading a clock.
 
-Both sides look at their connection at equal intervals, `TICKS` of them within the patience that they
-agreed on. A tick in which nothing was heard is silent. A process that was frozen, or whose event loop
-stood still, has one tick when it wakes, however long that took. So it does not take its own pause for
-the other side's silence.
+Both ends check their connection `TICKS_PER_IDLE_TIMEOUT` times per idle timeout. A process that was
+paused sees a single tick when it resumes, however long the pause was, so it does not mistake its
+own pause for a dead peer.
 
-Silence alone proves nothing: the other side may have nothing to say. So it is asked by a ping. It
-cannot answer while it does not read for lack of room, or while the ping is behind a body that is still
-arriving. In both cases it says at every tick, unasked, that it is alive.
+An end that expects data and receives none sends a ping. The remote end cannot read that ping while
+it applies backpressure, or while the ping is queued behind a large body. In both cases it sends an
+unsolicited pong at every tick.
 """
 
 from __future__ import annotations
@@ -16,76 +15,79 @@ from enum import Enum, auto
 
 from paramserver.base.timing import IDLE_TIMEOUT_FRACTION, MIN_IDLE_TIMEOUT
 
-TICKS = 5
-"""Ticks within the patience: one that was begun, one of silence, and those that an answer may take."""
-ANSWER_TICKS = 3
-"""Ticks that the answer to a ping may take."""
+TICKS_PER_IDLE_TIMEOUT = 5
+"""Ticks per idle timeout: a partial one, one without data, and `PONG_TIMEOUT_TICKS`."""
+PONG_TIMEOUT_TICKS = 3
+"""Ticks to wait for the reply to a ping."""
 CLIENT_IDLE_TICKS, SERVER_IDLE_TICKS = 20, 25
-"""Ticks that pass unseen while nothing is due either way; then a ping is sent. They are many, so that
-a thousand idle connections keep no peer busy. The listening side rests for longer: one ping does for
-both."""
-UNREAD_TICKS = 30
-"""Ticks for which the other side may take none of the bytes that wait for it."""
+"""Ticks between pings on an idle connection; long, so that a thousand connections cost little.
+The server waits longer, so the client's ping serves both ends.
+"""
+WRITE_TIMEOUT_TICKS = 30
+"""Ticks for which the remote end may read none of the buffered bytes."""
 
 
 def idle_timeout_for(timeout: float) -> float:
-    """Return the patience, in seconds, with connections whose requests have ``timeout``."""
+    """Return the idle timeout of connections for a request timeout of ``timeout`` seconds."""
     return max(IDLE_TIMEOUT_FRACTION * timeout, MIN_IDLE_TIMEOUT)
 
 
 class LivenessAction(Enum):
-    """What a connection has to do at a tick."""
+    """The action that a connection takes after a liveness check."""
 
     NOTHING = auto()
     IDLE = auto()
-    """Nothing, and the next tick may come after a rest, unless something happens before."""
+    """Do nothing, and delay the next check unless there is traffic."""
     PING = auto()
-    """Ask if the other side is alive."""
+    """Send a ping."""
     PONG = auto()
-    """Say that this side is alive."""
-    GIVE_UP_SILENT = auto()
-    """End the connection: the other side says nothing."""
-    GIVE_UP_UNREAD = auto()
-    """End the connection: the other side takes nothing."""
+    """Send an unsolicited pong."""
+    READ_TIMEOUT = auto()
+    """Close the connection: the remote end sends nothing."""
+    WRITE_TIMEOUT = auto()
+    """Close the connection: the remote end reads nothing."""
 
 
 class Liveness:
-    """Judges one connection, tick by tick."""
+    """The liveness state machine of one connection."""
 
     def __init__(self) -> None:
-        self._rests = False
-        self._asked = 0
-        self._unread = 0
+        self._idle = False
+        self._ping_ticks = 0
+        self._blocked_ticks = 0
 
     def __repr__(self) -> str:
-        return f"<Liveness: asked {self._asked} ticks ago, {self._unread} without a byte taken>"
+        return f"<Liveness: pinged {self._ping_ticks} ticks ago, blocked for {self._blocked_ticks}>"
 
     def tick(
-        self, *, heard: bool, taken: bool, reading: bool, incomplete: bool, expecting: bool
+        self, *, received: bool, sent: bool, reading: bool, incomplete: bool, expecting: bool
     ) -> LivenessAction:
-        """Return what is to be done, from what happened since the last tick.
+        """Return the next action, given what happened since the last tick.
 
-        ``heard`` is True if bytes came. ``taken`` is False if bytes wait for the other side and it took
-        none. ``reading`` is False if this side has no room to read. ``incomplete`` is True in the
-        middle of a frame, ``expecting`` if an answer is due.
+        Args:
+            received: Bytes were received.
+            sent: Bytes were sent, or none are buffered.
+            reading: This end is reading, rather than applying backpressure.
+            incomplete: A frame has been partially received.
+            expecting: This end is waiting for a reply.
         """
-        rested, self._rests = self._rests, False
-        self._unread = 0 if taken else self._unread + 1
-        if self._unread >= UNREAD_TICKS:
-            return LivenessAction.GIVE_UP_UNREAD
-        if heard or not reading:
-            self._asked = 0
+        was_idle, self._idle = self._idle, False
+        self._blocked_ticks = 0 if sent else self._blocked_ticks + 1
+        if self._blocked_ticks >= WRITE_TIMEOUT_TICKS:
+            return LivenessAction.WRITE_TIMEOUT
+        if received or not reading:
+            self._ping_ticks = 0
             if incomplete or not reading:
                 return LivenessAction.PONG
-        elif self._asked:
-            self._asked += 1
+        elif self._ping_ticks:
+            self._ping_ticks += 1
             return (
-                LivenessAction.GIVE_UP_SILENT
-                if self._asked > ANSWER_TICKS
+                LivenessAction.READ_TIMEOUT
+                if self._ping_ticks > PONG_TIMEOUT_TICKS
                 else LivenessAction.NOTHING
             )
-        elif expecting or incomplete or rested:
-            self._asked = 1
+        elif expecting or incomplete or was_idle:
+            self._ping_ticks = 1
             return LivenessAction.PING
-        self._rests = taken and not expecting
-        return LivenessAction.IDLE if self._rests else LivenessAction.NOTHING
+        self._idle = sent and not expecting
+        return LivenessAction.IDLE if self._idle else LivenessAction.NOTHING

@@ -1,4 +1,4 @@
-"""The network port over sockets."""
+"""The `paramserver.transport.network.Network` implementation over sockets."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ from paramserver.wire.handshake import Identity
 
 
 class TcpNetwork:
-    """A `paramserver.transport.network.Network` for the process that is ``identity``.
+    """A `paramserver.transport.network.Network` over TCP and Unix sockets.
 
-    A connection that is silent for ``idle_timeout`` seconds though an answer is due is given up.
+    Args:
+        identity: This process's identity.
+        secret: The cluster secret; may be empty.
+        idle_timeout: Seconds without data, while a reply is due, that close a connection.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The requests that one side of a connection made: their numbers, replies and timeouts."""
+"""The outgoing requests of one connection: their numbers, replies and timeouts."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from paramserver.wire.messages.handshake import Progress
 from paramserver.wire.receiver import BodySink, Discard, Frame
 from paramserver.wire.registry import PROGRESS, ReplyKinds, decode, reply_kinds
 
-HIGHEST_NUMBER = 0xFFFFFFFF
+MAX_REQUEST_ID = 0xFFFFFFFF
 
 _INTERIM = int(Flags.INTERIM)
 
 
 class RequesterMemory:
-    """The requester's own memory as the sink of a reply's body."""
+    """A sink that reads a reply's body directly into the requester's buffers."""
 
     __slots__ = ("views",)
 
@@ -29,22 +29,28 @@ class RequesterMemory:
         self.views = views
 
     def release(self) -> None:
-        """Do nothing: the memory is the requester's."""
+        """Do nothing: the requester owns the buffers."""
 
 
 @dataclass(slots=True)
 class PendingRequest:
-    """A request that waits for its answer until ``until`` by the event loop's clock."""
+    """A request that is waiting for its reply. Times are those of the event loop.
+
+    Attributes:
+        deadline: When the request fails unless it makes progress.
+        reply_by: When the server should have queued the reply: ``deadline`` without the extensions
+            for downloads.
+    """
 
     future: asyncio.Future[Any]
     into: Sequence[memoryview] | None
     on_interim: Callable[[object], None] | None
     on_progress: Callable[[int], None] | None
     name: str
-    answers: ReplyKinds
+    reply_kinds: ReplyKinds
     timeout: float
     started: float
-    until: float
+    deadline: float
     reply_by: float
 
     def extend(self, size: int, now: float) -> None:
@@ -52,31 +58,33 @@ class PendingRequest:
 
         The deadline never moves beyond ``now + timeout`` (like ``MinRate`` in Apache's mod_reqtimeout).
         """
-        self.until = min(self.until + size / MIN_TRANSFER_RATE, now + self.timeout)
+        self.deadline = min(self.deadline + size / MIN_TRANSFER_RATE, now + self.timeout)
         if self.on_progress is not None:
             self.on_progress(size)
 
     def fail(self, error: ParamserverError) -> None:
-        """End the wait with an error, unless it is over."""
+        """Fail the request with ``error``, unless it has already finished."""
         if not self.future.done():
             self.future.set_exception(error)
 
 
 class PendingRequests:
-    """Requests by number. ``late`` makes the error of a request whose timeout has passed.
+    """Pending requests by number. ``timeout_error`` builds the error for an expired request.
 
-    One timer, set to the soonest timeout, serves them all: most are answered long before.
+    A single timer, set to the earliest deadline, serves all of them: most finish long before.
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, late: Callable[[PendingRequest], ParamserverError]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        timeout_error: Callable[[PendingRequest], ParamserverError],
     ) -> None:
         self._loop = loop
-        self._late = late
+        self._timeout_error = timeout_error
         self._number = 0
         self._pending: dict[int, PendingRequest] = {}
-        self._alarm: asyncio.TimerHandle | None = None
-        self._alarm_at = math.inf
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
 
     def __repr__(self) -> str:
         return f"<PendingRequests {len(self._pending)}>"
@@ -92,35 +100,35 @@ class PendingRequests:
         on_interim: Callable[[object], None] | None,
         on_progress: Callable[[int], None] | None,
     ) -> tuple[int, asyncio.Future[Any]]:
-        """Add a request of a class; return a number that no other has (never 0), and its answer.
+        """Register a request of class ``message``; return its unique nonzero number and its future.
 
         Raises:
-            KeyError: the class is no message.
+            KeyError: ``message`` is not a registered message class.
         """
-        answers = reply_kinds(message)
-        number = self._number % HIGHEST_NUMBER + 1
+        kinds = reply_kinds(message)
+        number = self._number % MAX_REQUEST_ID + 1
         while number in self._pending:
-            number = number % HIGHEST_NUMBER + 1
+            number = number % MAX_REQUEST_ID + 1
         self._number = number
         future: asyncio.Future[Any] = self._loop.create_future()
         now, name = self._loop.time(), message.__name__
-        until = now + timeout
+        deadline = now + timeout
         self._pending[number] = PendingRequest(
-            future, into, on_interim, on_progress, name, answers, timeout, now, until, until
+            future, into, on_interim, on_progress, name, kinds, timeout, now, deadline, deadline
         )
-        if until < self._alarm_at:
-            self._set_alarm(until)
+        if deadline < self._timer_at:
+            self._set_timer(deadline)
         return number, future
 
     def remove(self, number: int) -> None:
-        """Forget a request: it was answered, or its requester has gone."""
+        """Remove a request that has finished or was canceled."""
         self._pending.pop(number, None)
 
     def choose_sink(self, header: Header, remote: str) -> BodySink:
-        """Return the sink of a reply's body; ``remote`` is the other side's name.
+        """Return the sink for a reply's body; ``remote`` names the peer in errors.
 
         Raises:
-            BadMessage: the requester expects a body of another length.
+            BadMessage: The body's length differs from that of the requester's buffers.
         """
         pending = self._pending.get(header.request)
         if pending is None or pending.future.done():
@@ -134,10 +142,10 @@ class PendingRequests:
         return RequesterMemory(views)
 
     def receive(self, frame: Frame, remote: str) -> None:
-        """Give a reply to its request.
+        """Deliver a reply to its request; ``remote`` names the peer in errors.
 
         Raises:
-            BadMessage: it cannot be read, or does not answer this request.
+            BadMessage: The reply is malformed, or of the wrong kind for the request.
         """
         header = frame.header
         if header.kind == PROGRESS and header.flags & _INTERIM:
@@ -147,10 +155,14 @@ class PendingRequests:
         if pending is None or pending.future.done():
             return
         if isinstance(frame.sink, Discard):
-            return  # it began before its request, and its checksum was not verified
+            return  # it started arriving before the request, so its checksum was not verified
         interim = header.flags & _INTERIM
-        if header.kind not in (pending.answers.interim if interim else pending.answers.final):
-            raise BadMessage(f"{remote} answered {pending.name} by a message of kind {header.kind}")
+        if header.kind not in (
+            pending.reply_kinds.interim if interim else pending.reply_kinds.final
+        ):
+            raise BadMessage(
+                f"{remote} replied to {pending.name} with unexpected kind {header.kind}"
+            )
         message = decode(header.kind, frame.meta)
         if not interim:
             pending.future.set_result(message)
@@ -158,21 +170,22 @@ class PendingRequests:
             try:
                 pending.on_interim(message)
             except (Exception, asyncio.CancelledError) as error:
-                # The requester's own: it fails this request, and no other on the connection.
+                # An error in the callback fails only this request, not the connection.
                 pending.future.set_exception(error)
 
     def _extend(self, number: int, progress: Progress) -> None:
         """Extend request ``number`` and, while it is uploading, the requests queued behind it."""
         for other, pending in self._pending.items():
-            behind = (other - number) % HIGHEST_NUMBER < HIGHEST_NUMBER // 2  # numbers wrap around
+            behind = (other - number) % MAX_REQUEST_ID < MAX_REQUEST_ID // 2  # numbers wrap around
             if other == number or (progress.upload and behind):
                 pending.extend(progress.size, self._loop.time())
-                pending.reply_by = pending.until
+                pending.reply_by = pending.deadline
 
     def extend_for_download(self, number: int, size: int) -> None:
         """Extend request ``number``, whose reply is arriving, and those that may queue behind it.
 
-        Replies come in any order. But a reply that was already overdue when request ``number`` started is not merely queued, so a stream of downloads cannot keep a stuck request alive.
+        Replies come in any order. But a reply that was already overdue when request ``number``
+        started is not merely queued, so a stream of downloads cannot keep a stuck request alive.
         """
         started = self._pending[number].started if number in self._pending else -math.inf
         for pending in self._pending.values():
@@ -180,26 +193,26 @@ class PendingRequests:
                 pending.extend(size, self._loop.time())
 
     def fail(self, error: Callable[[], ParamserverError]) -> None:
-        """Fail every request, each with an error of its own; there will be no more."""
-        self._set_alarm(math.inf)
+        """Fail all requests, each with a new ``error()``, and stop the timer."""
+        self._set_timer(math.inf)
         for pending in self._pending.values():
             pending.fail(error())
 
-    def _set_alarm(self, until: float) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
-        self._alarm_at = until
-        self._alarm = self._loop.call_at(until, self._ring) if until < math.inf else None
+    def _set_timer(self, deadline: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = deadline
+        self._timer = self._loop.call_at(deadline, self._expire) if deadline < math.inf else None
 
-    def _ring(self) -> None:
-        """Fail the requests whose timeout has passed; wake again at the next one."""
-        # A timer may ring a tick of the clock early.
-        due = max(self._loop.time(), self._alarm_at)
+    def _expire(self) -> None:
+        """Fail the requests whose deadline has passed, and set the timer to the next deadline."""
+        # A timer may fire early by the clock's resolution.
+        due = max(self._loop.time(), self._timer_at)
         soonest = math.inf
         for pending in self._pending.values():
-            if pending.until <= due:
-                pending.fail(self._late(pending))
+            if pending.deadline <= due:
+                pending.fail(self._timeout_error(pending))
             else:
-                soonest = min(soonest, pending.until)
-        self._alarm = None
-        self._set_alarm(soonest)
+                soonest = min(soonest, pending.deadline)
+        self._timer = None
+        self._set_timer(soonest)

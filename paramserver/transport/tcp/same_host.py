@@ -1,9 +1,9 @@
-"""Unix sockets between processes of one machine and user, which cost less than TCP on loopback.
+"""Unix sockets between processes of one machine and user; faster than TCP on loopback.
 
-A peer is found by the address that it has told the others. The names are abstract: they vanish with
-their process, and each network namespace has its own, so containers never mix theirs up. An abstract
-name has no file mode. So each side asks the kernel for the other one's user, and takes no other's.
-Linux alone has such names; elsewhere all peers talk over TCP.
+A peer's socket is named after its advertised address, in Linux's abstract namespace. Such names
+vanish with their process and are private to a network namespace, so containers do not collide. They
+have no file permissions, so both ends check the other's user ID. On other systems all peers use
+TCP.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ import socket
 import struct
 import sys
 
-HAS_NAMES = sys.platform == "linux"
-LONGEST = 107
-"""The most bytes of a name."""
+HAS_ABSTRACT_SOCKETS = sys.platform == "linux"
+MAX_NAME_LENGTH = 107
+"""Maximum length of a Unix socket name, in bytes."""
 
 
 def _name(address: str) -> bytes:
@@ -23,13 +23,13 @@ def _name(address: str) -> bytes:
 
 
 def bind(address: str) -> socket.socket | None:
-    """Return a socket for the processes of this machine that look for ``address``; None without one."""
-    if not HAS_NAMES or len(_name(address)) > LONGEST:
+    """Return a Unix socket bound to the name for ``address``, or None if that is not possible."""
+    if not HAS_ABSTRACT_SOCKETS or len(_name(address)) > MAX_NAME_LENGTH:
         return None
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         bound.bind(_name(address))
-    except OSError:  # another process has taken the name
+    except OSError:  # the name is in use
         bound.close()
         return None
     bound.setblocking(False)
@@ -37,33 +37,33 @@ def bind(address: str) -> socket.socket | None:
 
 
 def connect(address: str) -> socket.socket | None:
-    """Return a socket connected to the process at ``address``, None if it is not on this machine."""
-    if not HAS_NAMES or len(_name(address)) > LONGEST:
+    """Return a Unix socket connected to the peer at ``address``, or None if it is not local."""
+    if not HAS_ABSTRACT_SOCKETS or len(_name(address)) > MAX_NAME_LENGTH:
         return None
-    made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    made.setblocking(False)
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock.setblocking(False)
     try:
-        made.connect(_name(address))
+        sock.connect(_name(address))
     except OSError:
-        made.close()
+        sock.close()
         return None
-    if not is_of_same_user(made):
-        made.close()
+    if not is_same_user(sock):
+        sock.close()
         return None
-    return made
+    return sock
 
 
-def is_of_same_user(connected: socket.socket) -> bool:
-    """Return True if the process that made a Unix socket's other end belongs to this one's user."""
-    return _maker(connected)[1] == os.geteuid()
+def is_same_user(connected: socket.socket) -> bool:
+    """Return True if the process at the other end of a Unix socket runs as our user."""
+    return _peer_credentials(connected)[1] == os.geteuid()
 
 
-def process_of(connected: socket.socket) -> int:
-    """Return the number of the process that made a Unix socket's other end; 0 if it is unknown here."""
-    return _maker(connected)[0]
+def peer_pid(connected: socket.socket) -> int:
+    """Return the PID of a Unix socket's other end, or 0 if it is in another PID namespace."""
+    return _peer_credentials(connected)[0]
 
 
-def _maker(connected: socket.socket) -> tuple[int, int]:
+def _peer_credentials(connected: socket.socket) -> tuple[int, int]:
     size = struct.calcsize("3i")
     process, user, _ = struct.unpack(
         "3i", connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)

@@ -1,8 +1,8 @@
-"""Writes frames onto a transport, and knows which memory the transport still needs.
+"""Writes frames to a transport without copying, and tracks when their buffers can be reused.
 
-A transport may read the memory that it was given after its ``write`` has returned: uvloop, and asyncio
-from 3.12 on, keep references to bytes that the operating system did not take at once. The memory of a
-frame is free once the operating system has taken the frame's last byte, or the connection is lost.
+A transport may read a buffer after ``write`` has returned: uvloop, and asyncio since Python 3.12,
+keep references to bytes that the kernel did not accept at once. A frame's buffers are released when
+the kernel has accepted its last byte, or the connection is lost.
 """
 
 from __future__ import annotations
@@ -15,49 +15,51 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from paramserver.transport.requests import Buffer, flat
+from paramserver.transport.requests import Buffer, byte_view
 from paramserver.transport.tcp.shared_memory import ShmWriter
 from paramserver.wire.frames import Flags, FrameMac, Limits, check_size, compute_checksum, serialize
 from paramserver.wire.registry import encode
 
 log = logging.getLogger(__name__)
 
-SMALL = 64 * 1024
-"""Bodies up to here are copied behind their header and leave with one system call."""
+MAX_INLINE_BODY = 64 * 1024
+"""Bodies up to this many bytes are copied after their header and sent in one system call."""
 
 _CHECKED_BODY = int(Flags.CHECKED_BODY)
 _SHARED_BODY = int(Flags.SHARED_BODY)
 
 
 class Sender:
-    """Writes frames onto ``transport``; bodies carry a checksum if ``checksum`` is True.
+    """Writes frames to ``transport``, with checksums of their bodies if ``checksum`` is True.
 
-    Large bodies go to the ``outbox`` if there is one. Frames carry a ``seal`` once there is one.
+    Attributes:
+        shm_writer: Once set, large bodies go through this shared memory.
+        mac: Once set, every frame is signed with it.
     """
 
     def __init__(self, transport: asyncio.Transport, checksum: bool) -> None:
         self._transport = transport
         self._checksum = checksum
-        self.outbox: ShmWriter | None = None
-        self.seal: FrameMac | None = None
+        self.shm_writer: ShmWriter | None = None
+        self.mac: FrameMac | None = None
         self._unsent: deque[tuple[int, Callable[[], None]]] = deque()
         self._written = 0
-        self._taken_before = 0
-        # With a low and a high mark of zero the transport tells each time that its buffer is empty.
+        self._sent_before = 0
+        # With zero watermarks, the transport calls resume_writing() whenever its buffer drains.
         transport.set_write_buffer_limits(high=0)
 
     def __repr__(self) -> str:
-        return f"<Sender of {self.waiting} bytes, {len(self._unsent)} bodies unsent>"
+        return f"<Sender of {self.buffered} bytes, {len(self._unsent)} bodies unsent>"
 
     @property
-    def waiting(self) -> int:
-        """The bytes that the operating system has not taken yet."""
+    def buffered(self) -> int:
+        """Number of bytes written that the kernel has not accepted yet."""
         return self._transport.get_write_buffer_size()
 
     @property
-    def taken(self) -> int:
-        """The bytes that the operating system has taken so far."""
-        return self._written - self.waiting
+    def sent(self) -> int:
+        """Total number of bytes that the kernel has accepted."""
+        return self._written - self.buffered
 
     def write(
         self,
@@ -69,95 +71,95 @@ class Sender:
         limits: Limits,
         on_sent: Callable[[], None] | None,
     ) -> None:
-        """Write one frame. ``on_sent`` is called once the body's memory is free, also if this raises.
+        """Write one frame; call ``on_sent`` once ``body`` is no longer needed, even on error.
 
         Raises:
-            TooLarge: it is beyond the limits; nothing was written.
+            TooLarge: The frame exceeds ``limits``; nothing was written.
         """
         pieces: list[memoryview] = []
         length = 0
         try:
             kind, meta = encode(message)
             for piece in body:
-                pieces.append(flat(piece))
+                pieces.append(byte_view(piece))
                 length += len(pieces[-1])
             size = len(meta)
             if size > limits.meta or length > limits.body:
                 check_size(size, length, limits)
-            if length > SMALL and self.outbox is not None:
-                place = self.outbox.put(pieces, length)
-                if place is not None:
+            if length > MAX_INLINE_BODY and self.shm_writer is not None:
+                ref = self.shm_writer.put(pieces, length)
+                if ref is not None:
                     flags |= _SHARED_BODY
-                    pieces, length = [memoryview(place)], len(place)
+                    pieces, length = [memoryview(ref)], len(ref)
             covered = pieces if self._checksum and length else []
             if covered:
                 flags |= _CHECKED_BODY
-            if self.seal is None:
+            if self.mac is None:
                 checksum = compute_checksum(meta, covered)
                 header = serialize(kind, flags, number, attempt, size, length, checksum)
             else:
-                header = self.seal.serialize(kind, flags, number, attempt, meta, length, covered)
-            if length <= SMALL:
-                begin = b"".join((header, meta, *pieces))
+                header = self.mac.serialize(kind, flags, number, attempt, meta, length, covered)
+            if length <= MAX_INLINE_BODY:
+                head = b"".join((header, meta, *pieces))
                 pieces = []
             else:
-                begin = header + meta
+                head = header + meta
                 if on_sent is not None:
-                    self._unsent.append((self._written + len(begin) + length, on_sent))
+                    self._unsent.append((self._written + len(head) + length, on_sent))
                     on_sent = None
         finally:
             if on_sent is not None:
                 on_sent()
         try:
-            self._put(begin)
+            self._put(head)
             for piece in pieces:
                 self._put(piece)
         except BaseException:
-            self.cut()  # the rest of a frame that was only partly written never comes
+            self.abort()  # a partly written frame would corrupt the stream
             raise
         if pieces:
-            self.settle()
+            self.release_sent()
 
     def _put(self, data: bytes | memoryview) -> None:
         self._written += len(data)
         self._transport.write(data)
 
-    def is_taken(self) -> bool:
-        """Return False if bytes wait, and none was taken since the last call of this."""
-        taken, before = self.taken, self._taken_before
-        self._taken_before = taken
-        return taken != before or not self.waiting
+    def made_progress(self) -> bool:
+        """Return False if bytes are buffered and none was sent since the last call."""
+        sent, before = self.sent, self._sent_before
+        self._sent_before = sent
+        return sent != before or not self.buffered
 
     async def flush(self, seconds: float) -> None:
-        """Wait until every byte written so far has left, for ``seconds`` at most."""
+        """Wait at most ``seconds`` until all bytes written so far have been sent."""
         empty = asyncio.Event()
         self._unsent.append((self._written, empty.set))
-        self.settle()
+        self.release_sent()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await empty.wait()
 
-    def settle(self) -> None:
-        """Free the memory of the frames that have left."""
+    def release_sent(self) -> None:
+        """Release the buffers of all frames that have been sent."""
         if self._unsent:
-            self._free(self.taken)
+            self._free(self.sent)
 
-    def let_go(self) -> None:
-        """Free all memory: the transport is gone."""
+    def release_all(self) -> None:
+        """Release all buffers because the transport is closed."""
         self._free(math.inf)
 
-    def _free(self, taken: float) -> None:
-        while self._unsent and self._unsent[0][0] <= taken:
+    def _free(self, sent: float) -> None:
+        while self._unsent and self._unsent[0][0] <= sent:
             on_sent = self._unsent.popleft()[1]
             try:
                 on_sent()
             except Exception:
-                log.exception("while freeing the memory of a body that was sent")
+                log.exception("error while releasing the buffer of a sent body")
 
-    def cut(self) -> None:
-        """End the connection so that no further byte leaves.
+    def abort(self) -> None:
+        """Abort the connection so that no further byte is sent.
 
-        To abort the transport is not enough: uvloop may write once more before it closes.
+        Aborting the transport is not enough: uvloop may write once more before it closes.
         """
         raw = self._transport.get_extra_info("socket")
         if raw is not None and raw.fileno() != -1:

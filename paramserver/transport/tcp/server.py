@@ -1,4 +1,4 @@
-"""Accepts connections at one address; one handler answers the requests of all."""
+"""The server: accepts connections and passes their requests to one handler."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from paramserver.config.address import join_address
 from paramserver.errors import AddressInUse, ConnectionLost, NotReady
-from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, slowest_first
+from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, find_stalled
 from paramserver.transport.requests import Handler
 from paramserver.transport.tcp import same_host
 from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
@@ -19,13 +19,24 @@ from paramserver.wire.handshake import Identity, ServerHandshake
 log = logging.getLogger(__name__)
 
 MAX_CONNECTIONS = 1024
-"""The most connections at once, those in the handshake included."""
-LOOK_EVERY = 0.5
-"""Seconds between two looks for bodies that stand still while others wait for room."""
+"""Maximum number of open connections, including those still in the handshake."""
+STALL_CHECK_INTERVAL = 0.5
+"""Seconds between checks for stalled uploads that hold memory which other connections need."""
 
 
 class Server:
-    """Serves ``handler`` at one address."""
+    """A `paramserver.transport.network.Listener` over TCP and Unix sockets.
+
+    Args:
+        identity: This process's identity.
+        secret: The cluster secret; may be empty.
+        handler: Produces the response to each request.
+        limits: Maximum frame sizes.
+        budget: Bounds the memory of request bodies.
+        max_connections: Maximum number of open connections.
+        handshake_timeout: Seconds that a client has to authenticate.
+        idle_timeout: Seconds without expected data that close a connection.
+    """
 
     def __init__(
         self,
@@ -35,7 +46,7 @@ class Server:
         *,
         limits: Limits | None = None,
         budget: ReceiveBudget | None = None,
-        most_connections: int = MAX_CONNECTIONS,
+        max_connections: int = MAX_CONNECTIONS,
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
         idle_timeout: float = IDLE_TIMEOUT,
     ) -> None:
@@ -44,7 +55,7 @@ class Server:
         self._handler = handler
         self._limits = limits if limits is not None else Limits()
         self._budget = budget if budget is not None else ReceiveBudget()
-        self._most = most_connections
+        self._max_connections = max_connections
         self._handshake_timeout = handshake_timeout
         self._patience = idle_timeout
         self._servers: list[asyncio.Server] = []
@@ -59,15 +70,15 @@ class Server:
 
     @property
     def connections(self) -> list[Connection]:
-        """The connections accepted and not closed, the oldest first."""
+        """The open connections, oldest first."""
         return list(self._connections)
 
     async def listen(self, host: str, port: int) -> str:
-        """Listen at host:port, at any free port if ``port`` is 0; return the address as bound.
+        """Listen on ``host`` and ``port`` (0 picks a free one); return the bound address.
 
         Raises:
-            AddressInUse: another process has the port.
-            NotReady: the address cannot be bound.
+            AddressInUse: Another process is using the port.
+            NotReady: The address cannot be bound.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -85,19 +96,19 @@ class Server:
             if error.errno == errno.EADDRINUSE:
                 raise AddressInUse(
                     f"port {port} of {host} is in use by another process: choose another "
-                    "cluster.port (0 takes any free one), or end that process"
+                    "cluster.port (0 picks a free one), or stop that process"
                 ) from error
             raise NotReady(
                 f"cannot listen at {join_address(host, port)}: {error.strerror or error}: set "
                 "cluster.host to an address of this machine"
             ) from error
-        self._timer = loop.call_later(LOOK_EVERY, self._look_for_stalls)
+        self._timer = loop.call_later(STALL_CHECK_INTERVAL, self._close_stalled)
         return self.address
 
     async def announce(self, address: str) -> None:
-        """Serve this user's processes on this machine over a Unix socket too.
+        """Also serve local processes of the same user over a Unix socket.
 
-        They find it by ``address``, at which all peers know this server.
+        They find the socket by this server's advertised ``address``.
         """
         bound = same_host.bind(address)
         if bound is not None:
@@ -112,37 +123,40 @@ class Server:
             budget=self._budget,
             handshake_timeout=self._handshake_timeout,
         )
-        if len(self._connections) >= self._most:
-            self._make_room(connection)
+        if len(self._connections) >= self._max_connections:
+            self._shed_connection(connection)
         self._connections[connection] = None
         connection.add_close_callback(lambda: self._connections.pop(connection, None))
         return connection
 
-    def _make_room(self, newcomer: Connection) -> None:
-        """Refuse one connection: the oldest still in the handshake, else the newcomer."""
-        strangers = (one for one in self._connections if not one.opened.done())
-        log.warning("refusing a connection: there are %d already", self._most)
-        next(strangers, newcomer).refuse(
-            NotReady(f"{self._identity.name} has {self._most} connections already: try again later")
+    def _shed_connection(self, new_connection: Connection) -> None:
+        """Reject the oldest unauthenticated connection, or else ``new_connection``."""
+        unauthenticated = (
+            connection for connection in self._connections if not connection.opened.done()
         )
+        log.warning("rejecting a connection: the limit of %d is reached", self._max_connections)
+        text = f"{self._identity.name} has {self._max_connections} connections already"
+        next(unauthenticated, new_connection).reject(NotReady(f"{text}: try again later"))
 
-    def _look_for_stalls(self) -> None:
-        """End connections whose bodies stand still while others have no room, the slowest first."""
-        self._timer = asyncio.get_running_loop().call_later(LOOK_EVERY, self._look_for_stalls)
+    def _close_stalled(self) -> None:
+        """Close connections with stalled uploads, slowest first, while others wait for memory."""
+        self._timer = asyncio.get_running_loop().call_later(
+            STALL_CHECK_INTERVAL, self._close_stalled
+        )
         before, self._arriving = self._arriving, {}
-        if not self._budget.missing:
+        if not self._budget.shortfall:
             return
         for connection in self._connections:
-            if (arrival := connection.arrival) is not None:
-                self._arriving[connection] = arrival
-        for connection in slowest_first(before, self._arriving, LOOK_EVERY):
-            if not self._budget.missing:
+            if (body_progress := connection.body_progress) is not None:
+                self._arriving[connection] = body_progress
+        for connection in find_stalled(before, self._arriving, STALL_CHECK_INTERVAL):
+            if not self._budget.shortfall:
                 break
             del self._arriving[connection]
-            connection.refuse(
+            connection.reject(
                 ConnectionLost(
-                    f"a body from {connection.remote.name} stood still while others had no room at "
-                    f"{self._identity.name}"
+                    f"an upload from {connection.remote.name} stalled while {self._identity.name} "
+                    "was out of receive buffers"
                 )
             )
 
@@ -157,7 +171,7 @@ class Server:
         connections = self.connections
         try:
             async with asyncio.timeout(timeout):
-                await asyncio.gather(*(one.close() for one in connections))
+                await asyncio.gather(*(connection.close() for connection in connections))
         except TimeoutError:
             log.debug("%s did not close in %g s", self, timeout)
         finally:

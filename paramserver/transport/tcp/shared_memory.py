@@ -1,12 +1,12 @@
-"""Large bodies between processes of one machine: written to memory that both sides have mapped.
+"""Passes large bodies between local processes through shared memory.
 
-Each side of a Unix connection has such memory for what it sends, and offers it to the other, which
-opens it by the kernel's name for it (``/proc/PID/fd/FD``). A body's frame says only where the body
-lies. The receiver reads it there, and marks it free for the next ones. What finds no room goes through
-the socket, as all does if the other side cannot open the memory: it may be in a container of its own.
+Each end of a Unix connection creates a memfd segment for what it sends, and the other end maps it
+through ``/proc/PID/fd/FD``. A frame then carries only the body's offset and length. The receiver
+reads the body in place and marks it free. Bodies go through the socket if the segment is full, or
+if the receiver cannot open it, as from another container.
 
-Only Linux has such memory. The kernel frees it with the last process that has it. It is sealed: neither
-side can shrink it under the other's hands.
+Linux only. The kernel frees a segment when the last process unmaps it. Segments are sealed, so
+neither end can shrink one while the other is reading.
 """
 
 from __future__ import annotations
@@ -23,39 +23,39 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.errors import BadMessage
-from paramserver.transport.receive_budget import ArrivedBody
+from paramserver.transport.receive_budget import RequestBody
 
-SIZE = 128 << 20
-"""Bytes of the memory for one direction of a connection, if it ever needs as many."""
-MOST = 1 << 30
-"""Bytes that all connections of a process may take for it."""
-LASTING = SIZE // 16
-"""The most bytes of a body that its receiver may keep."""
-BLOCK = 128
-"""Bytes before each body, of which the first is 1 while the body is held; bodies are aligned to it."""
+SEGMENT_SIZE = 128 << 20
+"""Size in bytes of the segment for one direction of a connection; pages are allocated on demand."""
+MAX_PROCESS_SIZE = 1 << 30
+"""Maximum bytes of shared memory that all connections of a process may allocate."""
+MAX_RETAINED_SIZE = SEGMENT_SIZE // 16
+"""Largest body, in bytes, that a receiver may retain in shared memory instead of copying it."""
+BLOCK_SIZE = 128
+"""Alignment of bodies, and size of the header before each; its first byte is 1 while in use."""
 
-_PLACE = struct.Struct("<QQ")
-PLACE_SIZE = _PLACE.size
+_SHM_REF = struct.Struct("<QQ")
+SHM_REF_SIZE = _SHM_REF.size
 
-HAS_MEMORY = hasattr(os, "memfd_create") and hasattr(fcntl, "F_SEAL_SHRINK")
-"""False on other systems than Linux, and in builds of Python for old ones."""
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL if HAS_MEMORY else 0
+HAS_MEMFD = hasattr(os, "memfd_create") and hasattr(fcntl, "F_SEAL_SHRINK")
+"""False on systems other than Linux, and in Python builds for old Linux versions."""
+_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL if HAS_MEMFD else 0
 
 
 class ShmWriter:
-    """Memory for the bodies that one side sends. ``descriptor`` is its number in this process.
+    """The shared memory segment for outgoing bodies; ``descriptor`` is its file descriptor.
 
-    It takes room from the system as it is needed, and keeps that until it is closed.
+    Pages are allocated on demand, and kept until the writer is closed.
     """
 
-    all_taken: ClassVar[int] = 0
+    total_allocated: ClassVar[int] = 0
     descriptor = -1
 
-    def __init__(self, size: int = SIZE) -> None:
-        """Raise OSError if the system has no such memory."""
+    def __init__(self, size: int = SEGMENT_SIZE) -> None:
+        """Create the segment; raise OSError if the system cannot provide it."""
         self.descriptor = os.memfd_create("paramserver", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         self._held: list[tuple[int, int]] = []
-        self._taken = 0
+        self._allocated = 0
         try:
             os.ftruncate(self.descriptor, size)
             fcntl.fcntl(self.descriptor, fcntl.F_ADD_SEALS, _SEALS)
@@ -71,64 +71,64 @@ class ShmWriter:
         return f"<ShmWriter with {len(self._held)} bodies>"
 
     def put(self, pieces: Sequence[memoryview], length: int) -> bytes | None:
-        """Copy a body of ``length`` bytes, and return its place; None if there is no room."""
+        """Copy a body of ``length`` bytes in; return its packed reference, or None if full."""
         memory = self._memory
-        held = self._held = [one for one in self._held if memory[one[0]]]
-        needed = BLOCK + -(-length // BLOCK) * BLOCK
-        start = before = 0  # the first gap that is large enough, and the bodies before it
+        held = self._held = [span for span in self._held if memory[span[0]]]
+        needed = BLOCK_SIZE + -(-length // BLOCK_SIZE) * BLOCK_SIZE
+        start = before = 0  # first fit: the gap's offset, and the number of bodies before it
         for first, end in held:
             if first - start >= needed:
                 break
             start, before = end, before + 1
-        if start + needed > len(memory) or not self._take(start + needed):
+        if start + needed > len(memory) or not self._allocate(start + needed):
             return None
-        to = start + BLOCK
+        to = start + BLOCK_SIZE
         for piece in pieces:
             memory[to : to + len(piece)] = piece
             to += len(piece)
         memory[start] = 1
         held.insert(before, (start, start + needed))
-        return _PLACE.pack(start, length)
+        return _SHM_REF.pack(start, length)
 
-    def _take(self, end: int) -> bool:
-        """Take room up to ``end``; return False if there is none: to write there would be fatal."""
-        more = end - self._taken
+    def _allocate(self, end: int) -> bool:
+        """Allocate pages up to ``end``; return False on failure, since writing would then SIGBUS."""
+        more = end - self._allocated
         if more > 0:
-            if self.descriptor < 0 or ShmWriter.all_taken + more > MOST:
+            if self.descriptor < 0 or ShmWriter.total_allocated + more > MAX_PROCESS_SIZE:
                 return False
             try:
-                os.posix_fallocate(self.descriptor, self._taken, more)
+                os.posix_fallocate(self.descriptor, self._allocated, more)
             except OSError:
                 return False
-            self._taken = end
-            ShmWriter.all_taken += more
+            self._allocated = end
+            ShmWriter.total_allocated += more
         return True
 
     def close(self) -> None:
-        """Take no more room; the memory stays for as long as anybody has it mapped."""
+        """Close the descriptor; the memory remains while any process has it mapped."""
         if self.descriptor >= 0:
             os.close(self.descriptor)
             self.descriptor = -1
-            ShmWriter.all_taken -= self._taken
+            ShmWriter.total_allocated -= self._allocated
 
 
 class ShmRef:
-    """What a frame has in place of its body: where that lies in the shared memory."""
+    """A sink for a shared memory reference (offset and length), which replaces a frame's body."""
 
     def __init__(self) -> None:
-        self.views: Sequence[memoryview] = [memoryview(bytearray(PLACE_SIZE))]
+        self.views: Sequence[memoryview] = [memoryview(bytearray(SHM_REF_SIZE))]
 
     def release(self) -> None:
-        """Do nothing: these bytes are no part of a budget."""
+        """Do nothing: these bytes do not count against a budget."""
 
 
-class SharedBody(ArrivedBody):
-    """A body in the other side's memory. It is free once it is released, or nothing refers to it."""
+class SharedBody(RequestBody):
+    """A body in the sender's shared memory; freed on `release` or garbage collection."""
 
     def __init__(self, memory: memoryview, start: int, length: int) -> None:
         self._memory: memoryview | None = memory
         self._start = start
-        super().__init__(memory[start + BLOCK : start + BLOCK + length])
+        super().__init__(memory[start + BLOCK_SIZE : start + BLOCK_SIZE + length])
 
     def __repr__(self) -> str:
         return f"<SharedBody of {len(self.view)} bytes>"
@@ -137,20 +137,20 @@ class SharedBody(ArrivedBody):
         self.release()
 
     def retain_floats(self) -> Floats | None:
-        """Return the body as numbers if it is small: then others have room beside it."""
-        if len(self.view) > LASTING:
+        """Return the body as a float32 array, or None if it would occupy too much of the segment."""
+        if len(self.view) > MAX_RETAINED_SIZE:
             return None
-        return np.asarray(_Numbers(self))
+        return np.asarray(_ArrayOwner(self))
 
     def release(self) -> None:
-        """Mark the memory free for the next bodies."""
+        """Mark the memory as free, so that the sender can reuse it."""
         if self._memory is not None:
             self._memory[self._start] = 0
             self._memory = None
 
 
-class _Numbers:
-    """The float32 numbers of a body; numpy's arrays of them keep the body."""
+class _ArrayOwner:
+    """Exposes a body as a float32 array, and keeps the body alive while arrays refer to it."""
 
     def __init__(self, body: SharedBody) -> None:
         self._body = body
@@ -159,7 +159,7 @@ class _Numbers:
 
 
 class ShmReader:
-    """The memory that the other side writes its bodies to."""
+    """The mapping of the remote end's shared memory segment."""
 
     def __init__(self, memory: memoryview) -> None:
         self._memory = memory
@@ -169,7 +169,7 @@ class ShmReader:
 
     @staticmethod
     def open(process: int, descriptor: int) -> ShmReader | None:
-        """Open the memory that a process has under a descriptor; None if this one cannot."""
+        """Map the segment with file ``descriptor`` in ``process``; return None on failure."""
         with contextlib.suppress(OSError, ValueError):
             opened = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)
             try:
@@ -179,13 +179,17 @@ class ShmReader:
                 os.close(opened)
         return None
 
-    def body(self, place: memoryview, most: int) -> SharedBody:
-        """Return the body at a place.
+    def body(self, ref: memoryview, max_size: int) -> SharedBody:
+        """Return the body that the packed reference ``ref`` points to.
 
         Raises:
-            BadMessage: there is none, or it has more than ``most`` bytes.
+            BadMessage: The reference is invalid, or the body exceeds ``max_size`` bytes.
         """
-        start, length = _PLACE.unpack(place)
-        if length > most or start + BLOCK + length > len(self._memory) or not self._memory[start]:
-            raise BadMessage(f"no body of {length} bytes lies at {start} of the shared memory")
+        start, length = _SHM_REF.unpack(ref)
+        if (
+            length > max_size
+            or start + BLOCK_SIZE + length > len(self._memory)
+            or not self._memory[start]
+        ):
+            raise BadMessage(f"invalid shared memory reference: {length} bytes at offset {start}")
         return SharedBody(self._memory, start, length)

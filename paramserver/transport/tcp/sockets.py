@@ -1,4 +1,4 @@
-"""Sockets: their options, their addresses."""
+"""Socket options and addresses."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from collections.abc import Iterator
 
 from paramserver.config.address import is_loopback, join_address
 
-UNSENT = 4 << 20
-"""Bytes that a Unix socket may hold; the system may allow less."""
+UNIX_SEND_BUFFER = 4 << 20
+"""Requested send buffer of a Unix socket, in bytes; the kernel may grant less."""
 
 
 def tune(transport: asyncio.BaseTransport) -> None:
-    """Make a TCP socket send at once, and a Unix socket take more of a body at a time."""
+    """Disable Nagle's algorithm on a TCP socket, or enlarge the send buffer of a Unix socket."""
     raw = transport.get_extra_info("socket")
     if raw is None:
         return
     if raw.family in (socket.AF_INET, socket.AF_INET6):
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     else:
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNSENT)
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BUFFER)
 
 
 @contextlib.contextmanager
 def unix_socket(transport: asyncio.BaseTransport) -> Iterator[socket.socket | None]:
-    """Lend the socket of a transport if it is a Unix socket, else None."""
+    """Yield a duplicate of the transport's socket if it is a Unix socket, else None."""
     raw = transport.get_extra_info("socket")
     if raw is None or raw.family != socket.AF_UNIX:
         yield None
@@ -36,7 +36,7 @@ def unix_socket(transport: asyncio.BaseTransport) -> Iterator[socket.socket | No
 
 
 def peer_address(transport: asyncio.BaseTransport) -> str:
-    """Return the other side's address: host:port, [host]:port or unix:name."""
+    """Return the remote address as host:port, [host]:port or unix:name."""
     name = transport.get_extra_info("peername")
     if isinstance(name, tuple):
         return join_address(name[0], name[1])

@@ -1,1 +1,1 @@
-"""The messages, one file a conversation: handshake, cluster, shard, scheduler."""
+"""Message definitions, one module per service."""

@@ -1,4 +1,4 @@
-"""Messages that any peer answers: the map, tables, signs of life. Kinds 128 to 159."""
+"""Messages that every peer serves: cluster map, tables and probes. Kinds 128 to 159."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from paramserver.wire.registry import RequestMessage, message
 
 @message(129)
 class GetMapReply:
-    """Answer to `GetMap`: see `paramserver.cluster.map.ClusterMap`; None if there is no newer map."""
+    """Reply to `GetMap`: a serialized `paramserver.cluster.map.ClusterMap`, or None if not newer."""
 
     document: dict[str, object] | None
 
 
 @message(128)
 class GetMap(RequestMessage[GetMapReply]):
-    """Ask for the map: once its serial is beyond ``after``, but after ``wait`` seconds at most."""
+    """Long poll, for at most ``wait`` seconds, for a cluster map with a serial above ``after``."""
 
     after: int
     wait: float
@@ -26,17 +26,17 @@ class GetMap(RequestMessage[GetMapReply]):
 
 @message(131)
 class TablesChanged:
-    """Answer to `CreateTable` and `DropTable`: done in the map of this serial."""
+    """Reply to `CreateTable` and `DropTable`: the change is in the cluster map ``serial``."""
 
     serial: int
 
 
 @message(130)
 class CreateTable(RequestMessage[TablesChanged]):
-    """Ask the leader for a table; any peer passes it on to the leader.
+    """Ask the leader to create a table; any peer forwards the request to the leader.
 
-    If there is one of that name, it will do if ``exist_ok`` and if it is the same. ``creation`` is
-    drawn at random for each creation, so a repeat of the request is known for what it is.
+    With ``exist_ok``, an existing table with the same name and spec is accepted. ``creation`` is a
+    random idempotency token, by which the leader recognizes a retry.
     """
 
     name: str
@@ -47,7 +47,7 @@ class CreateTable(RequestMessage[TablesChanged]):
 
 @message(133)
 class ProbeReply:
-    """Answer to `Probe`."""
+    """Reply to `Probe`: the identity of the responding peer."""
 
     name: str
     incarnation: int
@@ -55,14 +55,15 @@ class ProbeReply:
 
 @message(132)
 class Probe(RequestMessage[ProbeReply]):
-    """Ask a peer for a sign of life."""
+    """Check whether a peer is alive."""
 
 
 @message(134)
 class DropTable(RequestMessage[TablesChanged]):
-    """Ask the leader to drop a table; any peer passes it on to the leader.
+    """Ask the leader to drop a table; any peer forwards the request to the leader.
 
-    ``attempt`` is that of the table's entry in the map, so a repeat never drops a later table.
+    ``attempt`` comes from the table's entry in the cluster map, so a retry never drops a newer
+    table of the same name.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""Messages of the transport itself: handshake, failures, signs of life, memory. Kinds 1 to 15."""
+"""Transport-level messages: handshake, errors, liveness and shared memory. Kinds 1 to 15."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Hello:
 
 @message(2)
 class Challenge:
-    """The server's answer to `Hello`: its identity, its nonce, and its proof."""
+    """The server's reply to `Hello`: its identity, its nonce, and its proof of the secret."""
 
     cluster: str
     name: str
@@ -34,7 +34,7 @@ class Challenge:
 
 @message(3)
 class Proof:
-    """The client's answer to `Challenge`; ``idle_timeout`` is as in `Welcome`."""
+    """The client's reply to `Challenge`: its proof of the secret, and its proposed idle timeout."""
 
     proof: bytes
     idle_timeout: float
@@ -42,9 +42,10 @@ class Proof:
 
 @message(4)
 class Welcome:
-    """The server's answer to `Proof`: the handshake is done.
+    """The server's reply to `Proof`, which completes the handshake.
 
-    If this side hears nothing for ``idle_timeout`` seconds though an answer is due, it ends the connection.
+    The server closes the connection if it expects data and receives none for ``idle_timeout``
+    seconds.
     """
 
     idle_timeout: float
@@ -52,9 +53,9 @@ class Welcome:
 
 @message(FAILURE)
 class Failure:
-    """Answer to a request, or to a step of the handshake: an error; see `paramserver.errors`.
+    """An error reply to a request or handshake message; see `paramserver.errors`.
 
-    Outside of a request it says why the sender ends the connection.
+    Outside a request it explains why the sender is closing the connection.
     """
 
     code: str
@@ -64,24 +65,24 @@ class Failure:
 
 @message(6)
 class Ping:
-    """Ask for a sign of life."""
+    """A liveness check of the connection."""
 
 
 @message(7)
 class Pong:
-    """A sign of life: the answer to `Ping`, or unasked from a side that cannot read pings now."""
+    """Reply to `Ping`; also sent unsolicited by an end that currently cannot read pings."""
 
 
 @message(8)
 class OfferMemory:
-    """Offer memory from which the other side may read large bodies: a descriptor of this process."""
+    """Offers a shared memory segment for large bodies, by its file descriptor in the sender."""
 
     descriptor: int
 
 
 @message(9)
 class MemoryOpened:
-    """The other side's memory is open here: bodies may lie there from now on."""
+    """Acknowledges `OfferMemory`: the segment is mapped and may carry bodies from now on."""
 
 
 @message(PROGRESS)

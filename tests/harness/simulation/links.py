@@ -22,11 +22,11 @@ from paramserver.errors import (
 )
 from paramserver.transport.incoming import IncomingRequests
 from paramserver.transport.receive_budget import ReceiveBuffer
-from paramserver.transport.requests import Buffer, Request, Response, flat, from_failure
+from paramserver.transport.requests import Buffer, Request, Response, byte_view, from_failure
 from paramserver.transport.tcp.liveness import (
     CLIENT_IDLE_TICKS,
     SERVER_IDLE_TICKS,
-    TICKS,
+    TICKS_PER_IDLE_TIMEOUT,
     Liveness,
     LivenessAction,
 )
@@ -93,7 +93,7 @@ class End:
     def watch(self) -> None:
         """Look from now on if the other end is alive."""
         self._rests = False
-        self._call_later(self.link.idle_timeout / TICKS)
+        self._call_later(self.link.idle_timeout / TICKS_PER_IDLE_TIMEOUT)
 
     def _call_later(self, seconds: float) -> None:
         if self._timer is not None:
@@ -118,13 +118,15 @@ class End:
             return
         heard, self._heard = self._heard or self._transfers(), False
         step = self._liveness.tick(
-            heard=heard, taken=True, reading=True, incomplete=False, expecting=self.expects()
+            received=heard, sent=True, reading=True, incomplete=False, expecting=self.expects()
         )
         self._rests = step is LivenessAction.IDLE
-        self._call_later(self.link.idle_timeout / TICKS * (self._rest if self._rests else 1))
+        self._call_later(
+            self.link.idle_timeout / TICKS_PER_IDLE_TIMEOUT * (self._rest if self._rests else 1)
+        )
         if step is LivenessAction.PING:
             self.send(self.other.say_alive)
-        elif step is LivenessAction.GIVE_UP_SILENT:
+        elif step is LivenessAction.READ_TIMEOUT:
             text = f"nothing came from {self.other.process.name}, not even an answer to a ping"
             why = ConnectionLost(text) if self.answers() else Unreachable(text)
             self.link.fabric.trace.add(
@@ -258,10 +260,14 @@ class ClientEnd(End):
                 on_progress(size)
 
         pending = self._pending[number] = _Pending(
-            future, [*map(flat, into or ())], on_interim, reply_kinds(type(message)).final, extend
+            future,
+            [*map(byte_view, into or ())],
+            on_interim,
+            reply_kinds(type(message)).final,
+            extend,
         )
         kind, meta = encode(message)
-        copied = b"".join(map(flat, body))
+        copied = b"".join(map(byte_view, body))
         try:
             self.send(self._server.receive, number, kind, meta, copied, attempt)
             pending.arrives = self.body_arrives
@@ -342,7 +348,7 @@ class ServerEnd(End):
         super().__init__(link, listener.process, SERVER_IDLE_TICKS)
         self.remote = remote
         self._listener = listener
-        self._share = listener.budget.share(_nothing)
+        self._quota = listener.budget.quota(_nothing)
         self._asked: dict[int, object] = {}
         self.incoming = IncomingRequests(self._loop, listener.handler, self._respond, _nothing)
 
@@ -358,7 +364,7 @@ class ServerEnd(End):
         self.stir()
         held: ReceiveBuffer | None = None
         if body:
-            held = self._share.take(len(body))
+            held = self._quota.acquire(len(body))
             assert held is not None, "a simulated peer has memory for every body"
             held.view[:] = body
         message = decode(kind, meta)
@@ -370,7 +376,7 @@ class ServerEnd(End):
         self._asked[number] = message
         for foresee in tuple(fabric.foresee):
             foresee(message)
-        self.incoming.answer(Request(self, message, held, number, attempt))
+        self.incoming.dispatch(Request(self, message, held, number, attempt))
 
     def _respond(self, number: int, answer: Response) -> None:
         message = answer.message
@@ -381,7 +387,7 @@ class ServerEnd(End):
             f"{self.process.name} > {self.other.process.name} {type(message).__name__}",
         )
         fabric.look(self.other.process, self.process, asked, message)
-        body = b"".join(map(flat, answer.body))
+        body = b"".join(map(byte_view, answer.body))
         if answer.on_sent is not None:
             answer.on_sent()
         if not self.closed:

@@ -1,9 +1,9 @@
-"""A clock that stands still while its process does."""
+"""The clock that excludes process pauses."""
 
 from paramserver.base.clock import PauseAwareClock
 
 
-def test_time_between_readings_counts_up_to_the_longest() -> None:
+def test_time_between_reads_is_capped() -> None:
     clock = PauseAwareClock(100.0, 0.5)
     assert clock.read(100.5) == 100.5
     assert clock.read(100.5) == 100.5
@@ -12,6 +12,6 @@ def test_time_between_readings_counts_up_to_the_longest() -> None:
     assert clock.read(116.25) == 101.25
 
 
-def test_a_process_that_is_always_slow_has_time_pass_too() -> None:
+def test_clock_advances_in_a_persistently_slow_process() -> None:
     clock = PauseAwareClock(0.0, 0.5)
     assert [clock.read(float(turn)) for turn in range(1, 5)] == [0.5, 1.0, 1.5, 2.0]

@@ -1,4 +1,4 @@
-"""Files that a person named: only those that end are opened."""
+"""Only regular files are opened."""
 
 import os
 import socket
@@ -18,7 +18,7 @@ def test_a_regular_file_is_read_and_a_link_followed(tmp_path: Path) -> None:
             assert file.read() == b"text"
 
 
-def test_what_may_never_end_is_not_opened(tmp_path: Path) -> None:
+def test_special_files_are_rejected(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "link").symlink_to("pipe")
     with socket.socket(socket.AF_UNIX) as one:
@@ -36,7 +36,7 @@ def test_what_may_never_end_is_not_opened(tmp_path: Path) -> None:
                 open_file(path)
 
 
-def test_files_that_say_they_are_empty_are(tmp_path: Path) -> None:
+def test_pseudo_files_of_size_zero_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     with open_file(tmp_path / "empty") as file:
         assert file.read() == b""

@@ -1,4 +1,4 @@
-"""Hosts are found by name, whatever other names do, and reached at any of their addresses."""
+"""DNS lookups are independent, and a host is reached at any of its addresses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NAMES = {"two": [FULL, HERE], "one": [HERE]}
 
 
 class Resolver:
-    """Stands in for the system's: it does not answer for the name ``silent`` until it is let."""
+    """A fake resolver that blocks on the name ``silent`` until ``answers`` is set."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []
@@ -44,18 +44,18 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
     found.answers.set()
 
 
-async def test_an_address_is_its_own() -> None:
+async def test_ip_address_resolves_to_itself() -> None:
     assert [one.name[0] for one in await resolve_host("127.0.0.1")] == ["127.0.0.1"]
     assert [one.name[0] for one in await resolve_host("::1")] == ["::1"]
 
 
-async def test_a_name_without_an_answer_holds_up_no_other(resolver: Resolver) -> None:
+async def test_hung_lookup_does_not_block_other_names(resolver: Resolver) -> None:
     silent = [asyncio.create_task(resolve_host("silent")) for _ in range(20)]
     await asyncio.sleep(0)
     async with asyncio.timeout(5):
         assert [one.name[0] for one in await resolve_host("one")] == [HERE]
     silent.pop().cancel()
-    assert resolver.asked.count("silent") == 1, "all wait for one look-up"
+    assert resolver.asked.count("silent") == 1, "all callers share one lookup"
     resolver.answers.set()
     found = await asyncio.gather(*silent, return_exceptions=True)
     assert {type(one) for one in found} == {socket.gaierror}
@@ -63,7 +63,7 @@ async def test_a_name_without_an_answer_holds_up_no_other(resolver: Resolver) ->
 
 @pytest.fixture
 def port() -> Iterator[int]:
-    """A port at which `HERE` answers, and `FULL` does not: its queue has no room."""
+    """A port that accepts on `HERE`, but hangs on `FULL` because its backlog is full."""
     with socket.socket() as listener, socket.socket() as full, contextlib.ExitStack() as stack:
         listener.bind((HERE, 0))
         listener.listen()
@@ -78,21 +78,21 @@ def port() -> Iterator[int]:
 
 
 @pytest.mark.usefixtures("resolver")
-async def test_a_silent_address_does_not_hide_the_next(port: int) -> None:
+async def test_unresponsive_address_falls_back_to_next(port: int) -> None:
     connected = await connect_to("two", port, timeout=5)
     assert connected.getpeername()[0] == HERE
     connected.close()
 
 
 @pytest.mark.usefixtures("resolver")
-async def test_a_host_that_refuses_does_so() -> None:
+async def test_refused_connection_is_reported() -> None:
     with socket.socket() as closed:
         closed.bind((HERE, 0))
         with pytest.raises(ConnectionRefusedError):
             await connect_to("one", closed.getsockname()[1], timeout=5)
 
 
-async def test_the_timeout_includes_the_look_up(resolver: Resolver) -> None:
+async def test_timeout_includes_dns_lookup(resolver: Resolver) -> None:
     with pytest.raises(TimeoutError):
         await connect_to("silent", 1, timeout=0.05)
     assert resolver.asked == ["silent"]

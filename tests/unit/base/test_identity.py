@@ -1,4 +1,4 @@
-"""Names that peers give themselves: the machine and the role, within what a name may hold."""
+"""Generated peer names contain the host and the role, and are valid names."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from paramserver.coordination.layout import is_name
         ("x" * 300, "x" * 48 + "-worker-"),
     ],
 )
-def test_a_name_says_the_machine_and_the_role(
+def test_generated_name_has_host_and_role(
     monkeypatch: pytest.MonkeyPatch, host: str, begins: str
 ) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: host)

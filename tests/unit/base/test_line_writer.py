@@ -1,4 +1,4 @@
-"""Lines are written in order, and a stream that stands still holds nobody up."""
+"""Lines are written in order, and a stalled stream never blocks the caller."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from types import FrameType
 from typing import Any
 
-from paramserver.base.line_writer import MAX_LINES, PATIENCE, LineWriter, nonblocking_echo
+from paramserver.base.line_writer import CLOSE_TIMEOUT, MAX_LINES, LineWriter, nonblocking_echo
 from paramserver.base.wording import echo, redirect_echo
 
 
@@ -20,7 +20,7 @@ def test_lines_are_written_in_order_through_the_outer_sink() -> None:
     assert lines == [str(number) for number in range(100)]
 
 
-def test_a_stream_that_stands_still_holds_nobody_up() -> None:
+def test_stalled_stream_does_not_block() -> None:
     moves = threading.Event()
     written: list[str] = []
 
@@ -32,10 +32,10 @@ def test_a_stream_that_stands_still_holds_nobody_up() -> None:
     began = time.monotonic()
     for number in range(2 * MAX_LINES):
         writer(str(number))
-    assert time.monotonic() - began < PATIENCE
+    assert time.monotonic() - began < CLOSE_TIMEOUT
     moves.set()
     writer.close()
-    assert MAX_LINES <= len(written) <= MAX_LINES + 1, "those that found no room were dropped"
+    assert MAX_LINES <= len(written) <= MAX_LINES + 1, "excess lines were dropped"
     assert written == sorted(written, key=int)
 
 
@@ -54,8 +54,8 @@ def test_an_error_of_the_stream_is_ignored() -> None:
     assert written == ["a", "b"]
 
 
-def test_a_line_may_be_written_while_its_thread_is_writing_another() -> None:
-    """Finalizers and the handlers of signals run between any two lines of Python."""
+def test_writer_is_reentrant() -> None:
+    """Finalizers and signal handlers run between any two lines of Python."""
     written: list[str] = []
     writer = LineWriter(written.append)
 
@@ -72,7 +72,7 @@ def test_a_line_may_be_written_while_its_thread_is_writing_another() -> None:
 
     thread = threading.Thread(target=interrupted, daemon=True)
     thread.start()
-    thread.join(PATIENCE)
+    thread.join(CLOSE_TIMEOUT)
     assert not thread.is_alive()
     writer.close()
     assert set(written) == {"a", "from a finalizer"}

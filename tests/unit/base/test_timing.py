@@ -1,4 +1,4 @@
-"""The shares of timeouts fit into each other: who must hear in time does."""
+"""The timing constants are consistent with each other."""
 
 from __future__ import annotations
 
@@ -19,36 +19,36 @@ from paramserver.base.timing import (
     STORE_CONNECT_TIMEOUT_FRACTION,
 )
 
-BEAT = 1 / HEARTBEATS_PER_TIMEOUT
+HEARTBEAT_INTERVAL = 1 / HEARTBEATS_PER_TIMEOUT
 
 
-def test_the_work_of_a_silent_worker_is_lent_again_within_the_timeout() -> None:
+def test_dead_workers_work_is_reassigned_within_timeout() -> None:
     assert HEARTBEAT_TIMEOUT_FRACTION + 1 / LIVENESS_CHECKS_PER_TIMEOUT < 1
 
 
-def test_a_worker_may_miss_beats_and_wait_for_work_without_being_silent() -> None:
-    assert 4 * BEAT < HEARTBEAT_TIMEOUT_FRACTION
-    assert LONG_POLL_FRACTION + BEAT < HEARTBEAT_TIMEOUT_FRACTION
+def test_missed_heartbeats_and_long_polls_do_not_evict() -> None:
+    assert 4 * HEARTBEAT_INTERVAL < HEARTBEAT_TIMEOUT_FRACTION
+    assert LONG_POLL_FRACTION + HEARTBEAT_INTERVAL < HEARTBEAT_TIMEOUT_FRACTION
 
 
-def test_a_request_repeated_over_a_new_connection_may_wait_as_long_as_the_first() -> None:
+def test_retry_after_idle_timeout_has_time_for_long_poll() -> None:
     assert IDLE_TIMEOUT_FRACTION + LONG_POLL_FRACTION < 1
 
 
-def test_a_worker_whose_connection_ended_has_a_beat_to_come_back() -> None:
+def test_disconnect_grace_covers_one_heartbeat() -> None:
     assert DISCONNECT_GRACE_HEARTBEATS > 1
-    assert DISCONNECT_GRACE_HEARTBEATS * BEAT < HEARTBEAT_TIMEOUT_FRACTION
+    assert DISCONNECT_GRACE_HEARTBEATS * HEARTBEAT_INTERVAL < HEARTBEAT_TIMEOUT_FRACTION
 
 
-def test_the_map_loses_a_dead_peer_before_requests_to_it_run_out_of_time() -> None:
+def test_dead_peer_leaves_map_before_requests_time_out() -> None:
     assert SESSION_TIMEOUT_FRACTION * PREDECESSOR_WAIT_SESSIONS < 1
 
 
 def test_a_lease_ends_before_the_session_and_may_miss_a_renewal() -> None:
     assert 2 * KEEPALIVE_FRACTION <= LEASE_FRACTION < 1
     assert 3 * ENSEMBLE_KEEPALIVE_FRACTION <= ENSEMBLE_LEASE_FRACTION
-    assert ENSEMBLE_LEASE_FRACTION + 1 / 4 < 1, "a sign of life reaches the server T/4 late at most"
+    assert ENSEMBLE_LEASE_FRACTION + 1 / 4 < 1, "a keep-alive arrives at most T/4 late"
 
 
-def test_a_host_that_comes_back_is_reached_within_the_session() -> None:
+def test_reconnect_fits_within_session_timeout() -> None:
     assert STORE_CONNECT_TIMEOUT_FRACTION + RECONNECT_BACKOFF_FRACTION + KEEPALIVE_FRACTION < 1

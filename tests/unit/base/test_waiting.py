@@ -1,4 +1,4 @@
-"""Waiting for changes; errors of several tasks, and cancellations among them."""
+"""Notifier, concurrent coroutines, cancellation and hedged requests."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ async def fail() -> None:
     raise Unreachable("it failed")
 
 
-async def test_waiters_look_again_and_subscribers_are_called_at_once() -> None:
+async def test_notify_wakes_waiters_and_calls_subscribers() -> None:
     changed, seen, value = Notifier(), [], 0
     leave = changed.subscribe(lambda: seen.append(value))
     waiting = asyncio.create_task(changed.until(lambda: value == 2, 3600))
@@ -29,7 +29,7 @@ async def test_waiters_look_again_and_subscribers_are_called_at_once() -> None:
     assert await waiting is True
 
 
-async def test_waiters_look_in_the_order_in_which_they_came() -> None:
+async def test_waiters_wake_in_fifo_order() -> None:
     changed, order = Notifier(), list[int]()
 
     async def wait(number: int) -> None:
@@ -51,7 +51,7 @@ async def test_a_wait_ends_at_its_timeout_and_leaves_no_waiter() -> None:
     assert repr(changed) == "<Notifier, 0 waiters, 0 subscribers>"
 
 
-async def test_the_first_error_is_raised_as_it_is_and_ends_the_others() -> None:
+async def test_first_error_is_raised_unwrapped_and_cancels_others() -> None:
     ended = asyncio.Event()
 
     async def other() -> None:
@@ -81,7 +81,7 @@ async def test_a_failure_leaves_no_cancellation_behind() -> None:
         await late()
 
 
-async def test_a_cancellation_ends_all() -> None:
+async def test_cancellation_reaches_all_coroutines() -> None:
     begun, ended = asyncio.Event(), []
 
     async def one(number: int) -> None:
@@ -99,7 +99,7 @@ async def test_a_cancellation_ends_all() -> None:
     assert sorted(ended) == [0, 1]
 
 
-async def test_a_task_is_ended_though_its_group_swallows_a_cancellation() -> None:
+async def test_cancel_and_wait_survives_swallowed_cancellation() -> None:
     ending = asyncio.Event()
 
     async def slow() -> None:
@@ -125,7 +125,7 @@ async def test_a_task_is_ended_though_its_group_swallows_a_cancellation() -> Non
     assert task.cancelled()
 
 
-async def test_the_next_is_asked_after_a_failure_or_silence_and_the_first_answer_counts() -> None:
+async def test_hedged_request_moves_on_after_failure_or_delay() -> None:
     asked: list[str] = []
     ended = asyncio.Event()
 

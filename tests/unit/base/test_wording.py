@@ -1,4 +1,4 @@
-"""Texts for people: in columns, and without what would drive the terminal."""
+"""Column formatting, and escaping of control characters."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import pytest
 
 from paramserver.base.wording import echo, format_columns
 
-STRANGE = "id\x1b]0;owned\x07\x9b2J\r\x7f"
+MALICIOUS = "id\x1b]0;owned\x07\x9b2J\r\x7f"
 SHOWN = r"id\x1b]0;owned\x07\x9b2J\x0d\x7f"
 
 
-def test_a_stranger_s_words_do_not_drive_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    echo(f"Größe\t{STRANGE}\nnext")
+def test_control_characters_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
+    echo(f"Größe\t{MALICIOUS}\nnext")
     assert capsys.readouterr().err == f"Größe\t{SHOWN}\nnext\n"
-    assert format_columns([(STRANGE, "a"), ("", "b")]) == [f"{SHOWN}  a", f"{'':{len(SHOWN)}}  b"]
+    assert format_columns([(MALICIOUS, "a"), ("", "b")]) == [f"{SHOWN}  a", f"{'':{len(SHOWN)}}  b"]
 
 
 def test_columns_are_as_wide_as_their_widest_cell() -> None:

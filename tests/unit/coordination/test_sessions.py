@@ -22,7 +22,7 @@ from paramserver.transport.tcp.server import Server
 from paramserver.wire.handshake import Identity
 from tests.harness.coordination_clusters import Cluster, Faults, T, play_embedded
 from tests.harness.virtual_time import VirtualLoop
-from tests.harness.wire import answering
+from tests.harness.wire import dispatching
 
 SECRET = b"secret"
 ME = Identity("test", "peer", 1, "peer")
@@ -33,7 +33,7 @@ async def open_at(address: str, secret: bytes = SECRET, timeout: float = 2.0) ->
 
 
 async def serve(service: StoreService, stack: AsyncExitStack, port: int = 0) -> Server:
-    server = Server(Identity("test", "host", 1, "host"), SECRET, answering(service.handlers))
+    server = Server(Identity("test", "host", 1, "host"), SECRET, dispatching(service.handlers))
     await server.listen("127.0.0.1", port)
     stack.push_async_callback(server.close, 1.0)
     return server

@@ -1,4 +1,4 @@
-"""The codec: small values and arrays travel; nothing unpickles and nothing takes memory unchecked."""
+"""The codec: values round-trip, nothing is unpickled, and allocations are bounded."""
 
 import pickle
 import tracemalloc
@@ -42,7 +42,7 @@ def array_map(**changes: Any) -> bytes:
     "value",
     [None, True, -5, 2**64 - 1, 1.5, "größe", b"\0\xff", [1, [2, "x"]], {"a": {"b": [None]}}, {}],
 )
-def test_plain_values_travel(value: Any) -> None:
+def test_plain_values_round_trip(value: Any) -> None:
     assert unpack(pack(value)) == value
 
 
@@ -50,7 +50,7 @@ def test_plain_values_travel(value: Any) -> None:
     "code", ["f2", "f4", "f8", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "b1"]
 )
 @pytest.mark.parametrize("shape", [(), (0,), (5,), (2, 3), (1, 0, 4)])
-def test_arrays_travel(code: str, shape: tuple[int, ...]) -> None:
+def test_arrays_round_trip(code: str, shape: tuple[int, ...]) -> None:
     array = (np.arange(np.prod(shape, dtype=int)) % 2).astype(code).reshape(shape)
     found = unpack(pack({"array": array}))["array"]
     assert found.dtype == array.dtype
@@ -58,12 +58,12 @@ def test_arrays_travel(code: str, shape: tuple[int, ...]) -> None:
     assert np.array_equal(found, array)
 
 
-def test_an_array_in_any_order_travels() -> None:
+def test_noncontiguous_array_round_trips() -> None:
     array = np.arange(24.0).reshape(2, 3, 4)[:, ::2].T
     assert np.array_equal(unpack(pack(array)), array)
 
 
-def test_scalars_travel_with_their_type() -> None:
+def test_scalars_keep_their_dtype() -> None:
     found = unpack(pack(np.float32(1.5)))
     assert found == 1.5
     assert found.dtype == np.float32
@@ -87,7 +87,7 @@ def test_scalars_travel_with_their_type() -> None:
     ],
     ids=lambda value: str(getattr(value, "dtype", type(value).__name__)),
 )
-def test_what_may_not_travel_is_not_sent(value: Any) -> None:
+def test_unsupported_types_are_not_serialized(value: Any) -> None:
     with pytest.raises(BadMessage):
         pack({"value": value})
 
@@ -95,7 +95,7 @@ def test_what_may_not_travel_is_not_sent(value: Any) -> None:
 # The exploits
 
 
-def test_a_pickle_is_not_opened(tmp_path: Path) -> None:
+def test_pickle_payload_is_not_executed(tmp_path: Path) -> None:
     target = tmp_path / "owned"
     payload = pickle.dumps(Exploit(target))
     pickle.loads(payload)
@@ -112,7 +112,7 @@ def test_a_pickle_is_not_opened(tmp_path: Path) -> None:
     assert not target.exists()
 
 
-def test_the_library_itself_still_opens_pickles(tmp_path: Path) -> None:
+def test_msgpack_numpy_itself_still_unpickles(tmp_path: Path) -> None:
     target = tmp_path / "owned"
     data = array_map(kind=b"O", data=pickle.dumps(Exploit(target)))
     msgpack.unpackb(data, object_hook=msgpack_numpy.decode)
@@ -164,7 +164,7 @@ def test_the_library_itself_still_opens_pickles(tmp_path: Path) -> None:
     ],
     ids=str,
 )
-def test_crafted_arrays_are_refused(changes: dict[str, Any]) -> None:
+def test_crafted_arrays_are_rejected(changes: dict[str, Any]) -> None:
     data = array_map(**changes)
     if changes == {"nd": None}:
         assert isinstance(unpack(data), dict)
@@ -184,7 +184,7 @@ def test_crafted_arrays_are_refused(changes: dict[str, Any]) -> None:
         {b"complex": True, b"data": b"1" * 100},
     ],
 )
-def test_crafted_scalars_are_refused(fields: dict[bytes, Any]) -> None:
+def test_crafted_scalars_are_rejected(fields: dict[bytes, Any]) -> None:
     with pytest.raises(BadMessage):
         unpack(msgpack.packb(fields))
 
@@ -212,7 +212,7 @@ def test_crafted_scalars_are_refused(fields: dict[bytes, Any]) -> None:
         b"\x81\x01" * 2000 + b"\x01",
     ],
 )
-def test_malformed_bytes_are_refused(data: bytes) -> None:
+def test_malformed_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(BadMessage):
         unpack(data)
 
@@ -224,9 +224,7 @@ def test_a_message_beyond_the_limit_is_not_read() -> None:
 
 @pytest.mark.parametrize("opening", [b"\xdd", b"\xdf"], ids=["lists", "maps"])
 @pytest.mark.parametrize("size", [1000, MAX_MESSAGE_SIZE])
-def test_nested_lengths_take_no_memory_that_the_message_cannot_fill(
-    opening: bytes, size: int
-) -> None:
+def test_inflated_nested_lengths_allocate_no_memory(opening: bytes, size: int) -> None:
     level = opening + (size - 1).to_bytes(4, "big") + (b"\x01" if opening == b"\xdf" else b"")
     bomb = (level * min(1000, size // len(level))).ljust(size, b"\xc0")
     tracemalloc.start()

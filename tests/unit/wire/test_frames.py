@@ -1,4 +1,4 @@
-"""Headers: what is written is read, and what is no header is refused with a clear text."""
+"""Frame headers round-trip, and invalid ones are rejected with a clear error."""
 
 import struct
 import zlib
@@ -24,8 +24,8 @@ HEADER = Header(
 )
 
 
-def resealed(data: bytes) -> bytes:
-    """Return a header's bytes with the checksum that belongs to them."""
+def with_valid_crc(data: bytes) -> bytes:
+    """Return a header's bytes with a recomputed CRC."""
     return data[:36] + struct.pack("<I", zlib.crc32(data[:36]))
 
 
@@ -36,7 +36,7 @@ def test_a_header_is_40_bytes_and_reads_back() -> None:
     assert str(HEADER) == "kind 68 request 7 (10 + 20 bytes)"
 
 
-def test_every_damaged_bit_is_seen() -> None:
+def test_every_bit_flip_is_detected() -> None:
     data = HEADER.serialize()
     for bit in range(len(data) * 8):
         damaged = bytearray(data)
@@ -45,18 +45,18 @@ def test_every_damaged_bit_is_seen() -> None:
             parse_header(damaged, LIMITS)
 
 
-def test_what_is_no_frame_is_shown() -> None:
-    with pytest.raises(BadFrame, match="no frame: b'GET / HTTP/1.1"):
+def test_invalid_frame_error_shows_the_bytes() -> None:
+    with pytest.raises(BadFrame, match="invalid frame: b'GET / HTTP/1.1"):
         parse_header(b"GET / HTTP/1.1\r\nHost: somewhere.example\r", LIMITS)
 
 
-def test_another_version_is_named_even_where_the_rest_has_another_layout() -> None:
+def test_version_mismatch_is_reported_for_any_layout() -> None:
     with pytest.raises(VersionMismatch, match=f"speaks protocol 99, this is {PROTOCOL}: install"):
         parse_header(b"PS\x63" + b"\xff" * 37, LIMITS)
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
-def test_the_hello_of_an_earlier_protocol_is_named(version: int) -> None:
+def test_older_protocol_is_reported(version: int) -> None:
     plain = struct.pack("<2sBHBBBIIIQQ", b"PS", version, 0, 0, 1, 0, 0, 0, 57, 0, 0)
     with pytest.raises(
         VersionMismatch, match=f"speaks protocol {version}, this is {PROTOCOL}: install"
@@ -65,15 +65,15 @@ def test_the_hello_of_an_earlier_protocol_is_named(version: int) -> None:
 
 
 @pytest.mark.parametrize("place", [3, 4, 5, 7])
-def test_flags_without_a_meaning_are_refused(place: int) -> None:
+def test_unknown_flags_are_rejected(place: int) -> None:
     data = bytearray(HEADER.serialize())
     data[place] |= 0x80
-    with pytest.raises(BadFrame, match="some flag has no meaning"):
-        parse_header(resealed(bytes(data)), LIMITS)
+    with pytest.raises(BadFrame, match="unknown flag"):
+        parse_header(with_valid_crc(bytes(data)), LIMITS)
 
 
 @pytest.mark.parametrize(("meta", "body"), [(1001, 0), (0, 5001), (2**32 - 1, 2**64 - 1)])
-def test_sizes_beyond_the_limits_are_refused(meta: int, body: int) -> None:
+def test_sizes_beyond_the_limits_are_rejected(meta: int, body: int) -> None:
     header = HEADER._replace(meta=meta, body=body)
     with pytest.raises(TooLarge, match="the limits are 1000 \\+ 5000"):
         parse_header(header.serialize(), LIMITS)
@@ -90,15 +90,15 @@ def test_the_checksum_of_pieces_is_that_of_the_whole() -> None:
     assert compute_checksum(b"meta") != compute_checksum(b"mete")
 
 
-def test_a_seal_covers_every_field_the_meta_and_the_body() -> None:
-    seal, body = FrameMac(b"key"), [memoryview(b"bo"), memoryview(b"dy")]
-    data = seal.serialize(68, Flags.CHECKED_BODY, 7, 2, b"meta", 4, body)
+def test_mac_covers_header_metadata_and_body() -> None:
+    mac, body = FrameMac(b"key"), [memoryview(b"bo"), memoryview(b"dy")]
+    data = mac.serialize(68, Flags.CHECKED_BODY, 7, 2, b"meta", 4, body)
     assert parse_header(data, LIMITS)[:6] == (68, Flags.CHECKED_BODY, 7, 2, 4, 4)
-    assert seal.verify(data, b"meta", [memoryview(b"body")])
-    assert not seal.verify(data, b"mete", body)
-    assert not seal.verify(data, b"meta", body[::-1])
+    assert mac.verify(data, b"meta", [memoryview(b"body")])
+    assert not mac.verify(data, b"mete", body)
+    assert not mac.verify(data, b"meta", body[::-1])
     assert not FrameMac(b"another").verify(data, b"meta", body)
     for place in range(36):
         damaged = bytearray(data)
         damaged[place] ^= 1
-        assert not seal.verify(bytes(damaged), b"meta", body)
+        assert not mac.verify(bytes(damaged), b"meta", body)

@@ -1,4 +1,4 @@
-"""Any bytes, in any pieces: the wire answers with frames, messages or its own errors."""
+"""Fuzzing: any byte stream yields frames, messages or a protocol error."""
 
 import contextlib
 import dataclasses
@@ -28,7 +28,7 @@ from paramserver.wire.frames import (
     compute_checksum,
     parse_header,
 )
-from paramserver.wire.handshake import NONCE, ClientHandshake, Identity, ServerHandshake
+from paramserver.wire.handshake import NONCE_SIZE, ClientHandshake, Identity, ServerHandshake
 from paramserver.wire.messages.handshake import Challenge, Hello, Proof, Welcome
 from paramserver.wire.receiver import BodySink, Discard, Frame, Receiver
 from paramserver.wire.registry import decode
@@ -108,7 +108,7 @@ class Tracked:
 
 
 class Side:
-    """A receiver whose sinks are watched, and which is stalled now and then."""
+    """A receiver with tracked sinks and injected stalls."""
 
     def __init__(self, pieces: int, stalls: list[bool]) -> None:
         self.pieces = pieces
@@ -149,7 +149,7 @@ class Side:
 
 
 @given(st.lists(frames, max_size=6), steps, st.integers(1, 5), st.lists(st.booleans(), max_size=6))
-def test_any_pieces_give_the_same_frames(
+def test_frames_do_not_depend_on_read_sizes(
     sent: list[Sent], sizes: list[int], pieces: int, stalls: list[bool]
 ) -> None:
     side = Side(pieces, stalls)
@@ -167,7 +167,7 @@ def test_any_pieces_give_the_same_frames(
     st.integers(1, 5),
     st.dictionaries(st.integers(0, 30), st.integers(1, 5), max_size=10),
 )
-def test_whatever_is_forgotten_whenever_the_rest_is_whole(
+def test_forgetting_a_reply_leaves_other_frames_intact(
     sent: list[Sent], sizes: list[int], pieces: int, forget: dict[int, int]
 ) -> None:
     side = Side(pieces, [])
@@ -190,7 +190,7 @@ def test_whatever_is_forgotten_whenever_the_rest_is_whole(
     st.lists(st.tuples(st.integers(0, 10**6), st.integers(0, 7)), min_size=1, max_size=5),
     st.integers(0, 10**6),
 )
-def test_damaged_streams_end_in_an_error_and_leave_no_memory_behind(
+def test_corrupt_streams_raise_and_leak_no_memory(
     sent: list[Sent], sizes: list[int], damage: list[tuple[int, int]], end: int
 ) -> None:
     budget = ReceiveBudget(1 << 20)
@@ -235,12 +235,12 @@ plain = st.recursive(
 
 
 @given(plain)
-def test_any_plain_value_travels(value: Any) -> None:
+def test_any_plain_value_round_trips(value: Any) -> None:
     assert unpack(pack(value)) == value
 
 
 @given(st.sampled_from(sorted(DTYPES)), st.lists(st.integers(0, 4), max_size=4), st.binary())
-def test_any_array_travels_bit_for_bit(name: str, shape: list[int], noise: bytes) -> None:
+def test_any_array_round_trips_bit_identically(name: str, shape: list[int], noise: bytes) -> None:
     dtype = DTYPES[name]
     size = int(np.prod(shape, dtype=int)) * dtype.itemsize
     raw = (noise * (size // max(len(noise), 1) + 1)).ljust(size, b"\0")[:size]
@@ -298,7 +298,7 @@ def test_any_value_is_a_message_or_an_error(kind: int, value: Any) -> None:
 # The handshake
 
 names = st.text(max_size=5)
-nonces = st.binary(min_size=NONCE, max_size=NONCE) | st.binary(max_size=NONCE + 1)
+nonces = st.binary(min_size=NONCE_SIZE, max_size=NONCE_SIZE) | st.binary(max_size=NONCE_SIZE + 1)
 said = st.one_of(
     st.builds(Hello, names, names, st.integers(), names, nonces),
     st.builds(Challenge, names, names, st.integers(), names, nonces, st.binary(max_size=32)),

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from paramserver.errors import AuthenticationFailed, BadMessage
-from paramserver.wire.handshake import NONCE, ClientHandshake, Identity, ServerHandshake
+from paramserver.wire.handshake import NONCE_SIZE, ClientHandshake, Identity, ServerHandshake
 from paramserver.wire.messages.handshake import Challenge, Failure, Hello, Proof, Welcome
 
 SECRET = b"the cluster's secret"
@@ -15,11 +15,11 @@ SHARD = Identity("north", "shard-2", 18, "peer")
 
 
 def client(identity: Identity = WORKER, secret: bytes = SECRET, nonce: int = 1) -> ClientHandshake:
-    return ClientHandshake(identity, secret, 5.0, bytes([nonce]) * NONCE)
+    return ClientHandshake(identity, secret, 5.0, bytes([nonce]) * NONCE_SIZE)
 
 
 def server(identity: Identity = SHARD, secret: bytes = SECRET, nonce: int = 2) -> ServerHandshake:
-    return ServerHandshake(identity, secret, 5.0, bytes([nonce]) * NONCE)
+    return ServerHandshake(identity, secret, 5.0, bytes([nonce]) * NONCE_SIZE)
 
 
 def test_both_learn_the_others_identity() -> None:
@@ -35,7 +35,7 @@ def test_both_learn_the_others_identity() -> None:
     assert str(SHARD) == "shard-2 of cluster north"
 
 
-def test_each_direction_of_each_connection_has_a_key_that_takes_the_secret() -> None:
+def test_keys_depend_on_direction_connection_and_secret() -> None:
     keys = set()
     for secret, nonce in ((SECRET, 1), (SECRET, 3), (b"another", 1)):
         one, other = client(secret=secret, nonce=nonce), server(secret=secret)
@@ -55,7 +55,7 @@ def test_nonces_are_fresh_each_time() -> None:
 
 
 DIFFERENT = "^worker-1 and shard-2 of cluster north hold different secrets: give both the same "
-"""What either side says, to itself and to the other: so each log names both."""
+"""Both ends raise and send this text, so each log names both peers."""
 
 
 def test_a_server_with_another_secret_is_named() -> None:
@@ -74,7 +74,7 @@ def test_a_client_with_another_secret_is_named() -> None:
     assert not other.done
 
 
-def test_no_secret_is_called_none() -> None:
+def test_missing_secret_is_reported() -> None:
     needs = "^shard-2 of cluster north has a secret, and worker-1 was given none: give it the same"
     with pytest.raises(AuthenticationFailed, match=needs):
         client(secret=b"").receive(server().receive(client(secret=b"").hello))
@@ -89,9 +89,11 @@ def test_no_secret_is_called_none() -> None:
             other.receive(proof)
 
 
-def test_another_cluster_is_named_by_either_side() -> None:
+def test_cluster_mismatch_is_reported_by_both_ends() -> None:
     south = Identity("south", "worker-1", 17)
-    text = re.escape("the client is of cluster 'south', the server of 'north': set cluster.name")
+    text = re.escape(
+        "the client is in cluster 'south', the server in 'north': use the same cluster.name"
+    )
     with pytest.raises(AuthenticationFailed, match=text):
         server().receive(client(south).hello)
     one = client(south)
@@ -100,13 +102,13 @@ def test_another_cluster_is_named_by_either_side() -> None:
         one.receive(server().receive(lying))
 
 
-def test_a_challenge_of_another_connection_proves_nothing() -> None:
+def test_replayed_challenge_is_rejected() -> None:
     old = server().receive(client(nonce=1).hello)
     with pytest.raises(AuthenticationFailed):
         client(nonce=3).receive(old)
 
 
-def test_a_proof_of_another_connection_proves_nothing() -> None:
+def test_replayed_proof_is_rejected() -> None:
     one, first = client(), server(nonce=2)
     proof = one.receive(first.receive(one.hello))
     second = server(nonce=4)
@@ -115,7 +117,7 @@ def test_a_proof_of_another_connection_proves_nothing() -> None:
         second.receive(proof)
 
 
-def test_the_servers_own_proof_does_not_open_it() -> None:
+def test_reflected_proof_is_rejected() -> None:
     one, other = client(), server()
     challenge = other.receive(one.hello)
     assert isinstance(challenge, Challenge)
@@ -124,9 +126,9 @@ def test_the_servers_own_proof_does_not_open_it() -> None:
 
 
 def test_a_server_cannot_be_made_to_prove_for_a_client() -> None:
-    # The attacker opens to a server as the very peer that it attacks elsewhere, and plays back.
+    # The attacker connects to a server under its victim's name, and replays the proof.
     victim = server(identity=SHARD, nonce=7)
-    as_client = Hello("north", "shard-2", 18, "peer", bytes([7]) * NONCE)
+    as_client = Hello("north", "shard-2", 18, "peer", bytes([7]) * NONCE_SIZE)
     reflected = server(identity=WORKER, nonce=1).receive(as_client)
     assert isinstance(reflected, Challenge)
     victim.receive(client(WORKER, nonce=1).hello)
@@ -141,11 +143,11 @@ def test_a_server_cannot_be_made_to_prove_for_a_client() -> None:
         {"name": "worker-2"},
         {"incarnation": 99},
         {"role": "client"},
-        {"nonce": bytes(NONCE)},
+        {"nonce": bytes(NONCE_SIZE)},
     ],
     ids=str,
 )
-def test_every_word_of_the_hello_is_under_the_proof(change: dict[str, object]) -> None:
+def test_proof_covers_every_hello_field(change: dict[str, object]) -> None:
     one, other = client(), server()
     said = dataclasses.replace(one.hello, **change)  # type: ignore[arg-type]
     challenge = other.receive(said)
@@ -162,12 +164,12 @@ def test_every_word_of_the_hello_is_under_the_proof(change: dict[str, object]) -
         {"name": "shard-9"},
         {"incarnation": 1},
         {"role": "x"},
-        {"nonce": bytes(NONCE)},
+        {"nonce": bytes(NONCE_SIZE)},
         {"proof": b""},
     ],
     ids=str,
 )
-def test_every_word_of_the_challenge_is_under_the_proof(change: dict[str, object]) -> None:
+def test_proof_covers_every_challenge_field(change: dict[str, object]) -> None:
     one = client()
     challenge = server().receive(one.hello)
     assert isinstance(challenge, Challenge)
@@ -179,7 +181,7 @@ def test_every_word_of_the_challenge_is_under_the_proof(change: dict[str, object
     "change",
     [
         {"nonce": b""},
-        {"nonce": bytes(NONCE + 1)},
+        {"nonce": bytes(NONCE_SIZE + 1)},
         {"name": "a\nb"},
         {"name": "\x1b[2J"},
         {"role": "x" * 201},
@@ -187,7 +189,7 @@ def test_every_word_of_the_challenge_is_under_the_proof(change: dict[str, object
     ],
     ids=str,
 )
-def test_words_that_no_peer_says_are_refused(change: dict[str, object]) -> None:
+def test_invalid_names_and_nonces_are_rejected(change: dict[str, object]) -> None:
     hello = dataclasses.replace(client().hello, **change)  # type: ignore[arg-type]
     with pytest.raises(BadMessage):
         server().receive(hello)
@@ -197,7 +199,7 @@ def test_words_that_no_peer_says_are_refused(change: dict[str, object]) -> None:
         client().receive(dataclasses.replace(challenge, **change))  # type: ignore[arg-type]
 
 
-def test_messages_out_of_order_are_refused() -> None:
+def test_messages_out_of_order_are_rejected() -> None:
     strange = [Proof(b"", 5.0), Welcome(5.0), Failure("x", "y", {}), "text", None]
     for message in [*strange, client().hello]:
         with pytest.raises(BadMessage, match="in the middle of a handshake"):
@@ -216,7 +218,7 @@ def test_messages_out_of_order_are_refused() -> None:
         one.receive(challenge)
 
 
-def test_nothing_is_taken_after_the_end() -> None:
+def test_messages_after_handshake_are_rejected() -> None:
     one, other = client(), server()
     proof = one.receive(other.receive(one.hello))
     other.receive(proof)

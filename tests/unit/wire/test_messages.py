@@ -45,12 +45,12 @@ class Sample:
     ],
     ids=lambda sent: type(sent).__name__,
 )
-def test_a_message_travels(sent: Any) -> None:
+def test_message_round_trips(sent: Any) -> None:
     kind, meta = encode(sent)
     assert decode(kind, meta) == sent
 
 
-def test_an_array_travels_in_a_message() -> None:
+def test_array_field_round_trips() -> None:
     kind, meta = encode(Sample("a", [], None, np.arange(3)))
     assert np.array_equal(decode(kind, meta).array, [0, 1, 2])
 
@@ -83,18 +83,18 @@ def test_a_wrong_field_is_named(values: list[object], text: str) -> None:
 
 
 @pytest.mark.parametrize("meta", [b"", b"\x80", b"\xc0", b"\x81\x01\x02", b"\xa2ab"])
-def test_what_is_no_list_of_fields_is_refused(meta: bytes) -> None:
+def test_non_list_metadata_is_rejected(meta: bytes) -> None:
     with pytest.raises(BadMessage):
         decode(254, meta)
 
 
-def test_an_unknown_kind_is_refused() -> None:
-    with pytest.raises(BadMessage, match="unknown kind of message 253"):
+def test_an_unknown_kind_is_rejected() -> None:
+    with pytest.raises(BadMessage, match="unknown message kind 253"):
         decode(253, pack({}))
 
 
-def test_every_message_is_an_answer_or_names_its_answers() -> None:
-    """A reply that is no answer to its request ends the connection: see `message`.
+def test_every_message_is_a_reply_or_declares_its_replies() -> None:
+    """A reply of an undeclared kind closes the connection: see `message`.
 
     The events that only a run's history has are neither: no peer sends them as requests.
     """
@@ -107,20 +107,20 @@ def test_every_message_is_an_answer_or_names_its_answers() -> None:
     }
     answers = {FAILURE}
     for known in ours.values():
-        answers |= {*known.answers.final, *known.answers.interim}
+        answers |= {*known.replies.final, *known.replies.interim}
     assert answers - {FAILURE} <= ours.keys()
-    requests = {kind for kind, known in ours.items() if known.answers.final != (FAILURE,)}
+    requests = {kind for kind, known in ours.items() if known.replies.final != (FAILURE,)}
     missing = ours.keys() - answers - requests
-    assert not missing, f"{[ours[kind].cls.__name__ for kind in missing]} name no answers"
+    assert not missing, f"{[ours[kind].cls.__name__ for kind in missing]} declare no replies"
 
 
 @pytest.mark.parametrize("kind", [0, 256, 254, 1])
-def test_a_kind_is_given_once(kind: int) -> None:
+def test_duplicate_or_invalid_kind_is_rejected(kind: int) -> None:
     with pytest.raises(ValueError, match="is taken or not in 1 to 255"):
         message(kind)(type("Another", (), {"__annotations__": {}}))
 
 
-def test_a_message_travels_as_its_fields_in_order() -> None:
+def test_wire_format_is_fields_in_order() -> None:
     # Whatever changes these bytes needs another `paramserver.wire.frames.PROTOCOL`.
     assert encode(Hello("c", "n", 1, "peer", b"\0" * 16)) == (
         1,

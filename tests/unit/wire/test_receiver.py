@@ -1,4 +1,4 @@
-"""The receiver: bytes become frames, bodies go where they belong, also when things go wrong."""
+"""The receiver: frame parsing, body sinks, stalls and errors."""
 
 from collections.abc import Iterable
 
@@ -72,7 +72,7 @@ def feed(receiver: Receiver, data: bytes, step: int | None = None) -> list[Frame
     left = memoryview(data)
     while len(left):
         buffer = receiver.get_buffer()
-        assert len(buffer), "a transport takes an empty buffer for an error"
+        assert len(buffer), "asyncio treats an empty buffer as an error"
         count = min(len(buffer), len(left), step or len(left))
         buffer[:count] = left[:count]
         receiver.buffer_updated(count)
@@ -86,7 +86,7 @@ def bodies(frames: Iterable[Frame]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("step", [1, 7, 39, 40, 41, 4096, None])
-def test_frames_come_in_order_whatever_the_pieces(step: int | None) -> None:
+def test_frames_arrive_in_order_for_any_read_size(step: int | None) -> None:
     data = frame(1, b"") + frame(2, b"m" * 500, b"b" * 300) + frame(3, b"x", b"c") + frame(4)
     found = feed(opened(Chooser()), data, step)
     assert [one.header.request for one in found] == [1, 2, 3, 4]
@@ -103,7 +103,7 @@ def test_a_large_body_is_written_to_its_sink_by_the_transport() -> None:
     assert len(buffer) == 500_000 - (100 - 44)
 
 
-def test_a_body_may_lie_in_several_views_some_empty() -> None:
+def test_body_may_span_several_views_including_empty_ones() -> None:
     sink = Owned(0, 3, 0, 5, 70_000, 0)
     receiver = Receiver(LIMITS, lambda _: sink)
     data = bytes(range(256)) * 274
@@ -112,14 +112,14 @@ def test_a_body_may_lie_in_several_views_some_empty() -> None:
     assert sink.content() == data[:70_008]
 
 
-def test_a_meta_larger_than_the_scratch_buffer_is_read_and_the_memory_given_back() -> None:
+def test_scratch_buffer_grows_for_large_metadata_and_shrinks() -> None:
     receiver = opened(Chooser())
     found = feed(receiver, frame(meta=b"m" * 150_000, body=b"b") + frame(2), 10_000)
     assert [len(one.meta) for one in found] == [150_000, 4]
     assert len(receiver.get_buffer()) <= 64 * 1024
 
 
-def test_a_stranger_costs_little() -> None:
+def test_receiver_is_small_before_handshake() -> None:
     receiver = Receiver(HANDSHAKE_LIMITS, Chooser())
     assert len(receiver.get_buffer()) <= 4096
     with pytest.raises(TooLarge):
@@ -135,7 +135,7 @@ def test_a_stranger_costs_little() -> None:
         (Header(9, 0, 1, 0, 2**32 - 1, 2**64 - 1, 0), LIMITS),
     ],
 )
-def test_no_sink_is_chosen_for_what_is_too_large(announced: Header, limits: Limits) -> None:
+def test_oversized_frame_gets_no_sink(announced: Header, limits: Limits) -> None:
     choose = Chooser()
     receiver = Receiver(limits, choose)
     with pytest.raises(TooLarge):
@@ -157,12 +157,12 @@ def test_limits_rise_between_two_frames_of_one_read() -> None:
 # Checksums
 
 
-def test_a_damaged_body_is_refused_and_its_sink_released() -> None:
+def test_a_corrupt_body_is_rejected_and_its_sink_released() -> None:
     choose = Chooser()
     receiver = opened(choose)
     good = feed(receiver, frame(1, body=b"body", flags=Flags.CHECKED_BODY))
     assert bodies(good) == [b"body"]
-    with pytest.raises(BadFrame, match="damaged on its way"):
+    with pytest.raises(BadFrame, match="corrupted in transit"):
         feed(receiver, frame(2, body=b"body", flags=Flags.CHECKED_BODY, checksum=5))
     receiver.close()
     assert [sink.released for sink in choose.sinks] == [0, 1]
@@ -182,7 +182,7 @@ def test_frames_before_a_bad_one_are_served() -> None:
 # Stalls
 
 
-def test_a_body_without_room_waits_and_what_follows_waits_too() -> None:
+def test_body_without_sink_stalls_following_frames() -> None:
     choose = Chooser(room=False)
     receiver = opened(choose)
     assert feed(receiver, frame(1)) != []
@@ -196,7 +196,7 @@ def test_a_body_without_room_waits_and_what_follows_waits_too() -> None:
     assert choose.sinks[0].content() == b"body"
 
 
-def test_a_stall_in_the_middle_of_a_body_goes_on_with_its_rest() -> None:
+def test_stalled_body_resumes() -> None:
     choose = Chooser(room=False)
     receiver = opened(choose)
     data = frame(2, body=b"0123456789")
@@ -210,7 +210,7 @@ def test_a_stall_in_the_middle_of_a_body_goes_on_with_its_rest() -> None:
     assert receiver.arriving is None
 
 
-def test_closed_in_a_stall_nothing_more_is_made() -> None:
+def test_close_while_stalled_yields_no_frames() -> None:
     receiver = opened(Chooser(room=False))
     feed(receiver, frame(2, body=b"body"))
     receiver.close()
@@ -258,7 +258,7 @@ def test_a_forgotten_body_has_no_checksum() -> None:
     assert len(feed(receiver, data[500:])) == 1
 
 
-# The end
+# Closing
 
 
 def test_a_half_filled_sink_is_released_at_the_end() -> None:
@@ -275,7 +275,7 @@ def test_a_half_filled_sink_is_released_at_the_end() -> None:
     assert frames_of(receiver) == []
 
 
-def test_discarded_bytes_take_no_memory_of_their_size() -> None:
+def test_discarding_uses_constant_memory() -> None:
     sink = Discard(10_000_000)
     assert sum(map(len, sink.views)) == 10_000_000
     assert len({id(view.obj) for view in sink.views}) == 1

@@ -1,4 +1,4 @@
-"""A flipped bit is a lost connection: never another message, nor another error."""
+"""A bit flip closes the connection; it never yields a different message or error."""
 
 from __future__ import annotations
 
@@ -15,50 +15,50 @@ from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.registry import encode
 from tests.harness.faults.frame_proxy import Damage, FrameProxy, Part
-from tests.harness.wire import SECRET, YOU, Ask, Told, both_loops, serving
+from tests.harness.wire import SECRET, YOU, Query, Reply, both_loops, serving
 
 BODY = bytes(range(100))
-PLAIN = Ask("x")
+PLAIN = Query("x")
 
 
 @contextlib.asynccontextmanager
 async def damaged() -> AsyncIterator[tuple[str, FrameProxy, list[Any]]]:
-    """Serve behind a proxy that damages frames; gives what the server was asked, too."""
+    """Serve behind a proxy that corrupts frames; also yield the requests received."""
     asked: list[Any] = []
 
     def handler(request: Request) -> Response:
         asked.append(request.message)
         if request.message.word == "wait":
-            request.interim(Told("soon"))
-        return Response(Told(request.message.word))
+            request.interim(Reply("soon"))
+        return Response(Reply(request.message.word))
 
     async with serving(handler) as server:
-        way = FrameProxy(server.address)
+        proxy = FrameProxy(server.address)
         try:
-            yield await way.start(), way, asked
+            yield await proxy.start(), proxy, asked
         finally:
-            await way.close()
+            await proxy.close()
 
 
 @pytest.mark.parametrize(
     ("asks", "hit"),
-    [(PLAIN, PLAIN), (PLAIN, Told("x")), (Ask("wait"), Told("soon"))],
+    [(PLAIN, PLAIN), (PLAIN, Reply("x")), (Query("wait"), Reply("soon"))],
     ids=["request", "reply", "interim reply"],
 )
 @pytest.mark.parametrize("part", ["header", "meta"])
 @both_loops
-async def test_every_flipped_bit_is_a_lost_connection(part: Part, asks: Ask, hit: Any) -> None:
+async def test_any_bit_flip_closes_connection(part: Part, asks: Query, hit: Any) -> None:
     size = HEADER_SIZE if part == "header" else len(encode(hit)[1])
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
-    async with damaged() as (address, way, asked):
+    async with damaged() as (address, proxy, asked):
         heard: list[Any] = []
         for bit in range(0, size * 8, 3):
-            way.damages.append(Damage(part, bit, reply=hit is not asks))
+            proxy.damages.append(Damage(part, bit, reply=hit is not asks))
             with pytest.raises(ConnectionLost):
                 await pool.request(address, asks, [BODY], timeout=5, on_interim=heard.append)
-            assert not way.damages
+            assert not proxy.damages
         assert heard == []
         reply = await pool.request(address, asks, [BODY], timeout=5)
-        assert reply == Told(asks.word)
+        assert reply == Reply(asks.word)
         assert all(one == asks for one in asked)
         await pool.close()

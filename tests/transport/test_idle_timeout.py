@@ -1,4 +1,4 @@
-"""Connections that are half dead, slow, paused or frozen: the dead end in time, the others never."""
+"""Idle timeouts: dead connections close in time; slow or paused ones stay open."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from paramserver.errors import ConnectionLost, Unreachable
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Request, Response
-from paramserver.transport.tcp.liveness import CLIENT_IDLE_TICKS, TICKS
+from paramserver.transport.tcp.liveness import CLIENT_IDLE_TICKS, TICKS_PER_IDLE_TIMEOUT
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.frames import Flags
@@ -26,37 +26,37 @@ from tests.harness.wire import (
     ME,
     SECRET,
     YOU,
-    Ask,
+    Query,
     Raw,
-    Told,
+    Reply,
     both_loops,
     connected,
     frame,
     raw_client,
     raw_server,
+    reply_with_size,
     serving,
-    tell,
     until,
 )
 
 IDLE_TIMEOUT = 0.5
 TIMEOUT = 2 * IDLE_TIMEOUT
-"""That of a cluster whose connections have this patience."""
+"""The request timeout of a cluster with this idle timeout."""
 
 
 @contextlib.asynccontextmanager
-async def way_to(address: str) -> AsyncIterator[tuple[str, Proxy]]:
-    """Put a proxy before a server."""
-    way = Proxy(address)
+async def proxied(address: str) -> AsyncIterator[tuple[str, Proxy]]:
+    """Put a fault-injecting proxy in front of a server."""
+    proxy = Proxy(address)
     try:
-        yield await way.start(), way
+        yield await proxy.start(), proxy
     finally:
-        await way.close()
+        await proxy.close()
 
 
 @contextlib.asynccontextmanager
 async def pooled(idle_timeout: float = IDLE_TIMEOUT) -> AsyncIterator[ConnectionPool]:
-    """Give a pool, and close it."""
+    """Yield a connection pool, and close it on exit."""
     pool = ConnectionPool(TcpNetwork(YOU, SECRET, idle_timeout=idle_timeout))
     try:
         yield pool
@@ -64,116 +64,116 @@ async def pooled(idle_timeout: float = IDLE_TIMEOUT) -> AsyncIterator[Connection
         await pool.close()
 
 
-# Half-dead connections
+# Half-open connections
 
 
 @pytest.mark.parametrize("size", [0, 1000, 32 << 20])
 @pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "answers lost"])
 @both_loops
-async def test_a_retry_takes_a_new_connection_within_the_timeout(
-    to_clients: bool, size: int
-) -> None:
+async def test_retry_uses_new_connection_within_timeout(to_clients: bool, size: int) -> None:
     async with (
-        serving(tell, idle_timeout=IDLE_TIMEOUT) as server,
-        way_to(server.address) as (address, way),
+        serving(reply_with_size, idle_timeout=IDLE_TIMEOUT) as server,
+        proxied(server.address) as (address, proxy),
         pooled() as pool,
     ):
-        await pool.request(address, Ask("x"), [b""], timeout=5)  # opens the bulk connection
-        way.lose(to_clients=to_clients)
+        await pool.request(address, Query("x"), [b""], timeout=5)  # opens the bulk connection
+        proxy.lose(to_clients=to_clients)
         begun = time.monotonic()
-        with pytest.raises(ConnectionLost, match=r"answer: nothing came from .* for 0\.\d s"):
-            await pool.request(address, Ask("x"), [bytes(size)], timeout=TIMEOUT)
+        with pytest.raises(ConnectionLost, match=r"reply: no data from .* for 0\.\d s"):
+            await pool.request(address, Query("x"), [bytes(size)], timeout=TIMEOUT)
         assert time.monotonic() - begun < TIMEOUT
-        reply = await pool.request(address, Ask("x"), [bytes(size)], timeout=5)
-        assert reply == Told("x", size)
+        reply = await pool.request(address, Query("x"), [bytes(size)], timeout=5)
+        assert reply == Reply("x", size)
 
 
 @pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "answers lost"])
 @both_loops
-async def test_an_idle_connection_that_is_half_dead_ends_on_both_sides(to_clients: bool) -> None:
+async def test_idle_half_open_connection_closes_on_both_ends(to_clients: bool) -> None:
     async with (
-        serving(tell, idle_timeout=IDLE_TIMEOUT / 2) as server,
-        way_to(server.address) as (address, way),
+        serving(reply_with_size, idle_timeout=IDLE_TIMEOUT / 2) as server,
+        proxied(server.address) as (address, proxy),
         connected(address, idle_timeout=IDLE_TIMEOUT / 2) as connection,
     ):
-        way.lose(to_clients=to_clients)
+        proxy.lose(to_clients=to_clients)
         await until(lambda: connection.closed and not server.connections)
 
 
 @both_loops
-async def test_a_connection_that_dies_in_the_handshake_leaves_time_for_another() -> None:
+async def test_handshake_timeout_leaves_time_to_retry() -> None:
     async with (
-        serving(tell) as server,
-        way_to(server.address) as (address, way),
+        serving(reply_with_size) as server,
+        proxied(server.address) as (address, proxy),
         pooled() as pool,
     ):
-        way.frozen = True
-        asked = asyncio.create_task(pool.request(address, Ask("x"), timeout=5))
+        proxy.frozen = True
+        asked = asyncio.create_task(pool.request(address, Query("x"), timeout=5))
         with pytest.raises(Unreachable, match=r"did not finish the handshake in 0\.5 s"):
             await asked
-        way.cut(refuse=False)
-        way.frozen = False
-        assert (await pool.request(address, Ask("x"), timeout=TIMEOUT)) == Told("x")
+        proxy.cut(refuse=False)
+        proxy.frozen = False
+        assert (await pool.request(address, Query("x"), timeout=TIMEOUT)) == Reply("x")
 
 
 @both_loops
-async def test_a_mute_peer_behind_a_unix_socket_is_left_too(tmp_path: Path) -> None:
+async def test_unresponsive_unix_socket_peer_times_out(tmp_path: Path) -> None:
     async with (
-        serving(tell, host=f"unix:{tmp_path / 'peer.sock'}", idle_timeout=IDLE_TIMEOUT) as server,
+        serving(
+            reply_with_size, host=f"unix:{tmp_path / 'peer.sock'}", idle_timeout=IDLE_TIMEOUT
+        ) as server,
         connected(server.address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
-        await connection.request(Ask("x"), timeout=5)
+        await connection.request(Query("x"), timeout=5)
         transport = server.connections[0]._transport
         assert transport is not None
         transport.pause_reading()
-        with pytest.raises(ConnectionLost, match="nothing came from"):
-            await connection.request(Ask("x"), timeout=5)
+        with pytest.raises(ConnectionLost, match="no data from"):
+            await connection.request(Query("x"), timeout=5)
 
 
-# Connections that are well
+# Healthy connections
 
 
 @both_loops
-async def test_a_request_that_takes_long_keeps_its_connection() -> None:
+async def test_slow_handler_keeps_connection_alive() -> None:
     async def slow(request: Request) -> Response:
         await asyncio.sleep(3 * IDLE_TIMEOUT)
-        return tell(request)
+        return reply_with_size(request)
 
     async with (
         serving(slow, idle_timeout=IDLE_TIMEOUT) as server,
         connected(server.address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
-        assert (await connection.request(Ask("x"), timeout=5)) == Told("x")
+        assert (await connection.request(Query("x"), timeout=5)) == Reply("x")
 
 
 @both_loops
-async def test_a_body_that_waits_for_room_keeps_its_connection() -> None:
-    """The server cannot read pings meanwhile, so it says unasked that it is alive."""
+async def test_backpressure_keeps_connection_alive() -> None:
+    """The server cannot read pings meanwhile, so it sends unsolicited pongs."""
     budget = ReceiveBudget(1 << 20)
     kept: list[Any] = []
 
     def hold(request: Request) -> Response:
         if request.message.word == "hold":
             kept.append(request.keep())
-        return tell(request)
+        return reply_with_size(request)
 
     async with (
         serving(hold, budget=budget, idle_timeout=IDLE_TIMEOUT) as server,
         connected(server.address) as holder,
         connected(server.address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
-        await holder.request(Ask("hold"), [bytes(1 << 20)], timeout=5)
-        asked = asyncio.create_task(connection.request(Ask("x"), [bytes(1 << 20)], timeout=5))
-        await until(lambda: budget.missing > 0)
+        await holder.request(Query("hold"), [bytes(1 << 20)], timeout=5)
+        asked = asyncio.create_task(connection.request(Query("x"), [bytes(1 << 20)], timeout=5))
+        await until(lambda: budget.shortfall > 0)
         await asyncio.sleep(3 * IDLE_TIMEOUT)
         assert not asked.done()
         kept[0].release()
-        assert (await asked) == Told("x", 1 << 20)
+        assert (await asked) == Reply("x", 1 << 20)
 
 
 @both_loops
-async def test_a_slow_body_keeps_its_connection_either_way() -> None:
-    """The ping is behind the body, so who receives it says unasked that it is alive."""
+async def test_slow_body_keeps_connection_alive_in_both_directions() -> None:
+    """The ping is behind the body, so the receiver sends unsolicited pongs."""
     body = bytes(2000)
 
     async def send_slowly(raw: Raw, data: bytes) -> None:
@@ -183,70 +183,70 @@ async def test_a_slow_body_keeps_its_connection_either_way() -> None:
 
     async def serve(raw: Raw) -> None:
         header, _, _ = await raw.read()
-        await send_slowly(raw, frame(Told("x"), header.request, Flags.REPLY, body))
-        while (message := (await raw.read(signs=True))[1]) != Pong():
+        await send_slowly(raw, frame(Reply("x"), header.request, Flags.REPLY, body))
+        while (message := (await raw.read(keepalives=True))[1]) != Pong():
             assert message == Ping()
         answered.set()
         await raw.rest()
 
     answered = asyncio.Event()
     async with (
-        serving(tell, idle_timeout=IDLE_TIMEOUT) as server,
+        serving(reply_with_size, idle_timeout=IDLE_TIMEOUT) as server,
         raw_client(server.address) as raw,
     ):
-        await send_slowly(raw, frame(Ask("x"), 1, body=body))
-        heard = [(await raw.read(signs=True))[1]]
-        while heard[-1] != Told("x", len(body)):
-            heard.append((await raw.read(signs=True))[1])
+        await send_slowly(raw, frame(Query("x"), 1, body=body))
+        heard = [(await raw.read(keepalives=True))[1]]
+        while heard[-1] != Reply("x", len(body)):
+            heard.append((await raw.read(keepalives=True))[1])
         assert Pong() in heard
     async with (
         raw_server(serve) as address,
         connected(address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
-        await connection.request(Ask("x"), timeout=5, into=[memoryview(bytearray(len(body)))])
+        await connection.request(Query("x"), timeout=5, into=[memoryview(bytearray(len(body)))])
         await answered.wait()
 
 
 @both_loops
-async def test_who_was_frozen_blames_nobody_when_it_wakes() -> None:
+async def test_local_pause_does_not_close_connection() -> None:
     async with (
-        serving(tell, idle_timeout=IDLE_TIMEOUT) as server,
+        serving(reply_with_size, idle_timeout=IDLE_TIMEOUT) as server,
         connected(server.address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
         for _ in range(3):
-            asked = asyncio.create_task(connection.request(Ask("x"), timeout=60))
-            await asyncio.sleep(IDLE_TIMEOUT / TICKS)
+            asked = asyncio.create_task(connection.request(Query("x"), timeout=60))
+            await asyncio.sleep(IDLE_TIMEOUT / TICKS_PER_IDLE_TIMEOUT)
             time.sleep(2 * IDLE_TIMEOUT)  # noqa: ASYNC251
-            assert (await asked) == Told("x")
+            assert (await asked) == Reply("x")
 
 
 @both_loops
-async def test_a_ping_is_answered_unless_more_waits_already_to_leave() -> None:
+async def test_pong_is_skipped_while_bytes_are_buffered() -> None:
     taken = []
 
     def handler(request: Request) -> Response:
         taken.append(request.message.word)
-        return Response(Told("x"), [bytes(32 << 20)] if request.message.word == "large" else [])
+        return Response(Reply("x"), [bytes(32 << 20)] if request.message.word == "large" else [])
 
     async with serving(handler) as server, raw_client(server.address) as raw:
         raw.send(frame(Ping()) + frame(Pong()) + frame(Ping()))
-        assert [(await raw.read(signs=True))[1] for _ in "ab"] == [Pong(), Pong()]
+        assert [(await raw.read(keepalives=True))[1] for _ in "ab"] == [Pong(), Pong()]
         sender = server.connections[0]._sender
         assert sender is not None
-        raw.send(frame(Ask("large"), 1))
-        await until(lambda: sender.waiting > 0)
+        raw.send(frame(Query("large"), 1))
+        await until(lambda: sender.buffered > 0)
         written = sender._written
-        raw.send(frame(Ping()) * 100 + frame(Ask("small"), 2))
+        raw.send(frame(Ping()) * 100 + frame(Query("small"), 2))
         await until(lambda: taken == ["large", "small"])
-        assert sender._written - written == len(frame(Told("x"), 2, Flags.REPLY))
+        assert sender._written - written == len(frame(Reply("x"), 2, Flags.REPLY))
 
 
 @both_loops
-async def test_closing_while_a_ping_is_under_way_leaves_nothing_behind() -> None:
+async def test_close_during_ping_leaks_nothing() -> None:
     pinged = asyncio.Event()
 
     async def serve(raw: Raw) -> None:
-        while (await raw.read(signs=True))[1] != Ping():
+        while (await raw.read(keepalives=True))[1] != Ping():
             pass
         pinged.set()
         await raw.rest()
@@ -255,24 +255,24 @@ async def test_closing_while_a_ping_is_under_way_leaves_nothing_behind() -> None
         raw_server(serve) as address,
         connected(address, idle_timeout=IDLE_TIMEOUT) as connection,
     ):
-        asked = asyncio.create_task(connection.request(Ask("x"), timeout=5))
+        asked = asyncio.create_task(connection.request(Query("x"), timeout=5))
         await pinged.wait()
         await connection.close()
         with pytest.raises(ConnectionLost):
             await asked
 
 
-# A program that computes in its event loop
+# A client that blocks its event loop
 
 
 @contextlib.contextmanager
 def serving_elsewhere(idle_timeout: float) -> Any:
-    """Serve from another thread; gives the address and the server."""
+    """Serve from another thread; yield the address and the server."""
     ready = threading.Event()
     found: list[Any] = []
 
     async def serve() -> None:
-        server = Server(ME, SECRET, tell, idle_timeout=idle_timeout)
+        server = Server(ME, SECRET, reply_with_size, idle_timeout=idle_timeout)
         stop = asyncio.Event()
         found[:] = [await server.listen("127.0.0.1", 0), server, asyncio.get_running_loop(), stop]
         ready.set()
@@ -290,16 +290,16 @@ def serving_elsewhere(idle_timeout: float) -> Any:
 
 
 @both_loops
-async def test_a_program_that_was_busy_for_long_asks_over_a_new_connection() -> None:
+async def test_blocked_client_reconnects_transparently() -> None:
     idle_timeout = IDLE_TIMEOUT / 5
     with serving_elsewhere(idle_timeout) as (address, server):
         async with pooled(idle_timeout) as pool:
             for _ in range(3):
-                await pool.request(address, Ask("x"), timeout=5)
+                await pool.request(address, Query("x"), timeout=5)
                 connection = await pool.connection(address, 5)
                 _compute_until(lambda: not server.connections)
                 assert not connection.closed
-                assert (await pool.request(address, Ask("y"), timeout=5)) == Told("y")
+                assert (await pool.request(address, Query("y"), timeout=5)) == Reply("y")
                 assert connection.closed
 
 
@@ -311,17 +311,20 @@ def _compute_until(condition: Callable[[], bool]) -> None:
 
 
 @both_loops
-async def test_one_ping_in_a_while_does_for_both_sides_of_an_idle_connection() -> None:
+async def test_one_ping_serves_both_ends_of_idle_connection() -> None:
     async with (
-        serving(tell, idle_timeout=IDLE_TIMEOUT / 2) as server,
+        serving(reply_with_size, idle_timeout=IDLE_TIMEOUT / 2) as server,
         connected(server.address, idle_timeout=IDLE_TIMEOUT / 2) as connection,
     ):
         there = server.connections[0]
         assert connection._sender is not None
         assert there._sender is not None
         before = connection._sender._written, there._sender._written
-        heard = connection.last_heard
-        await until(lambda: connection.last_heard > heard)
-        assert connection.last_heard - heard > CLIENT_IDLE_TICKS * IDLE_TIMEOUT / 2 / TICKS
+        heard = connection.last_received
+        await until(lambda: connection.last_received > heard)
+        assert (
+            connection.last_received - heard
+            > CLIENT_IDLE_TICKS * IDLE_TIMEOUT / 2 / TICKS_PER_IDLE_TIMEOUT
+        )
         after = connection._sender._written, there._sender._written
         assert after == (before[0] + len(frame(Ping())), before[1] + len(frame(Pong())))
