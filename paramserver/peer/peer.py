@@ -125,7 +125,7 @@ class Peer:
                 self.view,
                 self._leader_address,
                 timeout=timeout,
-                run_catch_up=lambda: self.runs.filling(),
+                run_catch_up=lambda: self.runs.catch_up_status(),
                 monitor=monitor,
                 clock=clock,
             )

@@ -1,1 +1,1 @@
-"""The scheduler: it hands out the work of a run and counts what comes back."""
+"""The scheduler: assigns a training run's work to workers and tracks their results."""

@@ -85,10 +85,10 @@ class EarlyStopping:
         )
 
     def check_time_limit(self, seconds: float) -> None:
-        """Stop training that has taken its ``seconds``."""
+        """Set `reason` if `seconds` of training reach the configured time limit."""
         limit = self.spec.early_stopping.max_seconds
         if limit is not None and self.reason is None and seconds >= limit:
-            self.reason = f"early stopping: {limit:g} s of training are over"
+            self.reason = f"early stopping: reached the time limit of {limit:g} s"
 
     def missing_metric(self, sums: MetricSums) -> str | None:
         """Return an error message if a validation lacks the monitored metric, else None."""
@@ -109,16 +109,18 @@ class EarlyStopping:
 
 
 def exploded(loss: float | None, untrained: float | None) -> bool:
-    """Return True if a training loss has exploded, as NaN has; False without an ``untrained`` loss."""
+    """Return True if `loss` is NaN or far above the `untrained` model's; False if either is None."""
     return loss is not None and untrained is not None and not loss <= DIVERGENCE_FACTOR * untrained
 
 
 def exploded_since_pretraining(
     ends: Iterable[tuple[str | None, float | None]], untrained: float | None
 ) -> bool:
-    """Return True if pretraining brought weights whose loss has exploded, and it never came down.
+    """Return True if the run used pretraining and the loss has exploded in every epoch after it.
 
-    ``ends`` has for each epoch the layer that was pretrained in it, if one was, and the loss.
+    Args:
+        ends: For each epoch, the name of the pretrained layer (or None) and the mean loss.
+        untrained: Loss of the untrained model, if known.
     """
     epochs = list(ends)
     losses = [loss for layer, loss in epochs if layer is None]
@@ -128,10 +130,16 @@ def exploded_since_pretraining(
 def divergence(
     statistics: Statistics, epochs: Iterable[EpochEnd], untrained: float | None, *, final: bool
 ) -> str | None:
-    """Return the error of a run that has diverged, None if it has not; ask after each epoch.
+    """Return an error message if the run has diverged, else None. Call this after each epoch.
 
-    Before training is ``over``, one bad epoch is no proof: after a rate that was too high at first, a
-    loss may come down again from far above. A second one that is no better is.
+    One exploded epoch is not enough until training ends, because the loss may recover from an
+    initially high learning rate. A second exploded epoch that is no better counts as divergence.
+
+    Args:
+        statistics: The run's statistics.
+        epochs: The most recent epochs, oldest first.
+        untrained: Loss of the untrained model; None disables the check.
+        final: Whether training has ended.
     """
     loss = statistics.loss
     if statistics.pretrained is not None or loss is None or not exploded(loss, untrained):

@@ -1,4 +1,4 @@
-"""What each event does to a run."""
+"""Event handlers: apply each event to a `Run` and collect the resulting instructions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from paramserver.base.identity import PeerId
 from paramserver.errors import NotReady, ParamserverError, Rejected, TryAgain, UserError
 from paramserver.scheduler import assignment
 from paramserver.scheduler.commands.events import (
-    Departed,
     Disconnected,
     EvalStatsReceived,
     Event,
@@ -16,6 +15,7 @@ from paramserver.scheduler.commands.events import (
     PrimaryLost,
     RequestExpired,
     Stalled,
+    Suspected,
     Tick,
 )
 from paramserver.scheduler.commands.instructions import (
@@ -49,7 +49,16 @@ from paramserver.wire.messages.scheduler import (
 
 
 def handle(run: Run, event: Event, now: float) -> list[Instruction]:
-    """Handle an event; return what the scheduler has to do, in this order."""
+    """Apply one event to a run. This is deterministic and performs no I/O.
+
+    Args:
+        run: The state, which is modified in place.
+        event: A request from a peer or an observation of the scheduler.
+        now: Monotonic time in seconds.
+
+    Returns:
+        The instructions to execute, in order. A rejected event yields a `Reject` instruction.
+    """
     run.commands += 1
     run.time = now
     serial = run.serial
@@ -64,8 +73,8 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
         assignment.assign_tasks(run, tuple(run.idle), now)
         if run.snapshot_step is not None and run.halted:
             run.instructions.append(SnapshotDue())
-    for who, step in run.leases.bound.release():
-        assignment.permit_pull(run, who, step, now)
+    for peer, step in run.leases.bound.release():
+        assignment.permit_pull(run, peer, step, now)
     if run.serial != serial:
         run.instructions.append(StatusChanged())
     instructions, run.instructions = run.instructions, []
@@ -73,10 +82,10 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
 
 
 def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested | SnapshotAt | None:
-    """Let a run take an event; return the answer for its sender, None if there is nothing to say.
+    """Call the handler of an event; return the reply, or None if there is no specific reply.
 
     Raises:
-        ParamserverError: the event is refused.
+        ParamserverError: The event is rejected.
     """
     match event:
         case Report():
@@ -90,14 +99,14 @@ def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested |
         case Tick():
             _tick(run, now)
         case RequestExpired():
-            who = PeerId(event.worker, event.incarnation)
+            peer = PeerId(event.worker, event.incarnation)
             if event.pulls:
-                run.leases.bound.waiting.pop(who, None)
+                run.leases.bound.waiting.pop(peer, None)
             else:
-                run.idle.pop(who, None)
+                run.idle.pop(peer, None)
         case Disconnected():
             run.workers.connection_lost(PeerId(event.worker, event.incarnation), now)
-        case Departed():
+        case Suspected():
             run.workers.suspect(PeerId(event.worker, event.incarnation))
         case Leave():
             run.evict(PeerId(event.worker, event.incarnation), GRACEFUL_EXIT, now)
@@ -138,17 +147,14 @@ def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested |
 
 
 def _tick(run: Run, now: float) -> None:
-    """Drop the workers that were silent for too long, and have others do the work of late ones.
-
-    A run without workers fails after ``recovery_timeout`` seconds.
-    """
+    """Check all timeouts: evict dead workers, reassign stragglers' tasks, fail an empty run."""
     if run.finished:
         return
     evaluations = run.evaluations
     if evaluations.pending_best is not None and now - evaluations.pending_since > run.spec.timeout:
         run.end_validation(now)  # the driver is unresponsive: skip the best model rather than hang
-    for who, reason in run.workers.timed_out(now):
-        run.evict(who, reason, now)
+    for peer, reason in run.workers.timed_out(now):
+        run.evict(peer, reason, now)
     if (error := run.workers.no_workers_error(now)) is not None:
         run.fail(error, TryAgain.exit_code, now)
     assignment.reassign(run, now)
@@ -159,64 +165,62 @@ def _tick(run: Run, now: float) -> None:
 
 
 def _report(run: Run, report: Report, now: float) -> Ack | None:
-    """Record a worker's report, and let it wait if it wants work; a worker not known yet joins.
+    """Record a worker's report and queue its request for work. An unknown worker joins the run.
 
     Raises:
-        Evicted: this incarnation was dropped, or trains on other data than the run's.
+        Evicted: This incarnation was evicted, or its dataset differs from the run's.
     """
-    who = PeerId(report.worker, report.incarnation)
+    peer = PeerId(report.worker, report.incarnation)
     workers = run.workers
-    worker = workers.active.get(who)
+    worker = workers.active.get(peer)
     if worker is None:
-        workers.raise_if_evicted(who)
-        worker = _join(run, who, report, now)
+        workers.raise_if_evicted(peer)
+        worker = _join(run, peer, report, now)
     worker.mark_alive(now)
     if report.number > worker.last_report:
         worker.last_report = report.number
         _record(run, worker, report, now)
     if not report.wants_work:
         return Ack(lease_revoked=bool(report.ranges) and worker.lease is None)
-    workers.raise_if_evicted(who)
-    run.idle[who] = None
-    if not run.needs_scheduling:  # else all idle workers get work once the event is handled
-        assignment.assign_tasks(run, (who,), now)
+    workers.raise_if_evicted(peer)
+    run.idle[peer] = None
+    if not run.needs_scheduling:  # otherwise `handle` schedules all idle workers
+        assignment.assign_tasks(run, (peer,), now)
     return None
 
 
-def _join(run: Run, who: PeerId, report: Report, now: float) -> Worker:
-    """Let a worker join in place of its earlier incarnation.
+def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
+    """Add a worker to the run, evicting its previous incarnation if that is still active.
 
     Raises:
-        Evicted: it has other data than the run's.
+        Evicted: The worker's dataset differs from the run's.
     """
-    if (other := run.workers.previous_incarnation(who)) is not None:
-        run.evict(other, f"replaced by the later incarnation {who}", now, ban=True)
+    if (other := run.workers.previous_incarnation(peer)) is not None:
+        run.evict(other, f"replaced by the later incarnation {peer}", now, ban=True)
     run.serial += 1
     if report.kind:
         run.kinds.add(report.kind)
     step = run.step.number if run.in_bsp else run.leases.bound.floor
-    worker = Worker(who, report.device, report.kind, now, now, run.seconds(now), step)
+    worker = Worker(peer, report.device, report.kind, now, now, run.seconds(now), step)
     run.workers.add(worker)
     if run.spec.data_fingerprint not in ("", report.data) and report.fatal_error is None:
         reason = (
-            f"it has other data than the run's (fingerprint {report.data}, not "
+            f"its data differs from the run's (fingerprint {report.data}, expected "
             f"{run.spec.data_fingerprint}): give every worker the same data"
         )
-        _evict_failed(run, who, reason, now)
-        run.workers.raise_if_evicted(who)
+        _evict_failed(run, peer, reason, now)
+        run.workers.raise_if_evicted(peer)
     return worker
 
 
 def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
-    """Record what is new in a worker's report."""
+    """Apply the results and errors in a report that is not a duplicate."""
     if report.initialized or report.microbatches or report.ranges or report.evaluated:
-        pushes = len(report.microbatches) or sum(
-            -(-done[2] // run.stride) for done in report.ranges
-        )
-        assignment.record_completion(run, worker, pushes, now)
+        range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
+        assignment.record_completion(run, worker, len(report.microbatches) or range_pushes, now)
     worker.transient_error = report.transient_error
     run.statistics.count_report(report.pushes, report.versions, report.repeated)
-    worker.pushes += report.repeated > 0  # it was given up, and had a number as the others
+    worker.pushes += report.repeated > 0  # an abandoned push also used a sequence number
     if report.initialized:
         run.start_training(now)
     for step, microbatch, examples, sums in report.microbatches:
@@ -237,26 +241,26 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
         _evict_failed(run, worker.id, report.fatal_error, now)
 
 
-def _evict_failed(run: Run, who: PeerId, reason: str, now: float) -> None:
-    """Drop a worker that cannot work; the run fails if too few are left that can."""
-    run.evict(who, reason, now, ban=True)
-    if (error := run.workers.record_fatal_error(who, reason)) is not None:
+def _evict_failed(run: Run, peer: PeerId, reason: str, now: float) -> None:
+    """Evict a worker after a fatal error, and fail the run if no worker can work on it."""
+    run.evict(peer, reason, now, ban=True)
+    if (error := run.workers.record_fatal_error(peer, reason)) is not None:
         run.fail(error, UserError.exit_code, now)
 
 
-def _request_pull(run: Run, who: PeerId, step: int, now: float) -> None:
-    """Let a worker pull for an iteration of ssp, or wait until it may.
+def _request_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
+    """Permit an SSP pull for `step`, or block it until it is within the staleness bound.
 
     Raises:
-        Evicted: this incarnation was dropped.
+        Evicted: This incarnation was evicted.
     """
-    run.workers.record_heartbeat(who, now)
+    run.workers.record_heartbeat(peer, now)
     if run.leases.bound.admits(step):
-        assignment.permit_pull(run, who, step, now)
+        assignment.permit_pull(run, peer, step, now)
         return
-    run.leases.bound.waiting[who] = step
-    worker = run.workers.active.get(who)
-    if worker is not None and step <= worker.step:  # else it asks ahead, and has work to bring
+    run.leases.bound.waiting[peer] = step
+    worker = run.workers.active.get(peer)
+    if worker is not None and step <= worker.step:  # otherwise it is a prefetch, not a wait
         worker.assigned_at = None
 
 
@@ -264,13 +268,13 @@ def _request_pull(run: Run, who: PeerId, step: int, now: float) -> None:
 
 
 def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
-    """Return the run's state, or in bsp the step at whose beginning it will be taken.
+    """Return the run's checkpoint state, or in BSP the future step at which it will be captured.
 
     Raises:
-        NotReady: the run has not begun to train.
+        NotReady: Training has not started.
     """
     if run.phase is Phase.INITIALIZE:
-        raise NotReady(f"run {run.spec.name} has not begun to train")
+        raise NotReady(f"run {run.spec.name} has not started training")
     if run.phase is Phase.TRAIN and run.final_step is not None and run.workers.active:
         return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
     if request.closed is not None and request.closed == run.final_step:
@@ -282,22 +286,22 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
 
 
 def _set_batch_size(run: Run, size: int, now: float) -> None:
-    """Change the minibatch from the next step (bsp) or lease on.
+    """Change the batch size, starting with the next step (BSP) or lease (SSP, ASP).
 
     Raises:
-        NotReady: the run does not train now.
-        Refused: it is no minibatch of this run.
+        NotReady: The run is not training the whole model now.
+        Rejected: The size is out of range, or the run uses a solver.
     """
     if run.phase is Phase.INITIALIZE or run.finished:
-        raise NotReady(f"run {run.spec.name} does not train now")
+        raise NotReady(f"run {run.spec.name} is not training")
     if run.statistics.pretrained is not None:
-        raise NotReady("the minibatch stays while layers are pretrained")
+        raise NotReady("the batch size cannot be changed during pretraining")
     if run.spec.uses_solver:
-        raise Rejected("the minibatch stays in a run with train.solver, which compares its passes")
+        raise Rejected("the batch size cannot be changed in a run with train.solver")
     low, high = run.spec.table.microbatches, run.spec.examples
     if not low <= size <= high:
         raise Rejected(
-            f"batch size {size}: must be {low} (train.microbatches) to {high} (the training examples)"
+            f"batch size {size}: must be {low} (train.microbatches) to {high} (training examples)"
         )
     run.batch_size = size
     run.serial += 1

@@ -1,4 +1,4 @@
-"""The cluster's run as one peer knows it, and its scheduler if the map gives it to this peer."""
+"""Tracks the cluster's current run on a peer, and hosts its scheduler replica if assigned."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from paramserver.cluster.run_specs import read_spec
 from paramserver.cluster.sender import LinkMonitor
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import ParamserverError, StoreError, UnknownTable
-from paramserver.scheduler.replicated.member import RunReplica
+from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.scheduler.report import RunSummary
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.spec.run import RunSpec
@@ -29,15 +29,22 @@ from paramserver.wire.messages.scheduler import WatchRun
 log = logging.getLogger(__name__)
 
 
-Config = Callable[[str], Awaitable[dict[str, object] | None]]
-"""Returns a run's configuration by its name, None if the coordinator has none."""
+ConfigReader = Callable[[str], Awaitable[dict[str, object] | None]]
+"""Fetches a run's configuration by name; returns None if the coordinator has none."""
 
 
 class SchedulerHost:
-    """Takes part in the run that the map names: as its scheduler, or with a copy of its state.
+    """Runs the scheduler of the current run, or a backup of it, as the cluster map dictates.
 
-    ``handlers`` are the peer's, by message; the scheduler's are among them while it serves. Waits
-    look again every ``timeout`` seconds; ``clock`` returns monotonic seconds.
+    Args:
+        me: This peer.
+        pool: Connections to other peers.
+        view: The current cluster map.
+        handlers: The peer's request handlers. The scheduler's are added while it runs here.
+        config: Fetches a run's configuration from the coordinator.
+        link_monitor: Notified when the successor in the run's chain is unreachable.
+        timeout: Seconds after which a wait rechecks its condition.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
@@ -46,8 +53,8 @@ class SchedulerHost:
         pool: ConnectionPool,
         view: MapView,
         handlers: dict[type, Handler],
-        config: Config,
-        broken: LinkMonitor,
+        config: ConfigReader,
+        link_monitor: LinkMonitor,
         *,
         timeout: float,
         clock: Clock = time.monotonic,
@@ -57,156 +64,159 @@ class SchedulerHost:
         self._pool = pool
         self._view = view
         self._handlers = handlers
-        self._config = config
-        self._broken = broken
+        self._read_config = config
+        self._link_monitor = link_monitor
         self._timeout = timeout
-        self._member: RunReplica | None = None
+        self._replica: RunReplica | None = None
         self._service: SchedulerService | None = None
         self._serving: tuple[str, int] | None = None
         self._last: Mapping[str, object] | None = None
-        self._placed = view.map
-        self._departed: set[Member] = set()  # since this peer takes part in the run
+        self._map = view.map
+        self._removed: set[Member] = set()  # since this peer joined the run's chain
         self.task: asyncio.Task[None] | None = None
-        """Serves the run."""
+        """The task that runs this peer's scheduler replica, if it has one."""
 
     def __repr__(self) -> str:
         return f"<SchedulerHost of {self._me}: {self._service!r}>"
 
-    def reconcile(self, placed: ClusterMap, group: asyncio.TaskGroup) -> None:
-        """Take part in the run if a map gives it to this peer, else let go of it."""
-        departed = removed_members(self._placed, placed)
-        self._placed = placed
-        position = self._position(placed)
-        run = placed.run if position is not None else None
-        if placed.run is not None and not self.is_primary(placed):
-            self._last = self._elsewhere(placed)
-        wanted = (run.name, run.attempt) if run is not None else None
-        member = self._member
-        deposed = member is not None and member.is_primary and not self.is_primary(placed)
-        if wanted == self._serving and not deposed:
-            self._departed.update(departed)
-            if member is not None and position is not None:
-                member.follow(position)
+    def reconcile(self, cluster_map: ClusterMap, group: asyncio.TaskGroup) -> None:
+        """Start, reconfigure or stop this peer's replica to match a new map; tasks go in `group`."""
+        removed = removed_members(self._map, cluster_map)
+        self._map = cluster_map
+        position = self._position(cluster_map)
+        run = cluster_map.run if position is not None else None
+        if cluster_map.run is not None and not self.is_primary(cluster_map):
+            self._last = self._remote_status(cluster_map)
+        target = (run.name, run.attempt) if run is not None else None
+        replica = self._replica
+        deposed = replica is not None and replica.is_primary and not self.is_primary(cluster_map)
+        if target == self._serving and not deposed:
+            self._removed.update(removed)
+            if replica is not None and position is not None:
+                replica.reconfigure(position)
             if self._service is not None:
-                self._service.departed(departed)
-                self._service.follow(placed)
+                self._service.suspect(removed)
+                self._service.update_map(cluster_map)
             return
         if self.task is not None:
             self.task.cancel()
             self.task = None
-        self._serving = wanted
-        self._departed.clear()
+        self._serving = target
+        self._removed.clear()
         if run is not None:
-            self.task = group.create_task(self._take_part(run), name=f"member of {run.name}")
+            self.task = group.create_task(self._run_replica(run), name=f"replica of {run.name}")
 
-    def _position(self, placed: ClusterMap) -> Position | None:
-        """Return this peer's position in the chain of the run, None if it has none."""
-        return position_in(placed.chains_of_run[0], self._me) if placed.run is not None else None
+    def _position(self, cluster_map: ClusterMap) -> Position | None:
+        """Return this peer's position in the run's chain, or None if it is not in the chain."""
+        return position_in(cluster_map.chains_of_run[0], self._me) if cluster_map.run else None
 
-    async def _take_part(self, run: RunEntry) -> None:
-        """Be a member of a run's chain, and its scheduler once it is the primary, until cancelled."""
+    async def _run_replica(self, run: RunEntry) -> None:
+        """Replicate a run until cancelled, and serve it once this peer is the primary."""
         while (spec := await self.spec(run)) is None:
-            if not self._names(run):
+            if not self._is_current(run):
                 return
             # The coordinator has lost the run's configuration; the driver will publish it again.
             await asyncio.sleep(POLL_INTERVAL)
         position = self._position(self._view.map)
         if position is None:
             return
-        member = RunReplica(spec, position, self._pool, self._view, self._broken, clock=self._clock)
-        self._member = member
-        self._handlers.update(member.handlers)
+        replica = RunReplica(
+            spec, position, self._pool, self._view, self._link_monitor, clock=self._clock
+        )
+        self._replica = replica
+        self._handlers.update(replica.handlers)
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(member.pass_on())
-                takes_over = not member.is_primary
-                while not await member.changes.until(lambda: member.is_primary, self._timeout):
+                group.create_task(replica.replicate())
+                failover = not replica.is_primary
+                while not await replica.changes.until(lambda: replica.is_primary, self._timeout):
                     pass
-                await self._serve(member, takes_over=takes_over)
+                await self._serve(replica, failover=failover)
         finally:
-            if self._member is member:
-                self._member = None
-                for message in member.handlers:
+            if self._replica is replica:
+                self._replica = None
+                for message in replica.handlers:
                     self._handlers.pop(message, None)
 
-    async def _serve(self, member: RunReplica, *, takes_over: bool) -> None:
+    async def _serve(self, replica: RunReplica, *, failover: bool) -> None:
         """Serve a run as its scheduler until cancelled."""
-        service = SchedulerService(member.chained, self._pool, self._view, clock=self._clock)
+        service = SchedulerService(replica.replicated, self._pool, self._view, clock=self._clock)
         self._service = service
         self._handlers.update(service.handlers)
-        leave = member.changes.subscribe(service.go_on)
+        unsubscribe = replica.changes.subscribe(service.apply_committed)
         log.debug("serving run %s as its scheduler", service.spec.name)
         try:
-            if takes_over:
-                await service.take_over(self._departed)
+            if failover:
+                await service.take_over(self._removed)
             await service.monitor_workers()
         finally:
-            leave()
+            unsubscribe()
             if self._service is service:
                 self._service = None
                 self._last = {**service.describe(), "ended": time.time()}
                 for message in service.handlers:
                     self._handlers.pop(message, None)
 
-    def filling(self) -> CatchUpStatus | None:
-        """Return the newcomer that this peer fills in the run's chain, None if there is none."""
+    def catch_up_status(self) -> CatchUpStatus | None:
+        """Return the status of the joining replica that this peer is catching up, if any."""
         position = self._position(self._view.map)
         if position is None or position.successor is None or not position.successor_joining:
             return None
-        replica = self._member.chained.replica if self._member is not None else None
-        whole = replica is not None and replica.position == position and replica.successor_caught_up
-        return CatchUpStatus(position.successor, position.chain_version, None, whole)
+        replica = self._replica.replicated.replica if self._replica is not None else None
+        caught_up = (
+            replica is not None and replica.position == position and replica.successor_caught_up
+        )
+        return CatchUpStatus(position.successor, position.chain_version, None, caught_up)
 
-    def is_primary(self, placed: ClusterMap) -> bool:
-        """Return True if a map makes this peer the run's scheduler."""
-        scheduler = placed.scheduler()
+    def is_primary(self, cluster_map: ClusterMap) -> bool:
+        """Return True if the cluster map makes this peer the run's scheduler."""
+        scheduler = cluster_map.scheduler()
         return scheduler is not None and scheduler.id == self._me
 
     async def spec(self, run: RunEntry) -> RunSpec | None:
-        """Return the specification of the run that the map names.
+        """Fetch the spec of a run in the cluster map, retrying until the coordinator responds.
 
-        RequestMessage until the coordinator answers. None if it knows nothing of the run, if it knows another
-        attempt of it, or if the map names another run meanwhile: this one's table is about to go.
+        Returns:
+            The spec, or None if the coordinator does not know this attempt of the run or the
+            cluster map has switched to another run.
         """
-        said = ""
-        while self._names(run):
+        last_error = ""
+        while self._is_current(run):
             try:
-                config = await self._config(run.name)
+                config = await self._read_config(run.name)
                 spec = read_spec(run.name, config) if config is not None else None
             except StoreError as error:
-                if str(error) != said:
-                    said = str(error)
-                    log.warning(
-                        "cannot read the configuration of run %s, trying again: %s", run.name, said
-                    )
+                if str(error) != last_error:
+                    last_error = str(error)
+                    log.warning("cannot read the config of run %s, retrying: %s", run.name, error)
                 await asyncio.sleep(POLL_INTERVAL)
                 continue
             table = self._view.map.tables.get(run.table)
             if spec is not None and table is not None and table.spec != spec.table:
-                await asyncio.sleep(POLL_INTERVAL)  # the leader is about to place the run anew
+                await asyncio.sleep(POLL_INTERVAL)  # the leader is about to recreate the table
                 continue
             return spec if spec is not None and spec.attempt == run.attempt else None
         return None
 
-    def _names(self, wanted: RunEntry) -> bool:
+    def _is_current(self, target: RunEntry) -> bool:
         run = self._view.map.run
-        return run is not None and (run.name, run.attempt) == (wanted.name, wanted.attempt)
+        return run is not None and (run.name, run.attempt) == (target.name, target.attempt)
 
     async def next_run(self, other_than: tuple[str, int] | None) -> RunEntry:
-        """Wait until the map names a run other than this (name, attempt), and return it."""
+        """Wait for a run in the cluster map whose (name, attempt) differs from `other_than`."""
 
-        def there() -> bool:
+        def is_new() -> bool:
             run = self._view.map.run
             return run is not None and (run.name, run.attempt) != other_than
 
-        while not await self._view.changes.until(there, self._timeout):
+        while not await self._view.changes.until(is_new, self._timeout):
             pass
         run = self._view.map.run
         assert run is not None
         return run
 
     async def wait_for_end(self, name: str, attempt: int) -> None:
-        """Wait until the map does not name this attempt of this run any more."""
+        """Wait until this attempt of the run is no longer in the cluster map."""
 
         def gone() -> bool:
             run = self._view.map.run
@@ -219,43 +229,47 @@ class SchedulerHost:
         """Return the address of a run's scheduler.
 
         Raises:
-            UnknownTable: the map names no such run.
+            UnknownTable: The run is not in the cluster map.
         """
-        placed = self._view.map
-        scheduler = placed.scheduler()
-        if placed.run is None or placed.run.name != name or scheduler is None:
+        cluster_map = self._view.map
+        scheduler = cluster_map.scheduler()
+        if cluster_map.run is None or cluster_map.run.name != name or scheduler is None:
             raise UnknownTable(f"the cluster has no run {name!r} now")
         return scheduler.address
 
     async def fetch_summary(self) -> dict[str, object] | None:
-        """Return the state of the run that the map names, None if there is none or it does not answer.
+        """Fetch the current run's `RunSummary` from its scheduler.
 
-        The run's scheduler describes it: see `paramserver.scheduler.report.RunSummary`.
+        Returns:
+            The summary as a dict, or None if there is no run or no valid reply.
         """
         run = self._view.map.run
         if run is None:
             return None
         try:
-            answer = await self._pool.request(
+            reply = await self._pool.request(
                 self.address(run.name), WatchRun(run=run.name, after=-1), timeout=PROBE_TIMEOUT
             )
-            return parse_strict(RunSummary, answer.state).model_dump()
+            return parse_strict(RunSummary, reply.state).model_dump()
         except ParamserverError as error:
-            log.debug("the state of run %s is not known here: %s", run.name, error)
+            log.debug("cannot fetch the status of run %s: %s", run.name, error)
             return None
 
     def document(self) -> Mapping[str, object] | None:
-        """Return the run's status if it is served here, else its name and place; None without a run."""
+        """Return the run's status if this peer serves it, else its name and its scheduler's name.
+
+        Returns None if the cluster has no run.
+        """
         if self._service is not None:
             return self._service.describe()
-        return self._elsewhere(self._view.map)
+        return self._remote_status(self._view.map)
 
     def last_document(self) -> Mapping[str, object] | None:
-        """Return what `document` was of the last run, None before the first and during the next."""
+        """Return the final `document` of the previous run, or None while a run is active."""
         return self._last if self._service is None and self._view.map.run is None else None
 
-    def _elsewhere(self, placed: ClusterMap) -> dict[str, object] | None:
-        scheduler = placed.scheduler()
-        if placed.run is None or scheduler is None:
+    def _remote_status(self, cluster_map: ClusterMap) -> dict[str, object] | None:
+        scheduler = cluster_map.scheduler()
+        if cluster_map.run is None or scheduler is None:
             return None
-        return {"run": placed.run.name, "at": scheduler.name}
+        return {"run": cluster_map.run.name, "at": scheduler.name}

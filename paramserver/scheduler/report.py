@@ -1,4 +1,4 @@
-"""What a run tells of itself: to its driver what to do, to people its status."""
+"""Read-only views of a run: its status document and the driver's directive."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from paramserver.wire.messages.scheduler import BestWeights, Directive
 
 
 class RunSummary(BaseModel):
-    """What other peers read of a run's state. Its scheduler may be of another release."""
+    """The validated subset of a run's status that other peers read from its scheduler."""
 
     run: str
     attempt: int
@@ -35,39 +35,34 @@ class RunSummary(BaseModel):
     workers: dict[str, object]
 
 
-def direct(run: Run, now: float) -> Directive:
-    """Return what the run's driver has to do."""
-    keep, last, known = (
-        run.evaluations.pending_best,
-        run.early_stopping.history.last,
-        run.checkpoints,
-    )
+def build_directive(run: Run, now: float) -> Directive:
+    """Return the actions that the run currently needs from its driver, with the run's status."""
+    pass_id, last = run.evaluations.pending_best, run.early_stopping.history.last
+    saved, requested = run.checkpoints.number, run.checkpoints.asked
     return Directive(
         serial=run.serial,
         attempt=run.spec.attempt,
         initializing=run.phase is Phase.INITIALIZE,
-        save_best=BestWeights(keep, run.final_step, last)
-        if keep is not None and last is not None
-        else None,
-        checkpoint=max(known.asked, known.number + 1) if run.phase is Phase.TRAIN else None,
-        checkpoint_requested=known.asked > known.number,
+        save_best=BestWeights(pass_id, run.final_step, last) if pass_id and last else None,
+        checkpoint=max(requested, saved + 1) if run.phase is Phase.TRAIN else None,
+        checkpoint_requested=requested > saved,
         finished=run.finished,
         state=describe(run, now),
     )
 
 
 def _phase(run: Run) -> Phase:
-    """Return the phase as people see it: a solver's short turns between two passes are training."""
+    """Return the user-visible phase: the solver's brief updates between passes count as training."""
     return Phase.TRAIN if run.phase is Phase.SOLVE else run.phase
 
 
 def describe(run: Run, now: float) -> RunDocument:
-    """Return the run's status for people, as JSON-able values: progress lines, pages, results."""
+    """Return the run's status as of time `now`, for progress output, the status page and results."""
     statistics, layer = run.statistics, run.statistics.pretrained
-    spent = run.seconds(now)
-    trains = _phase(run) in (Phase.TRAIN, Phase.VALIDATE) or not statistics.last_epoch.examples
-    here = {who.name for who in run.workers.active}
-    dropped = {who.name: why for who, why in run.workers.evicted.items()}
+    seconds = run.seconds(now)
+    training = _phase(run) in (Phase.TRAIN, Phase.VALIDATE) or not statistics.last_epoch.examples
+    active = {peer.name for peer in run.workers.active}
+    evicted = {p.name: reason for p, reason in run.workers.evicted.items() if p.name not in active}
     return {
         "run": run.spec.name,
         "attempt": run.spec.attempt,
@@ -87,18 +82,16 @@ def describe(run: Run, now: float) -> RunDocument:
         "repeated_examples": statistics.repeated_examples,
         "learning_rate": statistics.learning_rate,
         "elapsed": now - run.journal.started,
-        "seconds": spent,
+        "seconds": seconds,
         "longest_pause": statistics.longest_pause,
-        "samples_per_second": _rate(statistics.examples, spent),
+        "samples_per_second": _ratio(statistics.examples, seconds),
         "loss": statistics.loss,
-        "metrics": (statistics.recent if trains else statistics.last_epoch).means(),
+        "metrics": (statistics.recent if training else statistics.last_epoch).means(),
         "test_metrics": statistics.test.means(),
         "staleness": {
             "mean": statistics.staleness.mean,
             "max": statistics.staleness.max,
-            "versions_mean": statistics.versions[0] / statistics.versions[1]
-            if statistics.versions[1]
-            else 0.0,
+            "versions_mean": _ratio(*statistics.versions),
             "steps": statistics.staleness.dump(),
         },
         "pushes": dict(zip(("applied", "duplicate", "rejected"), statistics.pushes, strict=True)),
@@ -116,24 +109,22 @@ def describe(run: Run, now: float) -> RunDocument:
         "batch_size": run.batch_size,
         "checkpoint": cast(CheckpointDocument, asdict(run.checkpoints)),
         "workers": {
-            who.name: {
-                "incarnation": who.incarnation,
+            peer.name: {
+                "incarnation": peer.incarnation,
                 "device": worker.device,
                 "kind": worker.device_kind,
                 "step": worker.step,
                 "examples": worker.examples,
-                "samples_per_second": _rate(worker.examples, spent - worker.seconds_at_join),
+                "samples_per_second": _ratio(worker.examples, seconds - worker.seconds_at_join),
                 "seconds_since_contact": now - worker.last_seen,
             }
-            for who, worker in run.workers.active.items()
+            for peer, worker in run.workers.active.items()
         },
         "stragglers": stragglers(run, now),
-        "evicted": {name: why for name, why in dropped.items() if name not in here},
-        "left": [
-            name for name, why in dropped.items() if name not in here and why == GRACEFUL_EXIT
-        ],
+        "evicted": evicted,
+        "left": [name for name, reason in evicted.items() if reason == GRACEFUL_EXIT],
     }
 
 
-def _rate(examples: int, seconds: float) -> float:
-    return examples / seconds if seconds > 0 else 0.0
+def _ratio(numerator: int, denominator: float) -> float:
+    return numerator / denominator if denominator > 0 else 0.0

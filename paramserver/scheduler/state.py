@@ -98,7 +98,7 @@ class Curve:
     in_last: Count = 0
 
     def add(self, result: MetricSums, examples: int, learning_rate: float) -> None:
-        """Add a result that the run had after so many examples."""
+        """Append a result, with the run's example count and learning rate at that time."""
         if self.in_last == self.every or not self.points:
             if len(self.points) == MAX_POINTS:
                 self._halve()
@@ -116,7 +116,7 @@ class Curve:
         self.every *= 2
 
     def dump(self) -> CurveDocument:
-        """Return the points as columns of JSON-able values."""
+        """Return the points as JSON-compatible columns."""
         means = [point.sums.means() for point in self.points]
         names = dict.fromkeys(name for metrics in means for name in metrics)
         return {
@@ -204,7 +204,14 @@ class Worker:
 
 @dataclass(slots=True)
 class Checkpoints:
-    """A run's checkpoints: ``number`` is the last one's, ``asked`` the one that was asked for."""
+    """The latest requested checkpoint and the latest outcome.
+
+    Attributes:
+        asked: Number of the latest checkpoint that an operator requested.
+        number: Number of the latest checkpoint that the driver attempted.
+        folder: Directory of the latest successful checkpoint.
+        error: Why checkpoint `number` failed, or None.
+    """
 
     asked: int = 0
     number: int = 0
@@ -212,11 +219,11 @@ class Checkpoints:
     error: str | None = None
 
     def request(self) -> int:
-        """Ask for a checkpoint; return the number it will have at least."""
+        """Request a checkpoint, and return the lowest checkpoint number that satisfies the request."""
         self.asked = self.number + 1
         return self.asked
 
     def record(self, number: int, folder: str | None, error: str | None) -> None:
-        """Note a checkpoint that was made, or why it was not."""
+        """Record that checkpoint `number` was written to `folder` or failed with `error`."""
         self.number, self.error = number, error
         self.folder = folder if folder is not None else self.folder

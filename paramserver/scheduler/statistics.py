@@ -72,17 +72,17 @@ class Statistics(Totals):
     ended: float | None = None
 
     def start(self, now: float, *, elapsed: float = 0.0) -> None:
-        """Begin to count time, after ``spent`` seconds of training in earlier attempts."""
+        """Start the training clock at `elapsed`, the seconds trained in earlier attempts."""
         self.started, self.last_step_at = now - elapsed, now
 
     def exclude_time(self, since: float, now: float) -> None:
-        """Leave the time ``since`` a moment out of the training time."""
+        """Exclude the interval from `since` to `now` from the training time."""
         if self.started is not None:
             self.started += now - since
         self.last_step_at = now
 
     def count_stall(self, seconds: float) -> None:
-        """Count time in which the scheduler itself stood still: a pause, but no time of training."""
+        """Count a stall of the scheduler itself toward the longest pause, but not as training time."""
         self.last_step_at -= seconds
 
     def seconds(self, now: float) -> float:
@@ -93,7 +93,7 @@ class Statistics(Totals):
 
     @property
     def loss(self) -> float | None:
-        """The training loss: the last epoch's, before its end that of the latest examples."""
+        """Mean training loss of the last epoch, or of recent examples during the first epoch."""
         return (self.last_epoch if self.last_epoch.examples else self.recent).mean_loss
 
     @property
@@ -103,16 +103,16 @@ class Statistics(Totals):
 
     @property
     def pretrained(self) -> PretrainedLayer | None:
-        """The layer that learns alone in the epoch under way; None: the whole model trains."""
+        """The layer being pretrained in the current epoch, or None if the whole model trains."""
         return self.spec.pretraining_layer_at(self.epochs_done)
 
     def starts_new_stage(self, epoch: int) -> bool:
-        """Return True if another layer learns from an epoch on, or the whole model."""
+        """Return True if `epoch` starts pretraining another layer, or training the whole model."""
         layer_at = self.spec.pretraining_layer_at
         return layer_at(epoch) is not layer_at(epoch - 1)
 
     def count_report(self, pushes: Sequence[int], versions: Sequence[int], repeated: int) -> None:
-        """Add the counts of a worker's report."""
+        """Add the push counts, version staleness and repeated examples from a worker's report."""
         applied, duplicate, rejected = pushes
         self.pushes[0] += applied
         self.pushes[1] += duplicate
@@ -121,7 +121,7 @@ class Statistics(Totals):
         self.repeated_examples += repeated
 
     def count_step(self, result: MetricSums, examples: int, now: float) -> None:
-        """Count an update of the weights: its result, and the examples that it covers."""
+        """Record one weight update, with its metrics and the number of examples it covers."""
         self.examples += examples
         self.training.add(result, self.examples, self.learning_rate)
         if self.recent.examples >= RECENT_EXAMPLES:
@@ -133,11 +133,11 @@ class Statistics(Totals):
         self.last_step_at = now
 
     def count_validation(self, result: MetricSums) -> None:
-        """Count a validation."""
+        """Add a validation result to the validation curve."""
         self.validation.add(result, self.examples, self.learning_rate)
 
     def count_epoch(self, epoch: MetricSums, journal: Journal, now: float) -> None:
-        """Count an epoch that is done."""
+        """Record a completed epoch and add it to the journal."""
         layer = self.pretrained
         self.epochs_done += 1
         self.last_epoch = epoch

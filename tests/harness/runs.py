@@ -1,4 +1,4 @@
-"""A scheduler's run without its service: events go in, and the instructions for one worker come out."""
+"""Helpers that drive a scheduler `Run` directly with events, without the network service."""
 
 from __future__ import annotations
 
@@ -47,22 +47,22 @@ def spec(consistency: str = "bsp", **other: Any) -> RunSpec:
     return RunSpec(**values)
 
 
-def report(who: PeerId, **said: Any) -> Report:
-    """Return a worker's next report."""
+def report(who: PeerId, **fields: Any) -> Report:
+    """Build a worker's report with the next sequence number."""
     return Report(
-        number=said.pop("number", next(NUMBERS)),
+        number=fields.pop("number", next(NUMBERS)),
         run="run",
         worker=who.name,
         incarnation=who.incarnation,
         device="numpy",
-        data=said.pop("data", ""),
-        wants_work=said.pop("wants_work", False),
-        **said,
+        data=fields.pop("data", ""),
+        wants_work=fields.pop("wants_work", False),
+        **fields,
     )
 
 
-def handled(run: Run, event: Event, now: float) -> list[Instruction]:
-    """Have a run handle an event; return its instructions, or raise its refusal."""
+def apply_event(run: Run, event: Event, now: float) -> list[Instruction]:
+    """Apply an event and return its instructions; raise the error if the run rejects it."""
     instructions = handle(run, event, now)
     for one in instructions:
         if isinstance(one, Reject):
@@ -70,29 +70,29 @@ def handled(run: Run, event: Event, now: float) -> list[Instruction]:
     return instructions
 
 
-def work_for(run: Run, who: PeerId, now: float) -> Work | None:
-    """Return the work of a worker that asks for some and has nothing new to report; None: it waits."""
-    found = handled(run, report(who, wants_work=True, number=0), now)
-    return next((one.work for one in found if isinstance(one, Assign) and one.worker == who), None)
+def request_work(run: Run, who: PeerId, now: float) -> Work | None:
+    """Request a task for a worker without reporting results; return None if it must wait."""
+    result = apply_event(run, report(who, wants_work=True, number=0), now)
+    return next((one.work for one in result if isinstance(one, Assign) and one.worker == who), None)
 
 
-def admitted(run: Run, who: PeerId, step: int, now: float) -> int | None:
-    """Return the least active step if a worker may pull for ``step`` at once; None: it waits."""
-    found = handled(
+def request_pull(run: Run, who: PeerId, step: int, now: float) -> int | None:
+    """Request an SSP pull for `step`; return the slowest worker's step, or None if blocked."""
+    result = apply_event(
         run, RequestPull(run="run", worker=who.name, incarnation=who.incarnation, step=step), now
     )
     return next(
-        (one.min_step for one in found if isinstance(one, PermitPull) and one.worker == who), None
+        (one.min_step for one in result if isinstance(one, PermitPull) and one.worker == who), None
     )
 
 
-def dropped(run: Run, now: float) -> list[PeerId]:
-    """Let time pass; return the workers that are dropped by it."""
-    return [one.worker for one in handled(run, Tick(), now) if isinstance(one, EvictWorker)]
+def tick(run: Run, now: float) -> list[PeerId]:
+    """Apply a `Tick` at time `now` and return the workers that it evicted."""
+    return [one.worker for one in apply_event(run, Tick(), now) if isinstance(one, EvictWorker)]
 
 
-def done(work: Work | None, loss: float = 1.0, accuracy: float = 1) -> dict[str, Any]:
-    """Return the fields of a report of work that is done: all of it, but one minibatch of a range."""
+def results_for(work: Work | None, loss: float = 1.0, accuracy: float = 1) -> dict[str, Any]:
+    """Return the report fields for completing a task, or one minibatch of a `TrainRange`."""
     sums = {"loss": loss, "accuracy": accuracy}
     if isinstance(work, InitWeights):
         return {"initialized": True}
@@ -110,10 +110,10 @@ def done(work: Work | None, loss: float = 1.0, accuracy: float = 1) -> dict[str,
     return {}
 
 
-def started(run: Run, *who: PeerId) -> None:
-    """Let workers join, and the first of them make the initial weights."""
+def start_run(run: Run, *who: PeerId) -> None:
+    """Add workers to a run and start training; the first worker initializes the weights."""
     for one in who:
-        handled(run, report(one), 0.0)
-    assert isinstance(work_for(run, who[0], 0.0), InitWeights)
-    handled(run, report(who[0], initialized=True), 0.0)
+        apply_event(run, report(one), 0.0)
+    assert isinstance(request_work(run, who[0], 0.0), InitWeights)
+    apply_event(run, report(who[0], initialized=True), 0.0)
     assert run.phase is Phase.TRAIN

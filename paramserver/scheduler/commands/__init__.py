@@ -1,1 +1,1 @@
-"""What a run is told and what it answers: events, instructions, and the history of both."""
+"""Inputs and outputs of the run's state machine: events, instructions and log entries."""

@@ -1,6 +1,7 @@
-"""The events that a run handles: requests of peers as they came, and what the scheduler notices itself.
+"""Input events of a run: requests from peers, and the scheduler's own observations.
 
-Kinds 176 to 191. All events are messages, so a run's history can be sent, stored and read again.
+The internal events use message kinds 176 to 191. Every event is a wire message, so it can be
+replicated and replayed.
 """
 
 from __future__ import annotations
@@ -24,27 +25,27 @@ from paramserver.wire.registry import message
 
 @message(176)
 class Tick:
-    """Time has passed: silent and late workers, and a silent driver, are looked for."""
+    """Periodic timer event that triggers timeout checks for workers and the driver."""
 
 
 @message(177)
 class Stalled:
-    """The scheduler itself stood still for some seconds."""
+    """The scheduler's own process was paused for `seconds`."""
 
     seconds: float
 
 
 @message(178)
 class Disconnected:
-    """The connection of a worker ended."""
+    """A worker's connection closed."""
 
     worker: str
     incarnation: int
 
 
 @message(183)
-class Departed:
-    """A worker's peer has lost its slices to others: it does not answer, or is leaving."""
+class Suspected:
+    """A worker's peer was removed from its chains because it is unreachable or shutting down."""
 
     worker: str
     incarnation: int
@@ -52,7 +53,7 @@ class Departed:
 
 @message(179)
 class RequestExpired:
-    """A worker's request waits no longer: it ``pulls`` for an iteration of ssp, or else wants work."""
+    """A worker's long poll timed out: a `RequestPull` if `pulls`, else a request for work."""
 
     worker: str
     incarnation: int
@@ -61,7 +62,11 @@ class RequestExpired:
 
 @message(180)
 class EvictionConfirmed:
-    """Every primary refuses a dropped worker; ``highest`` is its last push that one took, or -1."""
+    """Every primary now rejects pushes from an evicted worker.
+
+    Attributes:
+        highest: Highest push sequence number that any primary accepted from the worker, or -1.
+    """
 
     worker: str
     incarnation: int
@@ -70,7 +75,7 @@ class EvictionConfirmed:
 
 @message(181)
 class EvalStatsReceived:
-    """What a worker counted on the test examples of a lease; its report comes next."""
+    """Evaluation statistics for a lease on test examples; the worker's report follows."""
 
     lease: int
     stats: bytes
@@ -78,7 +83,7 @@ class EvalStatsReceived:
 
 @message(182)
 class PrimaryLost:
-    """The primary of some slices died; by chain version ``chain_version`` others serve them."""
+    """Some slices failed over to new primaries, as of `chain_version`."""
 
     chain_version: int
 
@@ -91,7 +96,7 @@ Event = (
     | Tick
     | Stalled
     | Disconnected
-    | Departed
+    | Suspected
     | RequestExpired
     | EvictionConfirmed
     | EvalStatsReceived

@@ -1,7 +1,7 @@
-"""A run's history: its events in their order, as values that can be sent, stored and replayed.
+"""Entries of a run's replicated command log.
 
-A run that handles the events of another one, at their times, comes to the same state and gives the same
-instructions.
+The state machine is deterministic: replaying the same events with the same timestamps yields the
+same state and the same instructions.
 """
 
 from __future__ import annotations
@@ -14,31 +14,31 @@ from paramserver.scheduler.commands.events import Event
 from paramserver.wire import registry
 
 VERSION = 1
-"""Grows when an event of the same kind and fields comes to mean something else."""
+"""Format version of commands. Increase it when an existing event changes its meaning."""
 
 
 class Command(NamedTuple):
-    """An event, numbered from 1, with the time at which the run handled it."""
+    """A log entry: an event, its 1-based index, and the run time at which it was handled."""
 
     number: int
     at: float
     event: Event
 
     def encode(self) -> tuple[int, int, float, int, bytes]:
-        """Return plain values, for `decode`."""
+        """Return the command as msgpack-compatible values."""
         return VERSION, self.number, self.at, *registry.encode(self.event)
 
     @classmethod
     def decode(cls, values: Sequence[Any]) -> Command:
-        """Return the command whose values `encode` returned.
+        """Parse the output of `encode`.
 
         Raises:
-            BadMessage: it is of another version, or no event.
+            BadMessage: The command has another format version or does not contain an event.
         """
         version, number, at, kind, meta = values
         if version != VERSION:
-            raise BadMessage(f"command {number} is of version {version}, not {VERSION}")
-        event = registry.decode(kind, meta, max_size=len(meta))  # a body may be in it
+            raise BadMessage(f"command {number} has version {version}, expected {VERSION}")
+        event = registry.decode(kind, meta, max_size=len(meta))  # it may embed a large body
         if not isinstance(event, Event):
-            raise BadMessage(f"command {number} is a {type(event).__name__}, which is no event")
+            raise BadMessage(f"command {number} is a {type(event).__name__}, not an event")
         return cls(number, at, event)

@@ -1,4 +1,4 @@
-"""The instructions of a run: what its scheduler has to do after an event."""
+"""Outputs of a run's state machine: side effects for the scheduler service to execute."""
 
 from __future__ import annotations
 
@@ -10,29 +10,26 @@ from paramserver.wire.messages.scheduler import Ack, CheckpointRequested, Snapsh
 
 
 class Respond(NamedTuple):
-    """Answer the event's sender."""
+    """Send `message` to the peer that sent the event."""
 
     message: Ack | CheckpointRequested | SnapshotAt
 
 
 class Reject(NamedTuple):
-    """Refuse the event's sender."""
+    """Send `error` to the peer that sent the event."""
 
     error: ParamserverError
 
 
 class Assign(NamedTuple):
-    """Give a worker the work that it asked for, by this event or an earlier one."""
+    """Complete a worker's pending request for work with a task."""
 
     worker: PeerId
     work: Work
 
 
 class PermitPull(NamedTuple):
-    """Let a worker of ssp pull for the iteration that it asked for; ``min_step`` is the least step.
-
-    It has to know the chains of ``chain_version`` first.
-    """
+    """Complete an SSP worker's pending `RequestPull`; see `PullPermit` for the fields."""
 
     worker: PeerId
     min_step: int
@@ -40,18 +37,18 @@ class PermitPull(NamedTuple):
 
 
 class EvictWorker(NamedTuple):
-    """Refuse a worker's waiting requests, and have the shards refuse its pushes."""
+    """Fail a worker's pending requests with `error`, and fence it off on the shards."""
 
     worker: PeerId
-    refusal: Evicted
+    error: Evicted
 
 
 class SnapshotDue(NamedTuple):
-    """Answer those that wait for a snapshot: see `Run.snapshot_at`."""
+    """Wake the requests that wait for a snapshot; see `Run.snapshot_at`."""
 
 
 class StatusChanged(NamedTuple):
-    """Answer those that follow the run: people see something new."""
+    """Wake the requests that wait for a change of the run's status."""
 
 
 Instruction = Respond | Reject | Assign | PermitPull | EvictWorker | SnapshotDue | StatusChanged

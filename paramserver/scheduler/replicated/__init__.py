@@ -1,1 +1,1 @@
-"""A run in its chain: each member's copy, a newcomer's image, and the peer that serves."""
+"""Replication of the scheduler: a run's command log is chain-replicated to backups."""

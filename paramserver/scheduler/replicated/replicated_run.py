@@ -1,4 +1,8 @@
-"""A run as a member of its chain has it: the primary handles events, the others its commands. Pure."""
+"""A run as a replicated state machine, without I/O.
+
+The primary turns events into commands, and backups replay them (chain replication: van Renesse and
+Schneider 2004).
+"""
 
 from __future__ import annotations
 
@@ -18,101 +22,116 @@ from paramserver.scheduler.serialization import dumps, loads
 from paramserver.spec.run import RunSpec
 
 
-class Handled(NamedTuple):
-    """What the scheduler has to do after the command of this number."""
+class CommandOutput(NamedTuple):
+    """The instructions produced by command `number`."""
 
     number: int
     instructions: list[Instruction]
 
 
 class ReplicatedRun:
-    """A run's state machine, and what the members behind have of its commands.
+    """One replica's copy of a run, with its replication state.
 
-    No peer may see what a failover could take back. So the primary's instructions wait until all
-    members hold their commands. A backup drops its own: a peer without an answer asks the next primary.
+    No peer may observe anything that a failover could roll back, so the primary holds back
+    instructions until their command is committed. Backups discard their instructions: a peer that
+    got no reply retries with the next primary.
 
-    The run's time is in seconds since its attempt began, and belongs to the commands. The next primary
-    goes on where the last command left it, so a failover counts as silence of no worker. ``now`` is
-    this member's monotonic clock. ``pass_on`` is called when there may be something to send.
+    Run time is in seconds since the attempt started and is recorded in the commands. A new primary
+    continues from the last command's time, so a failover does not count against workers'
+    heartbeats.
+
+    Args:
+        spec: The run's spec.
+        position: This replica's position in the chain.
+        now: Local monotonic time in seconds.
+        wake_sender: Called when there may be something to send to the successor.
     """
 
     def __init__(
-        self, spec: RunSpec, position: Position, now: float, pass_on: Callable[[], None]
+        self, spec: RunSpec, position: Position, now: float, wake_sender: Callable[[], None]
     ) -> None:
         self.spec = spec
         self.run = Run(spec, 0.0)
         self.replica = Replica[Command](position)
-        self._pass_on = pass_on
-        self._began = now
-        self._waiting: deque[Handled] = deque()
+        self._wake_sender = wake_sender
+        self._start_time = now
+        self._uncommitted: deque[CommandOutput] = deque()
 
     def __repr__(self) -> str:
         return f"<ReplicatedRun {self.run!r}, {self.replica!r}>"
 
-    def move(self, position: Position, now: float) -> None:
-        """Take another position, by a newer map."""
+    def reconfigure(self, position: Position, now: float) -> None:
+        """Adopt a new position in the chain, at local time `now`."""
         before = self.replica.position.role
         self.replica.reconfigure(position)
         role = self.replica.position.role
         if role is not ReplicaRole.PRIMARY:
-            self._waiting.clear()
+            self._uncommitted.clear()
         elif before is not role:
-            self._began = now - self.run.time
-        self._pass_on()
+            self._start_time = now - self.run.time
+        self._wake_sender()
 
     # The primary
 
     def time(self, now: float) -> float:
-        """Return the run's time."""
-        return max(now - self._began, self.run.time)
+        """Convert local monotonic time to run time."""
+        return max(now - self._start_time, self.run.time)
 
     def handle(self, event: Event, now: float) -> int:
-        """Have the run handle an event, as a command; return its number. See `settled`.
+        """Append an event to the log and apply it; return the command's number.
+
+        Its instructions become available from `pop_committed`.
 
         Raises:
-            Moved: this member is not the primary.
+            Moved: This replica is not the primary.
         """
         command = Command(self.replica.last_index + 1, self.time(now), event)
         self.replica.append(command)
-        self._waiting.append(Handled(command.number, handle(self.run, command.event, command.at)))
+        self._uncommitted.append(
+            CommandOutput(command.number, handle(self.run, command.event, command.at))
+        )
         if self.replica.position.successor is not None:
-            self._pass_on()
+            self._wake_sender()
         return command.number
 
-    def settled(self) -> Iterator[Handled]:
-        """Yield once what is to be done after each command that all members hold by now."""
-        while self._waiting and self._waiting[0].number <= self.replica.commit_index:
-            yield self._waiting.popleft()
+    def pop_committed(self) -> Iterator[CommandOutput]:
+        """Yield the output of each newly committed command, exactly once and in order."""
+        while self._uncommitted and self._uncommitted[0].number <= self.replica.commit_index:
+            yield self._uncommitted.popleft()
 
-    # To the member behind, and from the one before
+    # Replication
 
-    def image(self) -> bytes:
+    def snapshot(self) -> bytes:
         """Return a snapshot of the whole state after the last command, for a joining replica."""
         return dumps(self.run)
 
-    def take(self, batch: Batch[Command], brought: bytes = b"") -> int:
-        """Take a batch of the member before, with the image that it ``brought``.
+    def receive(self, batch: Batch[Command], snapshot: bytes = b"") -> int:
+        """Apply a batch from the predecessor. A rejected batch changes nothing.
 
-        Return the turn after which all members behind hold it: see `Replica.is_acked`. Nothing is
-        changed if the batch is refused.
+        Args:
+            batch: Commands to replay. If its `prev_index` is None, `snapshot` replaces the state.
+            snapshot: Output of the predecessor's `snapshot`.
+
+        Returns:
+            The batch sequence number to wait for with `Replica.is_acked`.
 
         Raises:
-            BadMessage: the image is missing or damaged, or of another release.
-            ParamserverError: see `paramserver.cluster.chain.Replica.receive`.
+            BadMessage: The snapshot is missing or invalid.
+            ParamserverError: See `paramserver.cluster.chain.Replica.receive`.
         """
         run = self.run
         if batch.prev_index is None:
             try:
-                run = loads(Run, brought, self.spec)
+                run = loads(Run, snapshot, self.spec)
             except InvalidDocument as error:
                 raise BadMessage(f"invalid snapshot of run {self.spec.name}: {error}") from error
         new = self.replica.receive(batch)
         if new is not None:
             self.run = run
         for command in new or ():
-            # The primary's log has an error in the run itself, and the state after it is the same.
+            # The primary hit and logged the same exception, and was left in the same state.
             with suppress(Exception):
                 handle(self.run, command.event, command.at)
-        turn = self.replica.request_ack()
-        self._pass_on()
-        return turn
+        batch_seq = self.replica.request_ack()
+        self._wake_sender()
+        return batch_seq

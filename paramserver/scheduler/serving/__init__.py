@@ -1,1 +1,1 @@
-"""The scheduler as a service: it answers peers, and follows what the run says."""
+"""The scheduler's network service: turns requests into events and executes instructions."""

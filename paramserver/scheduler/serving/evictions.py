@@ -1,4 +1,4 @@
-"""Evictions: the shards refuse a dropped worker before its work is lent again."""
+"""Fencing: every primary must reject an evicted worker before its lease is reassigned."""
 
 from __future__ import annotations
 
@@ -20,69 +20,73 @@ log = logging.getLogger(__name__)
 
 
 class Evictions:
-    """Has every primary refuse the workers whose work a run withholds; ``confirm`` is told of each.
+    """Fences off the evicted workers whose leases the run withholds.
 
-    Attempts that fail are repeated every ``pause`` seconds.
+    Args:
+        replicated: The run.
+        pool: Connections to the shards.
+        view: The current cluster map.
+        confirm: Called for each worker once every primary has fenced it off.
+        retry_interval: Seconds between attempts.
     """
 
     def __init__(
         self,
-        chained: ReplicatedRun,
+        replicated: ReplicatedRun,
         pool: ConnectionPool,
         view: MapView,
         confirm: Callable[[EvictionConfirmed], None],
-        pause: float,
+        retry_interval: float,
     ) -> None:
-        self._spec = chained.spec
-        self._chained = chained
+        self._spec = replicated.spec
+        self._replicated = replicated
         self._pool = pool
         self._view = view
         self._confirm = confirm
-        self._pause = pause
-        self._dropped = asyncio.Event()
+        self._retry_interval = retry_interval
+        self._wakeup = asyncio.Event()
         self._unconfirmed: set[PeerId] = set()
 
     def __repr__(self) -> str:
         return f"<Evictions of {self._spec.name}, {len(self._unconfirmed)} not confirmed>"
 
     def notify(self) -> None:
-        """Say that a worker was dropped."""
-        self._dropped.set()
+        """Wake `run` because a worker was evicted."""
+        self._wakeup.set()
 
     async def run(self) -> None:
-        """Evict the workers that are dropped, until cancelled."""
+        """Fence off evicted workers until cancelled."""
         while True:
-            self._dropped.clear()
-            for who in list(self._chained.run.leases.withheld):
-                await self._evict(who)
+            self._wakeup.clear()
+            for peer in list(self._replicated.run.leases.withheld):
+                await self._evict(peer)
+            timeout = self._retry_interval if self._replicated.run.leases.withheld else None
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(
-                    self._pause if self._chained.run.leases.withheld else None
-                ):
-                    await self._dropped.wait()
+                async with asyncio.timeout(timeout):
+                    await self._wakeup.wait()
 
-    async def _evict(self, who: PeerId) -> None:
-        """Have every primary refuse an incarnation, then lend its work again."""
-        spec, placed = self._spec, self._view.map
-        entry = placed.tables.get(spec.table_name)
+    async def _evict(self, peer: PeerId) -> None:
+        """Ask every primary to reject a worker, and confirm the eviction if all of them agree."""
+        spec, cluster_map = self._spec, self._view.map
+        entry = cluster_map.tables.get(spec.table_name)
         if entry is None:
             return
-        primaries = {placed.members[chain[0]].address for chain in entry.chains}
-        message = Evict(table=spec.table_name, worker=who.name, incarnation=who.incarnation)
+        primaries = {cluster_map.members[chain[0]].address for chain in entry.chains}
+        message = Evict(table=spec.table_name, worker=peer.name, incarnation=peer.incarnation)
         highest = -1
         try:
             for address in sorted(primaries):
-                answer = await self._pool.request(
+                reply = await self._pool.request(
                     address,
                     message,
                     timeout=EVICTION_TIMEOUT_FRACTION * spec.timeout,
                     attempt=spec.attempt,
                 )
-                highest = max(highest, answer.highest)
-        except ParamserverError as error:  # whatever a shard fails at, this peer goes on
-            if who not in self._unconfirmed:
-                log.debug("eviction of %s is not confirmed yet: %s", who, error)
-                self._unconfirmed.add(who)
+                highest = max(highest, reply.highest)
+        except ParamserverError as error:  # a failing shard must not crash the scheduler
+            if peer not in self._unconfirmed:
+                log.debug("eviction of %s is not confirmed yet: %s", peer, error)
+                self._unconfirmed.add(peer)
             return
-        self._unconfirmed.discard(who)
-        self._confirm(EvictionConfirmed(*who, highest))
+        self._unconfirmed.discard(peer)
+        self._confirm(EvictionConfirmed(*peer, highest))

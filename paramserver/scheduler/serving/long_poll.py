@@ -1,4 +1,4 @@
-"""The requests of workers that wait until the run has an answer for them."""
+"""Long polling: a worker's request is held open until the run has a result for it."""
 
 from __future__ import annotations
 
@@ -13,65 +13,72 @@ from paramserver.wire.messages.scheduler import Ack, CheckpointRequested, Snapsh
 A = TypeVar("A")
 
 Reply = Ack | CheckpointRequested | SnapshotAt | ParamserverError
-"""What the sender of an event is told."""
+"""The outcome of an event, for the peer that sent it."""
 
 
-class Waiting(Generic[A]):
-    """The requests of workers that wait for an answer, one of each worker at most.
+class LongPolls(Generic[A]):
+    """The open long-poll requests, at most one per worker.
 
-    What the run says to a command is followed later, once all members know it. By then a worker may
-    wait for something else, so an answer to a command before its request is not for it.
+    A command's instructions are executed only after it is committed. By then the worker may have
+    sent a newer request, which must not receive the result of the older command.
     """
 
     def __init__(self) -> None:
         self._requests: dict[PeerId, tuple[int, asyncio.Future[A | ParamserverError | None]]] = {}
 
     def __repr__(self) -> str:
-        return f"<Waiting: {len(self._requests)} requests>"
+        return f"<LongPolls: {len(self._requests)} requests>"
 
-    def answer(self, who: PeerId, answer: A, command: int) -> None:
-        """Answer a worker's request with what the run said to a command, if that is not too old."""
-        if who in self._requests and self._requests[who][0] <= command:
-            self.settle(who, answer)
+    def deliver(self, peer: PeerId, result: A, command: int) -> None:
+        """Complete a worker's request with the result of `command`, unless the request is newer."""
+        if peer in self._requests and self._requests[peer][0] <= command:
+            self.complete(peer, result)
 
-    def settle(self, who: PeerId, answer: A | ParamserverError | None) -> None:
-        """Answer a worker's request, if it has one here; None: it has to ask again."""
-        if (found := self._requests.pop(who, None)) is not None:
-            found[1].set_result(answer)
+    def complete(self, peer: PeerId, result: A | ParamserverError | None) -> None:
+        """Complete a worker's open request, if any. A result of None makes the worker retry."""
+        if (entry := self._requests.pop(peer, None)) is not None:
+            entry[1].set_result(result)
 
-    async def ask(
+    async def poll(
         self,
-        who: PeerId,
-        begin: Callable[[Callable[[Reply], None]], object],
-        give_up: Callable[[], object],
-        seconds: float,
+        peer: PeerId,
+        submit: Callable[[Callable[[Reply], None]], object],
+        on_expired: Callable[[], object],
+        timeout: float,
         command: int,
     ) -> A | None:
-        """Begin a request and return its answer, None if there is none within ``seconds``.
+        """Submit a worker's request and wait for its result.
 
-        ``begin`` makes the request, and gets a function to which it passes a refusal. Answers to
-        commands before ``command`` are not for this request.
+        Args:
+            peer: The worker.
+            submit: Submits the request to the run; receives a callback for the run's reply.
+            on_expired: Called if the request ends without a result.
+            timeout: Maximum seconds to wait.
+            command: Number of the request's command. Results of earlier commands are ignored.
+
+        Returns:
+            The result, or None if the request timed out or a newer request replaced it.
 
         Raises:
-            ParamserverError: it is refused.
+            ParamserverError: The run rejected the request or evicted the worker.
         """
-        self.settle(who, None)  # the connection of an earlier request broke
+        self.complete(peer, None)  # an earlier request whose connection broke
         request = asyncio.get_running_loop().create_future()
-        self._requests[who] = command, request
+        self._requests[peer] = command, request
 
-        def told(reply: Reply) -> None:
+        def on_reply(reply: Reply) -> None:
             if isinstance(reply, ParamserverError) and not request.done():
                 request.set_result(reply)
 
         try:
-            begin(told)
+            submit(on_reply)
             if not request.done():
-                await asyncio.wait((request,), timeout=seconds)
+                await asyncio.wait((request,), timeout=timeout)
         finally:
-            if who in self._requests and self._requests[who][1] is request:
-                del self._requests[who]
-                give_up()
-        answer = request.result() if request.done() else None
-        if isinstance(answer, ParamserverError):
-            raise answer
-        return answer
+            if peer in self._requests and self._requests[peer][1] is request:
+                del self._requests[peer]
+                on_expired()
+        result = request.result() if request.done() else None
+        if isinstance(result, ParamserverError):
+            raise result
+        return result

@@ -1,4 +1,4 @@
-"""The scheduler's service: answers workers, drivers and operators, and drops silent workers."""
+"""The scheduler's request handlers for workers, drivers and operators."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import NotReady, ParamserverError, UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.events import (
-    Departed,
     Disconnected,
     EvalStatsReceived,
     Event,
     PrimaryLost,
     RequestExpired,
     Stalled,
+    Suspected,
     Tick,
 )
 from paramserver.scheduler.commands.instructions import (
@@ -43,10 +43,10 @@ from paramserver.scheduler.commands.instructions import (
     StatusChanged,
 )
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
-from paramserver.scheduler.report import describe, direct
+from paramserver.scheduler.report import build_directive, describe
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.serving.evictions import Evictions
-from paramserver.scheduler.serving.long_poll import Reply, Waiting
+from paramserver.scheduler.serving.long_poll import LongPolls, Reply
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import (
     Handler,
@@ -91,7 +91,7 @@ log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 
-Order = (
+ControlRequest = (
     StopRun
     | TakeSnapshot
     | ResumeRun
@@ -101,45 +101,51 @@ Order = (
     | SetBatchSize
     | SolverStepDone
 )
-"""What the driver and operators send, and the run handles as it is."""
+"""Requests from the driver or an operator that are passed to the run unchanged, as events."""
 
 MAX_CHUNK_BYTES = 1 << 19
-"""The most bytes of what was measured in one answer."""
+"""Maximum bytes of evaluation statistics in one reply."""
 
 
 class SchedulerService:
-    """Serves one run. `monitor_workers` must run meanwhile, in a task of the caller's.
+    """Serves one run on its primary. The caller must keep `monitor_workers` running.
 
-    The run's time is the time in which this peer ran. While the peer itself is frozen it hears no
-    worker, so that time counts against none.
+    The run's clock stops while this process is paused, so heartbeats that were missed during the
+    pause do not count against any worker.
+
+    Args:
+        replicated: The replicated state machine.
+        pool: Connections to shards and workers.
+        view: The current cluster map.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
         self,
-        chained: ReplicatedRun,
+        replicated: ReplicatedRun,
         pool: ConnectionPool,
         view: MapView,
         *,
         clock: Clock = time.monotonic,
     ) -> None:
-        self.spec = spec = chained.spec
-        self._chained = chained
-        self._senders: dict[int, Callable[[Reply], None]] = {}
-        self._settled = Notifier()
+        self.spec = spec = replicated.spec
+        self._replicated = replicated
+        self._reply_callbacks: dict[int, Callable[[Reply], None]] = {}
+        self._commits = Notifier()
         self._clock = clock
-        self._check = spec.timeout / LIVENESS_CHECKS_PER_TIMEOUT
-        self._awake = PauseAwareClock(clock(), MAX_MISSED_CHECKS * self._check)
-        self._idle = Waiting[Work]()
-        self._pulling = Waiting[PullPermit]()
-        self._followers = Notifier()
+        self._tick_interval = spec.timeout / LIVENESS_CHECKS_PER_TIMEOUT
+        self._active_clock = PauseAwareClock(clock(), MAX_MISSED_CHECKS * self._tick_interval)
+        self._idle = LongPolls[Work]()
+        self._pulling = LongPolls[PullPermit]()
+        self._status_changes = Notifier()
         self._snapshots = Notifier()
-        self._evictions = Evictions(chained, pool, view, self.handle, self._check)
+        self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
         self._pool = pool
         self._view = view
-        self._wait = LONG_POLL_FRACTION * spec.timeout
+        self._max_wait = LONG_POLL_FRACTION * spec.timeout
         self._watched: set[tuple[Requester, PeerId]] = set()
         self._primaries = self._primaries_in(view.map)
-        self._driver_deadline = self._awake.read(clock()) + spec.recovery_timeout
+        self._driver_deadline = self._active_clock.read(clock()) + spec.recovery_timeout
 
     def __repr__(self) -> str:
         return f"<SchedulerService {self.run!r}>"
@@ -147,193 +153,194 @@ class SchedulerService:
     @property
     def run(self) -> Run:
         """The run's state machine."""
-        return self._chained.run
+        return self._replicated.run
 
     @property
     def handlers(self) -> dict[type, Handler]:
-        """The handlers of this service, by message."""
+        """Request handlers by message type."""
         return {
             **collect_handlers(self),
-            **dict.fromkeys((Heartbeat, Leave), self._notice),
-            **dict.fromkeys(get_args(Order), self._order),
+            **dict.fromkeys((Heartbeat, Leave), self._worker_event),
+            **dict.fromkeys(get_args(ControlRequest), self._control),
         }
 
     def _now(self) -> float:
-        before = self._awake.stalled
-        now = self._awake.read(self._clock())
-        stalled = self._awake.stalled - before
+        before = self._active_clock.stalled
+        now = self._active_clock.read(self._clock())
+        stalled = self._active_clock.stalled - before
         if stalled > 0:
-            self._chained.handle(Stalled(stalled), now)
-        if (
-            stalled > self.spec.heartbeat_interval and not self.run.finished
-        ):  # after it the clock is not read
-            log.warning("this peer stood still for %.1f s: no worker is blamed for it", stalled)
+            self._replicated.handle(Stalled(stalled), now)
+        # A finished run no longer reads the clock regularly, so a gap is not a stall.
+        if stalled > self.spec.heartbeat_interval and not self.run.finished:
+            log.warning("the scheduler stalled for %.1f s; extending worker timeouts", stalled)
         return now
 
-    def handle(self, event: Event, sender: Callable[[Reply], None] | None = None) -> None:
-        """Have the run handle an event; ``sender`` is told of it as soon as all members know it."""
-        number = self._chained.handle(event, self._now())
-        if sender is not None:
-            self._senders[number] = sender
-        self.go_on()
+    def handle(self, event: Event, callback: Callable[[Reply], None] | None = None) -> None:
+        """Apply an event to the run, and pass the reply to `callback` once it is committed."""
+        number = self._replicated.handle(event, self._now())
+        if callback is not None:
+            self._reply_callbacks[number] = callback
+        self.apply_committed()
 
-    def go_on(self) -> None:
-        """Follow what the run said to events that all members know by now."""
-        for settled in self._chained.settled():
-            reply = self._obey(settled.instructions, settled.number)
-            if (told := self._senders.pop(settled.number, None)) is not None:
-                told(reply)
-        self._settled.notify()
+    def apply_committed(self) -> None:
+        """Execute the instructions of all newly committed commands."""
+        for output in self._replicated.pop_committed():
+            reply = self._execute(output.instructions, output.number)
+            if (on_reply := self._reply_callbacks.pop(output.number, None)) is not None:
+                on_reply(reply)
+        self._commits.notify()
 
-    async def _settle(self) -> None:
-        """Wait until all members know what this one does, so that it may be shown.
+    async def _wait_committed(self) -> None:
+        """Wait until the current state is committed, so that it is safe to expose.
 
         Raises:
-            NotReady: they do not answer.
+            NotReady: The backups did not acknowledge it in time.
         """
-        replica = self._chained.replica
+        replica = self._replicated.replica
         number = replica.last_index
-        if not await self._settled.until(lambda: replica.commit_index >= number, self._wait):
-            raise self._unsettled()
+        if not await self._commits.until(lambda: replica.commit_index >= number, self._max_wait):
+            raise self._commit_timeout()
 
-    def _unsettled(self) -> NotReady:
-        return NotReady(f"other members of run {self.spec.name} do not answer: ask again")
+    def _commit_timeout(self) -> NotReady:
+        return NotReady(f"timed out waiting for the backups of run {self.spec.name}: retry")
 
-    def _obey(self, instructions: list[Instruction], command: int) -> Reply:
-        """Follow what the run says to a command; return the reply to the sender of its event."""
+    def _execute(self, instructions: list[Instruction], command: int) -> Reply:
+        """Execute a command's instructions, and return the reply for the peer that sent it."""
         reply: Reply = Ack()
         for instruction in instructions:
             match instruction:
                 case Assign():
-                    self._idle.answer(instruction.worker, instruction.work, command)
+                    self._idle.deliver(instruction.worker, instruction.work, command)
                 case PermitPull():
-                    admitted = PullPermit(True, instruction.min_step, instruction.chain_version)
-                    self._pulling.answer(instruction.worker, admitted, command)
+                    permit = PullPermit(True, instruction.min_step, instruction.chain_version)
+                    self._pulling.deliver(instruction.worker, permit, command)
                 case Respond():
                     reply = instruction.message
                 case Reject():
                     reply = instruction.error
                 case StatusChanged():
-                    self._followers.notify()
+                    self._status_changes.notify()
                 case SnapshotDue():
                     self._snapshots.notify()
                 case EvictWorker():
-                    log.debug("%s", instruction.refusal)
-                    self._idle.settle(instruction.worker, instruction.refusal)
-                    self._pulling.settle(instruction.worker, instruction.refusal)
+                    log.debug("%s", instruction.error)
+                    self._idle.complete(instruction.worker, instruction.error)
+                    self._pulling.complete(instruction.worker, instruction.error)
                     self._evictions.notify()
         return reply
 
-    def _answer(self, event: Event) -> HandlerResult:
-        """Have the run handle an event, and answer its sender.
+    def _submit(self, event: Event) -> HandlerResult:
+        """Apply an event, and respond to its sender once it is committed.
 
         Raises:
-            ParamserverError: the run refuses the event.
+            ParamserverError: The run rejected the event.
         """
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self.handle(event, reply.set_result)
-        return _response(reply.result()) if reply.done() else self._answer_later(reply)
+        return _response(reply.result()) if reply.done() else self._reply_when_committed(reply)
 
-    async def _answer_later(self, reply: asyncio.Future[Reply]) -> Response:
-        """Wait until all members know the event."""
-        await asyncio.wait((reply,), timeout=self._wait)
+    async def _reply_when_committed(self, reply: asyncio.Future[Reply]) -> Response:
+        """Wait for the reply to an event, which becomes available when the event is committed."""
+        await asyncio.wait((reply,), timeout=self._max_wait)
         if not reply.done():
-            raise self._unsettled()
+            raise self._commit_timeout()
         return _response(reply.result())
 
-    async def _wait_for(self, waiting: Waiting[A], ask: Report | RequestPull) -> A | None:
-        """Have the run handle a worker's request, and return its answer; None: there is none in time.
+    async def _long_poll(self, waiting: LongPolls[A], query: Report | RequestPull) -> A | None:
+        """Submit a worker's request and wait for its result; return None on timeout.
 
         Raises:
-            NotReady: a failover could forget the request, since not all members know it.
-            ParamserverError: the run refuses the request, or drops the worker meanwhile.
+            NotReady: The request was not committed in time, so a failover could lose it.
+            ParamserverError: The run rejected the request or evicted the worker.
         """
-        who, known = PeerId(ask.worker, ask.incarnation), False
+        peer, committed = PeerId(query.worker, query.incarnation), False
 
-        def begin(told: Callable[[Reply], None]) -> None:
-            def note(reply: Reply) -> None:
-                nonlocal known
-                known = True
-                told(reply)
+        def submit(on_reply: Callable[[Reply], None]) -> None:
+            def on_commit(reply: Reply) -> None:
+                nonlocal committed
+                committed = True
+                on_reply(reply)
 
-            self.handle(ask, note)
+            self.handle(query, on_commit)
 
-        answer = await waiting.ask(
-            who,
-            begin,
-            lambda: self.handle(RequestExpired(*who, pulls=isinstance(ask, RequestPull))),
-            self._wait,
-            self._chained.replica.last_index + 1,
+        result = await waiting.poll(
+            peer,
+            submit,
+            lambda: self.handle(RequestExpired(*peer, pulls=isinstance(query, RequestPull))),
+            self._max_wait,
+            self._replicated.replica.last_index + 1,
         )
-        if answer is None and not known:
-            raise self._unsettled()
-        return answer
+        if result is None and not committed:
+            raise self._commit_timeout()
+        return result
 
-    def follow(self, placed: ClusterMap) -> None:
-        """Note by a newer map if a slice of the run has another primary: the last one may have died."""
-        before, self._primaries = self._primaries, self._primaries_in(placed)
+    def update_map(self, cluster_map: ClusterMap) -> None:
+        """Notify the run if a slice has a different primary in the new cluster map."""
+        before, self._primaries = self._primaries, self._primaries_in(cluster_map)
         if before and self._primaries and before != self._primaries:
-            self._primary_lost(placed)
+            self._primary_lost(cluster_map)
 
-    def departed(self, peers: Iterable[Member]) -> None:
-        """Note that peers lost their slices to others: if they are workers, they may be dead."""
+    def suspect(self, peers: Iterable[Member]) -> None:
+        """Mark workers as suspected because their peers were removed from the chains."""
         for peer in peers:
             if peer.id in self.run.workers.active:
-                self.handle(Departed(*peer.id))
+                self.handle(Suspected(*peer.id))
 
-    async def take_over(self, departed: Iterable[Member]) -> None:
-        """Go on after another scheduler; peers have ``departed`` since it was well, and so has its own.
+    async def take_over(self, removed: Iterable[Member]) -> None:
+        """Take over after the previous scheduler failed.
 
-        A worker there that has died has no connection to this peer that could end. So each is asked for
-        a sign of life.
+        Args:
+            removed: Peers that have been removed from the chains, including the previous scheduler.
+                Workers among them are probed, because a dead worker has no connection to this peer
+                whose closing would reveal its death.
         """
         self._primary_lost(self._view.map)
-        gone = [peer for peer in departed if peer.id in self.run.workers.active]
-        self.departed(gone)
-        await asyncio.gather(*map(self._look_for, gone))
+        suspects = [peer for peer in removed if peer.id in self.run.workers.active]
+        self.suspect(suspects)
+        await asyncio.gather(*map(self._probe, suspects))
 
-    async def _look_for(self, peer: Member) -> None:
-        """Note if a worker's peer does not answer."""
+    async def _probe(self, peer: Member) -> None:
+        """Treat a worker as disconnected unless its peer responds to a probe."""
         try:
-            answer = await self._pool.request(peer.address, Probe(), timeout=PROBE_INTERVAL)
+            result = await self._pool.request(peer.address, Probe(), timeout=PROBE_INTERVAL)
         except ParamserverError as error:
-            log.debug("%s does not answer: %s", peer.id, error)
+            log.debug("%s did not respond to a probe: %s", peer.id, error)
         else:
-            if PeerId(answer.name, answer.incarnation) == peer.id:
+            if PeerId(result.name, result.incarnation) == peer.id:
                 return
         self.handle(Disconnected(*peer.id))
 
-    def _primary_lost(self, placed: ClusterMap) -> None:
-        """Have work done again that may have died with a primary of the run's slices."""
-        if (entry := placed.tables.get(self.spec.table_name)) is not None:
+    def _primary_lost(self, cluster_map: ClusterMap) -> None:
+        """Tell the run to recompute the work that a failover of its slices may have lost."""
+        if (entry := cluster_map.tables.get(self.spec.table_name)) is not None:
             self.handle(PrimaryLost(entry.chain_version))
 
-    def _primaries_in(self, placed: ClusterMap) -> list[PeerId]:
-        """Return the peer that serves each slice of the run; there are none without a table."""
-        entry = placed.tables.get(self.spec.table_name)
-        return [placed.members[chain[0]].id for chain in entry.chains] if entry is not None else []
+    def _primaries_in(self, cluster_map: ClusterMap) -> list[PeerId]:
+        """Return the primary of each slice of the run's table; empty if there is no table."""
+        entry = cluster_map.tables.get(self.spec.table_name)
+        return [cluster_map.members[chain[0]].id for chain in entry.chains] if entry else []
 
     async def monitor_workers(self) -> None:
-        """Drop silent workers, and lend their work and that of late ones again, until cancelled."""
+        """Check timeouts periodically and fence off evicted workers, until cancelled."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._evictions.run())
                 while True:
                     self.handle(Tick())
-                    await asyncio.sleep(self._check)
+                    await asyncio.sleep(self._tick_interval)
         finally:
             self._watched.clear()
 
     def describe(self) -> RunDocument:
-        """Return the run's status for people."""
-        return describe(self.run, self._chained.time(self._now()))
+        """Return the run's status document."""
+        return describe(self.run, self._replicated.time(self._now()))
 
     def _check_run(self, name: str) -> None:
         if name != self.spec.name:
-            raise UnknownTable(f"run {name!r} is not served here: this serves {self.spec.name!r}")
+            raise UnknownTable(f"run {name!r} not found: this scheduler serves {self.spec.name!r}")
 
     def _check_worker(self, request: Request[Report | Heartbeat | RequestPull | Leave]) -> None:
-        """Refuse a worker of another attempt, whose map is behind: its work is not this attempt's."""
+        """Reject a request from a worker that is on another run or attempt."""
         self._check_run(request.message.run)
         if request.attempt != self.spec.attempt:
             raise WrongAttempt(
@@ -341,9 +348,9 @@ class SchedulerService:
                 attempt=self.spec.attempt,
             )
 
-    def _watch(self, connection: Requester, who: PeerId) -> None:
-        """Note the end of a worker's connection: it is a sign that the worker died."""
-        watched = (connection, who)
+    def _watch_connection(self, connection: Requester, peer: PeerId) -> None:
+        """Emit `Disconnected` when a worker's connection closes, a hint that the worker died."""
+        watched = (connection, peer)
         if watched in self._watched:
             return
         self._watched.add(watched)
@@ -354,7 +361,7 @@ class SchedulerService:
             service = this()
             if service is not None and watched in service._watched:
                 service._watched.remove(watched)
-                service.handle(Disconnected(*who))
+                service.handle(Disconnected(*peer))
 
         connection.add_close_callback(lost)
 
@@ -362,43 +369,47 @@ class SchedulerService:
     async def _report(self, request: Request[Report]) -> Response:
         report = request.message
         self._check_worker(request)
-        who = PeerId(report.worker, report.incarnation)
+        peer = PeerId(report.worker, report.incarnation)
         if report.evaluated and request.body:
             self.handle(EvalStatsReceived(report.evaluated[0].lease, bytes(request.body)))
-        self._watch(request.connection, who)
+        self._watch_connection(request.connection, peer)
         if not report.wants_work:
-            return await await_response(self._answer(report))
-        work = await self._wait_for(self._idle, report)
+            return await await_response(self._submit(report))
+        work = await self._long_poll(self._idle, report)
         return Response(work or Ack())
 
     @handles(RequestPull)
-    async def _admit(self, request: Request[RequestPull]) -> Response:
-        ask = request.message
+    async def _request_pull(self, request: Request[RequestPull]) -> Response:
+        query = request.message
         self._check_worker(request)
-        found = await self._wait_for(self._pulling, ask)
-        return Response(found or PullPermit(ready=False, min_step=0))
+        result = await self._long_poll(self._pulling, query)
+        return Response(result or PullPermit(ready=False, min_step=0))
 
-    def _notice(self, request: Request[Heartbeat | Leave]) -> HandlerResult:
+    def _worker_event(self, request: Request[Heartbeat | Leave]) -> HandlerResult:
         self._check_worker(request)
-        return self._answer(request.message)
+        return self._submit(request.message)
 
     @handles(WatchRun)
-    async def _follow(self, request: Request[WatchRun]) -> Response:
-        ask = request.message
-        self._check_run(ask.run)
-        await self._followers.until(lambda: self.run.serial > ask.after, self._wait)
+    async def _watch_run(self, request: Request[WatchRun]) -> Response:
+        query = request.message
+        self._check_run(query.run)
+        await self._status_changes.until(lambda: self.run.serial > query.after, self._max_wait)
         silent = self._now() > self._driver_deadline
         status = RunStatus(self.run.serial, self.describe(), driver_silent=silent)
-        await self._settle()  # after describing, so that no failover can take back a reported event
+        await (
+            self._wait_committed()
+        )  # after describing, so no failover can roll back what we report
         return Response(status)
 
     @handles(AwaitDirective)
-    async def _drive(self, request: Request[AwaitDirective]) -> Response:
-        ask = request.message
-        self._check_run(ask.run)
-        await self._followers.until(lambda: self.run.serial > ask.after, self._wait)
-        directive = direct(self.run, self._chained.time(self._now()))
-        await self._settle()  # after describing, so that no failover can take back a reported event
+    async def _await_directive(self, request: Request[AwaitDirective]) -> Response:
+        query = request.message
+        self._check_run(query.run)
+        await self._status_changes.until(lambda: self.run.serial > query.after, self._max_wait)
+        directive = build_directive(self.run, self._replicated.time(self._now()))
+        await (
+            self._wait_committed()
+        )  # after describing, so no failover can roll back what we report
         # The driver does not poll while it transfers weights, which may take arbitrarily long.
         busy = directive.initializing or directive.save_best is not None
         self._driver_deadline = math.inf if busy else self._now() + self.spec.recovery_timeout
@@ -408,34 +419,34 @@ class SchedulerService:
     async def _await_snapshot(self, request: Request[AwaitSnapshot]) -> Response:
         step = request.message.step
         self._check_run(request.message.run)
-        await self._snapshots.until(lambda: self.run.snapshot_at(step) is not None, self._wait)
-        await self._settle()
+        await self._snapshots.until(lambda: self.run.snapshot_at(step) is not None, self._max_wait)
+        await self._wait_committed()
         return Response(self.run.snapshot_at(step) or SnapshotAt(step=step, state=None))
 
     @handles(AwaitStep)
     async def _await_step(self, request: Request[AwaitStep]) -> Response:
         step = request.message.step
         self._check_run(request.message.run)
-        await self._followers.until(
-            lambda: self.run.finished or self.run.step.number > step, self._wait
+        await self._status_changes.until(
+            lambda: self.run.finished or self.run.step.number > step, self._max_wait
         )
-        await self._settle()
-        over = self.run.finished
-        examples, loss = self.run.step.loss_of(step) or (0 if over else None, 0.0)
-        return Response(StepLoss(examples, loss, over or self.run.stopped_because is not None))
+        await self._wait_committed()
+        finished = self.run.finished
+        examples, loss = self.run.step.loss_of(step) or (0 if finished else None, 0.0)
+        return Response(StepLoss(examples, loss, finished or self.run.stopped_because is not None))
 
     @handles(FetchEvalStats)
-    def _ask_measured(self, request: Request[FetchEvalStats]) -> Response:
-        ask = request.message
-        self._check_run(ask.run)
+    def _fetch_eval_stats(self, request: Request[FetchEvalStats]) -> Response:
+        query = request.message
+        self._check_run(query.run)
         current = self.run.evaluations.current
-        found = current.stats.get(ask.start, b"") if current is not None else b""
-        chunk = found[max(ask.offset, 0) :][:MAX_CHUNK_BYTES]
-        return Response(EvalStatsChunk(size=len(found), chunk=chunk))
+        result = current.stats.get(query.start, b"") if current is not None else b""
+        chunk = result[max(query.offset, 0) :][:MAX_CHUNK_BYTES]
+        return Response(EvalStatsChunk(size=len(result), chunk=chunk))
 
-    def _order(self, request: Request[Order]) -> HandlerResult:
+    def _control(self, request: Request[ControlRequest]) -> HandlerResult:
         self._check_run(request.message.run)
-        return self._answer(request.message)
+        return self._submit(request.message)
 
 
 def _response(reply: Reply) -> Response:

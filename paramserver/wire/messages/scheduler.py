@@ -1,4 +1,8 @@
-"""Messages between workers, drivers and the scheduler of a run. Kinds 96 to 127."""
+"""Messages between a run's scheduler and its workers, driver and operators (kinds 96 to 127).
+
+In requests, `run` is the run's name, and `worker` and `incarnation` identify the sender. Example
+positions index the epoch's permutation, and ranges are half-open.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,10 @@ Increment = Annotated[int, Field(ge=0, le=1 << 40)]
 
 @message(98)
 class Ack:
-    """The report was noted; there is no work within the time a request may wait: ask again.
+    """The request was committed. In reply to a request for work, it means "none yet, poll again".
 
-    ``lease_revoked`` is True if the worker's lease was ended before its last example.
+    Attributes:
+        lease_revoked: The worker's lease has ended, so it must not train on the rest of the range.
     """
 
     lease_revoked: bool = False
@@ -27,13 +32,13 @@ class Ack:
 
 @message(99)
 class InitWeights:
-    """Work: make the initial weights from the seed and set them."""
+    """Task: create the initial weights from `seed` and upload them to the shards."""
 
     seed: int
 
 
 class MicrobatchSpan(NamedTuple):
-    """A microbatch of a step: positions ``[start, stop)`` of the epoch's permutation."""
+    """A microbatch: its index in the step, and positions `[start, stop)` in the epoch."""
 
     microbatch: int
     start: int
@@ -42,10 +47,12 @@ class MicrobatchSpan(NamedTuple):
 
 @message(100)
 class Microbatches:
-    """Work of bsp: compute microbatches of a step from its weights.
+    """BSP task: compute and push some microbatches of a step, using that step's weights.
 
-    ``examples`` are those of all microbatches of the step. In local training each microbatch takes so many
-    ``steps``: fewer in the last step of an epoch, so that they are of the same size.
+    Attributes:
+        examples: Number of examples in all microbatches of the step.
+        local_steps: Local optimizer steps per microbatch. The last step of an epoch has fewer local
+            steps rather than smaller ones.
     """
 
     step: int
@@ -57,9 +64,11 @@ class Microbatches:
 
 @message(101)
 class TrainRange:
-    """Work of ssp and asp: positions ``[start, stop)`` of the epoch's permutation.
+    """SSP or ASP task: train on positions `[start, stop)` of an epoch under a lease.
 
-    ``step`` is the worker's own step as the scheduler counts it.
+    Attributes:
+        batch_size: Examples per push.
+        step: The worker's step as counted by the scheduler.
     """
 
     lease: int
@@ -72,10 +81,13 @@ class TrainRange:
 
 @message(102)
 class Evaluate:
-    """Work: evaluate examples ``[start, stop)`` of a split ("validation" or "test").
+    """Task: evaluate examples `[start, stop)` of a split under a lease.
 
-    In bsp the weights are those at the beginning of ``step``, else the present ones, which stand
-    still. All ranges of one pass, which has a ``number`` of its own, use the same weights.
+    Attributes:
+        step: In BSP, use the weights at the start of this step. None means the current weights,
+            which do not change during the pass.
+        split: "validation" or "test".
+        pass_id: Identifies the pass. All ranges of a pass use the same weights.
     """
 
     lease: int
@@ -88,7 +100,7 @@ class Evaluate:
 
 @message(103)
 class Finished:
-    """There is no more work in this run: ``status`` is done, stopped or failed."""
+    """The run has ended, with `status` "done", "stopped" or "failed"."""
 
     status: str
     error: str | None
@@ -98,7 +110,7 @@ Work = InitWeights | Microbatches | TrainRange | Evaluate | Finished
 
 
 class MicrobatchDone(NamedTuple):
-    """What a worker found on a microbatch of a step (bsp)."""
+    """Result of a BSP microbatch: metrics summed over its examples."""
 
     step: int
     microbatch: int
@@ -107,7 +119,7 @@ class MicrobatchDone(NamedTuple):
 
 
 class RangeDone(NamedTuple):
-    """What a worker found on a minibatch of its lease (ssp, asp), which ``reached`` this position."""
+    """Result of one SSP or ASP push, which advanced a lease to `position`."""
 
     lease: int
     position: int
@@ -116,7 +128,7 @@ class RangeDone(NamedTuple):
 
 
 class RangeEvaluated(NamedTuple):
-    """What a worker found on the examples that it evaluated under a lease."""
+    """Result of an evaluation lease: metrics summed over its examples."""
 
     lease: int
     examples: int
@@ -124,7 +136,7 @@ class RangeEvaluated(NamedTuple):
 
 
 class PushCounts(NamedTuple):
-    """Logical pushes by their outcome."""
+    """Numbers of pushes by outcome. A push counts once, however many slices it spans."""
 
     applied: Increment = 0
     duplicate: Increment = 0
@@ -132,7 +144,7 @@ class PushCounts(NamedTuple):
 
 
 class VersionStaleness(NamedTuple):
-    """The sum of version staleness over this number of slices."""
+    """Staleness in updates between pull and push, summed over `slices` slices."""
 
     total: Increment = 0
     slices: Increment = 0
@@ -140,18 +152,25 @@ class VersionStaleness(NamedTuple):
 
 @message(96)
 class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Evaluate | Finished]):
-    """What a worker did since its last report; ``wants_work`` asks for work.
+    """A worker's results since its previous report, optionally with a request for work.
 
-    Reports of a worker are
-    numbered from 1; a report sent twice under one number counts once. Body: what was measured on the
-    test examples of ``evaluated``, which is one range then; only learners read it.
+    The body may contain evaluation statistics for the test examples in `evaluated`, which then has
+    a single entry. The scheduler stores them without parsing them.
 
-    ``repeated`` counts examples that were computed anew though their push may have reached some
-    primaries before it was given up. ``fatal_error`` says why the worker cannot work on this run at all,
-    ``non_finite_error`` why its last result was not finite, ``transient_error`` why its last attempt at its work
-    failed, as when a shard does not answer. Devices of one ``kind`` compute the same bits. ``chain_version`` is
-    the newest chain version of the table that the worker knew: before it pushed the first of ``microbatches``,
-    or after the last of ``ranges`` was applied.
+    Attributes:
+        device: Name of the worker's compute device.
+        data: Fingerprint of the worker's dataset.
+        wants_work: Whether to reply with the next task.
+        number: Sequence number, starting at 1. A report that is sent twice is counted once.
+        initialized: The worker has uploaded the initial weights.
+        repeated: Examples to be recomputed after an abandoned push that some primaries may have
+            applied.
+        non_finite_error: Describes a result that was NaN or infinite.
+        fatal_error: Why the worker cannot work on this run at all.
+        transient_error: Why its last attempt at a task failed, such as an unreachable shard.
+        kind: Device kind. Devices of the same kind produce bit-identical results.
+        chain_version: Newest chain version of the table that the worker knew before pushing the
+            first of `microbatches`, or after the last of `ranges` was applied.
     """
 
     run: str
@@ -191,9 +210,12 @@ class Heartbeat(RequestMessage[Ack]):
 
 @message(105)
 class PullPermit:
-    """Answer to `RequestPull`; ``min_step`` is the smallest active step; not ``ready``: ask again.
+    """Reply to `RequestPull`.
 
-    The worker may pull once it knows a map in which the table has this chain version, or a newer one.
+    Attributes:
+        ready: Whether the worker may pull. If False, it must poll again.
+        min_step: Step of the slowest worker that holds a lease.
+        chain_version: The worker must know at least this chain version of the table to pull.
     """
 
     ready: bool
@@ -203,7 +225,7 @@ class PullPermit:
 
 @message(104)
 class RequestPull(RequestMessage[PullPermit]):
-    """Ask if a worker may pull for iteration ``step`` (ssp)."""
+    """Wait until the SSP staleness bound permits a worker to pull for `step`."""
 
     run: str
     worker: str
@@ -213,7 +235,7 @@ class RequestPull(RequestMessage[PullPermit]):
 
 @message(107)
 class RunStatus:
-    """A run's state for people: see `paramserver.scheduler.report.describe`."""
+    """Reply to `WatchRun`: the run's status document and its change counter `serial`."""
 
     serial: int
     state: Annotated[RunDocument, SkipValidation]
@@ -223,16 +245,19 @@ class RunStatus:
 
 @message(106)
 class WatchRun(RequestMessage[RunStatus]):
-    """Ask for a run's snapshot once its serial is beyond ``after`` (or the wait allowed is over)."""
+    """Long-poll a run's status until its `serial` exceeds `after` or the poll times out."""
 
     run: str
     after: int
 
 
 class BestWeights(NamedTuple):
-    """Weights that a validation found best: those at the beginning of ``step``, or the present ones.
+    """Identifies the weights with the best validation result so far.
 
-    ``number`` is that of the validation's pass.
+    Attributes:
+        pass_id: The validation pass.
+        step: In BSP, the weights at the start of this step. None means the current weights.
+        validation: The validation result.
     """
 
     pass_id: int
@@ -242,12 +267,17 @@ class BestWeights(NamedTuple):
 
 @message(122)
 class Directive:
-    """What a run's driver has to do now.
+    """Reply to `AwaitDirective`: the actions that a run needs from its driver.
 
-    ``begin``: bring the weights or the checkpoint with which this ``attempt`` begins, if there are any.
-    ``keep``: write these weights, and say so by `BestModelSaved`; the run waits for it. ``checkpoint`` is the
-    number of the next one, to be written if it is ``asked`` for or due; None: not now. ``over``: fetch
-    the result. ``state`` is the run's state for people, as in `RunStatus`.
+    Attributes:
+        serial: The run's change counter.
+        attempt: The run's current attempt.
+        initializing: Upload the checkpoint or initial weights for this attempt, if there are any.
+        save_best: Save these weights and send `BestModelSaved`. Training waits until then.
+        checkpoint: Number of the next checkpoint, or None if none can be taken now.
+        checkpoint_requested: An operator requested a checkpoint.
+        finished: The run has ended; fetch the result.
+        state: The run's status document.
     """
 
     serial: int
@@ -262,7 +292,7 @@ class Directive:
 
 @message(121)
 class AwaitDirective(RequestMessage[Directive]):
-    """Ask for the directive of a run's driver once the run's serial is beyond ``after``."""
+    """Long-poll the driver's directive until the run's `serial` exceeds `after`."""
 
     run: str
     after: int
@@ -270,7 +300,7 @@ class AwaitDirective(RequestMessage[Directive]):
 
 @message(108)
 class StopRun(RequestMessage[Ack]):
-    """End a run in good order: no more work is leased, work under way is finished."""
+    """Stop a run gracefully: assign no new work and let work in progress finish."""
 
     run: str
     reason: str
@@ -278,12 +308,16 @@ class StopRun(RequestMessage[Ack]):
 
 @message(110)
 class SnapshotAt:
-    """Answer to `TakeSnapshot` and `AwaitSnapshot`: see `paramserver.scheduler.run.Run.progress`.
+    """Reply to `TakeSnapshot` and `AwaitSnapshot`: the scheduler's state for a checkpoint.
 
-    The weights at the beginning of ``step`` belong to the state. Outside bsp ``step`` is None, and
-    the present weights do, of primaries under chain version ``chain_version`` or a newer one. Without a
-    ``state`` the step has not come yet: ask for it by `AwaitSnapshot`. ``over`` is True if it will
-    not, because training ended, the workers are gone, or it has passed.
+    Attributes:
+        step: In BSP, the state matches the weights at the start of this step. None means that it
+            matches the current weights.
+        state: See `paramserver.scheduler.progress.Progress`. None if `step` has not been reached;
+            use `AwaitSnapshot` to wait for it.
+        unavailable: There will be no state for `step`: training ended, no workers are left, or the
+            step has passed.
+        chain_version: Read the current weights only from primaries with at least this version.
     """
 
     step: int | None
@@ -294,10 +328,13 @@ class SnapshotAt:
 
 @message(124)
 class StepLoss:
-    """Answer to `AwaitStep`: the sums over a step's examples; None: it has not closed yet.
+    """Reply to `AwaitStep`.
 
-    If the run ``stops``, its driver has to end it with the best weights. A run that is over has none of
-    the examples of a step that was open.
+    Attributes:
+        examples: Number of examples in the step; None if the step is still open, and 0 if the run
+            ended before the step closed.
+        loss: Loss summed over those examples.
+        stopping: The run is stopping, so the driver must end it with the best weights.
     """
 
     examples: int | None
@@ -307,7 +344,7 @@ class StepLoss:
 
 @message(123)
 class AwaitStep(RequestMessage[StepLoss]):
-    """Ask what workers found with the weights of ``step``, once they all have (runs with a solver)."""
+    """Long-poll the loss of `step` until all its microbatches are reported (solver runs)."""
 
     run: str
     step: int
@@ -315,9 +352,11 @@ class AwaitStep(RequestMessage[StepLoss]):
 
 @message(125)
 class SolverStepDone(RequestMessage[Ack]):
-    """The weights of ``step`` are in place: train on with them, or end the run if it is ``over``.
+    """The driver's solver has set the weights for `step`.
 
-    The minibatch stays until the solver ``next_minibatch`` on to the next one.
+    Attributes:
+        next_minibatch: Advance to the next minibatch instead of reusing the current one.
+        finished: End training with these weights.
     """
 
     run: str
@@ -328,9 +367,12 @@ class SolverStepDone(RequestMessage[Ack]):
 
 @message(109)
 class TakeSnapshot(RequestMessage[SnapshotAt]):
-    """Ask for the run's state for a checkpoint: in bsp as of ``ahead`` steps from now, else now.
+    """Request the scheduler's state for a checkpoint.
 
-    Without workers it is now in bsp too. ``closed`` names a step that all shards have closed.
+    Attributes:
+        ahead: In BSP with active workers, capture the state this many steps from now. Otherwise the
+            state is captured immediately.
+        closed: A step that all shards have closed, although no worker reported its completion.
     """
 
     run: str
@@ -340,7 +382,7 @@ class TakeSnapshot(RequestMessage[SnapshotAt]):
 
 @message(111)
 class AwaitSnapshot(RequestMessage[SnapshotAt]):
-    """Ask for the state as of ``step``, once it has come."""
+    """Long-poll the state that `TakeSnapshot` scheduled for `step`."""
 
     run: str
     step: int
@@ -348,7 +390,7 @@ class AwaitSnapshot(RequestMessage[SnapshotAt]):
 
 @message(112)
 class ResumeRun(RequestMessage[Ack]):
-    """Let a resumed run begin: its weights are in place, ``updates`` of them; its state is this."""
+    """Resume a run from checkpoint `state`; the shards hold weights with `updates` updates."""
 
     run: str
     state: dict[str, object]
@@ -357,21 +399,21 @@ class ResumeRun(RequestMessage[Ack]):
 
 @message(114)
 class CheckpointRequested:
-    """Answer to `RequestCheckpoint`: the snapshot's ``checkpoint`` will have this number or a later."""
+    """Reply to `RequestCheckpoint`: any checkpoint numbered `number` or higher satisfies it."""
 
     number: int
 
 
 @message(113)
 class RequestCheckpoint(RequestMessage[CheckpointRequested]):
-    """Ask the run's driver, through the scheduler, for a checkpoint."""
+    """Ask the scheduler to have the run's driver write a checkpoint."""
 
     run: str
 
 
 @message(115)
 class CheckpointDone(RequestMessage[Ack]):
-    """Tell that checkpoint ``number`` was written to ``folder``, or why not."""
+    """The driver wrote checkpoint `number` to `directory`, or failed with `error`."""
 
     run: str
     number: int
@@ -381,7 +423,7 @@ class CheckpointDone(RequestMessage[Ack]):
 
 @message(116)
 class SetBatchSize(RequestMessage[Ack]):
-    """Change the minibatch of a run under way, from the next step (bsp) or lease on."""
+    """Change a run's batch size, starting with the next step (BSP) or lease (SSP, ASP)."""
 
     run: str
     batch_size: int
@@ -389,7 +431,7 @@ class SetBatchSize(RequestMessage[Ack]):
 
 @message(117)
 class Leave(RequestMessage[Ack]):
-    """A worker leaves in good order: it has reported all it did, and takes no more work."""
+    """A worker shuts down gracefully: it has reported all results and accepts no more work."""
 
     run: str
     worker: str
@@ -398,7 +440,7 @@ class Leave(RequestMessage[Ack]):
 
 @message(118)
 class BestModelSaved(RequestMessage[Ack]):
-    """The driver has kept the weights that validation pass ``number`` found best."""
+    """The driver has saved the best weights, found by validation pass `pass_id`."""
 
     run: str
     pass_id: int
@@ -406,7 +448,7 @@ class BestModelSaved(RequestMessage[Ack]):
 
 @message(120)
 class EvalStatsChunk:
-    """Answer to `FetchEvalStats`: the next bytes of ``size``; 0 if that range was not measured."""
+    """Reply to `FetchEvalStats`: the next `chunk` of `size` bytes in total; size 0 if none."""
 
     size: int
     chunk: bytes
@@ -414,7 +456,7 @@ class EvalStatsChunk:
 
 @message(119)
 class FetchEvalStats(RequestMessage[EvalStatsChunk]):
-    """Ask what was measured on the range of test examples from ``start``, beginning at a byte of it."""
+    """Fetch the evaluation statistics of the test range at `start`, from byte `offset`."""
 
     run: str
     start: int

@@ -16,13 +16,13 @@ from paramserver.scheduler.state import MetricSums
 from paramserver.spec.run import EarlyStoppingSpec, Phase, RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import Evaluate, Report
-from tests.harness.runs import done, dropped, handled, work_for
+from tests.harness.runs import apply_event, request_work, results_for, tick
 
 ME = PeerId("me", 1)
 
 
 def validated(limits: EarlyStoppingSpec, losses: list[float]) -> tuple[EarlyStopping, str | None]:
-    spec = run_of().spec.model_copy(update={"early_stopping": limits})
+    spec = create_run().spec.model_copy(update={"early_stopping": limits})
     stopping, why = EarlyStopping(spec), None
     for epoch, loss in enumerate(losses, 1):
         why = stopping.record(
@@ -34,7 +34,7 @@ def validated(limits: EarlyStoppingSpec, losses: list[float]) -> tuple[EarlyStop
     return stopping, why
 
 
-def test_patience_counts_epochs_without_an_improvement_beyond_the_threshold() -> None:
+def test_patience_counts_validations_without_improvement() -> None:
     limits = EarlyStoppingSpec(patience=2, min_delta=0.1)
     stopping, why = validated(limits, [1.0, 0.95, 0.8, 0.75, 0.72, 0.1])
     assert stopping.history.best is not None
@@ -57,8 +57,8 @@ def test_custom_metric_needs_a_mode(mode: Any, best: int) -> None:
 
 def test_unreported_metric_fails_the_run() -> None:
     limits = EarlyStoppingSpec(metric="bleu", mode="max")
-    run = Run(run_of().spec.model_copy(update={"early_stopping": limits}), 0.0)
-    tell(run, 0.0)
+    run = Run(create_run().spec.model_copy(update={"early_stopping": limits}), 0.0)
+    send_report(run, 0.0)
     while not run.finished:
         play(run, 1.0, 0.0)
     assert (run.status, run.exit_code) == ("failed", 2)
@@ -68,7 +68,7 @@ def test_unreported_metric_fails_the_run() -> None:
 NUMBERS = itertools.count(1)
 
 
-def tell(run: Run, now: float, **said: Any) -> None:
+def send_report(run: Run, now: float, **fields: Any) -> None:
     report = Report(
         run="r",
         worker="me",
@@ -77,20 +77,20 @@ def tell(run: Run, now: float, **said: Any) -> None:
         data="",
         wants_work=False,
         number=next(NUMBERS),
-        **said,
+        **fields,
     )
-    handled(run, report, now)
+    apply_event(run, report, now)
 
 
 def play(run: Run, loss: float, now: float) -> None:
-    """Do one piece of work of a bsp run with a single microbatch."""
-    work = work_for(run, ME, now)
+    """Complete one task of a BSP run that has a single microbatch."""
+    work = request_work(run, ME, now)
     if isinstance(work, Evaluate):
         loss *= work.stop - work.start
-    tell(run, now, **done(work, loss, 0))
+    send_report(run, now, **results_for(work, loss, 0))
 
 
-def run_of(**limits: float) -> Run:
+def create_run(**limits: float) -> Run:
     spec = RunSpec(
         name="r",
         table=TableSpec(size=4, consistency="bsp"),
@@ -102,29 +102,31 @@ def run_of(**limits: float) -> Run:
         early_stopping=EarlyStoppingSpec.model_validate(limits),
     )
     run = Run(spec, 0.0)
-    tell(run, 0.0)
+    send_report(run, 0.0)
     return run
 
 
-def test_training_stops_when_validation_gets_no_better_and_is_still_tested() -> None:
-    run = run_of(patience=3)
+def test_early_stopped_run_is_still_tested() -> None:
+    run = create_run(patience=3)
     now = 0.0
     while not run.finished:
         now += 1.0
         play(run, max(1.0 - run.statistics.epochs_done * 0.2, 0.4), now)
         if run.evaluations.pending_best is not None:
             assert run.phase is Phase.VALIDATE
-            assert work_for(run, ME, now) is None, "no worker trains before the best is kept"
+            assert request_work(run, ME, now) is None, (
+                "no worker trains before the best model is saved"
+            )
             run.best_model_saved(run.evaluations.pending_best, now)
     assert (run.status, run.statistics.epochs_done, run.statistics.test.examples) == ("done", 6, 3)
     assert run.early_stopping.history.best is not None
     assert run.early_stopping.history.best["epoch"] == 3
     assert "early stopping" in str(run.stopped_because)
-    assert run.statistics.seconds(now) == 2 * 6  # a second a step, validations aside
+    assert run.statistics.seconds(now) == 2 * 6  # one second per step, excluding validation
 
 
-def test_training_stops_when_its_time_is_over() -> None:
-    run = run_of(max_seconds=7.0)
+def test_time_limit_stops_training() -> None:
+    run = create_run(max_seconds=7.0)
     now = 0.0
     while not run.finished:
         now += 1.0
@@ -132,20 +134,18 @@ def test_training_stops_when_its_time_is_over() -> None:
         if run.evaluations.pending_best is not None:
             run.best_model_saved(run.evaluations.pending_best, now)
     assert run.status == "done"
-    assert run.stopped_because == "early stopping: 7 s of training are over"
+    assert run.stopped_because == "early stopping: reached the time limit of 7 s"
     assert 7 <= run.statistics.seconds(now) <= 9
 
 
 @pytest.mark.parametrize(
     ("phase", "split"), [(Phase.VALIDATE, "validation"), (Phase.EVALUATE, "test")]
 )
-def test_a_validation_or_test_loss_that_is_not_finite_fails_the_run(
-    phase: Phase, split: str
-) -> None:
+def test_non_finite_evaluation_loss_fails_the_run(phase: Phase, split: str) -> None:
     validates = phase is Phase.VALIDATE
     changes = {"epochs": 2, "validation_examples": 5 if validates else 0}
-    run = Run(run_of().spec.model_copy(update=changes), 0.0)
-    tell(run, 0.0)
+    run = Run(create_run().spec.model_copy(update=changes), 0.0)
+    send_report(run, 0.0)
     while run.phase is not phase:
         play(run, 1.0, 0.0)
     play(run, float("nan"), 0.0)
@@ -153,20 +153,20 @@ def test_a_validation_or_test_loss_that_is_not_finite_fails_the_run(
     assert f"diverged: the {split} loss" in str(run.error)
 
 
-def test_a_driver_that_keeps_nothing_holds_the_run_for_a_timeout_only() -> None:
-    run = run_of()
+def test_wait_for_the_best_model_times_out() -> None:
+    run = create_run()
     while run.evaluations.pending_best is None:
         play(run, 1.0, 0.0)
     run.workers.record_heartbeat(ME, 9.0)
-    dropped(run, 9.9)
+    tick(run, 9.9)
     assert run.phase is Phase.VALIDATE
     run.workers.record_heartbeat(ME, 10.1)
-    dropped(run, 10.1)
+    tick(run, 10.1)
     assert run.phase is Phase.TRAIN
 
 
-def test_a_run_that_stopped_early_has_stopped_in_its_next_attempt_too() -> None:
-    run = run_of(patience=3)
+def test_early_stop_persists_after_resume() -> None:
+    run = create_run(patience=3)
     while not run.finished:
         play(run, 1.0, 0.0)
         if run.evaluations.pending_best is not None:
@@ -177,10 +177,10 @@ def test_a_run_that_stopped_early_has_stopped_in_its_next_attempt_too() -> None:
     assert again.phase is Phase.EVALUATE, "there is nothing to train"
     longer = Run(run.spec.model_copy(update={"epochs": 60}), 0.0)
     longer.restore(state, state["steps"], 0.0)
-    assert longer.phase is Phase.TRAIN, "more epochs were asked for"
+    assert longer.phase is Phase.TRAIN, "more epochs were requested"
     shorter = Run(run.spec.model_copy(update={"epochs": 40}), 0.0)
     shorter.restore(state, state["steps"], 0.0)
-    assert shorter.phase is Phase.EVALUATE, "fewer epochs were asked for"
+    assert shorter.phase is Phase.EVALUATE, "fewer epochs were requested"
     patient = run.spec.model_copy(update={"early_stopping": EarlyStoppingSpec(patience=9)})
     going_on = Run(patient, 0.0)
     going_on.restore(state, state["steps"], 0.0)
@@ -190,19 +190,19 @@ def test_a_run_that_stopped_early_has_stopped_in_its_next_attempt_too() -> None:
     late = Run(timed, 0.0)
     late.restore(state, state["steps"], 0.0)
     assert late.phase is Phase.EVALUATE, "not one step more"
-    assert late.stopped_because == "early stopping: 5 s of training are over"
+    assert late.stopped_because == "early stopping: reached the time limit of 5 s"
 
 
-def test_best_weights_that_were_not_kept_yet_are_found_again_by_the_next_attempt() -> None:
-    run = run_of(patience=3)
+def test_resume_repeats_the_validation_of_an_unsaved_best_model() -> None:
+    run = create_run(patience=3)
     while run.evaluations.pending_best is None:
         play(run, 1.0, 0.0)
     again = Run(run.spec, 0.0)
     state = json.loads(json.dumps(run.progress(100.0)))
-    assert state["seconds"] == 0.0, "a validation's time is not training's"
+    assert state["seconds"] == 0.0, "validation does not count as training time"
     again.restore(state, run.statistics.steps, 0.0)
     assert again.phase is Phase.VALIDATE
-    tell(again, 0.0)
+    send_report(again, 0.0)
     while again.evaluations.pending_best is None:
         play(again, 1.0, 0.0)
     assert again.early_stopping.history == run.early_stopping.history
@@ -210,8 +210,8 @@ def test_best_weights_that_were_not_kept_yet_are_found_again_by_the_next_attempt
     assert again.phase is Phase.TRAIN
 
 
-def losses_of(run: Run, losses: list[float]) -> Run:
-    """Train one epoch after the other with these losses, until the run ends."""
+def train_with_losses(run: Run, losses: list[float]) -> Run:
+    """Train one epoch per given loss, then run any final evaluation."""
     for epoch, loss in enumerate(losses, 1):
         while not run.finished and run.statistics.epochs_done < epoch:
             play(run, 10 * loss, 0.0)  # the sum over a step
@@ -223,22 +223,20 @@ def losses_of(run: Run, losses: list[float]) -> Run:
 @pytest.mark.parametrize(
     ("losses", "status"),
     [
-        ([2.0, 1e6, 900.0, 30.0, 2.0], "done"),  # it comes down again
-        ([2.0, 1.0, 1e6, 1e6], "failed"),  # it stays there: no epoch more
-        ([1e9, 400.0, 300.0, 200.0, 100.0], "failed"),  # it falls, but ends far above
+        ([2.0, 1e6, 900.0, 30.0, 2.0], "done"),  # recovers
+        ([2.0, 1.0, 1e6, 1e6], "failed"),  # stays exploded: fails at once
+        ([1e9, 400.0, 300.0, 200.0, 100.0], "failed"),  # improves, but ends exploded
         ([2.0, 2.0, 1.0, 1.0, float("inf")], "failed"),
-        ([9.0, 2.4, 2.5, 2.4, 2.5], "done"),  # it learns nothing
+        ([9.0, 2.4, 2.5, 2.4, 2.5], "done"),  # does not learn
     ],
 )
-def test_a_loss_that_explodes_and_stays_there_fails_the_run(
-    losses: list[float], status: str
-) -> None:
-    spec = run_of().spec.model_copy(
+def test_persistently_exploded_loss_fails_the_run(losses: list[float], status: str) -> None:
+    spec = create_run().spec.model_copy(
         update={"epochs": 5, "validation_examples": 0, "untrained_loss": 2.3}
     )
     run = Run(spec, 0.0)
-    tell(run, 0.0)
-    losses_of(run, losses)
+    send_report(run, 0.0)
+    train_with_losses(run, losses)
     assert run.status == status
     assert run.statistics.epochs_done == len(losses)
     if status == "failed":

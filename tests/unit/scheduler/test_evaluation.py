@@ -1,4 +1,4 @@
-"""Evaluation in ranges, whose results are added up in one order."""
+"""Evaluation ranges are summed in a fixed order."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from paramserver.scheduler.evaluation import Evaluation
 from paramserver.scheduler.state import MetricSums
 
 
-def test_the_sum_is_the_same_bits_in_whatever_order_ranges_come() -> None:
+def test_total_is_bit_identical_in_any_report_order() -> None:
     totals = set()
     for seed in range(20):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         evaluation = Evaluation.create(1, "test", 7500)
-        lent = [span for span in iter(evaluation.next_range, None) if span is not None]
-        assert [len(span) for span in lent] == [1000] * 7 + [500]
-        again = lent.pop()
+        assigned = [span for span in iter(evaluation.next_range, None) if span is not None]
+        assert [len(span) for span in assigned] == [1000] * 7 + [500]
+        again = assigned.pop()
         evaluation.requeue(again)
         assert evaluation.next_range() == again
-        lent.append(again)
-        chance.shuffle(lent)
-        for span in lent:
+        assigned.append(again)
+        rng.shuffle(assigned)
+        for span in assigned:
             assert evaluation.remaining
             evaluation.record(
                 span, MetricSums(len(span), {"loss": 0.1 * span.start + 1e-9, "accuracy": 1}), b""

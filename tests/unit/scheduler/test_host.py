@@ -1,4 +1,4 @@
-"""The state of a run as a peer without its scheduler gets it."""
+"""Fetching a run's summary from a scheduler on another peer."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from paramserver.base.identity import PeerId
 from paramserver.scheduler.host import SchedulerHost
 from tests.harness.run_states import epoch_end, state
 
-TOLD = state(epoch_end(1), run="r", loss=0.5, error=None, stopped_because=None)
+STATUS = state(epoch_end(1), run="r", loss=0.5, error=None, stopped_because=None)
 
 
-def host_that_hears(answer: dict[str, Any]) -> SchedulerHost:
-    """Return the host of a peer to which the run's scheduler, on another peer, gives this answer."""
+def host_with_reply(answer: dict[str, Any]) -> SchedulerHost:
+    """Return a host whose remote scheduler replies with the given status."""
 
     class Links:
         async def request(self, *_: object, **__: object) -> Any:
@@ -30,11 +30,11 @@ def host_that_hears(answer: dict[str, Any]) -> SchedulerHost:
 
 
 async def test_remote_run_document_is_read() -> None:
-    found = await host_that_hears(TOLD).fetch_summary()
-    assert found is not None
-    assert found["events"] == TOLD["events"]
+    result = await host_with_reply(STATUS).fetch_summary()
+    assert result is not None
+    assert result["events"] == STATUS["events"]
 
 
-@pytest.mark.parametrize("strange", [{"phase": None}, {"workers": 3}, {"events": [{}]}])
-async def test_a_state_that_cannot_be_read_is_none(strange: dict[str, Any]) -> None:
-    assert await host_that_hears({**TOLD, **strange}).fetch_summary() is None
+@pytest.mark.parametrize("invalid", [{"phase": None}, {"workers": 3}, {"events": [{}]}])
+async def test_invalid_summary_returns_none(invalid: dict[str, Any]) -> None:
+    assert await host_with_reply({**STATUS, **invalid}).fetch_summary() is None

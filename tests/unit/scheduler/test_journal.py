@@ -11,11 +11,11 @@ from paramserver.scheduler.report import describe
 from paramserver.scheduler.run import Run
 from paramserver.wire.messages.run_document import JournalEvent
 from paramserver.wire.messages.scheduler import CheckpointDone, SetBatchSize
-from tests.harness.runs import A, done, handled, report, spec, started, work_for
+from tests.harness.runs import A, apply_event, report, request_work, results_for, spec, start_run
 
 
 def messages(run: Run) -> list[str]:
-    return [event["message"] for event in run.workers.journal.notices]
+    return [event["message"] for event in run.journal.notices]
 
 
 def test_journal_keeps_the_most_recent_events() -> None:
@@ -29,12 +29,12 @@ def test_journal_keeps_the_most_recent_events() -> None:
 
 def test_short_epochs_do_not_displace_notices() -> None:
     run = Run(spec(examples=16, epochs=2 * MAX_EVENTS, validation_examples=4), 0.0)
-    started(run, A)
-    handled(run, CheckpointDone("run", 1, "here", None), 0.0)
-    handled(run, CheckpointDone("run", 2, None, "disk full"), 0.0)
-    handled(run, SetBatchSize("run", 8), 0.0)
+    start_run(run, A)
+    apply_event(run, CheckpointDone("run", 1, "here", None), 0.0)
+    apply_event(run, CheckpointDone("run", 2, None, "disk full"), 0.0)
+    apply_event(run, SetBatchSize("run", 8), 0.0)
     while not run.finished:
-        handled(run, report(A, **done(work_for(run, A, 0.0))), 0.0)
+        apply_event(run, report(A, **results_for(request_work(run, A, 0.0))), 0.0)
         if run.evaluations.pending_best is not None:
             run.best_model_saved(run.evaluations.pending_best, 0.0)
     assert messages(run)[3:] == [
@@ -51,15 +51,15 @@ def test_short_epochs_do_not_displace_notices() -> None:
 
 def test_worker_state_changes_are_recorded_once() -> None:
     run = Run(spec(timeout=10.0), 0.0)
-    started(run, A)
-    work = work_for(run, A, 0.0)
+    start_run(run, A)
+    work = request_work(run, A, 0.0)
     for now in (5.0, 11.0, 12.0):
-        handled(run, report(A, transient_error="shard unreachable"), now)
-        handled(run, Tick(), now)
-    handled(run, report(A, **done(work)), 13.0)
-    handled(run, Tick(), 13.0)
+        apply_event(run, report(A, transient_error="shard unreachable"), now)
+        apply_event(run, Tick(), now)
+    apply_event(run, report(A, **results_for(work)), 13.0)
+    apply_event(run, Tick(), 13.0)
     run.evict(A, "no heartbeat", 14.0)
-    handled(run, report(PeerId("a", 2)), 15.0)
+    apply_event(run, report(PeerId("a", 2)), 15.0)
     assert messages(run)[3:] == [
         "a is straggling: shard unreachable",
         "a recovered",

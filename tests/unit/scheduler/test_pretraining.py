@@ -1,4 +1,4 @@
-"""Epochs in which one layer learns alone: another loss, no validation, and their own lines."""
+"""Layer-wise pretraining epochs: a separate loss, no validation, and their own progress lines."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from paramserver.scheduler.run import Run
 from paramserver.spec.run import PretrainedLayer
 from paramserver.training.events.progress import format_epoch_end
 from paramserver.wire.messages.scheduler import TrainRange
-from tests.harness.runs import A, B, done, handled, report, spec, started, work_for
-from tests.unit.scheduler.test_early_stopping import ME, play, run_of, tell
+from tests.harness.runs import A, B, apply_event, report, request_work, results_for, spec, start_run
+from tests.unit.scheduler.test_early_stopping import ME, create_run, play, send_report
 
 LAYERS = (
     PretrainedLayer(name="layer 1 of 2 (rbm 8-4)", epochs=2),
@@ -22,34 +22,34 @@ LAYERS = (
 
 
 def play_until(run: Run, epochs: int, loss: float, **sums: float) -> None:
-    """Train until so many epochs are done, with this loss an example."""
+    """Train until `epochs` epochs are done, reporting `loss` per example."""
     while run.statistics.epochs_done < epochs and not run.finished:
-        work = work_for(run, ME, 0.0)
+        work = request_work(run, ME, 0.0)
         microbatches = getattr(work, "microbatches", None)
         if microbatches is None:
             play(run, loss, 0.0)
         else:
-            told = [
+            message = [
                 (run.step.number, p, b - a, {"loss": loss * (b - a), **sums})
                 for p, a, b in microbatches
             ]
-            tell(run, 0.0, microbatches=told)
+            send_report(run, 0.0, microbatches=message)
         if run.evaluations.pending_best is not None:
             run.best_model_saved(run.evaluations.pending_best, 0.0)
 
 
-def test_pretraining_is_told_apart_from_training() -> None:
-    spec = run_of(patience=1).spec.model_copy(
+def test_pretraining_metrics_are_separate_from_training() -> None:
+    spec = create_run(patience=1).spec.model_copy(
         update={"epochs": 5, "pretraining": LAYERS, "untrained_loss": 2.3}
     )
     run = Run(spec, 0.0)
-    tell(run, 0.0)
+    send_report(run, 0.0)
     play_until(run, 1, 500.0, pseudo_likelihood=-905)
     seen: dict[str, Any] = describe(run, 1.0)
     assert seen["pretraining"] == LAYERS[0].name
     assert seen["metrics"] == {"loss": 500, "pseudo_likelihood": -90.5}
     assert list(seen["curves"]["training"]["metrics"]) == ["loss", "pseudo_likelihood"]
-    assert [*map(format_epoch_end, run.workers.journal.epochs)] == [
+    assert [*map(format_epoch_end, run.journal.epochs)] == [
         "epoch 1/5  pretraining layer 1 of 2 (rbm 8-4): reconstruction error 500.0000, "
         "pseudo_likelihood -90.5000  0.0 s"
     ]
@@ -63,38 +63,38 @@ def test_pretraining_is_told_apart_from_training() -> None:
     again.restore(json.loads(json.dumps(run.progress(1.0))), 6, 0.0)
     assert again.statistics.loss is None
     play_until(run, 5, 1.0)
-    assert [one["epoch"] for one in run.workers.journal.validations] == [4]
+    assert [one["epoch"] for one in run.journal.validations] == [4]
     assert run.error is None
 
 
-def test_weights_that_diverged_in_pretraining_alone_call_for_a_lower_rate_there() -> None:
-    spec = run_of(patience=1).spec.model_copy(update={"epochs": 3, "pretraining": LAYERS})
+def test_divergence_in_pretraining_names_its_learning_rate() -> None:
+    spec = create_run(patience=1).spec.model_copy(update={"epochs": 3, "pretraining": LAYERS})
     run = Run(spec, 0.0)
-    tell(run, 0.0)
+    send_report(run, 0.0)
     play_until(run, 3, 400.0)
-    tell(run, 0.0, **done(work_for(run, ME, 0.0), loss=float("nan")))
+    send_report(run, 0.0, **results_for(request_work(run, ME, 0.0), loss=float("nan")))
     assert str(run.error).endswith(
         "the test loss after epoch 3 is nan: lower pretrain.learning_rate"
     )
 
 
 @pytest.mark.parametrize("pretraining", [(), LAYERS[1:]])
-def test_epochs_count_in_their_order_though_a_slow_worker_keeps_an_earlier_one_open(
+def test_overlapping_epochs_complete_in_order(
     pretraining: tuple[PretrainedLayer, ...],
 ) -> None:
     values = {"examples": 64, "epochs": 3, "test_examples": 0, "pretraining": pretraining}
     run = Run(spec("asp", microbatches=1, **values), 0.0)
-    started(run, A, B)
-    slow = work_for(run, A, 0.0)
+    start_run(run, A, B)
+    slow = request_work(run, A, 0.0)
     seen = []
-    while isinstance(work := work_for(run, B, 1.0), TrainRange):
+    while isinstance(work := request_work(run, B, 1.0), TrainRange):
         seen.append(work.epoch)
-        handled(run, report(B, **done(work, loss=16.0 * work.epoch)), 1.0)
-    # Where another layer learns from then on, the next epoch waits for all of this one.
+        apply_event(run, report(B, **results_for(work, loss=16.0 * work.epoch)), 1.0)
+    # An epoch that starts a new stage waits until the previous epoch is complete.
     assert set(seen) == ({0} if pretraining else {0, 1, 2})
     assert run.statistics.epochs_done == 0
-    handled(run, report(A, **done(slow, loss=0.0)), 2.0)
-    while isinstance(work := work_for(run, B, 3.0), TrainRange):
-        handled(run, report(B, **done(work, loss=16.0 * work.epoch)), 3.0)
-    assert [end["metrics"]["loss"] for end in run.workers.journal.epochs] == [0.0, 1.0, 2.0]
+    apply_event(run, report(A, **results_for(slow, loss=0.0)), 2.0)
+    while isinstance(work := request_work(run, B, 3.0), TrainRange):
+        apply_event(run, report(B, **results_for(work, loss=16.0 * work.epoch)), 3.0)
+    assert [end["metrics"]["loss"] for end in run.journal.epochs] == [0.0, 1.0, 2.0]
     assert run.finished

@@ -1,4 +1,4 @@
-"""A run in its chain: who learns of what, and what a member that takes over goes on with."""
+"""The replicated state machine: commit, failover and catch-up."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ SECOND, THIRD = PeerId("second", 1), PeerId("third", 1)
 
 
 def ignore() -> None:
-    """Nothing is sent by itself here."""
+    """Do nothing: these tests send batches explicitly."""
 
 
-def primary(successor: PeerId | None = SECOND, *, fills: bool = False) -> ReplicatedRun:
-    return ReplicatedRun(SPEC, Position(1, ReplicaRole.PRIMARY, successor, fills), 1000.0, ignore)
+def primary(successor: PeerId | None = SECOND, *, joining: bool = False) -> ReplicatedRun:
+    return ReplicatedRun(SPEC, Position(1, ReplicaRole.PRIMARY, successor, joining), 1000.0, ignore)
 
 
 def backup(role: ReplicaRole = ReplicaRole.BACKUP) -> ReplicatedRun:
     return ReplicatedRun(SPEC, Position(1, role), 7.0, ignore)
 
 
-def said(member: ReplicatedRun) -> list[Instruction]:
-    return [one for handled in member.settled() for one in handled.instructions]
+def committed_instructions(member: ReplicatedRun) -> list[Instruction]:
+    return [one for handled in member.pop_committed() for one in handled.instructions]
 
 
-def pass_on(sender: ReplicatedRun, receiver: ReplicatedRun) -> None:
+def replicate(sender: ReplicatedRun, receiver: ReplicatedRun) -> None:
     batch = sender.replica.next_batch(0.0)
     assert batch is not None
-    receiver.take(batch, sender.image() if batch.prev_index is None else b"")
+    receiver.receive(batch, sender.snapshot() if batch.prev_index is None else b"")
     sender.replica.on_ack(batch)
 
 
@@ -45,8 +45,8 @@ def work_of(who: PeerId, instructions: list[Instruction]) -> Work | None:
     return found[-1] if found else None
 
 
-def begin(member: ReplicatedRun, now: float) -> None:
-    """Let two workers join and training begin."""
+def start_training(member: ReplicatedRun, now: float) -> None:
+    """Add two workers and start training."""
     events: list[Event] = [
         report(A, wants_work=True),
         report(B, wants_work=True),
@@ -56,44 +56,44 @@ def begin(member: ReplicatedRun, now: float) -> None:
         member.handle(event, now)
 
 
-def test_what_a_run_says_waits_until_all_members_hold_the_command() -> None:
+def test_instructions_wait_for_commit() -> None:
     first, second = primary(), backup()
-    begin(first, 1001.0)
-    assert not said(first)
-    pass_on(first, second)
-    assert isinstance(work_of(B, said(first)), Microbatches)
-    assert not said(first), "it is said once"
-    assert not said(second), "a backup says nothing"
+    start_training(first, 1001.0)
+    assert not committed_instructions(first)
+    replicate(first, second)
+    assert isinstance(work_of(B, committed_instructions(first)), Microbatches)
+    assert not committed_instructions(first), "instructions are yielded once"
+    assert not committed_instructions(second), "a backup yields no instructions"
     with pytest.raises(Moved):
         second.handle(Tick(), 8.0)
 
 
-def test_the_next_scheduler_assigns_what_was_not_received_to_the_same_worker() -> None:
+def test_new_primary_keeps_assignments_and_deduplicates_reports() -> None:
     first, second = primary(), backup()
-    begin(first, 1001.0)
-    pass_on(first, second)
-    mine = work_of(A, said(first))
+    start_training(first, 1001.0)
+    replicate(first, second)
+    mine = work_of(A, committed_instructions(first))
     assert isinstance(mine, Microbatches)
     (microbatch, start, stop) = mine.microbatches[0]
     done = report(A, microbatches=[(mine.step, microbatch, stop - start, SUMS)], wants_work=True)
     first.handle(done, 1002.0)
-    pass_on(first, second)  # and the first one dies before it answers
+    replicate(first, second)  # then the primary dies before replying
 
-    second.move(Position(2, ReplicaRole.PRIMARY), 50.0)
+    second.reconfigure(Position(2, ReplicaRole.PRIMARY), 50.0)
     second.handle(done, 50.0)
     assert second.run.workers.active[A].examples == stop - start, "the report counts once"
     second.handle(report(B, wants_work=True, number=0), 50.0)
-    theirs = work_of(B, said(second))
+    theirs = work_of(B, committed_instructions(second))
     assert isinstance(theirs, Microbatches)
     assert theirs.step == mine.step
     assert theirs.microbatches != mine.microbatches
 
 
-def test_a_failover_counts_as_silence_of_no_worker() -> None:
+def test_failover_time_does_not_count_against_heartbeats() -> None:
     first, second = primary(), backup()
-    begin(first, 1003.0)
-    pass_on(first, second)
-    second.move(Position(2, ReplicaRole.PRIMARY), 500.0)
+    start_training(first, 1003.0)
+    replicate(first, second)
+    second.reconfigure(Position(2, ReplicaRole.PRIMARY), 500.0)
     assert second.time(500.0) == 3.0
     second.handle(Tick(), 501.0)
     assert [*second.run.workers.active] == [A, B]
@@ -101,25 +101,25 @@ def test_a_failover_counts_as_silence_of_no_worker() -> None:
     assert not second.run.workers.active
 
 
-def test_a_newcomer_goes_on_from_an_image() -> None:
-    first, newcomer = primary(fills=True), backup(ReplicaRole.JOINING)
-    begin(first, 1001.0)
-    assert said(first), "the run does not wait for a newcomer that has no image yet"
+def test_joining_replica_catches_up_from_a_snapshot() -> None:
+    first, joining = primary(joining=True), backup(ReplicaRole.JOINING)
+    start_training(first, 1001.0)
+    assert committed_instructions(first), "commits do not wait for a joining replica"
     batch = first.replica.next_batch(0.0)
     assert batch is not None
-    for brought in (b"", b"[]", b"{}", first.image()[:-1]):
+    for brought in (b"", b"[]", b"{}", first.snapshot()[:-1]):
         with pytest.raises(BadMessage):
-            newcomer.take(batch, brought)
+            joining.receive(batch, brought)
     first.replica.on_failure(batch)
-    pass_on(first, newcomer)
+    replicate(first, joining)
     first.handle(Tick(), 1002.0)
-    pass_on(first, newcomer)
-    assert newcomer.replica.last_index == newcomer.run.commands == 4
-    assert newcomer.run == first.run
+    replicate(first, joining)
+    assert joining.replica.last_index == joining.run.commands == 4
+    assert joining.run == first.run
 
 
-def test_a_deposed_scheduler_says_nothing_more() -> None:
+def test_deposed_primary_discards_uncommitted_instructions() -> None:
     first = primary()
-    begin(first, 1001.0)
-    first.move(Position(2, ReplicaRole.JOINING), 1002.0)
-    assert not said(first)
+    start_training(first, 1001.0)
+    first.reconfigure(Position(2, ReplicaRole.JOINING), 1002.0)
+    assert not committed_instructions(first)

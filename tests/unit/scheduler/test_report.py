@@ -1,4 +1,4 @@
-"""A run's status for people."""
+"""A run's status document."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from paramserver.scheduler.workers import GRACEFUL_EXIT
 from paramserver.spec.run import Phase
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import SetBatchSize
-from tests.harness.runs import A, B, handled, report, spec, started
-from tests.unit.scheduler.test_assignment import bring
+from tests.harness.runs import A, B, apply_event, report, spec, start_run
+from tests.unit.scheduler.test_assignment import complete_task
 
 
-def test_a_worker_that_left_is_told_from_one_that_was_lost() -> None:
+def test_status_distinguishes_graceful_exit_from_eviction() -> None:
     run = Run(spec(recovery_timeout=60.0), 0.0)
-    started(run, A, B)
-    handled(run, report(PeerId("c", 1)), 1.0)
+    start_run(run, A, B)
+    apply_event(run, report(PeerId("c", 1)), 1.0)
     run.evict(B, GRACEFUL_EXIT, 2.0)
     run.evict(PeerId("c", 1), "no heartbeat for 7.1 s", 3.0)
     state = describe(run, 3.0)
@@ -32,17 +32,17 @@ def test_a_worker_that_left_is_told_from_one_that_was_lost() -> None:
         "c was evicted: no heartbeat for 7.1 s",
     ]
     run.evict(A, "gone", 10.0)
-    told = describe(run, 15.0)["waits_for"]
-    assert told == "a worker: the run fails if none joins within 55 s"
+    message = describe(run, 15.0)["waits_for"]
+    assert message == "a worker: the run fails if none joins within 55 s"
 
 
-def test_the_status_has_the_whole_course_of_a_run() -> None:
+def test_status_covers_the_whole_run() -> None:
     run = Run(spec(validation_examples=30, test_examples=0, epochs=3), 0.0)
-    started(run, A)
+    start_run(run, A)
     now = 0.0
     while not run.finished:
         now += 1.0
-        bring(run, A, now)
+        complete_task(run, A, now)
         if run.evaluations.pending_best is not None:
             run.best_model_saved(run.evaluations.pending_best, now)
     state = describe(run, now + 100.0)
@@ -50,9 +50,7 @@ def test_the_status_has_the_whole_course_of_a_run() -> None:
     assert len(training["examples"]) == run.statistics.steps
     assert training["examples"][-1] == 300
     assert validation["examples"] == [100, 200, 300]
-    assert state["metrics"] == run.workers.journal.epochs[-1]["metrics"], (
-        "the last epoch's, once finished"
-    )
+    assert state["metrics"] == run.journal.epochs[-1]["metrics"], "the last epoch's, once finished"
     speed = state["workers"]["a"]["samples_per_second"]
     assert speed == state["samples_per_second"] == 300 / state["seconds"]
     assert [event["message"] for event in state["events"] if "message" in event] == [
@@ -63,12 +61,12 @@ def test_the_status_has_the_whole_course_of_a_run() -> None:
     ]
 
 
-def test_a_run_trains_on_while_its_solver_makes_weights_and_keeps_its_minibatch() -> None:
+def test_solver_run_shows_as_training_and_rejects_batch_size_changes() -> None:
     table = TableSpec(size=10, consistency="bsp", microbatches=4, combine="solver")
     run = Run(spec(table=table), 0.0)
-    started(run, A)
-    bring(run, A, 1.0)
+    start_run(run, A)
+    complete_task(run, A, 1.0)
     assert run.phase is Phase.SOLVE
     assert describe(run, 1.0)["phase"] == "train"
-    with pytest.raises(Rejected, match="the minibatch stays in a run with train.solver"):
-        handled(run, SetBatchSize("run", 8), 1.0)
+    with pytest.raises(Rejected, match="cannot be changed in a run with train.solver"):
+        apply_event(run, SetBatchSize("run", 8), 1.0)

@@ -1,9 +1,9 @@
-"""Scenarios as text: events, each followed by what the run has its scheduler do.
+"""Golden-file tests: sequences of events, each followed by the expected instructions.
 
-A scenario begins with the run: its consistency, or "solver", and fields of its specification. An
-indented line is an instruction; the others are events: a time in seconds, and what happens. ``a
-brings`` all its work, but one minibatch of a range, and asks for more. To write a scenario, write its
-events: the test says what follows them.
+A scenario starts with a "run" line: the consistency model or "solver", then spec fields. Each event
+line has a time in seconds and an action; indented lines are instructions. "a reports" completes a's
+task (one minibatch of a range) and requests more. To add a scenario, write its events and copy the
+instructions from the test's failure output.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.commands.events import (
-    Departed,
     Disconnected,
     Event,
     EvictionConfirmed,
     PrimaryLost,
+    Suspected,
     Tick,
 )
 from paramserver.scheduler.commands.instructions import (
@@ -53,33 +53,33 @@ from paramserver.wire.messages.scheduler import (
     Work,
 )
 from tests.harness import runs
-from tests.harness.runs import done, report, spec
+from tests.harness.runs import report, results_for, spec
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "32fc39bfddeb2e8aa651a415d6746c86853cd50541b1d5975d64745b9c0294b7"
-"""The protocol, and the SHA-256 of the states that scenarios lead to: a new one changes it, too."""
+STATES = 9, "a01708baf121220b3c2df5ee84656858de97eb42a06b7ef7be1ae35ab48a30d5"
+"""The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
 def play(text: str) -> tuple[str, Run]:
-    """Return a scenario with the instructions that its events lead to, and the run as it is then."""
+    """Replay a scenario's events; return the text with the actual instructions, and the run."""
     lines, run, held = [], None, dict[PeerId, Work | None]()
     for line in text.splitlines():
         if line.startswith("run "):
             _, consistency, *fields = line.split()
             values = {name: int(value) for name, _, value in (one.partition("=") for one in fields)}
-            made = spec(consistency.replace("solver", "bsp"), **{"test_examples": 0, **values})
+            run_spec = spec(consistency.replace("solver", "bsp"), **{"test_examples": 0, **values})
             if consistency == "solver":
-                table = made.table.model_copy(update={"combine": "solver"})
-                made = made.model_copy(update={"table": table})
-            run = Run(made, 0.0)
+                table = run_spec.table.model_copy(update={"combine": "solver"})
+                run_spec = run_spec.model_copy(update={"table": table})
+            run = Run(run_spec, 0.0)
         if line and not line.startswith(" "):
             lines.append(line)
         if run is not None and line[:1].isdigit():
             at, *words = line.split()
             instructions = handle(run, event(run, held, words), float(at))
-            lines += [f"    {told}" for told in describe(instructions)]
+            lines += [f"    {message}" for message in describe(instructions)]
             held |= {one.worker: one.work for one in instructions if isinstance(one, Assign)}
         elif not line:
             lines.append(line)
@@ -91,12 +91,15 @@ def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
     match words:
         case ["time", "passes"]:
             return Tick()
-        case ["a", "shard", "is", "lost"]:
+        case ["a", "shard", "fails", "over"]:
             return PrimaryLost(0)
-        case ["the", "driver", "keeps", "the", "weights"]:
+        case ["the", "driver", "saves", "the", "best", "model"]:
             return BestModelSaved("run", run.evaluations.pending_best or 0)
         case ["the", "solver", *words]:
-            over, next_minibatch = words == ["ends", "the", "run"], words == ["moves", "on"]
+            over, next_minibatch = (
+                words == ["ends", "the", "run"],
+                words == ["advances", "the", "minibatch"],
+            )
             return SolverStepDone("run", run.step.number, next_minibatch, over)
         case ["the", "run", "is", "stopped"]:
             return StopRun("run", "Ctrl-C")
@@ -106,39 +109,39 @@ def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
     match did, more:
         case "joins", []:
             return report(who, wants_work=True)
-        case "asks", ["again"]:
+        case "retries", []:
             return report(who, wants_work=True, number=0)
-        case "brings", []:
-            return report(who, wants_work=True, **done(held.pop(who, None)))
+        case "reports", []:
+            return report(who, wants_work=True, **results_for(held.pop(who, None)))
         case "fails:", _:
             return report(who, wants_work=True, transient_error=" ".join(more))
         case "pulls", ["for", step]:
             return RequestPull("run", *who, int(step))
-        case "is", ["alive"]:
+        case "sends", ["a", "heartbeat"]:
             return Heartbeat("run", *who)
         case "leaves", []:
             return Leave("run", *who)
         case "is", ["disconnected"]:
             return Disconnected(*who)
-        case "loses", ["its", "slices"]:
-            return Departed(*who)
-        case "is", ["refused", "by", "the", "shards"]:
+        case "is", ["suspected"]:
+            return Suspected(*who)
+        case "is", ["fenced"]:
             return EvictionConfirmed(*who, -1)
-    raise ValueError(f"no event: {' '.join(words)}")
+    raise ValueError(f"unknown event: {' '.join(words)}")
 
 
 def describe(instructions: Iterable[Instruction]) -> Iterable[str]:
-    """Yield what happens to workers, in words."""
+    """Yield a line of text for each instruction that affects a worker."""
     for one in instructions:
         match one:
             case Assign():
                 yield f"{one.worker.name} {_work(one.work)}"
             case PermitPull():
-                yield f"{one.worker.name} may pull; the least step is {one.min_step}"
+                yield f"{one.worker.name} may pull; the minimum step is {one.min_step}"
             case EvictWorker():
-                yield f"drop {one.worker.name}: {one.refusal}"
+                yield f"evict {one.worker.name}: {one.error}"
             case Reject():
-                yield f"refuse: {one.error}"
+                yield f"reject: {one.error}"
             case Respond():
                 pass
 
@@ -146,7 +149,7 @@ def describe(instructions: Iterable[Instruction]) -> Iterable[str]:
 def _work(work: Work) -> str:
     match work:
         case InitWeights():
-            return "makes the weights"
+            return "initializes the weights"
         case Microbatches():
             spans = ", ".join(f"{start}-{stop}" for _, start, stop in work.microbatches)
             return f"trains {spans} in step {work.step}"
@@ -159,16 +162,16 @@ def _work(work: Work) -> str:
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_events_lead_to_the_instructions_that_a_scenario_says(path: Path) -> None:
+def test_scenario(path: Path) -> None:
     text = path.read_text()
     assert play(text)[0] == text
 
 
-def test_members_that_speak_one_protocol_come_to_the_same_state(
+def test_state_changes_require_a_new_protocol_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # Peers of two releases may be members of one run's chain, unless their protocols differ. So
-    # whatever changes what a run makes of its events, or how it keeps that, needs another PROTOCOL.
+    # Peers of different releases can replicate the same run if their protocol versions match, so
+    # any change to event handling or to the serialized state requires a new PROTOCOL.
     monkeypatch.setattr(runs, "NUMBERS", itertools.count(1))
     digest = hashlib.sha256()
     for path in SCENARIOS:

@@ -14,25 +14,25 @@ from paramserver.scheduler.commands.events import EvalStatsReceived
 from paramserver.scheduler.run import Run
 from paramserver.scheduler.serialization import dumps, loads
 from paramserver.wire import registry
-from tests.harness.runs import A, handled, report, spec, started
+from tests.harness.runs import A, apply_event, report, spec, start_run
 
 
 def test_snapshot_preserves_bytes_infinities_and_peer_ids() -> None:
     run = Run(spec(), 0.0)
-    started(run, A, PeerId("odd#name,1", 1 << 62))
-    handled(run, EvalStatsReceived(1, bytes(range(256))), 0.1)
+    start_run(run, A, PeerId("odd#name,1", 1 << 62))
+    apply_event(run, EvalStatsReceived(1, bytes(range(256))), 0.1)
     run.request_snapshot(1)
     sums = {"loss": math.inf, "bleu": -math.inf, "tiny": 5e-324}
-    handled(run, report(A, microbatches=[(0, index, 4, sums) for index in range(4)]), 0.3)
+    apply_event(run, report(A, microbatches=[(0, index, 4, sums) for index in range(4)]), 0.3)
     assert run.snapshot is not None
     assert loads(Run, dumps(run), run.spec) == run
 
 
 def test_checkpoint_omits_non_finite_metrics_and_rejects_a_non_finite_loss() -> None:
     run = Run(spec(), 0.0)
-    started(run, A)
+    start_run(run, A)
     sums = {"loss": 1.0, "bleu": math.nan}
-    handled(run, report(A, microbatches=[(0, index, 4, sums) for index in range(4)]), 0.0)
+    apply_event(run, report(A, microbatches=[(0, index, 4, sums) for index in range(4)]), 0.0)
     state = json.loads(json.dumps(run.progress(0.0), allow_nan=False))
     resumed = Run(run.spec, 0.0)
     resumed.restore(state, 1, 0.0)

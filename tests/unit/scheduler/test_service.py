@@ -1,4 +1,4 @@
-"""The scheduler's service: who is answered when, and its own stalls, on virtual time."""
+"""The scheduler service on virtual time: long polls, commits and its own stalls."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import Evicted, NotReady
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
-from paramserver.scheduler.serving.long_poll import Waiting
+from paramserver.scheduler.serving.long_poll import LongPolls
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.spec.table import TableSpec
@@ -26,11 +26,11 @@ from paramserver.transport.requests import Request
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.scheduler import Ack, Leave, Microbatches, Report, WatchRun
-from tests.harness.runs import SUMS, A, B, report, spec, started
+from tests.harness.runs import SUMS, A, B, report, spec, start_run
 from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
 
 ME = Identity("cluster", "scheduler", 1)
-D = 10.0
+TIMEOUT = 10.0
 
 
 def scheduler(
@@ -40,41 +40,43 @@ def scheduler(
     if placed is not None:
         view.update(placed)
     clock = virtual_loop().time
-    chained = ReplicatedRun(run, Position(1, ReplicaRole.PRIMARY, successor), clock(), lambda: None)
-    return SchedulerService(chained, pool, view, clock=clock)
+    replicated = ReplicatedRun(
+        run, Position(1, ReplicaRole.PRIMARY, successor), clock(), lambda: None
+    )
+    return SchedulerService(replicated, pool, view, clock=clock)
 
 
-async def freeze_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
+async def stall_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
     loop = virtual_loop()
-    service = scheduler(spec(timeout=D))
+    service = scheduler(spec(timeout=TIMEOUT))
     run = service.run
-    started(run, A, B)
+    start_run(run, A, B)
     for who in (A, B):
         service.handle(report(who))
     watching = asyncio.create_task(service.monitor_workers())
     await elapse(6.0)
     loop.stand_still(60.0)
     await elapse(0.5)
-    assert set(run.workers.active) == {A, B}, "it heard nobody because it was frozen itself"
+    assert set(run.workers.active) == {A, B}, "its own stall is not the workers' fault"
     service.handle(report(A))
     service.handle(report(B, microbatches=[(0, microbatch, 4, SUMS) for microbatch in range(4)]))
-    assert run.statistics.longest_pause > 60.0, "the run paused all the same"
+    assert run.statistics.longest_pause > 60.0, "the stall counts as a pause"
     await elapse(8.5)
-    assert not run.workers.active, "a worker that is silent while the scheduler runs is dropped"
+    assert not run.workers.active, "real heartbeat timeouts still evict"
     watching.cancel()
-    assert "stood still for" in caplog.text
+    assert "stalled for" in caplog.text
     caplog.clear()
     run.phase = Phase.FINISHED
     loop.stand_still(60.0)
     service._now()
-    assert not caplog.text, "nothing reads the clock of a run that is over"
+    assert not caplog.text, "a finished run logs no stall"
 
 
-def test_a_scheduler_that_was_frozen_itself_drops_nobody(
+def test_scheduler_stall_evicts_no_worker(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(freeze_the_scheduler(caplog))
+        runner.run(stall_the_scheduler(caplog))
 
 
 def channel_to(service: SchedulerService) -> LoopbackChannel:
@@ -85,85 +87,85 @@ def channel_to(service: SchedulerService) -> LoopbackChannel:
 
 
 async def lose_a_worker_after_the_run(caplog: pytest.LogCaptureFixture) -> None:
-    service = scheduler(spec(timeout=D))
+    service = scheduler(spec(timeout=TIMEOUT))
     channel = channel_to(service)
-    started(service.run, A, B)
+    start_run(service.run, A, B)
     watching = asyncio.create_task(service.monitor_workers())
-    await channel.request(report(A), timeout=D, attempt=1)
+    await channel.request(report(A), timeout=TIMEOUT, attempt=1)
     await cancel_and_wait(watching)
     await elapse(60.0)
     await channel.close()
     assert A in service.run.workers.active
-    assert not caplog.text, "the scheduler did not stand still: it had ended"
+    assert not caplog.text, "a stopped service logs no stall"
 
 
-def test_a_worker_that_leaves_after_the_run_is_no_concern_of_its_scheduler(
+def test_disconnect_after_the_service_stopped_is_ignored(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(lose_a_worker_after_the_run(caplog))
 
 
-async def answer_workers_that_wait() -> None:
-    service = scheduler(spec(timeout=D))
+async def long_poll_for_work() -> None:
+    service = scheduler(spec(timeout=TIMEOUT))
     channel = channel_to(service)
 
     def ask(who: PeerId, **done: Any) -> asyncio.Task[Any]:
         asked: Report = report(who, wants_work=True, **done)
-        return asyncio.create_task(channel.request(asked, timeout=D, attempt=1))
+        return asyncio.create_task(channel.request(asked, timeout=TIMEOUT, attempt=1))
 
-    started(service.run, A, B)
+    start_run(service.run, A, B)
     first, second = await ask(A), await ask(B)
     assert isinstance(first, Microbatches)
     assert isinstance(second, Microbatches)
     done = [(0, microbatch, 4, SUMS) for microbatch in (0, 1)]
     waiting = ask(A, microbatches=done)
-    await elapse(D / 5)
+    await elapse(TIMEOUT / 5)
     assert not waiting.done(), "the others have yet to do their microbatches"
-    await elapse(D / 5)
-    assert await waiting == Ack(), "it asks again"
+    await elapse(TIMEOUT / 5)
+    assert await waiting == Ack(), "the long poll timed out"
     assert not service.run.idle
 
     before, waiting = ask(A), ask(A)
-    assert await before == Ack(), "its connection broke, and it asked on another"
+    assert await before == Ack(), "a newer request replaces it"
     last = ask(B, microbatches=[(0, microbatch, 4, SUMS) for microbatch in (2, 3)])
     assert (await last).step == (await waiting).step == 1
 
     waiting = ask(A, microbatches=[(1, microbatch, 4, SUMS) for microbatch in (0, 1)])
     await elapse(0.1)
-    await channel.request(Leave("run", *A), timeout=D, attempt=1)
+    await channel.request(Leave("run", *A), timeout=TIMEOUT, attempt=1)
     with pytest.raises(Evicted, match="graceful shutdown"):
         await waiting
 
 
-def test_a_worker_that_waits_gets_work_or_is_told_to_ask_again_or_why_it_was_dropped() -> None:
+def test_long_poll_returns_work_timeout_or_eviction() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(answer_workers_that_wait())
+        runner.run(long_poll_for_work())
 
 
 async def report_to_a_scheduler_without_its_successor() -> None:
-    service = scheduler(spec(timeout=D), successor=B)
+    service = scheduler(spec(timeout=TIMEOUT), successor=B)
     pool = channel_to(service)
     for wants_work in (True, False):
-        with pytest.raises(NotReady, match="other members of run run do not answer"):
-            await pool.request(report(A, wants_work=wants_work), timeout=D, attempt=1)
+        with pytest.raises(NotReady, match="timed out waiting for the backups of run run"):
+            await pool.request(report(A, wants_work=wants_work), timeout=TIMEOUT, attempt=1)
 
 
-def test_a_worker_reports_again_what_a_failover_could_forget() -> None:
+def test_uncommitted_report_must_be_retried() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(report_to_a_scheduler_without_its_successor())
 
 
 async def watch_during_replication() -> None:
-    service = scheduler(spec(timeout=D), successor=B)
-    replicated = service._chained
+    service = scheduler(spec(timeout=TIMEOUT), successor=B)
+    replicated = service._replicated
     service.handle(report(A))
-    watch = asyncio.create_task(channel_to(service).request(WatchRun("run", -1), timeout=D))
+    watch = asyncio.create_task(channel_to(service).request(WatchRun("run", -1), timeout=TIMEOUT))
     await elapse(0.1)
     acknowledged = replicated.replica.next_batch(0.0)
     service.handle(report(B))
     replicated.replica.on_ack(acknowledged)
-    service.go_on()
+    service.apply_committed()
     assert (await watch).state["events"][-1]["message"] == "a joined"
 
 
@@ -172,41 +174,41 @@ def test_status_has_only_committed_events() -> None:
         runner.run(watch_during_replication())
 
 
-async def take_some_slices_from_a_primary() -> None:
+async def fail_over_some_slices() -> None:
     run = spec(table=TableSpec(size=6144, consistency="bsp", microbatches=2))
     a, b, c = (Member(name=name, incarnation=1, address=f"{name}:1") for name in "abc")
     placed = ClusterMap().with_run(run, [a, b, c], replicas=2)
 
     def without(member: Member) -> Callable[[Chain], Chain]:
-        """Take a member from the chains that have another one."""
+        """Remove a member from every chain in which it is not the only replica."""
         return lambda chain: chain._replace(
             members=tuple(one for one in chain.members if one != member) or chain.members
         )
 
     one_died = placed.with_chains(without(c))
     service = scheduler(run, one_died)
-    started(service.run, A, B)
+    start_run(service.run, A, B)
     another_is_silent = one_died.with_chains(without(a))
     serving = {chain.members[0] for chain in another_is_silent.chains_of(run.table_name)}
-    assert serving == {a, b}, "one slice has no other copy than that of `a`"
-    service.follow(another_is_silent)
+    assert serving == {a, b}, "`a` is the only replica of one slice"
+    service.update_map(another_is_silent)
     chain_version = another_is_silent.tables[run.table_name].chain_version
     assert service.run.step.failover_version == chain_version, (
         "`a` may have had microbatches of its other slices"
     )
 
 
-def test_microbatches_are_done_again_if_a_primary_loses_some_of_its_slices() -> None:
+def test_partial_failover_recomputes_microbatches() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(take_some_slices_from_a_primary())
+        runner.run(fail_over_some_slices())
 
 
-async def test_an_answer_to_an_earlier_command_is_not_for_the_next_request() -> None:
-    waiting = Waiting[str]()
+async def test_long_poll_ignores_results_of_earlier_commands() -> None:
+    waiting = LongPolls[str]()
     asked = asyncio.create_task(
-        waiting.ask(A, lambda told: None, lambda: None, seconds=5.0, command=7)
+        waiting.poll(A, lambda told: None, lambda: None, timeout=5.0, command=7)
     )
     await asyncio.sleep(0)
-    waiting.answer(A, "may pull for the step before", 6)
-    waiting.answer(A, "may pull", 7)
+    waiting.deliver(A, "may pull for the step before", 6)
+    waiting.deliver(A, "may pull", 7)
     assert await asked == "may pull"

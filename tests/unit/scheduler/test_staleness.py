@@ -1,4 +1,4 @@
-"""Bounded staleness in ssp."""
+"""The SSP staleness bound."""
 
 from __future__ import annotations
 
@@ -12,16 +12,14 @@ ME = PeerId("me", 1)
 
 
 @given(st.integers(0, 1000), st.integers(0, 20), st.lists(st.integers(0, 1000)))
-def test_a_worker_is_admitted_within_the_bound_of_every_active_one(
-    step: int, staleness: int, active: list[int]
-) -> None:
+def test_pull_is_admitted_within_the_bound(step: int, staleness: int, active: list[int]) -> None:
     bound = StalenessBound(staleness)
     for other in active:
         bound.enter(other)
     assert bound.admits(step) == (step - min(active, default=step) <= staleness)
 
 
-def test_a_worker_that_waits_goes_on_once_the_slowest_is_near_enough() -> None:
+def test_blocked_worker_is_released_when_the_slowest_catches_up() -> None:
     bound = StalenessBound(2)
     bound.enter(0)
     bound.waiting[ME] = 4

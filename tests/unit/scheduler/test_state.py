@@ -17,7 +17,7 @@ from tests.harness.runs import A, report, spec
 
 
 @given(st.integers(0, 20 * MAX_POINTS), st.integers(0, 20 * MAX_POINTS))
-def test_a_curve_holds_every_result_in_few_points(results: int, saved_at: int) -> None:
+def test_curve_downsamples_without_losing_results(results: int, saved_at: int) -> None:
     curve = Curve()
     for number in range(1, results + 1):
         curve.add(MetricSums(10, {"loss": float(number)}), 10 * number, 0.5)
@@ -52,7 +52,7 @@ def test_invalid_sums_are_rejected(sums: dict[str, float]) -> None:
         decode(*encode(report(A, evaluated=[(1, 1, sums)])))
 
 
-def test_a_curve_point_is_the_mean_over_its_examples() -> None:
+def test_curve_point_is_a_weighted_mean() -> None:
     curve = Curve()
     for number in range(MAX_POINTS + 1):
         curve.add(

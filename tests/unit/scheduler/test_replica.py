@@ -1,4 +1,4 @@
-"""Members of a run's chain, and the messages between them."""
+"""Replication of commands and snapshots between scheduler replicas."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver.cluster.map_view import MapView
 from paramserver.cluster.sender import LinkMonitor
 from paramserver.errors import UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.events import EvalStatsReceived, Tick
-from paramserver.scheduler.replicated.member import RunReplica
+from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.wire.codec import MAX_MESSAGE_SIZE
@@ -32,7 +32,7 @@ NAMES = ("first", "second", "third")
 
 
 class Links:
-    """Channels to members of one process, by name. One that is cut gives no answer."""
+    """In-process channels to replicas by name. Clearing `cut` blocks requests to "second"."""
 
     def __init__(self) -> None:
         self.members: dict[str, RunReplica] = {}
@@ -51,18 +51,18 @@ class Links:
         return await LoopbackChannel(ME, answer, ReceiveBudget()).request(message, body, **how)
 
 
-def position(chain_version: int, *chain: str, me: str, fills: bool = False) -> Position:
+def position(chain_version: int, *chain: str, me: str, joining: bool = False) -> Position:
     at = chain.index(me)
     successor = PeerId(chain[at + 1], 1) if at + 1 < len(chain) else None
     role = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
-    if fills and successor is None:
+    if joining and successor is None:
         role = ReplicaRole.JOINING
-    return Position(chain_version, role, successor, fills and at == len(chain) - 2, at)
+    return Position(chain_version, role, successor, joining and at == len(chain) - 2, at)
 
 
 @asynccontextmanager
-async def chain(*names: str, fills: bool = False) -> AsyncIterator[Links]:
-    """Have these members pass on what the first one is told; perhaps the last is being filled."""
+async def chain(*names: str, joining: bool = False) -> AsyncIterator[Links]:
+    """Run a chain of the named replicas; with `joining`, the last one is still catching up."""
     links, view = Links(), MapView()
     members = tuple(Member(name=name, incarnation=1, address=f"{name}:1") for name in NAMES)
     view.update(ClusterMap(serial=1, members=members))
@@ -70,13 +70,13 @@ async def chain(*names: str, fills: bool = False) -> AsyncIterator[Links]:
     for name in names:
         links.members[name] = RunReplica(
             SPEC,
-            position(1, *names, me=name, fills=fills),
+            position(1, *names, me=name, joining=joining),
             links,  # type: ignore[arg-type]
             view,
             links.broken,
             clock=loop.time,
         )
-    tasks = [asyncio.create_task(member.pass_on()) for member in links.members.values()]
+    tasks = [asyncio.create_task(member.replicate()) for member in links.members.values()]
     try:
         yield links
     finally:
@@ -84,49 +84,49 @@ async def chain(*names: str, fills: bool = False) -> AsyncIterator[Links]:
             await cancel_and_wait(task)
 
 
-async def until_settled(member: RunReplica) -> None:
-    replica = member.chained.replica
+async def wait_committed(member: RunReplica) -> None:
+    replica = member.replicated.replica
     assert await member.changes.until(lambda: replica.commit_index == replica.last_index, 5.0)
 
 
-async def test_commands_go_down_the_chain_however_large_they_are() -> None:
+async def test_large_commands_are_replicated() -> None:
     async with chain(*NAMES) as links:
         first, *others = links.members.values()
-        first.chained.handle(EvalStatsReceived(1, bytes(2 * MAX_MESSAGE_SIZE)), 0.0)
-        first.chained.handle(Tick(), 0.0)
-        assert not [*first.chained.settled()]
-        await until_settled(first)
-        assert [one.number for one in first.chained.settled()] == [1, 2]
-        assert all(one.chained.run == first.chained.run for one in others)
+        first.replicated.handle(EvalStatsReceived(1, bytes(2 * MAX_MESSAGE_SIZE)), 0.0)
+        first.replicated.handle(Tick(), 0.0)
+        assert not [*first.replicated.pop_committed()]
+        await wait_committed(first)
+        assert [one.number for one in first.replicated.pop_committed()] == [1, 2]
+        assert all(one.replicated.run == first.replicated.run for one in others)
 
 
-async def test_a_newcomer_handles_each_command_once() -> None:
-    async with chain("first", "second", fills=True) as links:
+async def test_joining_replica_applies_each_command_once() -> None:
+    async with chain("first", "second", joining=True) as links:
         first, second = links.members.values()
         await asyncio.sleep(0)
-        first.chained.handle(Tick(), 0.0)
-        # One more, just after the first member has begun to send its image.
-        asyncio.get_running_loop().call_soon(first.chained.handle, RequestCheckpoint("run"), 0.0)
-        replica = first.chained.replica
+        first.replicated.handle(Tick(), 0.0)
+        # Append another command just after the primary has started sending its snapshot.
+        asyncio.get_running_loop().call_soon(first.replicated.handle, RequestCheckpoint("run"), 0.0)
+        replica = first.replicated.replica
         assert await first.changes.until(
             lambda: replica.successor_caught_up and replica.last_index == 2, 5.0
         )
-        assert second.chained.run == first.chained.run
+        assert second.replicated.run == first.replicated.run
 
 
-async def test_a_member_that_does_not_answer_is_passed_over_once_it_has_left_the_chain() -> None:
+async def test_reconfiguration_bypasses_an_unresponsive_replica() -> None:
     async with chain(*NAMES) as links:
         first, _, third = links.members.values()
         links.cut.clear()
-        first.chained.handle(Tick(), 0.0)
+        first.replicated.handle(Tick(), 0.0)
         await asyncio.sleep(0)
         for member, name in ((first, "first"), (third, "third")):
-            member.follow(position(2, "first", "third", me=name))
-        await until_settled(first)
-        assert third.chained.run.commands == 1
+            member.reconfigure(position(2, "first", "third", me=name))
+        await wait_committed(first)
+        assert third.replicated.run.commands == 1
 
 
-async def test_commands_of_another_run_or_attempt_are_refused() -> None:
+async def test_commands_of_another_run_or_attempt_are_rejected() -> None:
     async with chain("first", "second") as links:
         how = {"timeout": 1.0, "attempt": SPEC.attempt}
         with pytest.raises(UnknownTable):

@@ -1,4 +1,4 @@
-"""A run under any order of events: workers join, work, fall silent, die and come back."""
+"""Property-based test of a run under random joins, reports, timeouts, crashes and restarts."""
 
 from __future__ import annotations
 
@@ -52,17 +52,17 @@ names = st.sampled_from(["a", "b", "c", "d"])
 
 
 def loss(start: int, stop: int) -> float:
-    """Return the loss of examples, each of which has another: their sum shows one that is missing."""
+    """Return the summed loss of a range. Each example's loss is unique, which exposes omissions."""
     return float(sum(range(start + 1, stop + 1)))
 
 
 @dataclass
-class Member:
-    """A worker: the work that it has, and what it waits for."""
+class SimulatedWorker:
+    """A simulated worker, with its current task and pending requests."""
 
     who: PeerId
     work: Work | None = None
-    asks: bool = False
+    waiting: bool = False
     pulls: int | None = None
     may_pull: int = -1
     step: int = 0
@@ -70,12 +70,12 @@ class Member:
 
 
 class Cluster(RuleBasedStateMachine):
-    """Workers by name. A dead one says nothing more, and the run has to find out."""
+    """A run and its simulated workers. A crashed worker just goes silent."""
 
     def __init__(self) -> None:
         super().__init__()
         self.now = 0.0
-        self.members: dict[str, Member] = {}
+        self.members: dict[str, SimulatedWorker] = {}
         self.incarnations = 0
         self.history: list[tuple[Command, list[Instruction]]] = []
 
@@ -83,7 +83,7 @@ class Cluster(RuleBasedStateMachine):
         consistency=st.sampled_from(["bsp", "ssp", "asp"]),
         validation=st.sampled_from([0, VALIDATION]),
     )
-    def begin(self, consistency: str, validation: int) -> None:
+    def start(self, consistency: str, validation: int) -> None:
         self.spec = spec(
             consistency,
             microbatches=3 if consistency == "bsp" else 1,
@@ -95,10 +95,10 @@ class Cluster(RuleBasedStateMachine):
         )
         self.run = Run(self.spec, 0.0)
 
-    # What happens
+    # Rules
 
     def handle(self, event: Event) -> list[Instruction]:
-        """Have the run handle an event, and let its workers follow what it says."""
+        """Apply an event and deliver the resulting instructions to the workers."""
         step = self.run.step.number
         instructions = handle(self.run, event, self.now)
         assert self.run.step.number - step in (0, 1), "each step is closed once"
@@ -109,8 +109,8 @@ class Cluster(RuleBasedStateMachine):
                 if member is None or member.who != one.worker:
                     continue  # it is dead, which the run may not know yet
                 if isinstance(one, Assign):
-                    assert member.asks, f"{one} is for a worker that does not wait"
-                    member.asks, member.work = False, one.work
+                    assert member.waiting, f"{one} is for a worker that does not wait"
+                    member.waiting, member.work = False, one.work
                     if isinstance(one.work, TrainRange):
                         member.step = one.work.step
                 elif isinstance(one, PermitPull):
@@ -122,40 +122,40 @@ class Cluster(RuleBasedStateMachine):
         return instructions
 
     def check_bound(self, step: int) -> None:
-        """A worker of ssp pulls for ``step``: no worker with a lease is too far behind it."""
+        """Assert that a pull for `step` is within the staleness bound of every lease holder."""
         active = self.run.workers.active.values()
         steps = [one.step for one in active if one.lease is not None and not one.lease.evaluate]
         assert step - min(steps, default=step) <= STALENESS
 
     def report(
-        self, member: Member, *, wants_work: bool = True, **done: object
+        self, member: SimulatedWorker, *, wants_work: bool = True, **done: object
     ) -> list[Instruction]:
         member.reports += 1
-        member.asks, member.work = wants_work, None if wants_work else member.work
+        member.waiting, member.work = wants_work, None if wants_work else member.work
         values = {"run": "run", "device": "", "data": "", "number": member.reports, **done}
         worker = {"worker": member.who.name, "incarnation": member.who.incarnation}
         return self.handle(Report(wants_work=wants_work, **worker, **values))  # type: ignore[arg-type]
 
     @rule(name=names)
     def join(self, name: str) -> None:
-        """A worker joins, or comes back as another incarnation."""
+        """A worker joins, or restarts as a new incarnation."""
         self.incarnations += 1
         earlier = self.members.pop(name, None)
-        member = self.members[name] = Member(PeerId(name, self.incarnations))
+        member = self.members[name] = SimulatedWorker(PeerId(name, self.incarnations))
         dropped = [one for one in self.report(member) if isinstance(one, EvictWorker)]
         assert earlier is None or [one.worker for one in dropped] == [earlier.who]
 
-    @rule(name=names, all_of_it=st.booleans())
-    def work(self, name: str, all_of_it: bool) -> None:
-        """A worker does what it has, or a microbatch of it."""
+    @rule(name=names, complete=st.booleans())
+    def work(self, name: str, complete: bool) -> None:
+        """A worker completes its task, or just one microbatch of it."""
         member = self.members.get(name)
-        if member is None or member.asks or member.pulls is not None:
+        if member is None or member.waiting or member.pulls is not None:
             return
         work = member.work
         if isinstance(work, InitWeights):
             self.report(member, initialized=True)
         elif isinstance(work, Microbatches):
-            microbatches = work.microbatches if all_of_it else work.microbatches[:1]
+            microbatches = work.microbatches if complete else work.microbatches[:1]
             done = [
                 (work.step, microbatch, b - a, {"loss": loss(a, b)})
                 for microbatch, a, b in microbatches
@@ -171,7 +171,7 @@ class Cluster(RuleBasedStateMachine):
         elif work is None:
             self.report(member)
 
-    def do_minibatch(self, member: Member, work: TrainRange) -> None:
+    def do_minibatch(self, member: SimulatedWorker, work: TrainRange) -> None:
         if self.spec.table.consistency == "ssp" and member.may_pull < member.step:
             member.pulls = member.step
             ask = RequestPull("run", member.who.name, member.who.incarnation, member.step)
@@ -204,15 +204,15 @@ class Cluster(RuleBasedStateMachine):
             self.handle(Disconnected(*member.who))
 
     @rule(name=names)
-    def give_up(self, name: str) -> None:
-        """A request of a worker has waited for too long."""
-        if (member := self.members.get(name)) is not None and (member.asks or member.pulls):
-            self.handle(RequestExpired(*member.who, pulls=not member.asks))
-            member.asks, member.pulls = False, None
+    def expire_request(self, name: str) -> None:
+        """A worker's long poll times out."""
+        if (member := self.members.get(name)) is not None and (member.waiting or member.pulls):
+            self.handle(RequestExpired(*member.who, pulls=not member.waiting))
+            member.waiting, member.pulls = False, None
 
     @rule(seconds=st.sampled_from([0.1, 3.0]), times=st.integers(1, 4))
     def wait(self, seconds: float, times: int) -> None:
-        """Time passes, in which live workers are heard."""
+        """Time passes, and live workers send heartbeats."""
         for _ in range(times):
             self.now += seconds
             for member in list(self.members.values()):
@@ -225,8 +225,8 @@ class Cluster(RuleBasedStateMachine):
             self.handle(EvictionConfirmed(*who, highest))
 
     @rule()
-    def keep(self) -> None:
-        """The driver keeps the weights that it is asked to keep."""
+    def save_best_model(self) -> None:
+        """The driver saves the best model if the run is waiting for that."""
         if (number := self.run.evaluations.pending_best) is not None:
             self.handle(BestModelSaved("run", number))
 
@@ -239,25 +239,25 @@ class Cluster(RuleBasedStateMachine):
     def stop(self) -> None:
         self.handle(StopRun("run", "Ctrl-C"))
 
-    # What holds
+    # Invariants
 
     @invariant()
     def no_worker_waits_while_there_is_work_for_it(self) -> None:
         for member in list(self.members.values()):
-            if member.asks:
+            if member.waiting:
                 again = Report("run", *member.who, "", "", wants_work=True, number=0)
                 self.handle(again)
-                assert member.asks, f"{member} waited, though there was work for it"
+                assert member.waiting, f"{member} waited, though there was work for it"
 
     @invariant()
     def each_example_of_an_epoch_is_counted_once(self) -> None:
         if not hasattr(self, "run"):
             return
-        for end in self.run.workers.journal.epochs:
+        for end in self.run.journal.epochs:
             assert end["metrics"]["loss"] == loss(0, EXAMPLES) / EXAMPLES
-        for found in self.run.workers.journal.validations:
+        for found in self.run.journal.validations:
             assert found["metrics"]["loss"] == loss(0, VALIDATION) / VALIDATION
-        validated = [found["epoch"] for found in self.run.workers.journal.validations]
+        validated = [found["epoch"] for found in self.run.journal.validations]
         assert validated == list(range(1, len(validated) + 1)), "each epoch is validated once"
 
     def teardown(self) -> None:
@@ -274,7 +274,7 @@ class Cluster(RuleBasedStateMachine):
         self.replay()
 
     def end(self) -> None:
-        """Let the workers that are left bring the run to its end."""
+        """Let the remaining workers finish the run."""
         for _ in range(400):
             if self.run.finished and all(
                 isinstance(one.work, Finished) for one in self.members.values()
@@ -283,17 +283,17 @@ class Cluster(RuleBasedStateMachine):
             if not self.members and not self.run.finished:
                 self.join("a")
             for name in list(self.members):
-                self.work(name, all_of_it=True)
+                self.work(name, complete=True)
             self.confirm_evictions(-1)
-            self.keep()
+            self.save_best_model()
             self.wait(0.1, 1)
             self.no_worker_waits_while_there_is_work_for_it()
         raise AssertionError(f"the run does not end: {self.run!r}, {self.members}")
 
     def replay(self) -> None:
-        """The run's history, replayed, leads to the same instructions and the same state.
+        """Assert that replaying the log yields the same instructions and state.
 
-        Now and then another member goes on, from an image.
+        Every seventh command, the replica is replaced by one that is loaded from a snapshot.
         """
         again = Run(self.spec, 0.0)
         for command, instructions in self.history:
@@ -302,18 +302,15 @@ class Cluster(RuleBasedStateMachine):
                 before, again = again, loads(Run, dumps(again), self.spec)
                 assert again == before
             assert number == again.commands + 1
-            assert told(handle(again, event, at)) == told(instructions)
+            assert comparable(handle(again, event, at)) == comparable(instructions)
         assert again.progress(self.now) == self.run.progress(self.now)
         assert describe(again, self.now) == describe(self.run, self.now)
 
 
-def told(instructions: list[Instruction]) -> list[object]:
-    """Return instructions with errors as text, which can be compared."""
+def comparable(instructions: list[Instruction]) -> list[object]:
+    """Return instructions with exceptions replaced by their repr, so that they can be compared."""
     return [
-        [
-            repr(microbatch) if isinstance(microbatch, Exception) else microbatch
-            for microbatch in one
-        ]
+        [repr(x) if isinstance(x, Exception) else x for x in one]
         if isinstance(one, EvictWorker | Reject)
         else one
         for one in instructions
