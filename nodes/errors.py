@@ -1,8 +1,8 @@
-"""Errors that the learner adds to the tree of `paramserver.errors`.
+"""Errors that `nodes` adds to the hierarchy in `paramserver.errors`.
 
-UserError                 exit 2
-├── DataError             a data file is missing, malformed or does not fit
-└── ModelError            a model does not fit its data
+UserError                 exit code 2
+├── DataError             a data file is missing, malformed or incompatible
+└── ModelError            a model is invalid, or does not match its data
 """
 
 from __future__ import annotations
@@ -11,8 +11,11 @@ from paramserver.errors import UserError
 
 
 class DataError(UserError):
-    """A data file is missing, malformed, or does not fit; the text names file and line."""
+    """A data file is missing, malformed or incompatible. The message names the file and line."""
 
 
 class ModelError(UserError):
-    """A model does not fit its data (the text names the key to change), or its file is damaged."""
+    """A model is invalid, does not match its data, or its file is corrupt.
+
+    The message names the recipe key or the file.
+    """

@@ -1,4 +1,4 @@
-"""Models: their configuration, the layout of their parameters, and their first weights."""
+"""The built-in models: configuration, parameter layout, initialization and execution."""
 
 from nodes.models.config import ModelConfig
 from nodes.models.layer_config import LayerConfig

@@ -1,13 +1,4 @@
-"""Models written in Python, with the same keys as in a recipe.
-
-nodes.Sequential(nodes.Layer("dense", units=64), nodes.Layer("dropout", rate=0.2), nodes.Layer())
-nodes.Graph(
-    nodes.Layer("dense", name="wide", units=64),
-    nodes.Layer("dense", name="deep", units=64, inputs=["wide"]),
-    nodes.Layer("add", inputs=["wide", "deep"]),
-    nodes.Layer(),
-)
-"""
+"""The Python API for defining models, with the same keys as a recipe's `model` section."""
 
 from __future__ import annotations
 
@@ -22,10 +13,21 @@ from paramserver.config.error_messages import format_first_error
 
 
 class Layer(LayerConfig):
-    """One layer of a model, dense unless ``type`` says another.
+    """One layer of a `Sequential` or `Graph` model.
+
+    Args:
+        type: The layer type, such as `"dense"`, `"conv2d"` or `"dropout"`.
+        **keys: The type's keys, such as `units` or `activation`. `LayerConfig` lists all types and
+            keys.
 
     Raises:
-        ModelError: a key is unknown, or not for this type; one line that names it.
+        ModelError: A key is unknown, invalid, missing, or does not apply to this type.
+
+    Examples:
+        >>> Layer(units=64, activation="tanh").type
+        'dense'
+        >>> Layer("conv2d", filters=32, kernel_size=3).kernel_size
+        (3, 3)
     """
 
     def __init__(self, type: LayerType = "dense", **keys: Any) -> None:
@@ -36,10 +38,27 @@ class Layer(LayerConfig):
 
 
 class Graph(ModelConfig):
-    """A model whose layers name their ``inputs``; keys are those of a recipe's section ``model``.
+    """A model whose layers form a directed acyclic graph. Pass it to `train` as `model`.
+
+    Each layer reads the layers named in its `inputs`, or else the previous layer. Shapes are
+    checked later, when the model is built for a dataset.
+
+    Args:
+        *layers: The layers, in topological order. The last one is the output, unless `outputs` is
+            given.
+        **keys: Other keys of the `model` section, such as `loss`, `init`, `inputs` or `outputs`.
+            `ModelConfig` lists them all.
 
     Raises:
-        ModelError: the layers make no model; one line that names the key.
+        ModelError: A key is unknown or invalid, or an output layer has an activation.
+
+    Examples:
+        >>> residual = Graph(
+        ...     Layer(name="first", units=64),
+        ...     Layer(name="second", units=64),
+        ...     Layer("add", inputs=["first", "second"]),
+        ...     Layer(),
+        ... )
     """
 
     def __init__(self, *layers: LayerConfig, **keys: Any) -> None:
@@ -50,14 +69,26 @@ class Graph(ModelConfig):
 
 
 class Sequential(Graph):
-    """A model whose layers take the one before.
+    """A model in which each layer reads the previous layer's output. Pass it to `train` as `model`.
+
+    Args:
+        *layers: The layers, in order. The last one is the output: a bare `Layer()` is a dense layer
+            with one unit per class or target.
+        **keys: Other keys of the `model` section, such as `loss`, `init` or `input_shape`.
+            `ModelConfig` lists them all.
 
     Raises:
-        ModelError: as `Graph`, or a layer names inputs.
+        ModelError: A key is unknown or invalid, the last layer has an activation, or a layer sets
+            `inputs`.
+
+    Examples:
+        >>> model = Sequential(Layer(units=64), Layer("dropout", rate=0.2), Layer())
     """
 
     def __init__(self, *layers: LayerConfig, **keys: Any) -> None:
         super().__init__(*layers, **keys)
         for index, layer in enumerate(self.layers):
             if layer.inputs is not None:
-                raise ModelError(f"model.layers.{index}.inputs: only a nodes.Graph has them")
+                raise ModelError(
+                    f"model.layers.{index}.inputs: not allowed in Sequential: use Graph"
+                )

@@ -1,7 +1,4 @@
-"""The way of values and gradients through a model's graph, and how long each is needed.
-
-Steps are the forward passes of all layers, the loss, and the backward passes in opposite order.
-"""
+"""Static analysis of a model's graph: how gradients flow, and how long each buffer is live."""
 
 from __future__ import annotations
 
@@ -16,103 +13,110 @@ from nodes.models.graph import INPUT_VERTEX, Source, Vertex
 
 @dataclass(frozen=True)
 class BackwardPlan:
-    """What the backward pass does at each vertex.
+    """The work of the backward pass at each vertex.
 
-    ``requires_grad`` is True if the vertex or one below it has weights that learn. ``fused`` is True if the
-    only layer above multiplies by the derivative of the vertex's activation. ``first`` has the edges
-    (vertex, input) whose gradient is the first to reach a layer below; further ones are added.
+    Attributes:
+        requires_grad: Per vertex, whether it or one of its ancestors has trainable weights.
+        fused: Per vertex, whether its only consumer applies the derivative of its activation.
+        first_edges: The edges (consumer, input slot) that are the first to write their source's
+            gradient in the backward pass. All other edges accumulate into that gradient.
     """
 
     requires_grad: tuple[bool, ...]
     fused: tuple[bool, ...]
-    first: frozenset[tuple[int, int]]
+    first_edges: frozenset[tuple[int, int]]
 
     @classmethod
-    def of(cls, vertices: Sequence[Vertex], ends: Collection[int]) -> BackwardPlan:
-        """Find the way through vertices, whose outputs are those of ``ends``."""
+    def build(cls, vertices: Sequence[Vertex], outputs: Collection[int]) -> BackwardPlan:
+        """Analyze topologically sorted `vertices`; `outputs` are the output vertices' indices."""
         requires_grad: list[bool] = []
-        above: list[list[tuple[int, int]]] = [[] for _ in vertices]
+        consumers: list[list[tuple[int, int]]] = [[] for _ in vertices]
         for index, vertex in enumerate(vertices):
-            below = [source.vertex for source in vertex.sources if source.vertex != INPUT_VERTEX]
-            own = bool(vertex.layer.weights) and not vertex.frozen
-            requires_grad.append(own or any(requires_grad[one] for one in below))
-            for place, source in enumerate(vertex.sources):
+            requires_grad.append(bool(vertex.layer.weights) and not vertex.frozen)
+            for slot, source in enumerate(vertex.sources):
                 if source.vertex != INPUT_VERTEX:
-                    above[source.vertex].append((index, place))
+                    requires_grad[index] |= requires_grad[source.vertex]
+                    consumers[source.vertex].append((index, slot))
         fused = tuple(
-            index not in ends
+            i not in outputs
             and len(edges) == 1
             and vertices[edges[0][0]].layer.fuses_activation_grad
-            for index, edges in enumerate(above)
+            for i, edges in enumerate(consumers)
         )
-        first = {max(edges) for index, edges in enumerate(above) if edges and index not in ends}
+        first = {max(edges) for i, edges in enumerate(consumers) if edges and i not in outputs}
         return cls(tuple(requires_grad), fused, frozenset(first))
 
-    def adds(self, index: int, place: int, source: Source) -> bool:
-        """Return True if the gradient by an input of a vertex is added to what is there."""
-        return (
-            source.vertex != INPUT_VERTEX
-            and self.requires_grad[source.vertex]
-            and (index, place) not in self.first
-        )
+    def accumulates(self, index: int, slot: int, source: Source) -> bool:
+        """Return True if the gradient of input `slot` of vertex `index` is added to an earlier one."""
+        needs_grad = source.vertex != INPUT_VERTEX and self.requires_grad[source.vertex]
+        return needs_grad and (index, slot) not in self.first_edges
+
+    def accumulated_size(self, index: int, sources: Sequence[Source]) -> int:
+        """Return the elements per example of those `sources` of a vertex whose gradient accumulates."""
+        return sum(s.size for slot, s in enumerate(sources) if self.accumulates(index, slot, s))
 
 
 class VertexBuffers(NamedTuple):
-    """The buffers of a vertex for a minibatch; those that it does not need have no size."""
+    """The buffers of one vertex for a minibatch. An unused buffer has size 0.
+
+    Attributes:
+        output: The layer's output.
+        grad_output: The gradient of the loss with respect to that output.
+        saved: Values that the forward pass saves for the backward pass.
+        forward_scratch: Workspace of the forward pass.
+        backward_scratch: Workspace of the backward pass.
+        partial_grads: Input gradients, until they are accumulated into their source's gradient.
+    """
 
     output: LiveRange
-    gradient: LiveRange
-    kept: LiveRange
-    scratch: LiveRange
-    scratch_back: LiveRange
-    spare: LiveRange
-    """For gradients that are added to what reached a layer below before."""
+    grad_output: LiveRange
+    saved: LiveRange
+    forward_scratch: LiveRange
+    backward_scratch: LiveRange
+    partial_grads: LiveRange
 
 
 def live_ranges(
     vertices: Sequence[Vertex],
-    ends: Collection[int],
-    flow: BackwardPlan,
+    outputs: Collection[int],
+    plan: BackwardPlan,
     rows: int,
     *,
     training: bool,
 ) -> list[VertexBuffers]:
-    """Return what each vertex needs for so many rows, and in which steps."""
+    """Return the size and live range of each vertex's buffers, for minibatches of `rows` examples.
+
+    Operations are numbered in execution order: the forward pass of each vertex, the loss, then the
+    backward passes in reverse order.
+    """
     loss = len(vertices)
-    back = [2 * loss - index for index in range(loss)]
-    until = [loss if index in ends else index for index in range(loss)]
-    begun = [loss if index in ends else 2 * loss + 1 for index in range(loss)]
+    backward = [2 * loss - index for index in range(loss)]
+    last_read = [loss if index in outputs else index for index in range(loss)]
+    first_grad = [loss if index in outputs else 2 * loss + 1 for index in range(loss)]
     for index, vertex in enumerate(vertices):
-        runs_back = training and flow.requires_grad[index]
+        layer, has_backward = vertex.layer, training and plan.requires_grad[index]
         for source in vertex.sources:
             if source.vertex != INPUT_VERTEX:
-                last = back[index] if runs_back else index
-                until[source.vertex] = max(until[source.vertex], last)
-                begun[source.vertex] = min(begun[source.vertex], back[index])
-        needs_output = vertex.layer.needs_output or (
-            vertex.layer.activation != "identity" and not flow.fused[index]
-        )
-        if runs_back and needs_output:
-            until[index] = back[index]
-    found = []
+                last = backward[index] if has_backward else index
+                last_read[source.vertex] = max(last_read[source.vertex], last)
+                first_grad[source.vertex] = min(first_grad[source.vertex], backward[index])
+        unfused_activation = layer.activation != "identity" and not plan.fused[index]
+        if has_backward and (layer.needs_output or unfused_activation):
+            last_read[index] = backward[index]
+    buffers = []
     for index, vertex in enumerate(vertices):
-        layer, runs_back = vertex.layer, training and flow.requires_grad[index]
-        size = rows * math.prod(layer.outputs)
+        layer, has_backward = vertex.layer, training and plan.requires_grad[index]
+        size, last = rows * math.prod(layer.outputs), backward[index]
         scratch = layer.scratch_size(rows, training=training)
-        last = back[index]
-        added = sum(
-            rows * source.size
-            for place, source in enumerate(vertex.sources)
-            if flow.adds(index, place, source)
-        )
-        found.append(
+        partial = rows * plan.accumulated_size(index, vertex.sources)
+        buffers.append(
             VertexBuffers(
-                output=LiveRange(size, index, until[index]),
-                gradient=LiveRange(size if runs_back else 0, begun[index], last),
-                kept=LiveRange(layer.saved_size(rows), index, last if runs_back else index),
-                scratch=LiveRange(scratch, index, index),
-                scratch_back=LiveRange(scratch if runs_back else 0, last, last),
-                spare=LiveRange(added if runs_back else 0, last, last),
+                output=LiveRange(size, index, last_read[index]),
+                grad_output=LiveRange(size if has_backward else 0, first_grad[index], last),
+                saved=LiveRange(layer.saved_size(rows), index, last if has_backward else index),
+                forward_scratch=LiveRange(scratch, index, index),
+                backward_scratch=LiveRange(scratch if has_backward else 0, last, last),
+                partial_grads=LiveRange(partial if has_backward else 0, last, last),
             )
         )
-    return found
+    return buffers

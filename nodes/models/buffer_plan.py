@@ -1,7 +1,7 @@
-"""A static plan of buffers: those that are not needed at the same time share memory.
+"""Static memory planning: buffers that are never live at the same time share memory.
 
-Source: Pisarchyk and Lee 2020, "Efficient memory management for deep neural net inference": greedy by
-size, the offset the lowest gap that is large enough.
+The algorithm is greedy by size (Pisarchyk and Lee 2020, "Efficient memory management for deep
+neural net inference"), and places each buffer in the lowest gap that is large enough.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 ALIGNMENT = 16
-"""Elements: the buffers of a full minibatch begin at multiples of 64 bytes."""
+"""The alignment of buffer offsets, in float32 elements (64 bytes)."""
 
 
 @dataclass(frozen=True, slots=True)
 class LiveRange:
-    """A buffer of ``size`` elements, needed from the step ``first`` to the step ``last``."""
+    """A buffer of `size` elements that is live from operation `first` through operation `last`."""
 
     size: int
     first: int
@@ -23,22 +23,22 @@ class LiveRange:
 
 
 def assign_offsets(buffers: Sequence[LiveRange]) -> tuple[list[int], int]:
-    """Return each buffer's offset, and the size of the memory that holds all, in elements.
+    """Return each buffer's offset and the total memory size, both in elements.
 
-    Two buffers overlap only if no step needs both.
+    Two buffers overlap in memory only if their live ranges are disjoint.
     """
     offsets = [0] * len(buffers)
     placed: list[int] = []
     for index in sorted(range(len(buffers)), key=lambda index: -buffers[index].size):
-        one = buffers[index]
-        beside = [
+        buffer = buffers[index]
+        conflicts = [
             (offsets[other], offsets[other] + buffers[other].size)
             for other in placed
-            if buffers[other].first <= one.last and one.first <= buffers[other].last
+            if buffers[other].first <= buffer.last and buffer.first <= buffers[other].last
         ]
         offset = 0
-        for start, end in sorted(beside):
-            if start >= offset + one.size:
+        for start, end in sorted(conflicts):
+            if start >= offset + buffer.size:
                 break
             offset = max(offset, -(-end // ALIGNMENT) * ALIGNMENT)
         offsets[index] = offset

@@ -1,4 +1,4 @@
-"""The recipe's ``model`` section."""
+"""The recipe's `model` section."""
 
 from __future__ import annotations
 
@@ -13,22 +13,20 @@ Loss = Literal[
     "cross_entropy", "mean_squared_error", "mean_absolute_error", "binary_cross_entropy", "hinge"
 ]
 CLASSIFICATION_LOSSES: tuple[Loss, ...] = ("cross_entropy", "hinge")
-"""The losses of classifications; the others compare numbers."""
+"""The losses that take class labels. All others take numeric targets."""
 Init = Literal[
-    "glorot",
-    "glorot_normal",
-    "he",
-    "he_normal",
-    "lecun",
-    "lecun_normal",
-    "uniform",
-    "normal",
-    "zero",
-]
+    "glorot", "glorot_normal", "he", "he_normal", "lecun", "lecun_normal", "uniform", "normal", "zero"
+]  # fmt: skip
 
 
 class OutputConfig(Section):
-    """One output of several: a layer by its name, its loss, and the weight of that in the sum."""
+    """One entry of `model.outputs`, for a model with multiple outputs.
+
+    Attributes:
+        layer: The name of the output layer or, if it has none, its index as a string.
+        loss: The output's loss; see `ModelConfig.loss`.
+        weight: The factor of this loss in the total loss.
+    """
 
     layer: Name
     loss: Loss | None = None
@@ -36,27 +34,30 @@ class OutputConfig(Section):
 
 
 class ModelConfig(Section):
-    """A network: a stack of layers, or a graph of them.
+    """The `model` section of a recipe: a sequential stack or a directed acyclic graph of layers.
 
-    In a stack each layer takes the one before it. In a graph ``inputs`` of a layer name those that it
-    takes; they stand above it. The data is called "input", unless ``inputs`` gives names and shapes to
-    several inputs, which are an example's features in this order.
+    Each layer reads the previous layer's output, unless its `inputs` name earlier layers. An output
+    layer has no activation, because the losses take logits.
 
-    ``input_shape`` is the shape of the first layer's input: [channels, height, width] for convolution
-    and pooling, with as many numbers as the data has features. It is the data's own shape unless
-    given.
-
-    The last layer, or each of ``outputs``, has no activation, since losses take plain numbers.
-    ``loss`` is cross_entropy (which applies softmax itself) in a classification and mean_squared_error in a
-    regression, and need not be given. Several outputs share the targets of a regression: each takes as
-    many as it has units, in this order.
-
-    ``weights`` is a safetensors file to begin with, as a trained model's: each tensor goes to the layer
-    that has one of its name and shape.
-
-    ``init`` draws the other first weights: uniformly with the variance of Glorot and Bengio (2010), He
-    et al. (2015) or LeCun et al. (1998), or normally with the same; or "uniform" within ``init_scale``
-    of 0, "normal" with that deviation, or "zero". Biases are zero.
+    Attributes:
+        layers: The layers, in topological order. See `LayerConfig`.
+        input_shape: The shape of one example as the first layer sees it, such as `[channels,
+            height, width]` for a convolution. Its product must equal the number of features.
+            Defaults to the data's shape.
+        inputs: Names and shapes of multiple inputs, which split an example's features in this
+            order. By default there is one input, named `"input"`. Excludes `input_shape`.
+        outputs: Multiple outputs, for regression only. They split the targets in this order, one
+            target per unit. By default the last layer is the only output. Excludes `loss`.
+        loss: For classification, `"cross_entropy"` (the default; includes the softmax) or
+            `"hinge"`. For regression, `"mean_squared_error"` (the default), `"mean_absolute_error"`
+            or `"binary_cross_entropy"` (includes the sigmoid).
+        init: The weight initializer. `"glorot"` (Glorot and Bengio 2010), `"he"` (He et al. 2015)
+            and `"lecun"` (LeCun et al. 1998) are uniform; with the suffix `_normal` they are normal
+            with the same variance. `"uniform"` and `"normal"` require `init_scale`. `"zero"` sets
+            all weights to 0. Biases always start at 0.
+        init_scale: The bound of `"uniform"`, or the standard deviation of `"normal"`.
+        weights: A safetensors file to warm-start from, such as a trained model. Tensors that match
+            by name and shape are loaded; the rest are initialized by `init`.
     """
 
     layers: Annotated[tuple[LayerConfig, ...], Strict(False), Field(min_length=1, max_length=256)]
@@ -73,50 +74,52 @@ class ModelConfig(Section):
 
     @property
     def output_configs(self) -> tuple[OutputConfig, ...]:
-        """The outputs: those that are given, or else the last layer."""
+        """The configured outputs; by default, the last layer."""
         last = len(self.layers) - 1
         return self.outputs or (OutputConfig(layer=self.layers[last].name or str(last)),)
 
+    @property
+    def output_names(self) -> set[str]:
+        """The names of the output layers."""
+        return {output.layer for output in self.output_configs}
+
     @model_validator(mode="after")
     def _check(self) -> ModelConfig:
-        ends = {output.layer for output in self.output_configs}
         names = [layer.name or str(index) for index, layer in enumerate(self.layers)]
-        unknown = sorted(ends - set(names))
+        unknown = sorted(self.output_names - set(names))
         if unknown:
             raise field_error(
-                "outputs", f"no layer is called {unknown[0]!r}; there are {', '.join(names)}"
+                "outputs", f"no layer is named {unknown[0]!r} (available: {', '.join(names)})"
             )
         for index, layer in enumerate(self.layers):
-            ending = (layer.name or str(index)) in ends
-            if layer.type == "dense" and layer.units is None and not ending:
+            is_output = (layer.name or str(index)) in self.output_names
+            if layer.type == "dense" and layer.units is None and not is_output:
                 raise field_error(
-                    f"layers.{index}.units", "missing: only the last layer may leave it out"
+                    f"layers.{index}.units", "missing: only an output layer may omit it"
                 )
-            if ending and layer.activation not in (None, "identity"):
+            if is_output and layer.activation not in (None, "identity"):
                 raise field_error(
                     f"layers.{index}.activation",
-                    "must be left out in the last layer: the loss takes plain numbers (cross_entropy "
+                    "not allowed in an output layer: the loss expects logits (cross_entropy "
                     "applies softmax itself)",
                 )
         scaled = self.init in ("uniform", "normal")
         if scaled != (self.init_scale is not None):
             raise field_error(
                 "init_scale",
-                f'missing: init "{self.init}" needs it'
+                f'missing: required by init "{self.init}"'
                 if scaled
-                else 'is for init "uniform" and "normal" alone',
+                else 'applies only to init "uniform" and "normal"',
             )
         if self.inputs is not None and self.input_shape is not None:
-            raise field_error(
-                "input_shape", "must be left out with inputs, which have their own shapes"
-            )
+            raise field_error("input_shape", "cannot be combined with model.inputs")
         if self.outputs is not None and self.loss is not None:
-            raise field_error("loss", "must be left out with outputs, which have their own losses")
+            raise field_error("loss", "cannot be combined with model.outputs: set it per output")
         return self
 
     @model_serializer(mode="wrap")
     def _dump(self, handler: Any) -> dict[str, object]:
-        """Leave out what only some models have, if it is not given."""
+        """Serialize the section, omitting the rarely used keys that are unset."""
         values: dict[str, object] = handler(self)
         rare = ("inputs", "outputs", "init_scale", "weights")
         return {key: value for key, value in values.items() if value is not None or key not in rare}

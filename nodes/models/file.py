@@ -81,7 +81,14 @@ MODEL_FILE = "model.safetensors"
 
 @dataclass(frozen=True, eq=False)
 class SavedModel:
-    """What a model's file holds; ``weights`` is flat float32, in the model's layout."""
+    """The contents of a model file.
+
+    Attributes:
+        model: The architecture.
+        schema: The input format and preprocessing of the training data.
+        weights: float32 [model.size], in the order of `model.layout`.
+        recipe: The recipe as JSON; empty if the file has none.
+    """
 
     model: Model
     schema: Schema
@@ -90,28 +97,28 @@ class SavedModel:
 
 
 class _Column(Section):
-    """A column of the metadata's ``model``."""
+    """One feature column of the training table."""
 
     name: str
     categories: tuple[str, ...] | None
 
 
 class _Layout(Section):
-    """Where the columns stood in training, in the metadata's ``model``."""
+    """The positions of the feature columns in the training table."""
 
     places: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
     width: PositiveInt
 
 
-class _Target(Section):
-    """The scale of a regression's targets, in the metadata's ``model``."""
+class _TargetScale(Section):
+    """The mean and standard deviation of each regression target."""
 
     mean: tuple[float, ...]
     deviation: tuple[Annotated[float, Field(gt=0)], ...]
 
 
-class _Extra(Section):
-    """A tensor that belongs to no layer, in the metadata's ``model``."""
+class _ExtraTensor(Section):
+    """A tensor that belongs to no layer."""
 
     name: str
     shape: tuple[PositiveInt, ...]
@@ -119,7 +126,7 @@ class _Extra(Section):
 
 
 class _ModelInfo(Section):
-    """The metadata's ``model``."""
+    """The schema of the metadata entry `model`."""
 
     task: Task
     shape: Annotated[tuple[PositiveInt, ...], Field(min_length=1)]
@@ -130,9 +137,9 @@ class _ModelInfo(Section):
     label: str
     layout: _Layout | None
     positions: PositiveInt
-    extras: tuple[_Extra, ...]
+    extras: tuple[_ExtraTensor, ...]
     network: ModelConfig
-    target: _Target | None
+    target: _TargetScale | None
     text_labels: bool
 
     @model_validator(mode="after")
@@ -141,43 +148,51 @@ class _ModelInfo(Section):
             raise field_error(
                 "class_names", f"{len(self.class_names)} names for {self.outputs} classes"
             )
-        widths = [1 if one.categories is None else len(one.categories) for one in self.columns]
+        widths = [1 if c.categories is None else len(c.categories) for c in self.columns]
         if self.columns and (sum(widths),) != self.shape:
             raise field_error(
-                "columns", f"make {sum(widths)} features, but the shape is {self.shape}"
+                "columns", f"expand to {sum(widths)} features, but the shape is {self.shape}"
             )
         places = self.layout.places if self.layout else ()
         if self.layout and (len(places) != len(self.columns) or max(places) >= self.layout.width):
-            raise field_error(
-                "layout", f"must have a place below {self.layout.width} for each column"
-            )
+            raise field_error("layout", f"needs an index below {self.layout.width} per column")
         for output in self.network.output_configs:
             loss = output.loss or self.network.loss or "cross_entropy"
             if (self.task == "classification") != (loss in CLASSIFICATION_LOSSES):
-                raise field_error("task", f"{self.task} with the loss {loss}")
+                raise field_error("task", f"{self.task} cannot use the loss {loss}")
         target = self.target
         if target and not len(target.mean) == len(target.deviation) == self.outputs:
-            raise field_error("target", f"must have {self.outputs} numbers each")
+            raise field_error("target", f"mean and deviation must each have {self.outputs} values")
         return self
 
 
-def pack(
+def write_model(
+    path: Path,
     weights: Floats,
     model: Model,
     schema: Schema,
     recipe: str,
     extra_metadata: Mapping[str, str] | None = None,
-) -> bytes:
-    """Return a model's file; ``weights`` is flat float32 and ``recipe`` JSON."""
+) -> None:
+    """Write a model file atomically.
+
+    Args:
+        path: The destination.
+        weights: float32 [model.size].
+        model: The architecture.
+        schema: The input format and preprocessing of the training data.
+        recipe: The recipe as JSON.
+        extra_metadata: Additional metadata entries, which the checksum does not cover.
+
+    Raises:
+        NotReady: The file cannot be written.
+    """
     tensors: dict[str, npt.NDArray[Any]] = {
-        one.name: np.ascontiguousarray(weights[one.offset : one.offset + one.size]).reshape(
-            one.shape
-        )
-        for one in model.layout
+        t.name: np.ascontiguousarray(weights[t.span]).reshape(t.shape) for t in model.layout
     }
     transform = schema.transform
-    given = {MEAN: transform.mean, FACTOR: transform.factor, FILL: transform.fill}
-    tensors |= {name: value for name, value in given.items() if value is not None}
+    optional = {MEAN: transform.mean, FACTOR: transform.factor, FILL: transform.fill}
+    tensors |= {name: value for name, value in optional.items() if value is not None}
     network = model.resolved()
     info = _ModelInfo(
         task=schema.task,
@@ -185,13 +200,13 @@ def pack(
         outputs=schema.outputs,
         class_names=schema.class_names,
         scale=transform.scale,
-        columns=tuple(_Column(name=one.name, categories=one.categories) for one in schema.columns),
+        columns=tuple(_Column(name=c.name, categories=c.categories) for c in schema.columns),
         label=schema.label,
         layout=_Layout(**asdict(schema.layout)) if schema.layout is not None else None,
         positions=schema.positions,
-        extras=tuple(_Extra(name=e.name, shape=e.shape, state=e.state) for e in model.extras),
+        extras=tuple(_ExtraTensor(name=e.name, shape=e.shape, state=e.state) for e in model.extras),
         network=network,
-        target=_Target(**asdict(schema.target)) if schema.target is not None else None,
+        target=_TargetScale(**asdict(schema.target)) if schema.target is not None else None,
         text_labels=schema.text_labels,
     ).model_dump_json()
     metadata = {
@@ -200,11 +215,11 @@ def pack(
         "recipe": recipe,
         "checksum": _checksum(tensors, info, recipe),
     }
-    return _with_metadata(save(tensors), {**metadata, **(extra_metadata or {})})
+    write_atomic(path, _with_metadata(save(tensors), {**metadata, **(extra_metadata or {})}))
 
 
 def _with_metadata(file: bytes, metadata: Mapping[str, str]) -> bytes:
-    """Put metadata into a safetensors file; the library would write them in a random order."""
+    """Insert metadata into a safetensors file in a fixed order; the library's order is random."""
     end = 8 + int.from_bytes(file[:8], "little")
     header = json.dumps({"__metadata__": metadata, **json.loads(file[8:end])}).encode()
     header += b" " * (-len(header) % 8)  # aligns the tensors
@@ -212,24 +227,30 @@ def _with_metadata(file: bytes, metadata: Mapping[str, str]) -> bytes:
 
 
 def read_model(path: Path) -> SavedModel:
-    """Read a model's file.
+    """Read and validate a model file.
+
+    Args:
+        path: The safetensors file.
+
+    Returns:
+        The model, its weights and its preprocessing.
 
     Raises:
-        ModelError: it is missing, damaged, or no model of this package; one line that names it.
+        ModelError: The file is missing, corrupt, or not a model in the current format.
     """
     try:
         regular_file_size(path)
         with safe_open(path, "numpy") as file:
-            return _unpack(path, file)
+            return _parse(path, file)
     except FileNotFoundError:
         raise ModelError(f"{path}: no such file") from None
     except OSError as error:
         raise ModelError(f"{path}: cannot be read: {error.strerror or error}") from None
     except SafetensorError as error:
-        raise ModelError(f"{path}: damaged, or not a safetensors file: {error}") from None
+        raise ModelError(f"{path}: corrupt, or not a safetensors file: {error}") from None
 
 
-def _unpack(path: Path, file: Any) -> SavedModel:
+def _parse(path: Path, file: Any) -> SavedModel:
     metadata: Mapping[str, str] = file.metadata() or {}
     file_format = metadata.get("format", "")
     if not file_format.startswith("paramserver-model/"):
@@ -243,47 +264,47 @@ def _unpack(path: Path, file: Any) -> SavedModel:
         info = _ModelInfo.model_validate_json(metadata.get("model", ""))
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
-        place = ".".join(str(part) for part in ("model", *first["loc"]))
-        raise ModelError(f"{path}: damaged: metadata {place}: {first['msg']}") from None
+        key = ".".join(str(part) for part in ("model", *first["loc"]))
+        raise ModelError(f"{path}: corrupt: metadata {key}: {first['msg']}") from None
     schema = Schema(
         *(info.task, info.shape, info.outputs, info.class_names),
-        columns=tuple(InputColumn(one.name, one.categories) for one in info.columns),
+        columns=tuple(InputColumn(c.name, c.categories) for c in info.columns),
         label=info.label,
         layout=TableLayout(**info.layout.model_dump()) if info.layout is not None else None,
         positions=info.positions,
         text_labels=info.text_labels,
     )
-    extras = [Weight(one.name, one.shape, state=one.state) for one in info.extras]
+    extras = [Weight(e.name, e.shape, state=e.state) for e in info.extras]
     try:
         model = Model(info.network, schema.shape, schema.outputs, schema.positions, extras)
     except ModelError as error:
-        raise ModelError(f"{path}: damaged: metadata {error}") from None
-    wanted = {one.name: ("F32", list(one.shape)) for one in model.layout}
+        raise ModelError(f"{path}: corrupt: metadata {error}") from None
+    expected = {tensor.name: ("F32", list(tensor.shape)) for tensor in model.layout}
     names = set(file.keys())
     if MEAN in names or FACTOR in names:
-        wanted |= dict.fromkeys((MEAN, FACTOR), ("F64", [schema.features]))
+        expected |= dict.fromkeys((MEAN, FACTOR), ("F64", [schema.features]))
     if FILL in names:
-        wanted[FILL] = ("F64", [schema.features])
-    # Every shape is checked before any tensor is read.
-    for name in sorted(names | set(wanted)):
-        there = file.get_slice(name) if name in names else None
-        found = (there.get_dtype(), there.get_shape()) if there is not None else "missing"
-        if name not in wanted:
-            raise ModelError(f"{path}: tensor {name} belongs to no layer that its metadata names")
-        if found != wanted[name]:
+        expected[FILL] = ("F64", [schema.features])
+    # Check all shapes first, so that a malformed file cannot cause a huge allocation.
+    for name in sorted(names | set(expected)):
+        stored = file.get_slice(name) if name in names else None
+        actual = (stored.get_dtype(), stored.get_shape()) if stored is not None else "missing"
+        if name not in expected:
+            raise ModelError(f"{path}: unexpected tensor {name}: it belongs to no layer")
+        if actual != expected[name]:
             raise ModelError(
-                f"{path}: tensor {name} is {_shown(found)}, not {_shown(wanted[name])}"
+                f"{path}: tensor {name} is {_describe(actual)}, not {_describe(expected[name])}"
             )
-    tensors = {name: file.get_tensor(name) for name in wanted}
-    broken = next((name for name in wanted if not np.isfinite(tensors[name]).all()), None)
-    if broken is not None:
-        raise ModelError(f"{path}: damaged: tensor {broken} is not finite")
+    tensors = {name: file.get_tensor(name) for name in expected}
+    non_finite = next((name for name in expected if not np.isfinite(tensors[name]).all()), None)
+    if non_finite is not None:
+        raise ModelError(f"{path}: corrupt: tensor {non_finite} is not finite")
     checksum = _checksum(tensors, metadata["model"], metadata.get("recipe", ""))
     if metadata.get("checksum", checksum) != checksum:
-        raise ModelError(f"{path}: damaged: its content has another checksum than it says")
+        raise ModelError(f"{path}: corrupt: checksum mismatch")
     weights = np.empty(model.size, np.float32)
-    for one in model.layout:
-        weights[one.offset : one.offset + one.size] = tensors[one.name].reshape(-1)
+    for tensor in model.layout:
+        weights[tensor.span] = tensors[tensor.name].reshape(-1)
     transform = Transform(info.scale, *(tensors.get(name) for name in (MEAN, FACTOR, FILL)))
     target = TargetScale(**info.target.model_dump()) if info.target is not None else None
     schema = replace(schema, transform=transform, target=target)
@@ -299,21 +320,5 @@ def _checksum(tensors: Mapping[str, npt.NDArray[Any]], *texts: str) -> str:
     return digest.hexdigest()
 
 
-def _shown(found: tuple[str, list[int]] | str) -> str:
-    return found if isinstance(found, str) else f"{found[0]} {found[1]}"
-
-
-def write_model(
-    path: Path,
-    weights: Floats,
-    model: Model,
-    schema: Schema,
-    recipe: str,
-    extra_metadata: Mapping[str, str] | None = None,
-) -> None:
-    """Write a model's file, from flat ``weights`` and its recipe as JSON; see `nodes.models.file`.
-
-    Raises:
-        NotReady: as `write_atomic`.
-    """
-    write_atomic(path, pack(weights, model, schema, recipe, extra_metadata))
+def _describe(actual: tuple[str, list[int]] | str) -> str:
+    return actual if isinstance(actual, str) else f"{actual[0]} {actual[1]}"

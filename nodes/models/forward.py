@@ -1,4 +1,4 @@
-"""A model's forward pass: in float64 with numpy alone, and in float32 on an engine."""
+"""Inference: a model's forward pass in float64 with NumPy, or in float32 on a device."""
 
 from __future__ import annotations
 
@@ -16,18 +16,22 @@ from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.reference.float64 import Float64Engine
 
 Forward = Callable[[Floats], Doubles]
-"""Maps prepared rows [rows, inputs] to the model's outputs [rows, width]."""
+"""Maps preprocessed examples [rows, inputs] to the model's outputs [rows, width]."""
 
 MAX_BATCH_ROWS = 1024
 PLAN_CACHE_SIZE = 8
-"""How many numbers of rows `HostForward` remembers the plan of buffers for."""
+"""The number of batch sizes for which `HostForward` caches the buffer layout."""
 
 
 class HostForward:
-    """The forward pass in numpy; it keeps no rows between calls, so that threads may share it.
+    """A `Forward` that runs in NumPy. It keeps no activations between calls, so it is thread-safe.
 
-    It computes in float64, because float32 sums depend on the BLAS and on how many rows come at
-    once: by some 1e-6 in an output, and by that times its size, 2e-5 and more, in a probability.
+    It computes in float64 because float32 sums depend on the BLAS library and the batch size: by
+    about 1e-6 relative in a logit, which can be 2e-5 or more in a probability.
+
+    Args:
+        model: The model to run.
+        weights: float32 [model.size].
     """
 
     def __init__(self, model: Model, weights: Floats) -> None:
@@ -39,20 +43,26 @@ class HostForward:
         self._plan = lru_cache(PLAN_CACHE_SIZE)(partial(plan_activations, model, training=False))
 
     def __call__(self, x: Floats) -> Doubles:
-        """Compute the outputs of prepared rows."""
-        found = np.empty((len(x), self._model.width))
+        """Return the outputs [rows, width] for preprocessed examples `x` [rows, inputs]."""
+        results = np.empty((len(x), self._model.width))
         for start in range(0, len(x), self._rows):
-            part = x[start : start + self._rows]
-            activations = Activations(self._engine, self._model, self._plan(len(part)))
-            value = self._engine.empty(part.shape)
-            self._engine.upload(value, part)
+            batch = x[start : start + self._rows]
+            activations = Activations(self._engine, self._model, self._plan(len(batch)))
+            value = self._engine.empty(batch.shape)
+            self._engine.upload(value, batch)
             outputs = activations.forward(value, self._weights, training=False)
-            download_outputs(self._engine, outputs, found[start : start + len(part)])
-        return found
+            download_outputs(self._engine, outputs, results[start : start + len(batch)])
+        return results
 
 
 class EngineForward:
-    """The forward pass on a device, some rows at a time; it belongs to the engine's thread."""
+    """A `Forward` that runs on a device, in batches. Use it only from the engine's thread.
+
+    Args:
+        engine: The engine to compute on.
+        model: The model to run.
+        weights: float32 [model.size].
+    """
 
     def __init__(self, engine: Engine, model: Model, weights: Floats) -> None:
         self._engine = engine
@@ -67,14 +77,14 @@ class EngineForward:
         engine.wait()
 
     def __call__(self, x: Floats) -> Doubles:
-        """Compute the outputs of prepared rows."""
-        found = np.empty((len(x), self._model.width), np.float32)
+        """Return the outputs [rows, width] for preprocessed examples `x` [rows, inputs]."""
+        results = np.empty((len(x), self._model.width), np.float32)
         for start in range(0, len(x), self._rows):
-            part = slice(start, start + self._rows)
-            self._some(x[part], found[part])
-        return found.astype(np.float64)
+            batch = slice(start, start + self._rows)
+            self._run_batch(x[batch], results[batch])
+        return results.astype(np.float64)
 
-    def _some(self, x: Floats, out: Floats) -> None:
+    def _run_batch(self, x: Floats, out: Floats) -> None:
         value = self._input.view(0, (len(x), self._model.inputs))
         self._engine.upload(value, x)
         outputs = self._activations.forward(value, self._weights, training=False)
@@ -82,9 +92,9 @@ class EngineForward:
 
 
 def download_outputs(engine: Engine, outputs: Sequence[Array], out: npt.NDArray[Any]) -> None:
-    """Copy a model's outputs side by side into ``out`` [rows, width], and wait for that."""
-    parts = [np.empty((len(out), one.size // len(out)), out.dtype) for one in outputs]
-    for one, part in zip(outputs, parts, strict=True):
-        engine.download(one, part)
+    """Copy the heads' outputs from the device, concatenated into `out` [rows, width]; blocks."""
+    parts = [np.empty((len(out), output.size // len(out)), out.dtype) for output in outputs]
+    for output, part in zip(outputs, parts, strict=True):
+        engine.download(output, part)
     engine.wait()
     np.concatenate(parts, axis=1, out=out)

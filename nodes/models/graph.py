@@ -1,7 +1,7 @@
-"""Vertices of a model: which layer takes what, and how a recipe's layers become them.
+"""A model's computation graph, and the builder that creates it from layer configurations.
 
-A vertex is one layer with the places of its inputs. Some types of layers in a recipe make several
-vertices, and some, which only give numbers another shape, make none.
+A vertex is one `Layer` with references to its inputs. A configured layer can expand to several
+vertices (`self_attention`) or to none (`reshape`).
 """
 
 from __future__ import annotations
@@ -11,36 +11,51 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+import numpy as np
+import numpy.typing as npt
+
 from nodes.errors import ModelError
+from nodes.models.config import Loss
 from nodes.models.layer_config import LayerConfig
-from nodes.models.layers.interface import Layer, Shape
+from nodes.models.layers import Layer, Shape, Slice
 from paramserver_kernels.errors import KernelError
 
 INPUT_VERTEX = -1
-"""The number of the data among the vertices."""
+"""The vertex index that stands for the model's input."""
 MAX_LAYERS = 4096
 INPUT_NAME = "input"
-"""What layers call the data, or in a block what the block is given."""
+"""The name by which layers refer to the model's input or, inside a block, to the block's input."""
 
 
 class Source(NamedTuple):
-    """The output of a vertex, or the data, seen with a shape."""
+    """A reference to a vertex's output or to the model's input.
+
+    Attributes:
+        vertex: The vertex index, or `INPUT_VERTEX`.
+        shape: The per-example shape in which the consumer reads the values.
+    """
 
     vertex: int
     shape: Shape
 
     @property
     def size(self) -> int:
-        """How many numbers an example has there."""
+        """The number of elements per example."""
         return math.prod(self.shape)
 
 
 @dataclass(frozen=True)
 class Vertex:
-    """One layer of a model: its name, its inputs, and whether its weights stay as they are.
+    """One node of a model's computation graph.
 
-    ``type`` is that of its layer in the recipe, and ``number`` the place there; first weights depend on
-    the latter.
+    Attributes:
+        name: The unique name, which is part of the weights' tensor names.
+        type: The configured layer type that created the vertex.
+        layer: The operation.
+        sources: The inputs.
+        frozen: True if the weights are not trained.
+        layer_index: The index of the configured layer, with blocks expanded. It selects the random
+            stream of the initial weights.
     """
 
     name: str
@@ -48,23 +63,51 @@ class Vertex:
     layer: Layer
     sources: tuple[Source, ...]
     frozen: bool
-    number: int
+    layer_index: int
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """An output of a model.
+
+    Attributes:
+        source: The vertex output that the loss reads.
+        loss: The loss function.
+        weight: The factor of this loss in the total loss.
+    """
+
+    source: Source
+    loss: Loss
+    weight: float
+
+
+def feature_indices(vertices: Sequence[Vertex], source: Source) -> npt.NDArray[np.intp] | None:
+    """Return the indices of the raw features in `source`, or None if a layer transformed them."""
+    if source.vertex == INPUT_VERTEX:
+        return np.arange(source.size)
+    layer, sources = vertices[source.vertex].layer, vertices[source.vertex].sources
+    if not isinstance(layer, Slice) or (indices := feature_indices(vertices, sources[0])) is None:
+        return None
+    return indices.reshape(layer.inputs).take(range(layer.start, layer.stop), layer.axis).ravel()
 
 
 @dataclass
 class GraphBuilder:
-    """Makes the vertices of layers.
+    """Builds the vertices of a model from layer configurations.
 
-    ``units`` is how many units an output has whose layer does not say it, and ``build`` makes one
-    layer.
+    Attributes:
+        build: Adds the vertices of one layer and returns its output.
+        output_units: The default `units` of an output layer: the number of classes or targets.
+        vertices: The vertices so far, in topological order.
+        layer_index: The number of configured layers built so far.
     """
 
     build: Callable[[LayerScope, LayerConfig], Source]
-    units: int
+    output_units: int
     vertices: list[Vertex] = field(default_factory=list)
-    number: int = 0
+    layer_index: int = 0
 
-    def stack(
+    def add_layers(
         self,
         layers: Sequence[LayerConfig],
         inputs: Mapping[str, Source],
@@ -74,58 +117,73 @@ class GraphBuilder:
         prefix: str = "",
         frozen: bool = False,
     ) -> dict[str, Source]:
-        """Make the vertices of layers; return what each name stands for, the last layer's at the end.
+        """Add the vertices of a list of layers.
 
         Args:
-            layers: the layers.
-            inputs: what they may take by name; the first takes the only one unless it names others.
-            outputs: the names of the model's outputs.
-            key: the layers' key in the recipe, for errors.
-            prefix: what goes before their names.
-            frozen: True if they are in a block that is frozen.
+            layers: The layers, in topological order.
+            inputs: The available inputs by name. A single input is the first layer's default.
+            outputs: The names of the model's output layers.
+            key: The recipe key of `layers`, for error messages.
+            prefix: Prepended to the vertex names.
+            frozen: True inside a frozen block.
+
+        Returns:
+            The source for each input and layer name; the last entry is the last layer's.
 
         Raises:
-            ModelError: a layer does not fit its inputs; the text names its key and shapes.
+            ModelError: A layer does not accept its inputs. The message names its key and shapes.
         """
-        places = dict(inputs)
+        sources = dict(inputs)
         last = next(iter(inputs.values())) if len(inputs) == 1 else None
         for index, config in enumerate(layers):
             name = config.name or str(index)
-            here = f"{key}.{index}" + (f" ({config.name})" if config.name else "")
-            if name in places:
-                raise ModelError(f"{here}: another layer or input has this name")
+            where = f"{key}.{index}" + (f" ({config.name})" if config.name else "")
+            if name in sources:
+                raise ModelError(f"{where}: another layer or input already has this name")
             if config.inputs is None and last is None:
-                raise ModelError(f"{here}: must name its inputs: there are {', '.join(inputs)}")
-            unknown = [one for one in config.inputs or () if one not in places]
+                raise ModelError(f"{where}: inputs is required (available: {', '.join(inputs)})")
+            unknown = [ref for ref in config.inputs or () if ref not in sources]
             if unknown:
                 raise ModelError(
-                    f"{here}: takes {unknown[0]!r}, but nothing above it has this name (there are "
-                    f"{', '.join(places)})"
+                    f"{where}: input {unknown[0]!r} is not an earlier layer (available: "
+                    f"{', '.join(sources)})"
                 )
-            named = tuple(places[one] for one in config.inputs or ())
+            named = tuple(sources[ref] for ref in config.inputs or ())
             scope = LayerScope(
                 self,
                 config.type,
-                here,
+                where,
                 prefix + name,
                 named or ((last,) if last is not None else ()),
                 is_output=name in outputs,
                 frozen=frozen or bool(config.frozen),
             )
-            if self.number >= MAX_LAYERS:
-                raise ModelError(f"{here}: is beyond {MAX_LAYERS:,} layers: repeat fewer blocks")
+            if self.layer_index >= MAX_LAYERS:
+                raise ModelError(
+                    f"{where}: more than {MAX_LAYERS:,} layers: reduce the blocks' repeat"
+                )
             try:
                 last = self.build(scope, config)
             except KernelError as error:
-                raise ModelError(f"{here}: {error}") from None
-            self.number += config.type != "block"
-            places[name] = last
-        return places
+                raise ModelError(f"{where}: {error}") from None
+            self.layer_index += config.type != "block"
+            sources[name] = last
+        return sources
 
 
 @dataclass(frozen=True)
 class LayerScope:
-    """The place of one layer in the graph that is being made."""
+    """The context in which one configured layer is added to the graph.
+
+    Attributes:
+        builder: The graph under construction.
+        type: The layer type.
+        key: The layer's recipe key, for error messages.
+        name: The layer's name, with the prefixes of its enclosing blocks.
+        inputs: The layer's inputs.
+        is_output: True if the layer is an output of the model.
+        frozen: True if the layer or an enclosing block is frozen.
+    """
 
     builder: GraphBuilder
     type: str
@@ -135,27 +193,29 @@ class LayerScope:
     is_output: bool
     frozen: bool
 
-    def one(self) -> Source:
-        """Return the only input."""
+    def single_input(self) -> Source:
+        """Return the layer's input; raise ModelError if it has several."""
         if len(self.inputs) != 1:
-            raise self.refusal(f"takes one input, not {len(self.inputs)}")
+            raise self.error(f"expects one input, got {len(self.inputs)}")
         return self.inputs[0]
 
-    def sequence(self, source: Source, what: str) -> tuple[int, int]:
-        """Return the steps and features of a sequence."""
+    def sequence_shape(self, source: Source, consumer: str) -> tuple[int, int]:
+        """Return the (steps, features) of `source`; raise ModelError if it is not a sequence."""
         if len(source.shape) != 2:
-            raise self.refusal(
-                f"{what} takes a sequence [steps, features], but is given {list(source.shape)}"
+            raise self.error(
+                f"{consumer} expects a sequence [steps, features], got {list(source.shape)}"
             )
         return source.shape[0], source.shape[1]
 
-    def add(self, layer: Layer, *sources: Source, part: str = "") -> Source:
-        """Add a vertex; ``part`` is its name among several of one layer."""
-        name = f"{self.name}.{part}" if part else self.name
-        made = self.builder.vertices
-        made.append(Vertex(name, self.type, layer, sources, self.frozen, self.builder.number))
-        return Source(len(made) - 1, layer.outputs)
+    def add(self, layer: Layer, *sources: Source, suffix: str = "") -> Source:
+        """Add a vertex and return its output; `suffix` distinguishes the vertices of one layer."""
+        name = f"{self.name}.{suffix}" if suffix else self.name
+        vertices = self.builder.vertices
+        vertices.append(
+            Vertex(name, self.type, layer, sources, self.frozen, self.builder.layer_index)
+        )
+        return Source(len(vertices) - 1, layer.outputs)
 
-    def refusal(self, text: str) -> ModelError:
-        """Return the error that names this layer."""
+    def error(self, text: str) -> ModelError:
+        """Return a ModelError whose message starts with this layer's key."""
         return ModelError(f"{self.key}: {text}")

@@ -1,4 +1,4 @@
-"""First weights: drawn from the seed alone, equal on every machine."""
+"""Weight initialization, which depends only on the seed and is identical on every host."""
 
 from __future__ import annotations
 
@@ -12,42 +12,51 @@ from nodes.models.config import Init
 from nodes.models.layers import Weight
 from paramserver.base.arrays import Doubles, Floats
 
-_SPREAD = {"glorot": 6.0, "he": 6.0, "lecun": 3.0}
-"""A uniform scheme's square of the bound, times the fans."""
+_BOUND_NUMERATOR = {"glorot": 6.0, "he": 6.0, "lecun": 3.0}
+"""For each uniform initializer, bound = sqrt(numerator / fan)."""
 
 
-def draw(weight: Weight, init: Init, scale: float | None, seed: int, index: int) -> Floats:
-    """Return the first values of a weight: float32 of its shape.
+def initialize(weight: Weight, init: Init, scale: float | None, seed: int, index: int) -> Floats:
+    """Return a tensor's initial values.
 
-    Glorot takes the sum of a weight's fans, He and LeCun the inputs of an output. ``scale`` is the
-    bound of "uniform" and the deviation of "normal". ``index`` tells the weights of a model apart.
+    Glorot scales by fan_in + fan_out; He and LeCun scale by fan_in.
+
+    Args:
+        weight: The tensor to initialize.
+        init: The initializer.
+        scale: The bound of "uniform", or the standard deviation of "normal".
+        seed: The run's seed.
+        index: Selects the tensor's own random stream.
+
+    Returns:
+        A float32 array of `weight.shape`.
     """
     if weight.fans is None or init == "zero":
         fill = np.asarray(weight.fill, np.float32)
         filled = fill.reshape(fill.shape + (1,) * (len(weight.shape) - fill.ndim))
         return np.broadcast_to(filled, weight.shape).astype(np.float32)
     name = init.removesuffix("_normal")
-    if name in _SPREAD:
+    if name in _BOUND_NUMERATOR:
         fan_in, fan_out = weight.fans
-        square = _SPREAD[name] / (fan_in + fan_out if name == "glorot" else fan_in)
+        bound_squared = _BOUND_NUMERATOR[name] / (fan_in + fan_out if name == "glorot" else fan_in)
     else:
-        assert scale is not None, "the recipe's keys see to it"
-        square = scale * scale * (3 if init == "normal" else 1)
+        assert scale is not None, "ModelConfig requires init_scale"
+        bound_squared = scale * scale * (3 if init == "normal" else 1)
     if "normal" in init:
-        drawn = math.sqrt(square / 3) * _normal(seed, index, weight.size)
+        values = math.sqrt(bound_squared / 3) * _normal(seed, index, weight.size)
     else:
-        drawn = math.sqrt(square) * _uniform(words(seed, WEIGHTS, index, weight.size))
-    return drawn.astype(np.float32).reshape(weight.shape)
+        values = math.sqrt(bound_squared) * _uniform(words(seed, WEIGHTS, index, weight.size))
+    return values.astype(np.float32).reshape(weight.shape)
 
 
 def _uniform(bits: npt.NDArray[np.uint32]) -> Doubles:
-    """Return numbers in -1..1, symmetric around 0: 24 bits and a half."""
-    found: Doubles = ((bits >> np.uint32(8)).astype(np.float64) + 0.5) * 2.0**-23 - 1.0
-    return found
+    """Map the top 24 bits of each random word to a uniform value in (-1, 1), symmetric about 0."""
+    values: Doubles = ((bits >> np.uint32(8)).astype(np.float64) + 0.5) * 2.0**-23 - 1.0
+    return values
 
 
 def _normal(seed: int, index: int, count: int) -> Doubles:
-    """Return standard normals, from uniforms in pairs (Box and Muller 1958)."""
-    shares = (_uniform(words(seed, WEIGHTS, index, count + count % 2)) + 1) / 2
-    radius, angle = np.sqrt(-2 * np.log(shares[::2])), 2 * np.pi * shares[1::2]
+    """Return `count` standard normal samples (Box and Muller 1958)."""
+    uniforms = (_uniform(words(seed, WEIGHTS, index, count + count % 2)) + 1) / 2
+    radius, angle = np.sqrt(-2 * np.log(uniforms[::2])), 2 * np.pi * uniforms[1::2]
     return np.stack((radius * np.cos(angle), radius * np.sin(angle)), axis=1).reshape(-1)[:count]

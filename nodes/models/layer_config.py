@@ -1,4 +1,4 @@
-"""The keys of one layer in a recipe's ``model`` section, and which of them each type takes."""
+"""The configuration of one layer in a recipe's `model` section, and the keys of each layer type."""
 
 from __future__ import annotations
 
@@ -13,42 +13,13 @@ ActivationName = Literal[
     "identity", "relu", "leaky_relu", "elu", "softplus", "tanh", "hardtanh", "sigmoid", "gelu"
 ]
 LayerType = Literal[
-    "dense",
-    "conv1d",
-    "conv2d",
-    "max_pool1d",
-    "avg_pool1d",
-    "max_pool2d",
-    "avg_pool2d",
-    "global_max_pool1d",
-    "global_avg_pool1d",
-    "global_max_pool2d",
-    "global_avg_pool2d",
-    "batch_norm",
-    "layer_norm",
-    "dropout",
-    "embedding",
-    "position_embedding",
-    "lstm",
-    "self_attention",
-    "activation",
-    "add",
-    "multiply",
-    "average",
-    "max",
-    "concatenate",
-    "slice",
-    "stack",
-    "unstack",
-    "scale",
-    "shift",
-    "flatten",
-    "reshape",
-    "transpose",
-    "l2_norm",
-    "distance",
+    "dense", "conv1d", "conv2d", "max_pool1d", "avg_pool1d", "max_pool2d", "avg_pool2d",
+    "global_max_pool1d", "global_avg_pool1d", "global_max_pool2d", "global_avg_pool2d",
+    "batch_norm", "layer_norm", "dropout", "embedding", "position_embedding", "lstm",
+    "self_attention", "activation", "add", "multiply", "average", "max", "concatenate", "slice",
+    "stack", "unstack", "scale", "shift", "flatten", "reshape", "transpose", "l2_norm", "distance",
     "block",
-]
+]  # fmt: skip
 
 _WINDOW = {"kernel_size", "stride", "padding"}
 _FILTERS = {"filters", *_WINDOW, "dilation", "activation"}
@@ -89,7 +60,7 @@ ALLOWED_KEYS: dict[LayerType, set[str]] = {
     "distance": set(),
     "block": {"layers", "repeat"},
 }
-"""The keys that each type of layer takes, besides those that all take."""
+"""The keys that each layer type accepts in addition to `COMMON_KEYS`."""
 COMMON_KEYS = {"name", "inputs", "frozen"}
 REQUIRED_KEYS: dict[LayerType, tuple[str, ...]] = {
     "conv1d": ("filters", "kernel_size"),
@@ -113,32 +84,101 @@ REQUIRED_KEYS: dict[LayerType, tuple[str, ...]] = {
 
 
 def _pair(value: object) -> object:
-    """Take one number for both directions."""
+    """Expand a single integer to a (height, width) pair."""
     if isinstance(value, int) and not isinstance(value, bool):
         return (value, value)
     if isinstance(value, list | tuple) and len(value) == 2:
         return tuple(value)
-    raise ValueError(f"must be a whole number, or two (vertical, horizontal), not {value!r}")
+    raise ValueError(f"must be an integer or a pair [height, width], not {value!r}")
 
 
-Side = Annotated[int, Field(gt=0, le=1 << 20)]
-_Side = Annotated[int, Field(gt=0, le=1 << 12)]
+Dim = Annotated[int, Field(gt=0, le=1 << 20)]
+_WindowSize = Annotated[int, Field(gt=0, le=1 << 12)]
 _Padding = Annotated[int, Field(ge=0, le=1 << 12)]
-SizePair = Annotated[tuple[_Side, _Side], BeforeValidator(_pair)]
+SizePair = Annotated[tuple[_WindowSize, _WindowSize], BeforeValidator(_pair)]
 PaddingPair = Annotated[tuple[_Padding, _Padding], BeforeValidator(_pair)]
 _Width = Annotated[int, Field(gt=0, le=1 << 20)]
 _Count = Annotated[int, Field(gt=0, le=1 << 10)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]{1,64}$")]
-ShapeConfig = Annotated[tuple[Side, ...], Strict(False), Field(min_length=1, max_length=3)]
+ShapeConfig = Annotated[tuple[Dim, ...], Strict(False), Field(min_length=1, max_length=3)]
 
 
 class LayerConfig(Section):
-    """One layer; ``type`` says which of the keys it takes. `docs/models.md` lists them all.
+    """One entry of `model.layers`. A key that does not apply to the layer's `type` is an error.
 
-    Every layer may have a ``name``, by which later ones name it in their ``inputs``; without
-    ``inputs`` it takes the layer before it. A ``frozen`` layer keeps its weights. Sizes are one number,
-    or two (vertical, horizontal). ``activation`` is relu unless given in dense layers and
-    convolutions, and identity in others and in an output.
+    Shapes are per example, without the batch axis. The 2-D layers take `[channels, height, width]`,
+    and the 1-D layers take `[channels, length]`. Required keys are in bold.
+
+    | `type` | Keys | Operation |
+    |---|---|---|
+    | `dense` | **`units`**, `activation`, `time_distributed`, `max_norm` | Fully connected. |
+    | `conv2d` | **`filters`**, **`kernel_size`**, `stride`, `padding`, `dilation`, `activation` | |
+    | `max_pool2d`, `avg_pool2d` | **`kernel_size`**, `stride`, `padding` | Pooling. |
+    | `global_max_pool2d`, `global_avg_pool2d` | | Pooling to one value per channel. |
+    | `conv1d`, `max_pool1d`, `avg_pool1d` | As in 2-D. | |
+    | `global_max_pool1d`, `global_avg_pool1d` | | Pooling to one value per channel. |
+    | `batch_norm` | `decay`, `epsilon`, `activation` | Ioffe and Szegedy 2015. |
+    | `layer_norm` | `epsilon`, `activation` | Ba et al. 2016, over the last axis. |
+    | `dropout` | **`rate`** | Srivastava et al. 2014. |
+    | `embedding` | **`units`**, `vocab_size` | Integer ids `[steps]` to `[steps, units]`. |
+    | `position_embedding` | | Adds a learned vector to each time step. |
+    | `lstm` | **`units`**, `return_sequences` | Hochreiter and Schmidhuber 1997. |
+    | `self_attention` | **`num_heads`**, `causal` | Vaswani et al. 2017, with projections. |
+    | `activation` | **`activation`** | A standalone activation. |
+    | `add`, `multiply`, `average`, `max` | `activation` | Elementwise merge of equal shapes. |
+    | `concatenate` | `axis` | Joins the inputs along an axis. |
+    | `slice` | **`start`**, **`stop`**, `axis` | Selects a range along an axis. |
+    | `stack` | | Joins the inputs along a new first axis. |
+    | `unstack` | **`index`** | Selects one index of the first axis. |
+    | `scale` | **`factor`** | Multiplies by a constant. |
+    | `shift` | **`offset`** | Adds a constant. |
+    | `flatten` | | Reshapes to one axis. |
+    | `reshape` | **`shape`** | Changes the shape. |
+    | `transpose` | | Swaps the axes of a 2-D input. |
+    | `l2_norm` | | Scales each example to unit L2 norm. |
+    | `distance` | | The Euclidean distance between two inputs. |
+    | `block` | **`layers`**, `repeat` | A group of layers, optionally repeated. |
+
+    Attributes:
+        type: The layer type.
+        name: The name used in later layers' `inputs` and in tensor names. Defaults to the layer's
+            index.
+        inputs: The names of the earlier layers to read; `"input"` is the input of the model or of
+            the enclosing block. Defaults to the previous layer. For `lstm` and `self_attention`, a
+            second input `[steps]` is a mask whose zeros mark time steps to skip.
+        frozen: If true, the layer's weights are not trained.
+        units: The number of output features. In a `dense` output layer it defaults to the number of
+            classes or targets.
+        filters: The number of output channels.
+        kernel_size: The window size: an integer, or `[height, width]` in a 2-D layer.
+        stride: The window's step, like `kernel_size`. Defaults to 1, and in pooling to `kernel_size`.
+        padding: The padding on both sides, like `kernel_size`. Defaults to 0. In pooling it is at
+            most half of `kernel_size`.
+        dilation: The spacing between kernel elements, like `kernel_size`. Defaults to 1.
+        activation: The activation function. Defaults to `"relu"` in hidden dense and convolution
+            layers, and to `"identity"` elsewhere.
+        time_distributed: If true, applies the dense layer to each time step of a sequence `[steps,
+            features]` instead of flattening the input.
+        max_norm: The maximum L2 norm of each unit's weight vector.
+        decay: The weight of the old value in the running mean and variance, as Keras's `momentum`.
+            Defaults to 0.9.
+        epsilon: Added to the variance for numerical stability. Defaults to 1e-5.
+        rate: The probability of dropping an element.
+        vocab_size: The number of distinct ids. Defaults to the number of classes.
+        return_sequences: If true (the default, unlike in Keras), the output is `[steps, units]`; if
+            false, it is the last time step's `[units]`.
+        num_heads: The number of attention heads, which must divide the number of features.
+        causal: If true, a time step attends only to itself and earlier ones.
+        axis: The axis, not counting the batch axis. Defaults to 0.
+        start: The first index of the slice.
+        stop: The end of the slice, exclusive.
+        index: The index to select.
+        factor: The constant to multiply by.
+        offset: The constant to add.
+        shape: The new shape.
+        layers: The block's layers.
+        repeat: The number of times the block is stacked, each time with its own weights. Defaults
+            to 1.
     """
 
     type: LayerType = "dense"
@@ -182,19 +222,17 @@ class LayerConfig(Section):
             if key in COMMON_KEYS or key == "type" or key in ALLOWED_KEYS[self.type]:
                 continue
             if getattr(self, key) is not None:
-                takes = ", ".join(sorted(ALLOWED_KEYS[self.type])) or "no key of its own"
+                allowed = ", ".join(sorted(ALLOWED_KEYS[self.type])) or "none"
                 raise field_error(
-                    key, f"is not for a layer of type {self.type}, which takes {takes}"
+                    key, f"not valid for layer type {self.type} (its keys: {allowed})"
                 )
         for key in REQUIRED_KEYS.get(self.type, ()):
             if getattr(self, key) is None:
-                raise field_error(key, f"missing: a layer of type {self.type} needs it")
+                raise field_error(key, f"missing: required by layer type {self.type}")
         for key in ("kernel_size", "stride", "padding", "dilation"):
-            sides = getattr(self, key)
-            if "1d" in self.type and sides is not None and sides[0] != sides[1]:
-                raise field_error(
-                    key, f"is one number in a layer of type {self.type}, not {list(sides)}"
-                )
+            sizes = getattr(self, key)
+            if "1d" in self.type and sizes is not None and sizes[0] != sizes[1]:
+                raise field_error(key, f"must be one integer for {self.type}, not {list(sizes)}")
         if "pool" in self.type and self.kernel_size is not None:
             for size, padding in zip(self.kernel_size, self.padding or (0, 0), strict=True):
                 if 2 * padding > size:
@@ -205,23 +243,23 @@ class LayerConfig(Section):
 
     @model_serializer
     def _dump(self) -> dict[str, object]:
-        """Leave out what is not given."""
+        """Serialize the layer, omitting unset keys."""
         values = {key: getattr(self, key) for key in type(self).model_fields}
         return {key: value for key, value in values.items() if value is not None}
 
     def window(self, plane: Pair) -> Window:
-        """Return the window that slides over planes [H,W].
+        """Return the convolution or pooling window for inputs of size `plane`, (height, width).
 
         Raises:
-            KernelError: it does not fit.
+            KernelError: The window is larger than the padded input.
         """
         if self.kernel_size is None:
             return Window(plane, plane)
-        pooling, line = "pool" in self.type, "1d" in self.type
+        pooling, is_1d = "pool" in self.type, "1d" in self.type
 
-        def pair(given: Pair | None, usual: Pair, along: int) -> Pair:
-            first, last = given or usual
-            return (along, last) if line else (first, last)
+        def pair(value: Pair | None, default: Pair, height_1d: int) -> Pair:
+            first, last = value or default
+            return (height_1d, last) if is_1d else (first, last)
 
         size = pair(self.kernel_size, (1, 1), 1)
         window = Window(

@@ -1,4 +1,4 @@
-"""A model: a graph of layers over one flat vector of float32 parameters."""
+"""A model: a graph of layers whose parameters live in one flat float32 vector."""
 
 from __future__ import annotations
 
@@ -17,18 +17,25 @@ from nodes.models.backward_plan import BackwardPlan
 from nodes.models.builders import build
 from nodes.models.checks import check_data, check_outputs, check_trainable
 from nodes.models.config import CLASSIFICATION_LOSSES, Loss, ModelConfig
-from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, GraphBuilder, Source, Vertex
-from nodes.models.initialization import draw
+from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, GraphBuilder, Head, Source, Vertex
+from nodes.models.initialization import initialize
 from nodes.models.layers import Layer, Shape, Slice, Weight
 from paramserver.base.arrays import Floats
+from paramserver_kernels.engine.interface import Array
 
 MAX_ACTIVATION_ELEMENTS = 1 << 25
-"""Elements: 128 MiB in float32."""
+"""The activation budget of one inference batch: 128 MiB in float32."""
 
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One parameter's place in the flat vector; ``offset`` counts elements."""
+    """The location of one parameter tensor in the flat vector.
+
+    Attributes:
+        name: The tensor's name in model files, such as `layers.0.weight`.
+        offset: The index of its first element.
+        shape: Its shape.
+    """
 
     name: str
     offset: int
@@ -36,36 +43,43 @@ class TensorSpec:
 
     @property
     def size(self) -> int:
-        """How many elements it has."""
+        """The number of elements."""
         return math.prod(self.shape)
 
+    @property
+    def span(self) -> slice:
+        """The tensor's elements, as a slice of the flat vector."""
+        return slice(self.offset, self.offset + self.size)
 
-@dataclass(frozen=True, slots=True)
-class Output:
-    """An output of a model, the loss that judges it, and the weight of that in the sum."""
-
-    source: Source
-    loss: Loss
-    weight: float
+    def view(self, flat: Array) -> Array:
+        """Return the tensor as a view of a flat device array."""
+        return flat.view(self.offset, self.shape)
 
 
 class Model:
-    """A model built for examples of a known shape.
+    """A model architecture, built for a known input shape. It holds no weights.
 
-    Parameters lie packed in one flat vector, layer by layer, weight before bias, in the order and
-    size of the cluster's table: a dense layer's weight is [inputs, units], a convolution's
-    [filters, channels, height, width]. The last ``state`` elements are no weights: frozen layers', and
-    what only travels with the model.
+    Parameters are packed into one flat vector with the same layout as the cluster's table: first
+    the trainable tensors, layer by layer with weight before bias, then the non-trainable ones.
 
     Args:
-        config: the recipe's ``model`` section; losses are cross_entropy if it names none.
-        shape: one example's shape in the data; ``config.input_shape`` goes before it.
-        outputs: classes or targets, the units of the last layer.
-        positions: the answers an example: over 1 the last layer's output is [positions, outputs].
-        extras: weights that belong to no layer, as those that pretraining alone needs.
+        config: The recipe's `model` section. An unset loss is cross-entropy.
+        shape: The shape of one example in the data; `config.input_shape` overrides it.
+        outputs: The number of classes or targets.
+        positions: The number of targets per example. If above 1, the output is [positions, outputs].
+        extras: Tensors that belong to no layer, such as those of pretraining.
+
+    Attributes:
+        inputs: The number of features per example.
+        vertices: The computation graph, in topological order.
+        heads: The outputs and their losses.
+        backward_plan: How gradients flow through `vertices`.
+        vertex_tensors: The tensors of each vertex, followed by one group for `extras`.
+        size: The length of the flat vector.
+        state: The number of non-trainable elements at its end: frozen weights and state tensors.
 
     Raises:
-        ModelError: the layers do not fit the data, or each other.
+        ModelError: The layers do not match the data or each other.
     """
 
     def __init__(
@@ -84,25 +98,24 @@ class Model:
         self.extras = tuple(extras)
         if math.prod(self.shape) != self.inputs:
             raise ModelError(
-                f"model.input_shape: {list(self.shape)} are {math.prod(self.shape)} numbers, but an "
-                f"example of the data has {self.inputs}"
+                f"model.input_shape: {list(self.shape)} has {math.prod(self.shape)} elements, but the "
+                f"data has {self.inputs} features"
             )
         builder = GraphBuilder(build, outputs)
         inputs = self._split_inputs(builder)
-        asked = config.output_configs
-        found = builder.stack(config.layers, inputs, {output.layer for output in asked})
+        sources = builder.add_layers(config.layers, inputs, config.output_names)
         self.vertices = tuple(builder.vertices)
         self.heads = tuple(
-            Output(
-                found[one.layer],
-                one.loss or config.loss or "cross_entropy",
-                one.weight / positions,
+            Head(
+                sources[out.layer],
+                out.loss or config.loss or "cross_entropy",
+                out.weight / positions,
             )
-            for one in asked
+            for out in config.output_configs
         )
-        check_outputs(self)
-        self.backward_plan = BackwardPlan.of(self.vertices, self.output_vertices)
-        check_trainable(self)
+        check_outputs(config, self.vertices, self.heads, outputs, positions)
+        self.backward_plan = BackwardPlan.build(self.vertices, self.output_vertices)
+        check_trainable(self.vertices, self.heads, self.backward_plan)
         self.vertex_tensors, self.size, self.state = _pack_tensors(self.vertices, self.extras)
 
     def __repr__(self) -> str:
@@ -110,46 +123,46 @@ class Model:
         if self.is_sequential:
             first = self.vertices[0].sources[0].shape
             shapes = (first, *(layer.outputs for layer in self.layers))
-            what = "-".join("x".join(map(str, shape)) for shape in shapes)
+            shape_text = "-".join("x".join(map(str, shape)) for shape in shapes)
         else:
-            what = f"of {len(self.vertices)} layers"
-        return f"<Model {what}: {self.size} parameters, {losses}>"
+            shape_text = f"of {len(self.vertices)} layers"
+        return f"<Model {shape_text}: {self.size} parameters, {losses}>"
 
     @property
     def loss(self) -> Loss:
-        """The loss of the first output, whose correct answers are counted."""
+        """The loss of the first output, which is also the output that accuracy is computed for."""
         return self.heads[0].loss
 
     def predictions(self, outputs: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        """Return outputs [rows, width] with probabilities where binary_cross_entropy takes logits."""
-        found, start = outputs, 0
+        """Return `outputs` [rows, width] with the sigmoid applied to binary cross-entropy logits."""
+        predictions, start = outputs, 0
         for head in self.heads:
             part = slice(start, start + head.source.size)
             start = part.stop
             if head.loss == "binary_cross_entropy":
-                found = found.copy()
+                predictions = predictions.copy()
                 with np.errstate(over="ignore"):
-                    found[:, part] = 1 / (1 + np.exp(-outputs[:, part]))
-        return found
+                    predictions[:, part] = 1 / (1 + np.exp(-outputs[:, part]))
+        return predictions
 
     @property
     def width(self) -> int:
-        """How many numbers an example's outputs have: one for each class or target of each answer."""
+        """The number of output values per example: `positions * outputs`."""
         return self.positions * self.outputs
 
     @property
     def output_vertices(self) -> frozenset[int]:
-        """The vertices whose outputs are the model's."""
+        """The indices of the vertices that produce the model's outputs."""
         return frozenset(head.source.vertex for head in self.heads)
 
     @property
     def is_stochastic(self) -> bool:
-        """True if training draws random numbers."""
+        """True if training uses random numbers, as with dropout."""
         return any(layer.is_stochastic for layer in self.layers)
 
     @property
     def is_sequential(self) -> bool:
-        """True if each layer takes the one before it alone."""
+        """True if each layer reads only the previous layer."""
         return all(
             [source.vertex for source in vertex.sources] == [index - 1]
             for index, vertex in enumerate(self.vertices)
@@ -157,60 +170,61 @@ class Model:
 
     @property
     def layers(self) -> tuple[Layer, ...]:
-        """The layers of all vertices, in their order."""
+        """The layer of each vertex, in order."""
         return tuple(vertex.layer for vertex in self.vertices)
-
-    def feature_indices(self, source: Source) -> npt.NDArray[np.intp] | None:
-        """Return which of an example's features a source is; None if a layer computed it from them."""
-        if source.vertex == INPUT_VERTEX:
-            return np.arange(self.inputs)
-        vertex = self.vertices[source.vertex]
-        part = vertex.layer
-        if (
-            not isinstance(part, Slice)
-            or (found := self.feature_indices(vertex.sources[0])) is None
-        ):
-            return None
-        return found.reshape(part.inputs).take(range(part.start, part.stop), part.axis).reshape(-1)
 
     @property
     def layout(self) -> tuple[TensorSpec, ...]:
-        """Every parameter's place, in the order of the flat vector."""
-        tensors = (tensor for places in self.vertex_tensors for tensor in places)
+        """All parameter tensors, ordered by their offset in the flat vector."""
+        tensors = (tensor for tensors in self.vertex_tensors for tensor in tensors)
         return tuple(sorted(tensors, key=lambda tensor: tensor.offset))
 
     @classmethod
     def for_dataset(
         cls, config: ModelConfig, dataset: Dataset, extras: Sequence[Weight] = ()
     ) -> Model:
-        """Build the model for a data set; raise ModelError if a loss does not fit its task."""
-        classifies = dataset.task == "classification"
-        usual: Loss = "cross_entropy" if classifies else "mean_squared_error"
-        for one in config.output_configs:
-            loss = one.loss or config.loss or usual
-            if (loss in CLASSIFICATION_LOSSES) != classifies:
+        """Build a model for a dataset, with the default loss for its task.
+
+        Args:
+            config: The recipe's `model` section.
+            dataset: Provides the input shape, the number of outputs and the task.
+            extras: Tensors that belong to no layer.
+
+        Returns:
+            The model, validated against the data.
+
+        Raises:
+            ModelError: A layer or loss does not match the data or its task.
+        """
+        is_classification = dataset.task == "classification"
+        default_loss: Loss = "cross_entropy" if is_classification else "mean_squared_error"
+        for output in config.output_configs:
+            loss = output.loss or config.loss or default_loss
+            if (loss in CLASSIFICATION_LOSSES) != is_classification:
                 raise ModelError(
-                    f'model.loss: is "{loss}", but a {dataset.task} needs "{usual}": leave it out, or '
+                    f'model.loss: "{loss}" is not a {dataset.task} loss: use "{default_loss}", or '
                     "change data.task"
                 )
         if config.outputs is None:
-            config = config.model_copy(update={"loss": config.loss or usual})
+            config = config.model_copy(update={"loss": config.loss or default_loss})
         else:
-            outputs = (one.model_copy(update={"loss": one.loss or usual}) for one in config.outputs)
+            outputs = (
+                output.model_copy(update={"loss": output.loss or default_loss})
+                for output in config.outputs
+            )
             config = config.model_copy(update={"outputs": tuple(outputs)})
         model = cls(config, dataset.shape, dataset.outputs, dataset.schema.positions, extras)
-        check_data(model, dataset)
+        check_data(model.vertices, model.heads, dataset)
         return model
 
     def resolved(self) -> ModelConfig:
-        """Return the configuration with the data's choices written out."""
-        ends = {output.layer for output in self.config.output_configs}
+        """Return the configuration with default units, activations and loss filled in."""
         layers = []
         for index, layer in enumerate(self.config.layers):
             update: dict[str, object] = {}
             if layer.type in ("dense", "conv1d", "conv2d"):
-                ending = (layer.name or str(index)) in ends
-                update["activation"] = layer.activation or ("identity" if ending else "relu")
+                is_output = (layer.name or str(index)) in self.config.output_names
+                update["activation"] = layer.activation or ("identity" if is_output else "relu")
             if layer.type == "dense":
                 update["units"] = layer.units or self.outputs
             layers.append(layer.model_copy(update=update))
@@ -218,71 +232,67 @@ class Model:
         update = {"layers": tuple(layers), "loss": loss, "weights": None}
         return self.config.model_copy(update=update)
 
-    def max_batch_rows(self, most: int) -> int:
-        """Return how many rows to compute at once: ``most``, or fewer if they are large.
+    def max_batch_rows(self, limit: int) -> int:
+        """Return the inference batch size: at most `limit` examples, fewer if they are large.
 
-        The outputs of all layers have at most `MAX_ACTIVATION_ELEMENTS` elements, unless those of one row have more.
+        A batch's activations fit in `MAX_ACTIVATION_ELEMENTS`, unless a single example exceeds it.
         """
         row = self.inputs + sum(math.prod(layer.outputs) for layer in self.layers)
-        return max(1, min(most, MAX_ACTIVATION_ELEMENTS // row))
+        return max(1, min(limit, MAX_ACTIVATION_ELEMENTS // row))
 
     def initial_weights(self, seed: int) -> Floats:
-        """Make the initial weights on the host: float32 [size], from the seed alone."""
+        """Return the initial weights, float32 [size], which depend only on `seed`."""
         flat = np.empty(self.size, np.float32)
         init, scale = self.config.init, self.config.init_scale
-        drawn: Counter[int] = Counter()
-        owned = [(vertex.number, vertex.layer.weights) for vertex in self.vertices]
-        owned.append((len(self.config.layers), self.extras))
-        for (number, weights), places in zip(owned, self.vertex_tensors, strict=True):
-            for weight, tensor in zip(weights, places, strict=True):
-                index = number | drawn[number] << 32
-                drawn[number] += weight.fans is not None
-                values = draw(weight, init, scale, seed, index)
-                flat[tensor.offset : tensor.offset + tensor.size] = values.reshape(-1)
+        random_count: Counter[int] = Counter()
+        groups = [(vertex.layer_index, vertex.layer.weights) for vertex in self.vertices]
+        groups.append((len(self.config.layers), self.extras))
+        for (layer_index, weights), tensors in zip(groups, self.vertex_tensors, strict=True):
+            for weight, tensor in zip(weights, tensors, strict=True):
+                index = layer_index | random_count[layer_index] << 32
+                random_count[layer_index] += weight.fans is not None
+                values = initialize(weight, init, scale, seed, index)
+                flat[tensor.span] = values.reshape(-1)
         return flat
 
     def _split_inputs(self, builder: GraphBuilder) -> dict[str, Source]:
-        """Return the inputs by name; several are parts of an example's features, in their order."""
+        """Return the inputs by name; multiple inputs are consecutive slices of the features."""
         if self.config.inputs is None:
             return {INPUT_NAME: Source(INPUT_VERTEX, self.shape)}
         sizes = [math.prod(shape) for shape in self.config.inputs.values()]
         if sum(sizes) != self.inputs:
             raise ModelError(
-                f"model.inputs: have {sum(sizes)} numbers together, but an example of the data has "
-                f"{self.inputs}"
+                f"model.inputs: have {sum(sizes)} elements in total, but the data has "
+                f"{self.inputs} features"
             )
-        found, start = {}, 0
+        sources, start = {}, 0
         for (name, shape), size in zip(self.config.inputs.items(), sizes, strict=True):
             part = Slice((self.inputs,), 0, start, start + size)
             data = Source(INPUT_VERTEX, (self.inputs,))
-            builder.vertices.append(Vertex(name, "slice", part, (data,), frozen=False, number=0))
-            found[name] = Source(len(builder.vertices) - 1, shape)
+            builder.vertices.append(
+                Vertex(name, "slice", part, (data,), frozen=False, layer_index=0)
+            )
+            sources[name] = Source(len(builder.vertices) - 1, shape)
             start += size
-        return found
+        return sources
 
 
 def _pack_tensors(
     vertices: Sequence[Vertex], extras: Sequence[Weight]
 ) -> tuple[tuple[tuple[TensorSpec, ...], ...], int, int]:
-    """Return the places of each vertex's weights and of the extras, their size, and that of state."""
-    owned = [
-        [
-            (f"layers.{vertex.name}.{one.name}", one, one.state or vertex.frozen)
-            for one in vertex.layer.weights
-        ]
-        for vertex in vertices
+    """Return the tensors of each vertex and of the extras, the total size and the state's size."""
+    groups = [
+        [(f"layers.{v.name}.{w.name}", w, w.state or v.frozen) for w in v.layer.weights]
+        for v in vertices
     ]
-    owned.append([(one.name, one, one.state) for one in extras])
-    sizes = [0, 0]
-    for weights in owned:
-        for _, weight, state in weights:
-            sizes[state] += weight.size
-    ends = [0, sizes[0]]
-    places = []
-    for weights in owned:
+    groups.append([(weight.name, weight, weight.state) for weight in extras])
+    trainable = sum(weight.size for group in groups for _, weight, state in group if not state)
+    offsets = [0, trainable]  # of the next trainable tensor and the next state tensor
+    packed = []
+    for group in groups:
         tensors = []
-        for name, weight, state in weights:
-            tensors.append(TensorSpec(name, ends[state], weight.shape))
-            ends[state] += weight.size
-        places.append(tuple(tensors))
-    return tuple(places), sum(sizes), sizes[1]
+        for name, weight, state in group:
+            tensors.append(TensorSpec(name, offsets[state], weight.shape))
+            offsets[state] += weight.size
+        packed.append(tuple(tensors))
+    return tuple(packed), offsets[1], offsets[1] - trainable

@@ -1,4 +1,4 @@
-"""What each layer of a model takes, makes and has."""
+"""A per-layer summary of a model: inputs, output shape and parameter count."""
 
 from __future__ import annotations
 
@@ -10,7 +10,16 @@ from nodes.models.model import Model
 
 
 class LayerSummary(NamedTuple):
-    """One layer: its name and type, the name and shape of each input, its output, its parameters."""
+    """One row of a model summary.
+
+    Attributes:
+        name: The layer's name.
+        type: The layer type.
+        inputs: The name and per-example shape of each input.
+        output: The per-example output shape.
+        parameters: The number of parameters, not counting state such as running statistics.
+        frozen: True if the layer is not trained.
+    """
 
     name: str
     type: str
@@ -21,9 +30,9 @@ class LayerSummary(NamedTuple):
 
 
 def summarize(model: Model) -> list[LayerSummary]:
-    """Return a row for each layer, in their order."""
+    """Return a summary of each layer of `model`, in order."""
 
-    def named(source: Source) -> tuple[str, Shape]:
+    def describe(source: Source) -> tuple[str, Shape]:
         return INPUT_NAME if source.vertex == INPUT_VERTEX else model.vertices[
             source.vertex
         ].name, source.shape
@@ -32,7 +41,7 @@ def summarize(model: Model) -> list[LayerSummary]:
         LayerSummary(
             vertex.name,
             vertex.type,
-            tuple(map(named, vertex.sources)),
+            tuple(map(describe, vertex.sources)),
             vertex.layer.outputs,
             sum(weight.size for weight in vertex.layer.weights if not weight.state),
             vertex.frozen,

@@ -1,4 +1,4 @@
-"""First weights of a model from the file of another."""
+"""Warm start: initializing a model's weights from a safetensors file."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from safetensors import SafetensorError, safe_open
 from nodes.data import Transform
 from nodes.errors import ModelError
 from nodes.models.file import FACTOR, MEAN
+from nodes.models.graph import feature_indices
 from nodes.models.layers import Dense, Slice
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
@@ -18,105 +19,118 @@ from paramserver.base.files import regular_file_size
 
 MAX_LISTED_NAMES = 6
 MAX_RESCALE = 5.0
-"""The most by which a feature's scale may differ: what was learned of it does not hold farther off."""
+"""The largest change of a feature's scale, or shift in standard deviations, that is compensated.
+
+Beyond it, the loaded weights would be extrapolating far outside their training range.
+"""
 
 
 def warm_start(model: Model, path: Path, weights: Floats, transform: Transform) -> str:
-    """Write into ``weights`` [size] the tensors of a file that have a layer's name and shape.
+    """Load the tensors of a file that match the model's by name and shape.
 
-    If both the file's model and this one, by its data's ``transform``, take standardized features,
-    dense layers are brought from that scale to this one. Returns one line that says which layers keep
-    their random weights, which are frozen, and which are given features on another scale.
+    If both the file's model and the new data use standardized features, the dense layers that read
+    the features directly are rescaled to the new mean and standard deviation.
+
+    Args:
+        model: The model to initialize.
+        path: A safetensors file.
+        weights: The initial weights, float32 [model.size]; updated in place.
+        transform: The preprocessing of the new data.
+
+    Returns:
+        A log line that lists the randomly initialized layers, the frozen layers, and the layers
+        that could not be rescaled.
 
     Raises:
-        ModelError: the file cannot be read, or has nothing for this model.
+        ModelError: The file is unreadable, no tensor matches, or a matching tensor is not finite.
     """
     try:
         regular_file_size(path)
         with safe_open(path, "numpy") as file:
-            there = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118
-            taken = [one for one in model.layout if there.get(one.name) == list(one.shape)]
-            for one in taken:
-                values = np.asarray(file.get_tensor(one.name), np.float32)
+            shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118
+            matched = [
+                tensor for tensor in model.layout if shapes.get(tensor.name) == list(tensor.shape)
+            ]
+            for tensor in matched:
+                values = np.asarray(file.get_tensor(tensor.name), np.float32)
                 if not np.isfinite(values).all():
-                    raise ModelError(f"model.weights: {path}: tensor {one.name} is not finite")
-                weights[one.offset : one.offset + one.size] = values.reshape(-1)
-            learned = Transform()
-            if there.get(MEAN) == there.get(FACTOR) == [model.inputs]:
-                learned = Transform(mean=file.get_tensor(MEAN), factor=file.get_tensor(FACTOR))
+                    raise ModelError(f"model.weights: {path}: tensor {tensor.name} is not finite")
+                weights[tensor.span] = values.reshape(-1)
+            old = Transform()
+            if shapes.get(MEAN) == shapes.get(FACTOR) == [model.inputs]:
+                old = Transform(mean=file.get_tensor(MEAN), factor=file.get_tensor(FACTOR))
     except FileNotFoundError:
         raise ModelError(f"model.weights: {path}: no such file") from None
     except OSError as error:
         text = error.strerror or error
         raise ModelError(f"model.weights: {path}: cannot be read: {text}") from None
     except (SafetensorError, ValueError, TypeError) as error:
-        raise ModelError(
-            f"model.weights: {path}: no safetensors file of numbers: {error}"
-        ) from None
-    if not taken:
-        ours = ", ".join(f"{one.name} {list(one.shape)}" for one in model.layout[:MAX_LISTED_NAMES])
-        theirs = ", ".join(f"{name} {there[name]}" for name in list(there)[:MAX_LISTED_NAMES])
-        raise ModelError(
-            f"model.weights: {path}: no tensor has the name and shape of one of the model's ({ours}); "
-            f"it has {theirs}"
+        raise ModelError(f"model.weights: {path}: not a valid safetensors file: {error}") from None
+    if not matched:
+        expected = ", ".join(
+            f"{tensor.name} {list(tensor.shape)}" for tensor in model.layout[:MAX_LISTED_NAMES]
         )
-    names = {one.name for one in taken}
-    new = [
+        available = ", ".join(f"{name} {shapes[name]}" for name in list(shapes)[:MAX_LISTED_NAMES])
+        raise ModelError(
+            f"model.weights: {path}: no tensor matches the model by name and shape: the model has "
+            f"{expected}; the file has {available}"
+        )
+    names = {tensor.name for tensor in matched}
+    missing = [
         vertex.name
-        for vertex, places in zip(model.vertices, model.vertex_tensors, strict=False)
-        if any(one.name not in names for one in places)
+        for vertex, tensors in zip(model.vertices, model.vertex_tensors, strict=False)
+        if any(tensor.name not in names for tensor in tensors)
     ]
     frozen = [vertex.name for vertex in model.vertices if vertex.frozen and vertex.layer.weights]
     text = (
-        f"weights of {path}; random ones in {_listed('layer', new)}; frozen: "
-        f"{_listed('layer', frozen)}"
+        f"warm start from {path}; randomly initialized: {_format_layers(missing)}; frozen: "
+        f"{_format_layers(frozen)}"
     )
-    if others := _rescale(model, weights, names, learned, transform):
+    if unscaled := _rescale(model, weights, names, old, transform):
         text += (
-            f"; features have another scale than there for {_listed('layer', others)}: bring them to "
-            "one yourself, and set data.standardize = false"
+            f"; features are scaled differently than in that file for {_format_layers(unscaled)}: "
+            "scale them yourself, and set data.standardize = false"
         )
     return text
 
 
 def _rescale(
-    model: Model, weights: Floats, adopted: Collection[str], learned: Transform, here: Transform
+    model: Model, weights: Floats, loaded: Collection[str], old: Transform, new: Transform
 ) -> list[str]:
-    """Have layers take features as ``here``, and answer as they did to those as ``learned``.
+    """Adjust loaded layers so that features standardized by `new` give the same output as by `old`.
 
-    Only a dense layer can. Returns the names of others that take features.
+    Only plain dense layers can be adjusted. Returns the names of the other layers that read features.
     """
-    if learned.mean is None or learned.factor is None or here.mean is None or here.factor is None:
+    if old.mean is None or old.factor is None or new.mean is None or new.factor is None:
         return []
-    varied = learned.factor != 1  # else a feature was constant, and taught nothing
-    factor = np.where(varied, learned.factor / here.factor, 1.0)
-    offset = np.where(varied, (here.mean - learned.mean) * learned.factor, 0.0)
-    far = (factor > MAX_RESCALE) | (
-        np.abs(offset) > MAX_RESCALE
-    )  # it hardly varied then, or has moved
-    factor[far], offset[far] = 1.0, 0.0
+    varied = old.factor != 1  # a constant feature's weights were not trained
+    factor = np.where(varied, old.factor / new.factor, 1.0)
+    offset = np.where(varied, (new.mean - old.mean) * old.factor, 0.0)
+    extreme = (factor > MAX_RESCALE) | (np.abs(offset) > MAX_RESCALE)
+    factor[extreme], offset[extreme] = 1.0, 0.0
     if (factor == 1).all() and (offset == 0).all():
         return []
-    others = []
-    for vertex, places in zip(model.vertices, model.vertex_tensors, strict=False):
-        layer, sources = vertex.layer, map(model.feature_indices, vertex.sources)
-        features = next((one for one in sources if one is not None), None)
+    unscaled = []
+    for vertex, tensors in zip(model.vertices, model.vertex_tensors, strict=False):
+        layer = vertex.layer
+        per_input = (feature_indices(model.vertices, source) for source in vertex.sources)
+        features = next((indices for indices in per_input if indices is not None), None)
         if features is None or isinstance(layer, Slice):
             continue
-        if places and places[0].name not in adopted:
+        if tensors and tensors[0].name not in loaded:
             continue
         if not isinstance(layer, Dense) or layer.steps is not None or layer.max_norm is not None:
-            others.append(vertex.name)
+            unscaled.append(vertex.name)
             continue
-        weight, bias = (weights[one.offset : one.offset + one.size] for one in places)
-        values = weight.reshape(places[0].shape).astype(np.float64)
+        weight, bias = (weights[tensor.span] for tensor in tensors)
+        values = weight.reshape(tensors[0].shape).astype(np.float64)
         bias += offset[features] @ values
         weight[:] = (factor[features, None] * values).reshape(-1)
-    return others
+    return unscaled
 
 
-def _listed(what: str, names: list[str]) -> str:
+def _format_layers(names: list[str]) -> str:
     if not names:
-        return f"no {what}"
+        return "none"
     more = f" and {len(names) - MAX_LISTED_NAMES} more" if len(names) > MAX_LISTED_NAMES else ""
-    return f"{what}{'s' if len(names) > 1 else ''} {', '.join(names[:MAX_LISTED_NAMES])}{more}"
+    return f"layer{'s' if len(names) > 1 else ''} {', '.join(names[:MAX_LISTED_NAMES])}{more}"

@@ -1,1 +1,1 @@
-"""Greedy layer-wise pretraining: which layer learns when, and the steps of its machine."""
+"""Greedy layer-wise pretraining with RBMs or autoencoders (Hinton et al. 2006; Bengio et al. 2007)."""

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from nodes.pretraining.plan import Stage
-from nodes.pretraining.step import PURPOSE, ReconstructionLoss, StepContext, mirror
+from nodes.pretraining.step import (
+    FIRST_STREAM_ID,
+    ReconstructionLoss,
+    StepContext,
+    copy_decoder_gradient,
+)
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.random import masking_noise
@@ -12,11 +17,16 @@ from paramserver_kernels.ops.vectors import fill
 
 
 class Autoencoder:
-    """One layer that learns to reproduce its inputs from a spoiled copy.
+    """Trains one dense layer to reconstruct its input from a corrupted copy.
 
-    The code is ``y = f(spoiled W + b)`` with the layer's ``activation`` f, and the inputs are found by
-    ``z = y W' + c``. The gradient by the weights, which serve both ways, is one product: of the spoiled
-    rows above those of the gradient by z, and of the rows of the gradient by the code's input above y.
+    The encoder is `code = activation(corrupted @ W + b)`, and the decoder is `code @ W.T + c`. The
+    gradient of the tied weight W is a single matrix product of row-wise stacked matrices:
+    `[corrupted; grad_decoded].T @ [grad_code; code]`.
+
+    Args:
+        engine: The engine to compute on.
+        stage: The layer's settings and tensors.
+        rows: The largest minibatch, in examples.
     """
 
     def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
@@ -25,34 +35,43 @@ class Autoencoder:
         self._reconstruction = ReconstructionLoss(engine, stage, rows)
         self._left = engine.empty((2 * rows, stage.inputs))
         self._right = engine.empty((2 * rows, stage.units))
-        self._found = engine.empty((rows, stage.inputs))
+        self._decoded = engine.empty((rows, stage.inputs))
 
     def __call__(self, step: StepContext) -> None:
-        """Enqueue the gradient of a minibatch."""
-        engine, one, rows = self._engine, self._stage, step.x.shape[0]
-        weight = step.weights.view(one.weight.offset, one.weight.shape)
-        bias, back = (
-            step.weights.view(tensor.offset, tensor.shape)
-            for tensor in (one.bias, one.visible_bias)
+        """Enqueue the gradient of a minibatch, summed over its examples."""
+        engine, stage, rows = self._engine, self._stage, step.x.shape[0]
+        weight = stage.weight.view(step.weights)
+        bias, visible_bias = (
+            tensor.view(step.weights) for tensor in (stage.bias, stage.visible_bias)
         )
-        left = self._left.view(0, (2 * rows, one.inputs))
-        right = self._right.view(0, (2 * rows, one.units))
-        spoiled, by_found = left.view(0, step.x.shape), left.view(rows * one.inputs, step.x.shape)
-        by_code = right.view(0, (rows, one.units))
-        code = right.view(rows * one.units, (rows, one.units))
-        found = self._found.view(0, step.x.shape)
+        left = self._left.view(0, (2 * rows, stage.inputs))
+        right = self._right.view(0, (2 * rows, stage.units))
+        corrupted, grad_decoded = (
+            left.view(0, step.x.shape),
+            left.view(rows * stage.inputs, step.x.shape),
+        )
+        grad_code = right.view(0, (rows, stage.units))
+        code = right.view(rows * stage.units, (rows, stage.units))
+        decoded = self._decoded.view(0, step.x.shape)
 
-        masking_noise(engine, step.x, spoiled, step.stream, rate=one.corruption, stream_id=PURPOSE)
-        engine.matmul(spoiled, weight, code, Epilogue(bias, one.activation))
-        engine.matmul(code, weight, found, Epilogue(back), layout="nt")
-        self._reconstruction.judge(found, step.x, by_found, step.stats)
-        fill(engine, step.stats.view(1, (1,)), 0.0)  # the loss counted hits there
+        masking_noise(
+            engine,
+            step.x,
+            corrupted,
+            step.rng_state,
+            rate=stage.corruption,
+            stream_id=FIRST_STREAM_ID,
+        )
+        engine.matmul(corrupted, weight, code, Epilogue(bias, stage.activation))
+        engine.matmul(code, weight, decoded, Epilogue(visible_bias), layout="nt")
+        self._reconstruction.enqueue(decoded, step.x, grad_decoded, step.stats)
+        fill(engine, step.stats.view(1, (1,)), 0.0)  # the loss wrote its correct count here
 
-        derivative = Epilogue(derivative=(one.activation, code))
-        engine.matmul(by_found, weight, by_code, derivative)
-        by_weight = step.gradient.view(one.weight.offset, one.weight.shape)
-        engine.matmul(left, right, by_weight, layout="tn")
-        column_sum(engine, by_code, step.gradient.view(one.bias.offset, one.bias.shape))
-        back_at = step.gradient.view(one.visible_bias.offset, one.visible_bias.shape)
-        column_sum(engine, by_found, back_at)
-        mirror(engine, one, step.gradient)
+        derivative = Epilogue(derivative=(stage.activation, code))
+        engine.matmul(grad_decoded, weight, grad_code, derivative)
+        grad_weight = stage.weight.view(step.gradient)
+        engine.matmul(left, right, grad_weight, layout="tn")
+        column_sum(engine, grad_code, stage.bias.view(step.gradient))
+        grad_visible_bias = stage.visible_bias.view(step.gradient)
+        column_sum(engine, grad_decoded, grad_visible_bias)
+        copy_decoder_gradient(engine, stage, step.gradient)

@@ -1,4 +1,4 @@
-"""The recipe's ``pretrain`` section."""
+"""The recipe's `pretrain` section."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ METHOD_KEYS: dict[str, Method] = {
     **dict.fromkeys(("hidden", "k", "persistent", "chains", "sparsity", "sparsity_cost"), "rbm"),
     "corruption": "autoencoder",
 }
-"""The keys that one method alone takes."""
+"""The keys that apply to only one method."""
 
 T = TypeVar("T")
 
@@ -28,31 +28,40 @@ def _as_tuple(value: object) -> object:
 PerLayer = Annotated[
     tuple[T, ...], Strict(False), BeforeValidator(_as_tuple), Field(min_length=1, max_length=64)
 ]
-"""One value for all layers that are pretrained, or a list with one for each."""
+"""One value for all pretrained layers, or a list with one value per layer."""
 
 
 class PretrainConfig(Section):
-    """How each dense layer but the last learns before training, one after the other, if at all.
+    """The `pretrain` section of a recipe: greedy layer-wise unsupervised pretraining.
 
-    A layer learns for its ``epochs`` to reproduce what the layers below it make of the data; then all
-    train together for ``train.epochs``. A ``frozen`` layer learns here alone.
+    Each hidden dense layer in turn is trained on the output of the layers before it. The whole
+    model is then fine-tuned for `train.epochs`. A `frozen` layer is pretrained but not fine-tuned.
 
-    In a restricted Boltzmann machine ("rbm", Hinton 2002) the layer's inputs are the ``visible``
-    units and its outputs the ``hidden`` ones; unless given they follow from the data and the
-    activations. The "continuous" lie in 0..1. The gradient is that of contrastive divergence by
-    ``k`` steps; if ``persistent``, of ``chains`` that go on from one minibatch to the next
-    (Tieleman 2008). ``sparsity`` is the share of examples for which a hidden unit should be on, and
-    ``sparsity_cost`` the weight of that.
+    Every key except `method`, `persistent`, `chains` and `unroll` takes one value for all layers,
+    or a list with one value per pretrained layer.
 
-    An "autoencoder" (Vincent et al. 2008) reproduces inputs of which the share ``corruption`` was
-    set to 0, with the same weights the other way: by cross-entropy if they are "binary", numbers in
-    0..1, and by squared error if they are "gaussian".
-
-    With ``unroll`` the second half of the model's dense layers mirrors the first. They learn as the way
-    back of the first half's, so that the whole network reproduces its input from the start (Hinton and
-    Salakhutdinov 2006).
-
-    All but ``unroll``, ``persistent`` and ``chains`` may be lists with a value for each layer.
+    Attributes:
+        method: `"rbm"` for restricted Boltzmann machines (Hinton 2002), or `"autoencoder"` for
+            denoising autoencoders with tied weights (Vincent et al. 2008). Unset disables
+            pretraining.
+        epochs: The number of epochs per layer.
+        learning_rate: The learning rate. The optimizer is `train.optimizer`.
+        momentum: The momentum, if that optimizer uses one.
+        visible: The type of the layer's input units: `"binary"`, `"gaussian"`, `"softmax"`,
+            `"rectified"` or `"continuous"` (in [0, 1]). Autoencoders accept `"binary"`
+            (cross-entropy loss) and `"gaussian"` (squared error). Inferred by default from the
+            data's range or the previous layer's activation.
+        hidden: RBM only. The type of the layer's output units: like `visible`, but not
+            `"continuous"`. Inferred by default from the layer's activation.
+        k: RBM only. The number of Gibbs steps of contrastive divergence (CD-k).
+        persistent: RBM only. Use persistent contrastive divergence (Tieleman 2008). Requires BSP
+            and the mode `"gradient"`.
+        chains: RBM only. The number of persistent chains; at least `train.microbatches`.
+        sparsity: RBM only. The target mean activation of each hidden unit (Hinton 2010).
+        sparsity_cost: RBM only. The weight of the sparsity penalty.
+        corruption: Autoencoder only. The fraction of inputs that is set to 0.
+        unroll: Pretrain a deep autoencoder (Hinton and Salakhutdinov 2006). The second half of the
+            dense layers must mirror the first, and is initialized as its decoder.
     """
 
     method: Method | None = None
@@ -75,15 +84,15 @@ class PretrainConfig(Section):
             for key in sorted(self.model_fields_set - {"method"}):
                 default = type(self).model_fields[key].default
                 if "method" not in self.model_fields_set or getattr(self, key) != default:
-                    raise field_error(key, 'needs pretrain.method: "rbm" or "autoencoder"')
+                    raise field_error(key, 'requires pretrain.method: "rbm" or "autoencoder"')
             return self
         for key, method in METHOD_KEYS.items():
             if self.method != method and getattr(self, key) != type(self).model_fields[key].default:
-                raise field_error(key, f'is for the method "{method}": leave it out')
+                raise field_error(key, f'applies only to method "{method}": remove it')
         if self.method == "autoencoder" and set(self.visible or ()) - {"binary", "gaussian"}:
             raise field_error(
                 "visible", 'must be "binary" or "gaussian" with the method "autoencoder"'
             )
         if "continuous" in (self.hidden or ()):
-            raise field_error("hidden", 'must not be "continuous": that is for visible units')
+            raise field_error("hidden", 'must not be "continuous": only visible units support it')
         return self

@@ -1,4 +1,4 @@
-"""What is pretrained: the layers, the epochs of each, and their places in the flat vector."""
+"""The pretraining plan: which layer is trained in which epochs, and where its tensors are."""
 
 from __future__ import annotations
 
@@ -22,28 +22,36 @@ from paramserver.spec.table import Optimizer, OptimizerPhase
 T = TypeVar("T")
 
 MAX_LAYERS = 64
-"""The most layers that are pretrained: a run's specification has each."""
+"""The limit on pretrained layers, each of which has an entry in the run specification."""
 
 HIDDEN_UNITS: dict[str, UnitType] = {
     **dict.fromkeys(("sigmoid", "tanh", "hardtanh"), "binary"),
     "identity": "gaussian",
 }
-"""The hidden units of a layer by its activation; those of others are rectified."""
+"""The default hidden unit type for a layer's activation; "rectified" if not listed."""
 VISIBLE_UNITS: dict[str, UnitType] = {
     "sigmoid": "binary",
     **dict.fromkeys(("relu", "softplus"), "rectified"),
 }
-"""The visible units above a layer by its activation; those above others are Gaussian."""
+"""The default visible unit type for the previous layer's activation; "gaussian" if not listed."""
 UNIT_INTERVAL_TYPES: tuple[UnitType, ...] = ("binary", "softmax", "continuous")
-"""The units that take numbers in 0..1."""
+"""The unit types that require values in [0, 1]."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """What pretrains one layer: its settings, and the places of its tensors in the flat vector.
+    """The pretraining of one layer, as an RBM or an autoencoder.
 
-    ``vertex`` is the layer's number in the model. ``back`` is the place of the mirrored layer's weight,
-    which is this one's transposed. ``chains`` are the persistent ones, [chains, units].
+    The fields from `method` to `corruption` are this layer's values of the `PretrainConfig` keys.
+
+    Attributes:
+        vertex: The layer's vertex index in the model.
+        activation: The layer's activation.
+        weight: The layer's weight, [inputs, units].
+        bias: The layer's bias, [units].
+        visible_bias: The bias of the reconstruction, [inputs]; with `unroll`, the decoder's bias.
+        decoder_weight: With `unroll`, the decoder layer's weight, which is `weight` transposed.
+        chains: The hidden states of the persistent Gibbs chains, [chains, units].
     """
 
     vertex: int
@@ -61,7 +69,7 @@ class Stage:
     weight: TensorSpec
     bias: TensorSpec
     visible_bias: TensorSpec
-    back: TensorSpec | None
+    decoder_weight: TensorSpec | None
     chains: TensorSpec | None
 
     @property
@@ -76,152 +84,152 @@ class Stage:
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
-        """The weights that learn."""
-        found = (self.weight, self.bias, self.visible_bias)
-        return found if self.back is None else (*found, self.back)
+        """The tensors that this stage trains."""
+        tensors = (self.weight, self.bias, self.visible_bias)
+        return tensors if self.decoder_weight is None else (*tensors, self.decoder_weight)
 
     @property
     def is_binary(self) -> bool:
-        """True if it is a machine of binary units, whose examples have a pseudo-likelihood."""
+        """True for an RBM with binary visible and hidden units, which reports a pseudo-likelihood."""
         return self.method == "rbm" and self.visible == self.hidden == "binary"
 
 
 class Pretraining:
-    """The layers of a model that are pretrained, in the order in which they learn.
-
-    ``model`` has the tensors that this takes besides its layers'. ``kept`` are the places that training
-    leaves as they are: of what pretraining alone needs, and of frozen layers that were pretrained.
+    """A model together with its layer-wise pretraining plan.
 
     Args:
-        config: the recipe's ``model`` section.
-        pretrain: the recipe's ``pretrain`` section; without a method nothing is pretrained.
-        dataset: what to learn.
+        config: The recipe's `model` section.
+        pretrain: The recipe's `pretrain` section. Without a method, there are no stages.
+        dataset: The training data.
+
+    Attributes:
+        model: The model, including the extra tensors that pretraining needs.
+        stages: One stage per pretrained layer, in training order.
+        frozen_tensors: The tensors that fine-tuning does not change: the extra tensors, and those
+            of pretrained layers that are `frozen`.
 
     Raises:
-        ModelError: a key does not fit the model or the data; the text names it.
+        ModelError: A key does not match the model or the data. The message names the key.
     """
 
     def __init__(self, config: ModelConfig, pretrain: PretrainConfig, dataset: Dataset) -> None:
         self.model = Model.for_dataset(config, dataset)
         self.stages: tuple[Stage, ...] = ()
-        self.kept: tuple[TensorSpec, ...] = ()
-        self._ends: tuple[int, ...] = ()
+        self.frozen_tensors: tuple[TensorSpec, ...] = ()
+        self._end_epochs: tuple[int, ...] = ()
         if pretrain.method is None:
             return
         dense = _dense_layers(self.model)
-        learning = _learning(self.model, dense, unroll=pretrain.unroll)
-        _check_layers(self.model, learning)
+        pretrained = _pretrained_layers(self.model, dense, unroll=pretrain.unroll)
+        _check_layers(self.model, pretrained)
         frozen = [
             self.model.vertices[index].name
-            for index in learning
+            for index in pretrained
             if self.model.vertices[index].frozen
         ]
-        config = _thawed(config, frozen)
-        extras = _extras(self.model, learning, pretrain)
+        config = _unfreeze(config, frozen)
+        extras = _extras(self.model, pretrained, pretrain)
         self.model = Model.for_dataset(config, dataset, extras)
-        self.stages = tuple(_build_stages(self.model, dense, learning, pretrain, dataset))
-        self._ends = tuple(accumulate(stage.epochs for stage in self.stages))
-        named = [
-            self.model.vertex_tensors[m.vertex]
-            for m in self.stages
-            if self.model.vertices[m.vertex].name in frozen
-        ]
-        self.kept = (
-            *self.model.vertex_tensors[-1],
-            *(tensor for places in named for tensor in places),
-        )
+        self.stages = tuple(_build_stages(self.model, dense, pretrained, pretrain, dataset))
+        self._end_epochs = tuple(accumulate(stage.epochs for stage in self.stages))
+        groups = self.model.vertex_tensors
+        fixed = [index for index in pretrained if self.model.vertices[index].name in frozen]
+        self.frozen_tensors = (*groups[-1], *(tensor for i in fixed for tensor in groups[i]))
 
     def __repr__(self) -> str:
         return f"<Pretraining of {len(self.stages)} layers of {self.model!r}>"
 
     @property
     def start_epochs(self) -> tuple[int, ...]:
-        """The epochs with which each machine begins to learn, and then the whole model."""
-        return (0, *self._ends)
+        """The first epoch of each stage, followed by the first epoch of fine-tuning."""
+        return (0, *self._end_epochs)
 
     @property
     def epochs(self) -> int:
-        """The epochs of all layers together, which come before the others."""
-        return self._ends[-1] if self._ends else 0
+        """The total number of pretraining epochs, which precede `train.epochs`."""
+        return self._end_epochs[-1] if self._end_epochs else 0
 
     def stage_at(self, epoch: int) -> int | None:
-        """Return the number of the machine that learns in an epoch; None: the whole model does."""
-        return next((number for number, end in enumerate(self._ends) if epoch < end), None)
+        """Return the index of the stage that trains in `epoch`, or None during fine-tuning."""
+        return next((index for index, end in enumerate(self._end_epochs) if epoch < end), None)
 
     def layers(self) -> tuple[PretrainedLayer, ...]:
-        """Return what a run's scheduler and people are told of it."""
+        """Return the description of each stage for the run specification."""
         count = len(self.stages)
         return tuple(
             PretrainedLayer(
-                name=f"layer {number} of {count} ({one.method} {one.inputs}-{one.units})",
-                epochs=one.epochs,
+                name=f"layer {number} of {count} ({stage.method} {stage.inputs}-{stage.units})",
+                epochs=stage.epochs,
             )
-            for number, one in enumerate(self.stages, 1)
+            for number, stage in enumerate(self.stages, 1)
         )
 
     def schedule(self, optimizer: Optimizer, updates: int) -> Optimizer:
-        """Return the optimizer of a whole run, whose epochs have so many updates each.
+        """Return the optimizer for the whole run, with one phase per stage and one for fine-tuning.
 
-        Each layer has its own learning rate and momentum. After them ``optimizer`` begins anew.
+        Args:
+            optimizer: The fine-tuning optimizer. Its schedule starts from 0 after pretraining.
+            updates: The number of updates per epoch.
+
+        Returns:
+            A copy of `optimizer` with phases, or `optimizer` itself if there are no stages.
         """
         if not self.stages:
             return optimizer
         phases = [
             OptimizerPhase(
-                first=begin * updates,
-                learning_rate=one.learning_rate,
-                momentum=one.momentum,
-                trainable=self.trainable_spans(number),
+                first=self.start_epochs[index] * updates,
+                learning_rate=stage.learning_rate,
+                momentum=stage.momentum,
+                trainable=self.trainable_spans(index),
             )
-            for number, (begin, one) in enumerate(zip(self.start_epochs, self.stages, strict=False))
+            for index, stage in enumerate(self.stages)
         ]
-        own = OptimizerPhase(
+        fine_tuning = OptimizerPhase(
             first=self.epochs * updates,
             learning_rate=optimizer.learning_rate,
             warmup=optimizer.warmup,
             momentum=optimizer.momentum,
             trainable=self.trainable_spans(None),
         )
-        return optimizer.model_copy(update={"phases": (*phases, own)})
+        return optimizer.model_copy(update={"phases": (*phases, fine_tuning)})
 
-    def trainable_spans(self, number: int | None) -> tuple[tuple[int, int], ...] | None:
-        """Return the spans of the flat vector that learn with a machine, or else with the model.
+    def trainable_spans(self, index: int | None) -> tuple[tuple[int, int], ...] | None:
+        """Return the (start, stop) ranges of the flat vector that stage `index` trains.
 
-        None: all.
+        An `index` of None selects fine-tuning. Returns None, meaning everything, if there are no
+        stages.
         """
         if not self.stages:
             return None
-        if number is not None:
-            return _joined(self.stages[number].tensors)
+        if index is not None:
+            return _merge_spans(self.stages[index].tensors)
         weights = self.model.size - self.model.state
-        learn = (one for one in self.model.layout if one.offset < weights)
-        return _joined(one for one in learn if one not in self.kept)
+        trainable = (tensor for tensor in self.model.layout if tensor.offset < weights)
+        return _merge_spans(tensor for tensor in trainable if tensor not in self.frozen_tensors)
 
     def initial_weights(self, seed: int) -> Floats:
-        """Make the initial weights on the host; mirrored layers begin as the mirror of the others."""
+        """Return the initial weights, float32 [model.size]; each decoder is its encoder transposed."""
         weights = self.model.initial_weights(seed)
-        for one in self.stages:
-            if one.back is not None:
-                there = weights[one.weight.offset : one.weight.offset + one.weight.size]
-                back = weights[one.back.offset : one.back.offset + one.back.size]
-                back[:] = there.reshape(one.weight.shape).T.reshape(-1)
+        for stage in self.stages:
+            if stage.decoder_weight is not None:
+                encoder = weights[stage.weight.span]
+                decoder = weights[stage.decoder_weight.span]
+                decoder[:] = encoder.reshape(stage.weight.shape).T.reshape(-1)
         return weights
 
 
-def _joined(tensors: Iterable[TensorSpec]) -> tuple[tuple[int, int], ...]:
-    """Return the spans that tensors cover together, in their order."""
+def _merge_spans(tensors: Iterable[TensorSpec]) -> tuple[tuple[int, int], ...]:
+    """Return the sorted (start, stop) ranges that the tensors cover, with adjacent ones merged."""
     spans: list[tuple[int, int]] = []
-    for one in sorted(tensors, key=lambda one: one.offset):
-        end = one.offset + one.size
-        if spans and spans[-1][1] == one.offset:
-            spans[-1] = (spans[-1][0], end)
-        else:
-            spans.append((one.offset, end))
+    for tensor in sorted(tensors, key=lambda tensor: tensor.offset):
+        start = spans.pop()[0] if spans and spans[-1][1] == tensor.offset else tensor.offset
+        spans.append((start, tensor.span.stop))
     return tuple(spans)
 
 
 def _dense_layers(model: Model) -> list[int]:
-    """Return the vertices of dense layers, in their order."""
+    """Return the vertex indices of the dense layers that are not time-distributed."""
     return [
         index
         for index, layer in enumerate(model.layers)
@@ -229,67 +237,54 @@ def _dense_layers(model: Model) -> list[int]:
     ]
 
 
-def _learning(model: Model, dense: Sequence[int], *, unroll: bool) -> list[int]:
-    """Return the vertices that are pretrained: of ``dense`` all but outputs, or the first half.
-
-    Raises:
-        ModelError: there are none, or the halves do not mirror each other.
-    """
+def _pretrained_layers(model: Model, dense: Sequence[int], *, unroll: bool) -> list[int]:
+    """Return the vertices to pretrain: all hidden dense layers or, with `unroll`, the first half."""
     if not unroll:
-        found = [index for index in dense if index not in model.output_vertices]
-        if not found:
+        hidden = [index for index in dense if index not in model.output_vertices]
+        if not hidden:
             raise ModelError(
-                "pretrain: there is no dense layer before the last one, which learns in training "
-                "alone: add one, or leave the section out"
+                "pretrain: the model has no hidden dense layer: add one, or remove the section"
             )
-        return found
+        return hidden
     if any(model.vertices[index].frozen for index in dense):
-        raise ModelError("pretrain.unroll: needs layers that all learn: leave out frozen")
+        raise ModelError("pretrain.unroll: does not support frozen layers: unfreeze them")
     half = len(dense) // 2
     shapes = [model.layers[index].weights[0].shape for index in dense]
     if len(dense) % 2 or [shape[::-1] for shape in shapes[::-1]] != shapes:
-        ways = ", ".join(f"{inputs}-{units}" for inputs, units in shapes)
+        widths = ", ".join(f"{inputs}-{units}" for inputs, units in shapes)
         raise ModelError(
-            f"pretrain.unroll: the second half of the dense layers must mirror the first, but they are "
-            f"{ways}"
+            f"pretrain.unroll: the second half of the dense layers must mirror the first, got "
+            f"{widths}"
         )
     return list(dense[:half])
 
 
-def _check_layers(model: Model, learning: Sequence[int]) -> None:
-    """Refuse layers that no machine can pretrain.
-
-    Raises:
-        ModelError: the text names the layer.
-    """
-    if len(learning) > MAX_LAYERS:
-        raise ModelError(f"pretrain: {len(learning)} layers are over the limit of {MAX_LAYERS}")
-    above = {
+def _check_layers(model: Model, pretrained: Sequence[int]) -> None:
+    """Raise ModelError if there are too many layers to pretrain, or one has an unsupported key."""
+    if len(pretrained) > MAX_LAYERS:
+        raise ModelError(f"pretrain: {len(pretrained)} layers exceed the limit of {MAX_LAYERS}")
+    gelu_inputs = {
         source.vertex
         for vertex in model.vertices
         if isinstance(vertex.layer, Gelu)
         for source in vertex.sources
     }
-    for index in learning:
+    for index in pretrained:
         vertex = model.vertices[index]
-        bounded = isinstance(vertex.layer, Dense) and vertex.layer.max_norm is not None
-        if index in above or bounded:
-            key = "max_norm" if bounded else 'activation = "gelu"'
-            raise ModelError(f"pretrain: layer {vertex.name} has {key}, which no machine has")
+        has_max_norm = isinstance(vertex.layer, Dense) and vertex.layer.max_norm is not None
+        if index in gelu_inputs or has_max_norm:
+            key = "max_norm" if has_max_norm else 'activation = "gelu"'
+            raise ModelError(f"pretrain: layer {vertex.name} has {key}, which is not supported")
 
 
-def _thawed(config: ModelConfig, frozen: Sequence[str]) -> ModelConfig:
-    """Return a model whose layers of these names learn.
-
-    Raises:
-        ModelError: one of them is in a block.
-    """
+def _unfreeze(config: ModelConfig, frozen: Sequence[str]) -> ModelConfig:
+    """Return `config` with the named layers unfrozen; raise ModelError if one is inside a block."""
     names = [layer.name or str(index) for index, layer in enumerate(config.layers)]
     for name in frozen:
         if name not in names:
             raise ModelError(
-                f"model.layers: {name} is frozen in a block and cannot be pretrained: take it out "
-                "of the block, or let it learn"
+                f"model.layers: {name} is frozen in a block and cannot be pretrained: move it out "
+                "of the block, or unfreeze it"
             )
     layers = [
         layer.model_copy(update={"frozen": None}) if name in frozen else layer
@@ -298,10 +293,10 @@ def _thawed(config: ModelConfig, frozen: Sequence[str]) -> ModelConfig:
     return config.model_copy(update={"layers": tuple(layers)})
 
 
-def _extras(model: Model, learning: Sequence[int], pretrain: PretrainConfig) -> list[Weight]:
-    """Return the tensors that pretraining needs besides those of the layers."""
+def _extras(model: Model, pretrained: Sequence[int], pretrain: PretrainConfig) -> list[Weight]:
+    """Return the extra tensors that pretraining needs: visible biases and persistent chains."""
     extras = []
-    for index in learning:
+    for index in pretrained:
         name, layer = model.vertices[index].name, model.layers[index]
         inputs, units = layer.weights[0].shape
         if not pretrain.unroll:
@@ -315,90 +310,90 @@ def _extras(model: Model, learning: Sequence[int], pretrain: PretrainConfig) -> 
 def _build_stages(
     model: Model,
     dense: Sequence[int],
-    learning: Sequence[int],
+    pretrained: Sequence[int],
     pretrain: PretrainConfig,
     dataset: Dataset,
 ) -> list[Stage]:
-    """Return what pretrains each layer.
+    """Return one stage per pretrained layer.
 
     Raises:
-        ModelError: a list of settings has another length, or units do not take the data.
+        ModelError: A per-layer list has the wrong length, or the visible units do not fit the data.
     """
     method = pretrain.method
-    assert method is not None, "without one nothing is pretrained"
+    assert method is not None, "the caller checks pretrain.method"
     extras = {tensor.name: tensor for tensor in model.vertex_tensors[-1]}
 
-    def own(key: str, values: Sequence[T], number: int) -> T:
-        if len(values) not in (1, len(learning)):
+    def per_layer(key: str, values: Sequence[T], index: int) -> T:
+        if len(values) not in (1, len(pretrained)):
             raise ModelError(
-                f"pretrain.{key}: has {len(values)} values for {len(learning)} layers: give one for "
-                "each, or one for all"
+                f"pretrain.{key}: has {len(values)} values for {len(pretrained)} layers: give one per "
+                "layer, or one for all"
             )
-        return values[number % len(values)]
+        return values[index % len(values)]
 
-    found = []
-    for number, index in enumerate(learning):
-        vertex = model.vertices[index]
-        weight, bias = model.vertex_tensors[index]
-        mirror = model.vertex_tensors[dense[-1 - number]] if pretrain.unroll else None
+    stages = []
+    for index, vertex_index in enumerate(pretrained):
+        vertex = model.vertices[vertex_index]
+        weight, bias = model.vertex_tensors[vertex_index]
+        decoder = model.vertex_tensors[dense[-1 - index]] if pretrain.unroll else None
         visible = (
-            own("visible", pretrain.visible, number)
+            per_layer("visible", pretrain.visible, index)
             if pretrain.visible is not None
             else _visible_units(model, vertex, method, dataset)
         )
         if vertex.sources[0].vertex == INPUT_VERTEX and visible in UNIT_INTERVAL_TYPES:
             _check_range(visible, dataset)
-        found.append(
+        stages.append(
             Stage(
-                vertex=index,
+                vertex=vertex_index,
                 activation=vertex.layer.activation,
                 method=method,
-                epochs=own("epochs", pretrain.epochs, number),
-                learning_rate=own("learning_rate", pretrain.learning_rate, number),
-                momentum=own("momentum", pretrain.momentum, number),
+                epochs=per_layer("epochs", pretrain.epochs, index),
+                learning_rate=per_layer("learning_rate", pretrain.learning_rate, index),
+                momentum=per_layer("momentum", pretrain.momentum, index),
                 visible=visible,
-                hidden=own("hidden", pretrain.hidden, number)
+                hidden=per_layer("hidden", pretrain.hidden, index)
                 if pretrain.hidden is not None
                 else HIDDEN_UNITS.get(vertex.layer.activation, "rectified"),
-                k=own("k", pretrain.k, number),
-                sparsity=own("sparsity", pretrain.sparsity, number)
+                k=per_layer("k", pretrain.k, index),
+                sparsity=per_layer("sparsity", pretrain.sparsity, index)
                 if pretrain.sparsity is not None
                 else None,
-                sparsity_cost=own("sparsity_cost", pretrain.sparsity_cost, number),
-                corruption=own("corruption", pretrain.corruption, number),
+                sparsity_cost=per_layer("sparsity_cost", pretrain.sparsity_cost, index),
+                corruption=per_layer("corruption", pretrain.corruption, index),
                 weight=weight,
                 bias=bias,
-                visible_bias=mirror[1]
-                if mirror is not None
+                visible_bias=decoder[1]
+                if decoder is not None
                 else extras[f"pretraining.{vertex.name}.visible_bias"],
-                back=mirror[0] if mirror is not None else None,
+                decoder_weight=decoder[0] if decoder is not None else None,
                 chains=extras.get(f"pretraining.{vertex.name}.chains"),
             )
         )
-    return found
+    return stages
 
 
 def _visible_units(model: Model, vertex: Vertex, method: Method, dataset: Dataset) -> UnitType:
-    """Return the visible units that fit what is below a layer."""
-    below = vertex.sources[0].vertex
-    if below == INPUT_VERTEX:
-        low, high = _range(dataset)
+    """Return the default visible unit type for a layer, based on its input."""
+    source = vertex.sources[0].vertex
+    if source == INPUT_VERTEX:
+        low, high = _feature_range(dataset)
         return "binary" if low >= 0 and high <= 1 else "gaussian"
-    found = VISIBLE_UNITS.get(model.layers[below].activation, "gaussian")
-    return found if method == "rbm" or found == "binary" else "gaussian"
+    units = VISIBLE_UNITS.get(model.layers[source].activation, "gaussian")
+    return units if method == "rbm" or units == "binary" else "gaussian"
 
 
-def _range(dataset: Dataset) -> tuple[float, float]:
-    """Return the smallest and the largest feature of the training rows."""
+def _feature_range(dataset: Dataset) -> tuple[float, float]:
+    """Return the minimum and maximum feature value of the training data."""
     x, scale = dataset.train_x, dataset.scale
     return float(x.min()) * scale, float(x.max()) * scale
 
 
 def _check_range(visible: UnitType, dataset: Dataset) -> None:
-    """Refuse units that take numbers in 0..1 for other data."""
-    low, high = _range(dataset)
+    """Raise ModelError if the training data is not within [0, 1], as `visible` units require."""
+    low, high = _feature_range(dataset)
     if low < 0 or high > 1:
         raise ModelError(
-            f'pretrain.visible: "{visible}" units take numbers in 0..1, but the data has {low:.3g} to '
-            f'{high:.3g}: use "gaussian", or set data.standardize = "min_max"'
+            f'pretrain.visible: "{visible}" units expect values in [0, 1], but the data spans '
+            f'{low:.3g} to {high:.3g}: use "gaussian", or set data.standardize = "min_max"'
         )

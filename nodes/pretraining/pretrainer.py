@@ -1,4 +1,4 @@
-"""The machines of a run's pretraining on one device."""
+"""Computes the gradients of all pretraining stages on one device."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from nodes.models.execution import Activations, Parameters
 from nodes.pretraining.autoencoder import Autoencoder
 from nodes.pretraining.plan import Pretraining
 from nodes.pretraining.rbm import Rbm
-from nodes.pretraining.step import StepContext, Stepper, chain_rows
+from nodes.pretraining.step import StepContext, chain_rows
 from paramserver.training.task import MicrobatchInfo
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops.random import rng_state
@@ -19,49 +19,55 @@ from paramserver_kernels.ops.vectors import fill
 
 
 class Pretrainer:
-    """Computes the gradients of pretraining, for minibatches of up to ``rows`` rows.
+    """Computes pretraining gradients on one engine.
 
-    Methods take the number of a machine, which `stage_at` returns. Without a ``plan`` there is none.
+    Methods take the `index` of a stage, as returned by `Pretraining.stage_at`.
+
+    Args:
+        engine: The engine to compute on.
+        plan: The pretraining plan; None if nothing is pretrained.
+        rows: The largest minibatch, in examples.
     """
 
     def __init__(self, engine: Engine, plan: Pretraining | None, rows: int) -> None:
         self._engine = engine
         self._stages = plan.stages if plan is not None else ()
-        self._kept = plan.kept if plan is not None else ()
-        self._steppers: list[Stepper] = [
-            Rbm(engine, one, rows) if one.method == "rbm" else Autoencoder(engine, one, rows)
-            for one in self._stages
+        self._frozen_tensors = plan.frozen_tensors if plan is not None else ()
+        self._trainers = [
+            Rbm(engine, stage, rows) if stage.method == "rbm" else Autoencoder(engine, stage, rows)
+            for stage in self._stages
         ]
-        self._stream = engine.staging((4,), np.int32)
-        self._chain_stream = engine.staging((4,), np.int32)
-        self._drawn = np.zeros(4, np.int32)
+        self._rng_state = engine.staging((4,), np.int32)
+        self._chain_rng_state = engine.staging((4,), np.int32)
+        self._host_chain_rng_state = np.zeros(4, np.int32)
 
     def __repr__(self) -> str:
-        return f"<Pretrainer: {len(self._stages)} on {self._engine.info.name}>"
+        return f"<Pretrainer: {len(self._stages)} stages on {self._engine.info.name}>"
 
-    def replay_key(self, number: int | None, share: MicrobatchInfo) -> Hashable:
-        """Return what a recorded step depends on, besides its rows."""
-        if number is None or self._stages[number].chains is None:
-            return number
-        return number, share.microbatch, share.microbatches, share.examples
+    def replay_key(self, index: int | None, share: MicrobatchInfo) -> Hashable:
+        """Return the cache key of a recorded step: all that it depends on except the batch size."""
+        if index is None or self._stages[index].chains is None:
+            return index
+        return index, share.microbatch, share.microbatches, share.examples
 
     def set_rng_streams(
-        self, number: int, of_rows: npt.NDArray[np.int32], seed: int, share: MicrobatchInfo
+        self, index: int, state: npt.NDArray[np.int32], seed: int, share: MicrobatchInfo
     ) -> None:
-        """Choose the random numbers of a machine's next step.
+        """Set the random state of a stage's next step.
 
-        Those of rows are ``of_rows``, from `paramserver_kernels.ops.random.rng_state`. Those of persistent chains
-        follow from the step, and from the number of the first one.
+        `state`, from `paramserver_kernels.ops.random.rng_state`, is for the minibatch's examples.
+        The state of persistent chains derives from `seed`, the step and the microbatch's first
+        chain.
         """
-        self._stream.put(of_rows)
-        if self._stages[number].chains is not None:
-            first = chain_rows(self._stages[number], share).start
-            self._drawn[:] = rng_state(seed, share.step, first)
-            self._chain_stream.put(self._drawn)
+        self._rng_state.put(state)
+        if self._stages[index].chains is not None:
+            first = chain_rows(self._stages[index], share).start
+            self._host_chain_rng_state[:] = rng_state(seed, share.step, first)
+            self._chain_rng_state.put(self._host_chain_rng_state)
 
     def enqueue(
         self,
-        number: int,
+        index: int,
         x: Array,
         activations: Activations,
         weights: Parameters,
@@ -69,26 +75,33 @@ class Pretrainer:
         stats: Array,
         share: MicrobatchInfo,
     ) -> None:
-        """Enqueue the gradient of a minibatch x by a machine; the rest of the gradient is 0.
+        """Enqueue one stage's gradient for a minibatch. All other tensors get a zero gradient.
 
-        ``stats`` [outputs, 2] takes the sums of `nodes.pretraining.step.StepContext` as those of the first.
+        Args:
+            index: The stage.
+            x: The model's input, [rows, inputs].
+            activations: Computes the layers before the stage's layer.
+            weights: The current weights.
+            gradient: Receives the gradient, summed over the rows.
+            stats: [heads, 2]; row 0 receives `StepContext.stats`, and the other rows are zeroed.
+            share: The microbatch's position within its step.
         """
-        stage = self._stages[number]
+        stage = self._stages[index]
         fill(self._engine, gradient.flat, 0.0)
         fill(self._engine, stats, 0.0)
-        below = activations.layer_input(stage.vertex, x, weights)
+        layer_input = activations.layer_input(stage.vertex, x, weights)
         step = StepContext(
-            below.view(0, (x.shape[0], stage.inputs)),
+            layer_input.view(0, (x.shape[0], stage.inputs)),
             weights.flat,
             gradient.flat,
             stats.view(0, (2,)),
-            self._stream.array,
-            self._chain_stream.array,
+            self._rng_state.array,
+            self._chain_rng_state.array,
             share,
         )
-        self._steppers[number](step)
+        self._trainers[index](step)
 
     def zero_frozen_gradients(self, gradient: Parameters) -> None:
-        """Enqueue zeros for what training leaves as it is."""
-        for one in self._kept:
-            fill(self._engine, gradient.flat.view(one.offset, one.shape), 0.0)
+        """Zero the gradients of the tensors that stay fixed after pretraining."""
+        for tensor in self._frozen_tensors:
+            fill(self._engine, tensor.view(gradient.flat), 0.0)

@@ -1,9 +1,15 @@
-"""Restricted Boltzmann machines, by contrastive divergence (Hinton 2002)."""
+"""Restricted Boltzmann machines (RBMs), trained by contrastive divergence (Hinton 2002)."""
 
 from __future__ import annotations
 
 from nodes.pretraining.plan import Stage
-from nodes.pretraining.step import PURPOSE, ReconstructionLoss, StepContext, chain_rows, mirror
+from nodes.pretraining.step import (
+    FIRST_STREAM_ID,
+    ReconstructionLoss,
+    StepContext,
+    chain_rows,
+    copy_decoder_gradient,
+)
 from nodes.pretraining.units import mean, sample
 from paramserver.base.spans import Span
 from paramserver_kernels.engine.epilogue import Epilogue
@@ -14,15 +20,21 @@ from paramserver_kernels.ops.vectors import add_row, affine, difference, fill
 
 
 class Rbm:
-    """One layer whose weights are those between visible and hidden units.
+    """Trains one dense layer as an RBM whose visible units are its inputs and hidden units its
+    outputs.
 
-    The gradient by the weights is that of the chains' ends less that of the data. It is one product: of
-    the data above the chains' visible units, and of the data's hidden units times -1 above the chains'.
-    Of hidden units it takes the means, of visible ones samples.
+    The weight gradient is the negative (model) phase minus the positive (data) phase, computed as a
+    single matrix product of row-wise stacked matrices: `[v_data; v_model].T @ [-h_data; h_model]`.
+    It uses means for the hidden units and samples for the model's visible units.
 
-    The chains begin at the data (contrastive divergence), or persist in the flat vector as hidden
-    units. Then each microbatch of a step has its share of them, so that the result does not depend on
-    the worker.
+    The Gibbs chains start at the data (CD-k), or persist as hidden states in the flat vector
+    (persistent CD: Tieleman 2008). Each microbatch of a step owns a fixed subset of the persistent
+    chains, so the result does not depend on which worker computes it.
+
+    Args:
+        engine: The engine to compute on.
+        stage: The layer's settings and tensors.
+        rows: The largest minibatch, in examples.
     """
 
     def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
@@ -30,142 +42,155 @@ class Rbm:
         self._stage = stage
         self._reconstruction = ReconstructionLoss(engine, stage, rows)
         chains = stage.chains.shape[0] if stage.chains is not None else rows
-        most = max(rows, chains)
+        max_rows = max(rows, chains)
         self._visible = engine.empty((rows + chains, stage.inputs))
         self._hidden = engine.empty((rows + chains, stage.units))
-        self._given_visible = engine.empty((most, stage.inputs))
-        self._given_hidden = engine.empty((most, stage.units))
-        self._state = engine.empty((most, stage.units))
-        self._spare = engine.empty((rows, stage.inputs))
+        self._visible_preactivation = engine.empty((max_rows, stage.inputs))
+        self._hidden_preactivation = engine.empty((max_rows, stage.units))
+        self._state = engine.empty((max_rows, stage.units))
+        self._scratch = engine.empty((rows, stage.inputs))
         self._sum = engine.empty((stage.inputs,))
         self._energies = engine.empty((rows,))
 
     def __call__(self, step: StepContext) -> None:
-        """Enqueue the gradient of a minibatch."""
-        engine, one, rows = self._engine, self._stage, step.x.shape[0]
-        own = Span(0, rows) if one.chains is None else chain_rows(one, step.share)
-        chains = len(own)
-        visible = self._visible.view(0, (rows + chains, one.inputs))
-        hidden = self._hidden.view(0, (rows + chains, one.units))
-        data, ends = _parted(visible, rows)
-        of_data, of_ends = _parted(hidden, rows)
+        """Enqueue the gradient of a minibatch, summed over its examples."""
+        engine, stage, rows = self._engine, self._stage, step.x.shape[0]
+        chain_span = Span(0, rows) if stage.chains is None else chain_rows(stage, step.share)
+        chains = len(chain_span)
+        visible = self._visible.view(0, (rows + chains, stage.inputs))
+        hidden = self._hidden.view(0, (rows + chains, stage.units))
+        v_data, v_model = _split_rows(visible, rows)
+        h_data, h_model = _split_rows(hidden, rows)
 
-        affine(engine, step.x, data)
-        given = self._up(step, data)
-        mean(engine, one.hidden, given, of_data)
-        state = self._state.view(0, of_data.shape)
-        sample(engine, one.hidden, given, state, step.stream, PURPOSE)
-        back = self._down(step, state)
-        if one.chains is None:
-            sample(engine, one.visible, back, ends, step.stream, PURPOSE + 1)
-        spare = self._spare.view(0, data.shape)
-        self._reconstruction.judge(back, data, spare, step.stats)
-        self._judge_likelihood(step, data)
+        affine(engine, step.x, v_data)
+        preactivation = self._hidden_input(step, v_data)
+        mean(engine, stage.hidden, preactivation, h_data)
+        state = self._state.view(0, h_data.shape)
+        sample(engine, stage.hidden, preactivation, state, step.rng_state, FIRST_STREAM_ID)
+        reconstruction = self._visible_input(step, state)
+        if stage.chains is None:
+            sample(
+                engine, stage.visible, reconstruction, v_model, step.rng_state, FIRST_STREAM_ID + 1
+            )
+        scratch = self._scratch.view(0, v_data.shape)
+        self._reconstruction.enqueue(reconstruction, v_data, scratch, step.stats)
+        self._enqueue_pseudo_likelihood(step, v_data)
 
-        if one.chains is None:
-            self._go_on(step, state, ends, of_ends, step.stream, begun=True)
+        if stage.chains is None:
+            self._gibbs_steps(step, state, v_model, h_model, step.rng_state, first_sampled=True)
         else:
-            at = one.chains.offset + own.start * one.units
-            held, pushed = (flat.view(at, of_ends.shape) for flat in (step.weights, step.gradient))
-            state = self._state.view(0, of_ends.shape)
-            # What lies in the table was subtracted, and may be off by a rounding error.
-            binary = one.hidden in ("binary", "softmax")
-            (binarize if binary else affine)(engine, held, state)
-            self._go_on(step, state, ends, of_ends, step.chain_stream, begun=False)
-            difference(engine, held, state, pushed, factor=float(step.share.examples))
-        self._compare(step, visible, hidden)
-        mirror(engine, one, step.gradient)
+            offset = stage.chains.offset + chain_span.start * stage.units
+            stored, update = (
+                flat.view(offset, h_model.shape) for flat in (step.weights, step.gradient)
+            )
+            state = self._state.view(0, h_model.shape)
+            # The stored chains are updated by subtraction, so they may have rounding errors.
+            binary = stage.hidden in ("binary", "softmax")
+            (binarize if binary else affine)(engine, stored, state)
+            self._gibbs_steps(
+                step, state, v_model, h_model, step.chain_rng_state, first_sampled=False
+            )
+            difference(engine, stored, state, update, factor=float(step.share.examples))
+        self._enqueue_gradients(step, visible, hidden)
+        copy_decoder_gradient(engine, stage, step.gradient)
 
-    def _up(self, step: StepContext, visible: Array) -> Array:
-        """Enqueue what the hidden units are given by the visible ones; return its place."""
-        one, rows = self._stage, visible.shape[0]
-        weight = step.weights.view(one.weight.offset, one.weight.shape)
-        bias = step.weights.view(one.bias.offset, one.bias.shape)
-        given = self._given_hidden.view(0, (rows, one.units))
-        self._engine.matmul(visible, weight, given, Epilogue(bias))
-        return given
+    def _hidden_input(self, step: StepContext, visible: Array) -> Array:
+        """Enqueue and return the hidden units' pre-activations, given the visible units."""
+        stage, rows = self._stage, visible.shape[0]
+        weight = stage.weight.view(step.weights)
+        bias = stage.bias.view(step.weights)
+        preactivation = self._hidden_preactivation.view(0, (rows, stage.units))
+        self._engine.matmul(visible, weight, preactivation, Epilogue(bias))
+        return preactivation
 
-    def _down(self, step: StepContext, hidden: Array) -> Array:
-        """Enqueue what the visible units are given by the hidden ones; return its place."""
-        one, rows = self._stage, hidden.shape[0]
-        weight = step.weights.view(one.weight.offset, one.weight.shape)
-        bias = step.weights.view(one.visible_bias.offset, one.visible_bias.shape)
-        given = self._given_visible.view(0, (rows, one.inputs))
-        self._engine.matmul(hidden, weight, given, Epilogue(bias), layout="nt")
-        return given
+    def _visible_input(self, step: StepContext, hidden: Array) -> Array:
+        """Enqueue and return the visible units' pre-activations, given the hidden units."""
+        stage, rows = self._stage, hidden.shape[0]
+        weight = stage.weight.view(step.weights)
+        bias = stage.visible_bias.view(step.weights)
+        preactivation = self._visible_preactivation.view(0, (rows, stage.inputs))
+        self._engine.matmul(hidden, weight, preactivation, Epilogue(bias), layout="nt")
+        return preactivation
 
-    def _go_on(
+    def _gibbs_steps(
         self,
         step: StepContext,
         state: Array,
-        ends: Array,
-        of_ends: Array,
-        stream: Array,
+        v_model: Array,
+        h_model: Array,
+        rng_state: Array,
         *,
-        begun: bool,
+        first_sampled: bool,
     ) -> None:
-        """Enqueue the chains' k steps from their hidden ``state``, which a persistent one keeps.
+        """Enqueue k Gibbs steps from the hidden `state`, which persistent chains update in place.
 
-        ``ends`` takes the visible units, and has those of the first step if that has ``begun``;
-        ``of_ends`` takes the means of the hidden ones.
+        `v_model` receives the final visible samples, and `h_model` the final hidden means. If
+        `first_sampled`, `v_model` already holds the first step's visible samples.
         """
-        engine, one = self._engine, self._stage
-        for turn in range(one.k):
-            purpose = PURPOSE + 1 + 2 * turn
-            if turn or not begun:
-                sample(engine, one.visible, self._down(step, state), ends, stream, purpose)
-            given = self._up(step, ends)
-            if turn == one.k - 1:
-                mean(engine, one.hidden, given, of_ends)
-            if turn < one.k - 1 or one.chains is not None:
-                sample(engine, one.hidden, given, state, stream, purpose + 1)
+        engine, stage = self._engine, self._stage
+        for i in range(stage.k):
+            stream_id = FIRST_STREAM_ID + 1 + 2 * i
+            if i or not first_sampled:
+                sample(
+                    engine,
+                    stage.visible,
+                    self._visible_input(step, state),
+                    v_model,
+                    rng_state,
+                    stream_id,
+                )
+            preactivation = self._hidden_input(step, v_model)
+            if i == stage.k - 1:
+                mean(engine, stage.hidden, preactivation, h_model)
+            if i < stage.k - 1 or stage.chains is not None:
+                sample(engine, stage.hidden, preactivation, state, rng_state, stream_id + 1)
 
-    def _compare(self, step: StepContext, visible: Array, hidden: Array) -> None:
-        """Enqueue the gradient by weights and biases: the chains' less the data's."""
-        engine, one, rows = self._engine, self._stage, step.x.shape[0]
-        data, ends = _parted(visible, rows)
-        of_data, of_ends = _parted(hidden, rows)
-        more = rows / ends.shape[0]  # persistent chains stand for all rows
-        bias = step.gradient.view(one.bias.offset, one.bias.shape)
-        if one.sparsity is not None:
-            # The derivative of the cross-entropy between the wanted share and the units' mean, by what
-            # they are given: Hinton 2010, "A practical guide to training restricted Boltzmann
-            # machines".
-            column_sum(engine, of_data, bias)
-            cost = one.sparsity_cost
-            affine(engine, bias, bias, scale=cost / rows, shift=-cost * one.sparsity)
-        affine(engine, of_data, of_data, scale=-1.0)
-        if one.sparsity is not None:
-            add_row(engine, of_data, bias, of_data)
-        if more != 1:
-            affine(engine, of_ends, of_ends, scale=more)
-        by_weight = step.gradient.view(one.weight.offset, one.weight.shape)
-        engine.matmul(visible, hidden, by_weight, layout="tn", column_sums=bias)
+    def _enqueue_gradients(self, step: StepContext, visible: Array, hidden: Array) -> None:
+        """Enqueue the weight and bias gradients: the negative phase minus the positive phase."""
+        engine, stage, rows = self._engine, self._stage, step.x.shape[0]
+        v_data, v_model = _split_rows(visible, rows)
+        h_data, h_model = _split_rows(hidden, rows)
+        chain_weight = rows / v_model.shape[0]  # equal total weight for both phases
+        bias = stage.bias.view(step.gradient)
+        if stage.sparsity is not None:
+            # The gradient, with respect to the pre-activations, of the cross-entropy between the
+            # sparsity target and the mean activation (Hinton 2010, "A practical guide to training
+            # restricted Boltzmann machines").
+            column_sum(engine, h_data, bias)
+            cost = stage.sparsity_cost
+            affine(engine, bias, bias, scale=cost / rows, shift=-cost * stage.sparsity)
+        affine(engine, h_data, h_data, scale=-1.0)
+        if stage.sparsity is not None:
+            add_row(engine, h_data, bias, h_data)
+        if chain_weight != 1:
+            affine(engine, h_model, h_model, scale=chain_weight)
+        grad_weight = stage.weight.view(step.gradient)
+        engine.matmul(visible, hidden, grad_weight, layout="tn", column_sums=bias)
 
-        back = step.gradient.view(one.visible_bias.offset, one.visible_bias.shape)
-        column_sum(engine, ends, back)
-        affine(engine, back, back, scale=more)
-        column_sum(engine, data, self._sum)
-        difference(engine, back, self._sum, back)
+        grad_visible = stage.visible_bias.view(step.gradient)
+        column_sum(engine, v_model, grad_visible)
+        affine(engine, grad_visible, grad_visible, scale=chain_weight)
+        column_sum(engine, v_data, self._sum)
+        difference(engine, grad_visible, self._sum, grad_visible)
 
-    def _judge_likelihood(self, step: StepContext, data: Array) -> None:
-        """Enqueue the sum of the pseudo-likelihoods times -1, of the data rounded to bits."""
-        engine, one, rows = self._engine, self._stage, data.shape[0]
+    def _enqueue_pseudo_likelihood(self, step: StepContext, v_data: Array) -> None:
+        """Enqueue the summed negative log pseudo-likelihood of the binarized data."""
+        engine, stage, rows = self._engine, self._stage, v_data.shape[0]
         sums = step.stats.view(1, (1,))
-        if not one.is_binary:
+        if not stage.is_binary:
             fill(engine, sums, 0.0)
             return
-        bits = self._spare.view(0, data.shape)
-        binarize(engine, data, bits)
-        weight = step.weights.view(one.weight.offset, one.weight.shape)
-        bias = step.weights.view(one.visible_bias.offset, one.visible_bias.shape)
+        bits = self._scratch.view(0, v_data.shape)
+        binarize(engine, v_data, bits)
+        weight = stage.weight.view(step.weights)
+        bias = stage.visible_bias.view(step.weights)
         energies = self._energies.view(0, (rows,))
-        given = self._up(step, bits)
-        pseudo_likelihood(engine, bits, given, weight, bias, step.stream, energies)
+        preactivation = self._hidden_input(step, bits)
+        pseudo_likelihood(engine, bits, preactivation, weight, bias, step.rng_state, energies)
         column_sum(engine, energies.view(0, (rows, 1)), sums)
 
 
-def _parted(matrix: Array, rows: int) -> tuple[Array, Array]:
-    """Return the first rows of a matrix, and the others."""
+def _split_rows(matrix: Array, rows: int) -> tuple[Array, Array]:
+    """Return views of the first `rows` rows of a matrix and of the remaining rows."""
     count, columns = matrix.shape
     return matrix.view(0, (rows, columns)), matrix.view(rows * columns, (count - rows, columns))

@@ -1,9 +1,8 @@
-"""What the step of a machine is given, and what both kinds of machines do alike."""
+"""The arguments of a pretraining step, and the code that RBMs and autoencoders share."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Protocol
 
 from nodes.pretraining.plan import Stage
 from nodes.pretraining.units import mean
@@ -13,44 +12,45 @@ from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops import losses
 from paramserver_kernels.ops.merge import transpose
 
-PURPOSE = 1 << 20
-"""The first purpose of the random numbers: layers of models have those below."""
+FIRST_STREAM_ID = 1 << 20
+"""The first random stream id of pretraining. A model's layers use lower ids."""
 
 
 def chain_rows(stage: Stage, share: MicrobatchInfo) -> Span:
-    """Return which persistent chains of a machine a microbatch of a step goes on with."""
+    """Return the rows of the RBM's Gibbs chains that this microbatch advances.
+
+    Empty unless persistent contrastive divergence (Tieleman 2008) is enabled.
+    """
     count = stage.chains.shape[0] if stage.chains is not None else 0
     return Span(0, count).split(share.microbatches)[share.microbatch]
 
 
 @dataclass(frozen=True, slots=True)
 class StepContext:
-    """One minibatch of a machine, on the device.
+    """The device arrays of one pretraining minibatch.
 
-    ``x`` [rows, inputs] is what is below the layer. ``weights`` and ``gradient`` are flat like the
-    cluster's table, and the gradient is zeros before. ``stats`` [2] takes the sums over the rows of the
-    reconstruction error and of the pseudo-likelihood times -1, which is 0 for machines without one.
-    ``stream`` and ``chain_stream`` have the random numbers of rows and of persistent chains.
+    Attributes:
+        x: The input of the layer being pretrained, [rows, inputs].
+        weights: The model's flat weight vector.
+        gradient: The flat gradient, zeroed before the step.
+        stats: [2]; receives the sums over the rows of the reconstruction error and of the negative
+            log pseudo-likelihood, which is 0 except for binary RBMs.
+        rng_state: The random state for the minibatch's examples.
+        chain_rng_state: The random state for the persistent chains.
+        share: The microbatch's position within its step.
     """
 
     x: Array
     weights: Array
     gradient: Array
     stats: Array
-    stream: Array
-    chain_stream: Array
+    rng_state: Array
+    chain_rng_state: Array
     share: MicrobatchInfo
 
 
-class Stepper(Protocol):
-    """A machine on a device."""
-
-    def __call__(self, step: StepContext) -> None:
-        """Enqueue the gradient of a minibatch, summed over its rows."""
-
-
 class ReconstructionLoss:
-    """Compares inputs with what a machine makes of them."""
+    """The loss between a layer's input and its reconstruction."""
 
     def __init__(self, engine: Engine, stage: Stage, rows: int) -> None:
         self._engine = engine
@@ -58,23 +58,26 @@ class ReconstructionLoss:
         self._units = stage.visible
         self._work = losses.workspace(engine, rows)
 
-    def judge(self, given: Array, x: Array, delta: Array, stats: Array) -> None:
-        """Enqueue the sum of the errors, and the gradient of each by ``given``, the units' input.
+    def enqueue(self, preactivation: Array, x: Array, grad: Array, stats: Array) -> None:
+        """Enqueue the summed loss into `stats`, and its gradient into `grad`.
 
-        Binary units have the cross-entropy, others the squared error; both are summed over the inputs.
+        Binary units use cross-entropy, and all others use the squared error of their mean, which
+        overwrites `preactivation`. Both are summed over the features.
         """
         engine, scale = self._engine, float(self._inputs)
         if self._units == "binary":
-            losses.binary_cross_entropy(engine, given, x, delta, stats, self._work, weight=scale)
+            losses.binary_cross_entropy(
+                engine, preactivation, x, grad, stats, self._work, weight=scale
+            )
             return
-        mean(engine, self._units, given, given)
-        losses.mean_squared_error(engine, given, x, delta, stats, self._work, weight=scale)
+        mean(engine, self._units, preactivation, preactivation)
+        losses.mean_squared_error(engine, preactivation, x, grad, stats, self._work, weight=scale)
 
 
-def mirror(engine: Engine, stage: Stage, gradient: Array) -> None:
-    """Enqueue the gradient of the mirrored layer's weight, if there is one: the same, transposed."""
-    if stage.back is None:
+def copy_decoder_gradient(engine: Engine, stage: Stage, gradient: Array) -> None:
+    """In an unrolled autoencoder, give the decoder the transposed gradient of its encoder's weight."""
+    if stage.decoder_weight is None:
         return
-    (inputs, units), back = stage.weight.shape, stage.back
-    by = gradient.view(stage.weight.offset, (1, inputs, units))
-    transpose(engine, by, gradient.view(back.offset, (1, units, inputs)))
+    (inputs, units), decoder_weight = stage.weight.shape, stage.decoder_weight
+    grad = gradient.view(stage.weight.offset, (1, inputs, units))
+    transpose(engine, grad, gradient.view(decoder_weight.offset, (1, units, inputs)))

@@ -1,6 +1,6 @@
-"""The units of restricted Boltzmann machines: their means, and samples of them.
+"""The conditional means and samples of each type of RBM unit.
 
-A unit is ``given`` its bias and the sum of its weights times the other side's units.
+A unit's pre-activation is its bias plus the weighted sum of the opposite layer's units.
 """
 
 from __future__ import annotations
@@ -14,31 +14,36 @@ from paramserver_kernels.ops.random import truncated_exponential_mean
 ACTIVATIONS = {"binary": "sigmoid", "gaussian": "identity", "rectified": "relu"}
 
 
-def mean(engine: Engine, units: UnitType, given: Array, out: Array) -> None:
-    """Enqueue the means of units; ``out`` may be ``given``."""
+def mean(engine: Engine, units: UnitType, preactivation: Array, out: Array) -> None:
+    """Enqueue the units' conditional means. `out` may alias `preactivation`."""
     if units == "softmax":
-        softmax(engine, given, out)
+        softmax(engine, preactivation, out)
     elif units == "continuous":
-        truncated_exponential_mean(engine, given, out)
+        truncated_exponential_mean(engine, preactivation, out)
     else:
-        activate(engine, ACTIVATIONS[units], given, out)
+        activate(engine, ACTIVATIONS[units], preactivation, out)
 
 
 def sample(
-    engine: Engine, units: UnitType, given: Array, out: Array, stream: Array, purpose: int
+    engine: Engine,
+    units: UnitType,
+    preactivation: Array,
+    out: Array,
+    rng_state: Array,
+    stream_id: int,
 ) -> None:
-    """Enqueue a sample of units; ``out`` may be ``given``.
+    """Enqueue a sample of the units. `out` may alias `preactivation`.
 
-    Gaussian ones have the variance 1, rectified ones that of Nair and Hinton (2010). Of softmax
-    units one a row is 1.
+    Gaussian units have variance 1, rectified units are noisy ReLUs (Nair and Hinton 2010), and
+    softmax units are one-hot in each row.
     """
     if units == "gaussian":
-        random.gaussian(engine, given, out, stream, stream_id=purpose)
+        random.gaussian(engine, preactivation, out, rng_state, stream_id=stream_id)
     elif units == "rectified":
-        random.noisy_relu(engine, given, out, stream, stream_id=purpose)
+        random.noisy_relu(engine, preactivation, out, rng_state, stream_id=stream_id)
     elif units == "continuous":
-        random.truncated_exponential(engine, given, out, stream, stream_id=purpose)
+        random.truncated_exponential(engine, preactivation, out, rng_state, stream_id=stream_id)
     else:
-        mean(engine, units, given, out)
+        mean(engine, units, preactivation, out)
         draw = random.bernoulli if units == "binary" else random.sample_class
-        draw(engine, out, out, stream, stream_id=purpose)
+        draw(engine, out, out, rng_state, stream_id=stream_id)

@@ -1,1 +1,1 @@
-"""Recipes: the description of a run."""
+"""Recipes: the complete configuration of a training run."""

@@ -1,7 +1,7 @@
-"""A recipe for a person's own file of data, made of what is in it.
+"""Inference of a recipe from a user's data file.
 
-It says what it chooses, and by which key to change it. What is given stays; columns that ``data.drop``
-names are left out beside those that are found to be useless, unless it is empty.
+Each choice is printed together with the key that overrides it. Keys that the user set are kept.
+Uninformative columns are added to `data.drop`, unless the user set it to an empty list.
 """
 
 from __future__ import annotations
@@ -29,78 +29,85 @@ from nodes.data.tables.table import NAMELESS, Column, Numbers, Table, Texts
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize, suppress_echo
 
-MAX_NUMBERED_CLASSES = 20
-"""A label with more different numbers is taken for a quantity."""
-INDEX = re.compile(rf"{NAMELESS}\d+|.*(?:id|idx|index|row|nr|no|number|#)", re.IGNORECASE)
-"""Names of columns that are no features if they only count the rows."""
+MAX_INTEGER_CLASSES = 20
+"""An integer label with more distinct values than this is treated as a regression target."""
+INDEX_COLUMN_NAME = re.compile(
+    rf"{NAMELESS}\d+|.*(?:id|idx|index|row|nr|no|number|#)", re.IGNORECASE
+)
+"""Matches the names of columns that are dropped if their values are just row numbers."""
 DATES = "dates"
 IMAGE_SIZE = 64
 TEXT_RECIPE = "charlm-transformer"
-"""The recipe that learns to continue a text."""
-STEPS = 1000
-"""Steps of training that are enough for most tables; a small one is learned by heart in more."""
-EPOCHS = (5, 100)
+"""The bundled recipe to suggest for plain text."""
+TARGET_STEPS = 1000
+"""Enough training steps for most tables. Small tables overfit with more."""
+EPOCH_RANGE = (5, 100)
 
 
-def recipe_for(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
-    """Return the recipe for the data of ``config``, as a document without their path.
+def infer_recipe(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
+    """Choose a model and training settings for a dataset.
 
-    Keys in ``given`` stay.
+    Args:
+        config: The `data` section so far.
+        given: The dotted keys that the user set.
+
+    Returns:
+        A recipe document, without the data's path.
 
     Raises:
-        DataError: the file cannot be read, is a text, or leaves it open what its label is.
+        DataError: The file is unreadable or plain text, or its label column is ambiguous.
     """
     config = find_in_root(config)
     if config.kind == "text":
-        raise DataError(f"{config.path}: a text needs another kind of model: {_with_text(config)}")
+        raise DataError(f"{config.path}: plain text needs a language model: {_text_hint(config)}")
     if config.kind in TABLES:
         try:
-            with suppress_echo():  # what is to be said of the file itself is said when it is loaded
+            with suppress_echo():  # the file's warnings are printed when it is loaded for training
                 table, label = _read(config)
         except DataError as error:
             if config.source is None and config.path and config.path.suffix.lower() == ".txt":
                 raise DataError(
-                    f"{error}; if it is no table but a text, {_with_text(config)}"
+                    f"{error}; if this is plain text, it needs a language model: {_text_hint(config)}"
                 ) from None
             raise
-        data, rows = _choose(table, label, config, given), len(table)
+        data, rows = _infer_data_keys(table, label, config, given), len(table)
     elif config.kind == "images":
         assert config.path is not None
         data, rows = {"source": "images"}, max(len(list_images(config.path)), 1)
         if "data.image_size" not in given:
             data["image_size"] = IMAGE_SIZE
             echo(
-                f"{config.path}: images are brought to {IMAGE_SIZE} by {IMAGE_SIZE} pixels; "
+                f"{config.path}: images are resized to {IMAGE_SIZE}x{IMAGE_SIZE} pixels; "
                 "--set data.image_size=[HEIGHT,WIDTH] changes that"
             )
     else:
-        open_task = config.kind == "npz" and not {"data.task", "data.classes"} & set(given)
-        data = _choose_task(config) if open_task else {}
+        infer_task = config.kind == "npz" and not {"data.task", "data.classes"} & set(given)
+        data = _infer_npz_task(config) if infer_task else {}
         with suppress_echo():
             rows = load_dataset(config.model_copy(update=data)).examples
     batch_size = 16 if rows < 1000 else 32 if rows < 10_000 else 128 if rows < 100_000 else 512
     units = (32, 16) if rows < 10_000 else (128, 64)
-    fewest, most = EPOCHS
+    min_epochs, max_epochs = EPOCH_RANGE
     return {
         "data": data,
-        "model": {"layers": [*({"units": one} for one in units), {}], "init": "he"},
+        "model": {"layers": [*({"units": width} for width in units), {}], "init": "he"},
         "train": {
             "optimizer": "adam",
             "learning_rate": 0.002,
             "batch_size": batch_size,
-            "epochs": min(max(math.ceil(STEPS * batch_size / rows), fewest), most),
+            "epochs": min(max(math.ceil(TARGET_STEPS * batch_size / rows), min_epochs), max_epochs),
         },
     }
 
 
-def _with_text(config: DataConfig) -> str:
-    """Return how to train on a text."""
+def _text_hint(config: DataConfig) -> str:
+    """Return a hint with the command that trains on a text file."""
     command = shlex.join(["paramserver", "train", TEXT_RECIPE, "--data", str(config.path)])
-    return f"`{command}` learns to continue it"
+    return f"`{command}` trains one on it"
 
 
 def _read(config: DataConfig) -> tuple[Table, str]:
-    """Return the table of a file with all columns that may be features, and its label's name."""
+    """Return the file's candidate feature columns and label as a table, and the label's name."""
     assert config.path is not None
     file = open_table(config.path, CsvFormat.of(config), (), config.kind)
     label = find_column(file, config.label, "data.label")
@@ -108,57 +115,57 @@ def _read(config: DataConfig) -> tuple[Table, str]:
     return clean_labels(file.read([*names, label]), label), label
 
 
-def _choose(
+def _infer_data_keys(
     table: Table, label: str, config: DataConfig, given: Collection[str]
 ) -> dict[str, object]:
-    """Return what a table decides of ``data``, and say it.
+    """Return the `data` keys inferred from a table, and print the choices.
 
     Raises:
-        DataError: the label seems to be a number, but some rows have a text; it names the line.
+        DataError: The label column is mostly numeric but has text values. The message names a line.
     """
 
     def key(name: str) -> str | int:
         return name if table.named else int(name)
 
-    chosen: dict[str, object] = {"label": key(label), "task": config.task}
+    inferred: dict[str, object] = {"label": key(label), "task": config.task}
     column = table.columns[label]
     if not {"data.task", "data.classes"} & set(given):
-        _refuse_odd_numbers(table, label)
-        chosen["task"] = "regression" if _is_quantity(column) else "classification"
-    last = "" if "data.label" in given else " (the last column: --label names another)"
+        _reject_malformed_numbers(table, label)
+        inferred["task"] = "regression" if _is_continuous(column) else "classification"
+    last = "" if "data.label" in given else " (the last column; --label selects another)"
     other = (
         "(--set data.task=classification predicts classes)"
-        if chosen["task"] == "regression"
+        if inferred["task"] == "regression"
         else "(--set data.task=regression predicts numbers)"
     )
     echo(
-        f"{table.path}: {chosen['task']} of {table.call(label)}{last}, which has "
-        f"{_different(column)}{'' if isinstance(column, Texts) else f' {other}'}"
+        f"{table.path}: {inferred['task']} of {table.call(label)}{last}, which has "
+        f"{_describe_distinct(column)}{'' if isinstance(column, Texts) else f' {other}'}"
     )
     features = [name for name in table.columns if name != label]
-    useless = {name: why for name in features if (why := _why_useless(name, table.columns[name]))}
-    kept = "data.columns" in given or ("data.drop" in given and not config.drop)
-    if kept or len(useless) == len(features):
-        useless = {}
-    if useless:
-        chosen["drop"] = [*config.drop, *map(key, useless)]
-        told = ", ".join(f"{name!r} ({why})" for name, why in useless.items())
-        dates = (
-            "" if DATES not in useless.values() else "; make numbers of dates to learn from them"
-        )
+    reasons = {
+        name: reason for name in features if (reason := _drop_reason(name, table.columns[name]))
+    }
+    keep_all = "data.columns" in given or ("data.drop" in given and not config.drop)
+    if keep_all or len(reasons) == len(features):
+        reasons = {}
+    if reasons:
+        inferred["drop"] = [*config.drop, *map(key, reasons)]
+        listed = ", ".join(f"{name!r} ({reason})" for name, reason in reasons.items())
+        dates = "" if DATES not in reasons.values() else "; convert dates to numbers to use them"
         echo(
-            f"{table.path}: left out {told}{dates}; --set data.columns=NAME,NAME chooses what to learn "
-            "from"
+            f"{table.path}: dropped {listed}{dates}; --set data.columns=NAME,NAME selects the "
+            "features"
         )
-    if any(table.columns[name].empty.any() for name in features if name not in useless):
-        chosen["missing"] = "mean"
+    if any(table.columns[name].empty.any() for name in features if name not in reasons):
+        inferred["missing"] = "mean"
     if table.decimal == ",":
-        chosen["decimal"] = ","  # a later file may be too short to tell
-    return chosen
+        inferred["decimal"] = ","  # a later file may be too short for detection
+    return inferred
 
 
-def _refuse_odd_numbers(table: Table, label: str) -> None:
-    """Raise DataError if a label's texts are numbers with signs, or faults among numbers."""
+def _reject_malformed_numbers(table: Table, label: str) -> None:
+    """Raise DataError if a text label is really numeric, with symbols or a few invalid values."""
     column = table.columns[label]
     if isinstance(column, Texts) and kind_of(column) in ("stray texts", "numbers with signs"):
         try:
@@ -169,45 +176,45 @@ def _refuse_odd_numbers(table: Table, label: str) -> None:
             ) from None
 
 
-def _choose_task(config: DataConfig) -> dict[str, object]:
-    """Return ``data.task`` for the arrays of an .npz file, and say it if they hold a quantity."""
+def _infer_npz_task(config: DataConfig) -> dict[str, object]:
+    """Return `data.task` for an .npz file, and print it, if the labels are continuous."""
     assert config.path is not None
     with suppress_echo():
-        (_, x), (what, y) = read_pair(config.path, [TRAINING])
+        (_, x), (source, y) = read_pair(config.path, [TRAINING])
     if y.dtype.kind not in "buif":
         return {}
     column = Numbers(y.reshape(-1).astype(np.float64))
-    kinds = x.ndim > 2 and y.dtype.kind != "f"  # images may be of many kinds
-    if kinds or not _is_quantity(column):
+    image_labels = x.ndim > 2 and y.dtype.kind != "f"  # image datasets can have many classes
+    if image_labels or not _is_continuous(column):
         return {}
     echo(
-        f"{what} has {_different(column)}: regression "
+        f"{source} has {_describe_distinct(column)}: regression "
         "(--set data.task=classification predicts classes)"
     )
     return {"task": "regression"}
 
 
-def _is_quantity(column: Column) -> bool:
-    """Return True if a label is a number to predict, not the number of a class."""
+def _is_continuous(column: Column) -> bool:
+    """Return True if a label column looks like a regression target rather than class ids."""
     if isinstance(column, Texts):
         return False
-    there = np.unique(column.values[~column.empty])
-    return len(there) > MAX_NUMBERED_CLASSES or bool((there != np.floor(there)).any())
+    distinct = np.unique(column.values[~column.empty])
+    return len(distinct) > MAX_INTEGER_CLASSES or bool((distinct != np.floor(distinct)).any())
 
 
-def _different(column: Column) -> str:
+def _describe_distinct(column: Column) -> str:
     if isinstance(column, Texts):
-        return pluralize(len(column.texts), "different text")
-    return pluralize(len(np.unique(column.values[~column.empty])), "different number")
+        return pluralize(len(column.texts), "distinct string")
+    return pluralize(len(np.unique(column.values[~column.empty])), "distinct number")
 
 
-def _why_useless(name: str, column: Column) -> str:
-    """Return why nothing can be learned from a column, "" if that is not plain to see."""
+def _drop_reason(name: str, column: Column) -> str:
+    """Return the reason why a column is clearly uninformative, or "" to keep it."""
     if column.empty.all():
         return "empty"
-    if counts_rows(column) and INDEX.fullmatch(name):
-        return "counts the rows"
+    if counts_rows(column) and INDEX_COLUMN_NAME.fullmatch(name):
+        return "row index"
     kind = kind_of(column) if isinstance(column, Texts) else None
     if kind == "dates":
         return DATES
-    return _different(column) if kind == "names" else ""
+    return _describe_distinct(column) if kind == "names" else ""

@@ -1,7 +1,8 @@
-"""The keys of a recipe, the whole configuration of one training job.
+"""The schema of a recipe: the complete configuration of one training run.
 
-The sections `data` and `model` are declared in `nodes.data.config` and `nodes.models.config`. The
-sections `cluster`, `device` and `status` are a peer's too, in `paramserver.config.sections`.
+The sections `data`, `model` and `pretrain` are defined in `nodes.data.config`,
+`nodes.models.config` and `nodes.pretraining.config`. The sections `cluster`, `device` and `status`
+also configure peers, and are defined in `paramserver.config.sections`.
 """
 
 from __future__ import annotations
@@ -31,30 +32,35 @@ from paramserver.spec.table import Hyperparameters, Optimizer
 from paramserver_kernels.optimizer import OptimizerName
 
 MAX_BATCH_SIZE = 1 << 20
-BATCH = 128
-PASSES, PASSES_OF_ONE = 500, 20
+DEFAULT_BATCH_SIZE = 128
+DEFAULT_SOLVER_EPOCHS, DEFAULT_SOLVER_LOCAL_STEPS = 500, 20
 SolverName = Literal["lbfgs", "cg", "line_gradient_descent"]
-SOLVES = "sandblaster"
-WORDS: dict[str, tuple[Mode, Consistency]] = {
+MODE_ALIASES: dict[str, tuple[Mode, Consistency]] = {
     "downpour": ("downpour", "asp"),
     "hogwild": ("gradient", "asp"),
     "iterative_reduce": ("average", "bsp"),
-    SOLVES: ("gradient", "bsp"),
+    "sandblaster": ("gradient", "bsp"),
 }
-MODES = tuple(dict.fromkeys((*get_args(Mode), *WORDS)))
-NOT_OF_THE_MODEL: dict[str, bool | set[str]] = {
+MODES = tuple(dict.fromkeys((*get_args(Mode), *MODE_ALIASES)))
+OPERATIONAL_KEYS: dict[str, bool | set[str]] = {
     **dict.fromkeys(("cluster", "device", "status", "checkpoint"), True),
     "train": {"max_restarts"},
 }
+"""The keys that do not affect the trained weights, and are therefore omitted from model files."""
 
 
 class EarlyStoppingConfig(Section):
-    """When training ends before its last epoch.
+    """The `early_stopping` section of a recipe: when to stop before the last epoch.
 
-    After ``patience`` validations in a row whose ``metric`` improved by no more than ``min_delta``,
-    which needs validation data, or after ``seconds`` of training. There is one an epoch, and with a
-    solver one a minibatch. ``metric`` is any metric that the run reports; for others than loss and
-    accuracy, ``mode`` must say whether lower ("min") or higher ("max") values are better.
+    Attributes:
+        patience: Stop after this many consecutive validations without improvement. Requires
+            validation data. Validation runs after each epoch or, with a solver, after each
+            minibatch.
+        min_delta: A change of `metric` counts as an improvement only if it exceeds this.
+        metric: The name of the validation metric to monitor. It also selects the best model.
+        mode: Whether lower (`"min"`) or higher (`"max"`) values of `metric` are better. Required
+            unless the metric is `"loss"` or `"accuracy"`.
+        max_seconds: Stop after this many seconds of training, not counting validation.
     """
 
     patience: PositiveInt | None = None
@@ -70,53 +76,73 @@ class EarlyStoppingConfig(Section):
 
 
 class CheckpointConfig(Section):
-    """Checkpoints: ``every`` so many seconds and at the end; the last ``keep`` of them stay."""
+    """The `checkpoint` section of a recipe. A final checkpoint is also written when the run ends.
+
+    Attributes:
+        every: The interval between checkpoints, in seconds.
+        keep: The number of most recent checkpoints to retain.
+    """
 
     every: Seconds = 60.0
     keep: PositiveInt = 3
 
 
 class TrainConfig(Section, Hyperparameters):
-    """How to train.
+    """The `train` section of a recipe.
 
-    ``batch_size`` is the global minibatch of one step in bsp, one push's minibatch otherwise; in
-    the other modes than gradient a step or push covers ``local_steps`` of them. A bsp
-    step's examples are split into ``microbatches``, by default one for each worker at the start, or 4 with a
-    ``solver``.
+    Schedules count updates applied by the shards, not epochs.
 
-    A worker computes its gradient in ``accumulate`` pieces, one after the other, and adds them up: so a
-    large minibatch fits into the memory of a small device. Bounds then apply to each piece.
-
-    ``learning_rate`` is a number, a list of [update, rate] pairs, or a kind with its keys: "step"
-    (start, factor, every), "exponential" (start, factor, every) or "cosine" (start, end, steps). It
-    counts server updates, and grows to what it says over the first ``warmup`` of them.
-
-    ``clip_value`` bounds each element of the mean gradient, and then ``clip_norm`` its L2 norm, on
-    the worker before the gradient leaves: in bsp of each microbatch, in the other modes than gradient of each
-    step. The norm of a whole step's gradient cannot bound it: the microbatches are summed on the shards, and
-    each shard holds some slices only. With ``microbatches`` = 1 the microbatch is the whole.
-
-    The optimizer's numbers mean what its paper says: ``decay`` is RMSProp's, ``beta1`` and ``beta2``
-    Adam's. ``weight_decay`` times the weights is added to the gradient, after clipping, and in adamw
-    taken from the weights; ``l1`` times their sign is added to the gradient. ``momentum`` is a number
-    or a list of [update, momentum] pairs. After every ``reset_every`` server updates the optimizer's
-    state is set to zero again, which lets AdaGrad's steps grow again.
-
-    A ``solver`` takes the place of an optimizer. It minimizes the sum of the losses, and ``l2`` / 2
-    times the squared norm of the weights without their biases. Unless ``batch_size`` is given, the
-    minibatch is all of the training data, up to `MAX_BATCH_SIZE`. It makes ``local_steps`` passes at most
-    over each of several minibatches. An epoch is as many examples as there are: `PASSES` unless given.
-
-    If the last copy of some slices is lost, the run goes on by itself from its newest checkpoint,
-    ``restart`` times at most: unless given, 3 times on peers that it started, and never in a running
-    cluster.
-
-    In delta and average the optimizer runs on the workers, and its state begins at zero in each period:
-    so the result depends neither on which worker computes nor on a resume. In downpour it runs on the
-    shards. Workers take steps of plain SGD with its learning rate, and pull after ``pull_every``.
+    Attributes:
+        batch_size: In BSP, the global minibatch of one step; in SSP and ASP, one worker's
+            minibatch. With a `solver` it defaults to the whole training set, up to 2^20 examples.
+        microbatches: The number of microbatches that each BSP step is split into. Defaults to one
+            per worker at the start of the run, or four per worker with a `solver`. Set it to get
+            bit-identical results for any number of workers.
+        epochs: The number of passes over the training data. With a `solver` it defaults to 500.
+        local_steps: In the modes `"delta"`, `"average"` and `"downpour"`, the number of minibatches
+            between pushes. With a `solver`, the maximum number of passes over each of several
+            minibatches, 20 by default.
+        pull_every: In the mode `"downpour"`, the number of local steps between pulls. Defaults to
+            `local_steps`.
+        gradient_accumulation_steps: Computes each gradient in this many sequential chunks to save
+            device memory. It does not change the batch size. Clipping applies to each chunk.
+            Requires the mode `"gradient"`.
+        optimizer: `"sgd"`, `"momentum"`, `"nesterov"`, `"adagrad"` (Duchi et al. 2011), `"rmsprop"`
+            (Tieleman and Hinton 2012), `"adam"` (Kingma and Ba 2015) or `"adamw"` (Loshchilov and
+            Hutter 2019). It runs on the shards, except in the modes `"delta"` and `"average"`.
+            There it runs on the workers and its state is reset after each push, so that the result
+            depends neither on the worker nor on resumes.
+        learning_rate: A number, a list of `[update, rate]` pairs, or a table with a `kind`:
+            `"step"` or `"exponential"` (with `start`, `factor`, `every`), or `"cosine"` (with
+            `start`, `end`, `steps`).
+        warmup: The number of updates over which the learning rate ramps up linearly.
+        momentum: For `"momentum"` and `"nesterov"`: a number, or a list of `[update, momentum]`
+            pairs.
+        beta1: Adam's decay rate for the first moment.
+        beta2: Adam's decay rate for the second moment.
+        decay: RMSProp's decay rate for the squared gradient.
+        epsilon: Added to the denominator of the adaptive optimizers for numerical stability.
+        weight_decay: Adds `weight_decay * weights` to the gradient, after clipping. In `"adamw"`
+            the decay is decoupled, and applied to the weights directly.
+        l1: Adds `l1 * sign(weights)` to the gradient.
+        reset_every: Zeroes the optimizer's state at this interval of updates, which lets AdaGrad's
+            step size recover. Not available in the modes `"delta"` and `"average"`.
+        solver: A full-batch method to use instead of `optimizer`: `"lbfgs"`, `"cg"` (nonlinear
+            conjugate gradient) or `"line_gradient_descent"`. It minimizes the sum of the losses
+            plus the `l2` penalty. Requires BSP and the mode `"gradient"`.
+        l2: With a `solver`, adds `l2 / 2` times the squared norm of the weights, excluding biases,
+            to the objective.
+        clip_value: Clips each element of the mean gradient to this magnitude, before `clip_norm`.
+        clip_norm: Clips the L2 norm of the mean gradient. Workers clip before they push: each
+            microbatch in BSP, and each local step in the modes with local steps. No process sees
+            the full gradient of a BSP step, so clipping its global norm requires `microbatches =
+            1`.
+        max_restarts: The number of automatic restarts from the latest checkpoint after all replicas
+            of a slice are lost. Defaults to 3 if the run starts its own peers, and to 0 in an
+            existing cluster.
     """
 
-    batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = BATCH
+    batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = DEFAULT_BATCH_SIZE
     microbatches: Annotated[int, Field(gt=0, le=MAX_MICROBATCHES)] | None = None
     epochs: Annotated[int, Field(gt=0, le=MAX_EPOCHS)] = 5
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
@@ -132,20 +158,18 @@ class TrainConfig(Section, Hyperparameters):
     @model_validator(mode="after")
     def _check(self) -> TrainConfig:
         if self.solver is not None:
-            self._set_default("epochs", PASSES)
+            self._set_default("epochs", DEFAULT_SOLVER_EPOCHS)
             self._set_default("batch_size", MAX_BATCH_SIZE)
-            self._set_default("local_steps", PASSES_OF_ONE)
+            self._set_default("local_steps", DEFAULT_SOLVER_LOCAL_STEPS)
             for key in ("clip_value", "clip_norm"):
                 if getattr(self, key) is not None:
-                    raise field_error(
-                        key, "does not go with train.solver, which needs the whole gradient"
-                    )
+                    raise field_error(key, "cannot be combined with train.solver")
         elif self.l2:
             raise field_error(
-                "l2", "belongs to train.solver: train.weight_decay is that of an optimizer"
+                "l2", "requires train.solver: for an optimizer, use train.weight_decay"
             )
         if self.microbatches is not None and self.solver is None:
-            self._set_default("batch_size", max(BATCH, self.microbatches))
+            self._set_default("batch_size", max(DEFAULT_BATCH_SIZE, self.microbatches))
         if self.microbatches is not None and self.microbatches > self.batch_size:
             raise field_error(
                 "microbatches", f"must not exceed train.batch_size ({self.batch_size})"
@@ -153,33 +177,51 @@ class TrainConfig(Section, Hyperparameters):
         return self
 
     def build_optimizer(self) -> Optimizer:
-        """Return the optimizer with its learning rate, as servers and workers take it."""
-        numbers = {key: getattr(self, key) for key in Hyperparameters.model_fields}
-        # Read as a document: that may have numbers which the optimizer ignores.
-        return Optimizer.model_validate({"name": self.optimizer, **numbers})
+        """Return the specification of the optimizer and its schedule, for shards and workers."""
+        hyperparameters = {key: getattr(self, key) for key in Hyperparameters.model_fields}
+        # Unlike the constructor, model_validate accepts hyperparameters that the optimizer ignores.
+        return Optimizer.model_validate({"name": self.optimizer, **hyperparameters})
 
 
-def _mode(value: object) -> object:
+def _check_mode(value: object) -> object:
     if value not in MODES:
         raise ValueError(f"must be one of {', '.join(MODES)}, not {value!r}")
     return value
 
 
 class Recipe(Section):
-    """The configuration of one training job, as `load_recipe` reads it.
+    """The complete configuration of one training run, as returned by `load_recipe`.
 
-    ``mode`` says what workers push: "gradient", "delta" (the difference after ``train.local_steps`` local
-    steps), "average" (the weights after them, in bsp) or "downpour" (their gradients' sum, in asp).
-    "hogwild" stands for gradient with asp, "iterative_reduce" for average with bsp, "sandblaster" for a
-    solver, L-BFGS unless given.
-    ``staleness`` is the bound of ssp.
+    Attributes:
+        name: The recipe's name, from which runs are named. Defaults to the file name without its
+            suffix.
+        seed: The seed of the initial weights, the order of examples and all other training
+            randomness.
+        consistency: `"bsp"` (bulk synchronous parallel), `"ssp"` (stale synchronous parallel: Ho et
+            al. 2013) or `"asp"` (asynchronous parallel).
+        staleness: In SSP, the number of iterations that a worker may be ahead of the slowest one.
+        mode: What workers push. `"gradient"`: each minibatch's gradient. `"delta"`: the change of
+            the weights after `train.local_steps` local steps. `"average"`: the weights after those
+            steps (local SGD; requires BSP). `"downpour"`: the summed gradients of local plain SGD
+            steps (Dean et al. 2012; implies ASP). Aliases: `"hogwild"` is `"gradient"` with ASP,
+            `"iterative_reduce"` is `"average"` with BSP, and `"sandblaster"` is `"gradient"` with
+            BSP and `train.solver`, by default L-BFGS.
+        model: The architecture, loss and initialization.
+        data: The dataset and its preprocessing.
+        train: The optimizer, batch size and number of epochs.
+        pretrain: Layer-wise unsupervised pretraining.
+        cluster: The peers, replication and timeouts.
+        device: The OpenCL device.
+        status: The status page.
+        checkpoint: The checkpoint interval and retention.
+        early_stopping: When to stop before the last epoch.
     """
 
     name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")] = "recipe"
     seed: Annotated[int, Field(ge=0, le=2**63 - 1)] = 0
     consistency: Consistency = "bsp"
     staleness: Annotated[int, Field(ge=0, le=1_000_000)] = 4
-    mode: Annotated[Mode, BeforeValidator(_mode)] = "gradient"
+    mode: Annotated[Mode, BeforeValidator(_check_mode)] = "gradient"
     model: ModelConfig
     data: DataConfig
     train: TrainConfig = Field(default_factory=TrainConfig)
@@ -192,23 +234,22 @@ class Recipe(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _words(cls, values: Any) -> Any:
-        """Replace the words that stand for a mode and a consistency."""
+    def _expand_mode_alias(cls, values: Any) -> Any:
+        """Replace a mode alias by the mode and consistency that it stands for."""
         if not isinstance(values, dict):
             return values
-        word = values.get("mode")
-        if not isinstance(word, str) or word not in WORDS:
+        alias = values.get("mode")
+        if not isinstance(alias, str) or alias not in MODE_ALIASES:
             return values
-        mode, consistency = WORDS[word]
+        mode, consistency = MODE_ALIASES[alias]
         if values.get("consistency", consistency) != consistency:
             raise field_error(
                 "consistency",
-                f'mode "{word}" needs "{consistency}", not "{values["consistency"]}": set it so, or '
-                "leave it out",
+                f'mode "{alias}" requires "{consistency}", not "{values["consistency"]}"',
             )
         values = {**values, "mode": mode, "consistency": consistency}
         train = values.get("train", {})
-        if word == SOLVES and isinstance(train, dict):
+        if alias == "sandblaster" and isinstance(train, dict):
             values["train"] = {"solver": "lbfgs", **train}
         return values
 
@@ -216,55 +257,48 @@ class Recipe(Section):
     def _check(self) -> Recipe:
         self.__dict__["status"] = self.status.with_default_host(self.cluster)
         if self.train.solver is not None:
-            for key, needed in (("consistency", "bsp"), ("mode", "gradient")):
-                if getattr(self, key) != needed:
-                    raise field_error(
-                        "train.solver", f'needs the {key} "{needed}": it takes whole gradients'
-                    )
+            for key, required in (("consistency", "bsp"), ("mode", "gradient")):
+                if getattr(self, key) != required:
+                    raise field_error("train.solver", f'requires {key} = "{required}"')
             if self.pretrain.method is not None:
-                raise field_error("train.solver", "pretrains no layers: leave out pretrain.method")
+                raise field_error("train.solver", "cannot be combined with pretrain.method")
         if self.mode == "average" and self.consistency != "bsp":
             raise field_error(
-                "consistency",
-                f'mode "average" needs "bsp", not "{self.consistency}": a mean takes every microbatch',
+                "consistency", f'mode "average" requires "bsp", not "{self.consistency}"'
             )
         if self.mode != "gradient" and self.train.gradient_accumulation_steps != 1:
-            raise field_error(
-                "train.gradient_accumulation_steps", 'over 1 needs the mode "gradient"'
-            )
+            raise field_error("train.gradient_accumulation_steps", 'requires mode = "gradient"')
         if self.pretrain.persistent:
-            for key, needed in (("consistency", "bsp"), ("mode", "gradient")):
-                if getattr(self, key) != needed:
+            for key, required in (("consistency", "bsp"), ("mode", "gradient")):
+                if getattr(self, key) != required:
                     raise field_error(
                         "pretrain.persistent",
-                        f'needs the {key} "{needed}", in which each microbatch of a step has chains of '
-                        "its own: leave it out, and set pretrain.k",
+                        f'requires {key} = "{required}": otherwise remove it and set pretrain.k',
                     )
         if self.mode == "gradient" and self.train.local_steps != 1 and self.train.solver is None:
             raise field_error(
-                "train.local_steps",
-                'over 1 needs the mode "delta", "average" or "downpour": "gradient" pushes after each '
-                "step",
+                "train.local_steps", 'more than 1 requires mode "delta", "average" or "downpour"'
             )
         if self.mode != "downpour" and self.train.pull_every is not None:
-            raise field_error("train.pull_every", f'needs the mode "downpour", not "{self.mode}"')
+            raise field_error("train.pull_every", f'requires mode "downpour", not "{self.mode}"')
         if self.mode in ("delta", "average") and self.train.reset_every is not None:
             raise field_error(
                 "train.reset_every",
-                f'needs the mode "gradient": in "{self.mode}" each period begins without state',
+                f'not valid in mode "{self.mode}", which resets the optimizer after every push',
             )
         return self
 
     def dump(self) -> dict[str, object]:
-        """Return the recipe as JSON-able values, which `Recipe.model_validate` takes again."""
+        """Return the recipe as JSON-serializable values that `Recipe.model_validate` accepts."""
         return self.model_dump(mode="json")
 
     def dump_for_model(self) -> dict[str, object]:
-        """Return what of the recipe makes the weights, so that equal runs write equal files.
+        """Return the keys that determine the weights, for storing in the model file.
 
-        It has neither the places of data nor what the run was on; the run's result has all.
+        File paths and operational keys are omitted, so that equivalent runs write identical files.
+        The run's result has the full recipe.
         """
-        values = self.model_dump(mode="json", exclude=NOT_OF_THE_MODEL)
+        values = self.model_dump(mode="json", exclude=OPERATIONAL_KEYS)
         data = {key: value for key, value in values["data"].items() if key not in PLACES}
         model = {key: value for key, value in values["model"].items() if key != "weights"}
         return {**values, "data": {**data, "source": self.data.kind}, "model": model}

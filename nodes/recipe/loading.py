@@ -1,4 +1,4 @@
-"""Load a recipe: a shipped one, a file or a dict, under the environment and the command line."""
+"""Loading of recipes (bundled, file or dict), with environment and command-line overrides."""
 
 from __future__ import annotations
 
@@ -24,56 +24,59 @@ ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")
 AUTH_FILE = "cluster.zookeeper.auth_file"
 RECIPE_FILE = "recipe.toml"
-"""The recipe in a run's folder, with every key."""
+"""The name of the fully resolved recipe in a run directory."""
 
 
 def bundled_recipes() -> tuple[str, ...]:
-    """Return the names of the recipes that come with the package."""
-    folder = resources.files("nodes.recipe") / "bundled"
-    names = (entry.name for entry in folder.iterdir())
+    """Return the sorted names of the recipes that are bundled with the package."""
+    directory = resources.files("nodes.recipe") / "bundled"
+    names = (entry.name for entry in directory.iterdir())
     return tuple(sorted(name.removesuffix(".toml") for name in names if name.endswith(".toml")))
 
 
 def bundled_recipe_text(name: str) -> str:
-    """Return the file of a shipped recipe; its first line says what it trains."""
+    """Return the TOML text of a bundled recipe. Its first line is a one-line description."""
     return (resources.files("nodes.recipe") / "bundled" / f"{name}.toml").read_text("utf-8")
 
 
 def load_recipe(
-    wanted: str | Path | Mapping[str, object],
+    recipe: str | Path | Mapping[str, object],
     *,
     sets: Sequence[str] = (),
     flags: Mapping[str, object] | None = None,
     environ: Mapping[str, str] | None = None,
     model: ModelConfig | None = None,
 ) -> LoadedConfig[Recipe]:
-    """Load a shipped recipe by name, a TOML or JSON file, or a dict like one.
+    """Load and validate a recipe.
 
-    Environment and command line override its values. Paths become absolute, as seen from the current
-    directory, because peers may run in another.
-
-    For a file of data, such as a CSV, the recipe is made of what is in it: see `nodes.recipe.auto`.
-    So is what a recipe without ``model`` leaves open.
+    The command line overrides the environment, which overrides the recipe. Paths are made absolute
+    against the current directory, because peers may run elsewhere. For a data file, or a recipe
+    without a `model` section, the missing keys are inferred from the data: see `nodes.recipe.auto`.
 
     Args:
-        wanted: a shipped name, a path (with a suffix or a separator, or that exists), or a dict.
-        sets: ``key=value`` texts.
-        flags: typed values by dotted key; None means not given.
-        environ: the environment, the process's own unless given.
-        model: the model to train in place of the recipe's.
+        recipe: A bundled recipe's name, the path of a TOML or JSON recipe, the path of a data file
+            or image directory, or a dict with a recipe's structure.
+        sets: Overrides of the form `key=value`, as given to `--set`.
+        flags: Typed overrides by dotted key. None values are ignored.
+        environ: The environment variables; `os.environ` by default.
+        model: A model that replaces the recipe's.
+
+    Returns:
+        The recipe, and the source of each key's value.
 
     Raises:
-        ConfigurationError: one line for each fault.
+        ConfigurationError: The recipe is missing or invalid. The message has one line per error.
+        DataError: The data to infer keys from cannot be read.
     """
-    if isinstance(wanted, Mapping):
-        name, document, stem = "recipe", dict(wanted), "recipe"
+    if isinstance(recipe, Mapping):
+        name, document, stem = "recipe", dict(recipe), "recipe"
     else:
         given = {key for key, value in (flags or {}).items() if value is not None}
         given |= {text.partition("=")[0].strip() for text in sets}
-        name, document, stem = _document(str(wanted), is_data="data.source" in given)
-    brought = {"model": model.model_dump(mode="json")} if model is not None else {}
+        name, document, stem = _resolve(str(recipe), is_data="data.source" in given)
+    model_override = {"model": model.model_dump(mode="json")} if model is not None else {}
     if "model" in document:
-        document |= brought
+        document |= model_override
 
     flags = dict(flags or {})
 
@@ -89,56 +92,50 @@ def load_recipe(
         )
 
     if "model" not in document:
-        from nodes.recipe.auto import recipe_for  # brings much along
+        from nodes.recipe.auto import infer_recipe  # slow to import
 
-        begun = merged({**document, "model": {"layers": [{}]}})
-        given = {key for key, source in begun.provenance.items() if source != DEFAULT}
-        chosen = recipe_for(begun.config.data, given)
-        drop = chosen["data"].pop("drop", None)
-        if begun.config.train.solver is not None:
-            chosen["train"] = {}  # it was for an optimizer
+        preliminary = merged({**document, "model": {"layers": [{}]}})
+        given = {key for key, source in preliminary.provenance.items() if source != DEFAULT}
+        inferred = infer_recipe(preliminary.config.data, given)
+        drop = inferred["data"].pop("drop", None)
+        if preliminary.config.train.solver is not None:
+            inferred["train"] = {}  # the inferred keys apply only to optimizers
         for section in ("data", "train"):
-            chosen[section] |= document.get(section, {})
-        others = {key: document[key] for key in document if key not in chosen}
-        document = {**chosen, **others, **brought}
-        if drop is not None:  # it has what was given, wherever that was
-            chosen["data"]["drop"] = drop
-            if begun.provenance.get("data.drop", DEFAULT) not in (DEFAULT, name):
+            inferred[section] |= document.get(section, {})
+        others = {key: document[key] for key in document if key not in inferred}
+        document = {**inferred, **others, **model_override}
+        if drop is not None:  # it includes the user's columns, so it must override their source
+            inferred["data"]["drop"] = drop
+            if preliminary.provenance.get("data.drop", DEFAULT) not in (DEFAULT, name):
                 flags["data.drop"] = drop
     loaded = merged(document)
-    if not isinstance(wanted, Mapping):
+    if not isinstance(recipe, Mapping):
         check_auth_file_source(loaded, name)
     check_momentum_is_used(loaded, name)
-    recipe, provenance = loaded
-    if provenance["consistency"] == DEFAULT and recipe.consistency == "asp":
+    config, provenance = loaded
+    if provenance["consistency"] == DEFAULT and config.consistency == "asp":
         provenance["consistency"] = provenance["mode"]
     if "name" not in document:
         provenance["name"] = DEFAULT
-    return LoadedConfig(with_absolute_paths(recipe), provenance)
+    return LoadedConfig(with_absolute_paths(config), provenance)
 
 
 def check_auth_file_source(loaded: LoadedConfig[Recipe], name: str) -> None:
-    """Check that the file ``name`` does not choose the file whose content is sent to ZooKeeper.
+    """Raise ConfigurationError if the recipe file `name` sets the ZooKeeper credentials file.
 
-    Its author may be a stranger, and may have chosen the address too.
-
-    Raises:
-        ConfigurationError: it does; the text has the option that may.
+    An untrusted recipe could otherwise send any local file to a server of its choice.
     """
     if loaded.provenance[AUTH_FILE] == name and loaded.config.cluster.zookeeper.auth_file:
         raise ConfigurationError(
-            f"{name}: {AUTH_FILE}: a recipe may not choose the credentials that are sent to ZooKeeper: "
-            f"give your own with --set {AUTH_FILE}=FILE"
+            f"{name}: {AUTH_FILE}: for security, a recipe file cannot set the ZooKeeper credentials: "
+            f"use --set {AUTH_FILE}=FILE"
         )
 
 
 def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
-    """Check that the optimizer uses a momentum that was given beside the file ``name``.
+    """Raise ConfigurationError if an override sets a momentum that the optimizer would ignore.
 
-    One in the file may stay there for another optimizer, as under ``--set train.optimizer=adam``.
-
-    Raises:
-        ConfigurationError: it does not.
+    A momentum in the recipe file `name` is allowed, so that `--set train.optimizer=adam` works.
     """
     train, source = loaded.config.train, loaded.provenance["train.momentum"]
     if (
@@ -147,45 +144,41 @@ def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
         and train.optimizer not in MOMENTUM_OPTIMIZERS
     ):
         raise ConfigurationError(
-            f"{source}: train.momentum: {train.optimizer} has none: set train.optimizer to momentum "
-            "or nesterov"
+            f"{source}: train.momentum: {train.optimizer} does not use it: set train.optimizer to "
+            "momentum or nesterov"
         )
 
 
-def _document(wanted: str, *, is_data: bool = False) -> tuple[str, dict[str, Any], str]:
-    """Return how errors name the recipe, its content, and its own name unless it gives one.
+def _resolve(recipe: str, *, is_data: bool = False) -> tuple[str, dict[str, Any], str]:
+    """Return a recipe's label for error messages, its contents, and its default name.
 
-    ``is_data`` is True if a file that is no recipe holds data, whatever its suffix.
+    With `is_data`, a file that does not parse as a recipe is treated as data, whatever its suffix.
     """
-    path = parse_path(wanted)
-    if wanted in bundled_recipes():
+    path = parse_path(recipe)
+    if recipe in bundled_recipes():
         return (
-            f"{wanted}.toml",
-            parse_document(bundled_recipe_text(wanted).encode(), f"{wanted}.toml"),
-            wanted,
+            f"{recipe}.toml",
+            parse_document(bundled_recipe_text(recipe).encode(), f"{recipe}.toml"),
+            recipe,
         )
     if _is_data(path):
         if (path / RECIPE_FILE).is_file():
-            _refuse_run(path)
+            _reject_run_directory(path)
         source = {"source": "images"} if path.is_dir() else {}
-        return str(path), {"data": {"path": str(path), **source}}, _plain(name_of(path))
+        return str(path), {"data": {"path": str(path), **source}}, _sanitize_name(name_of(path))
     if path.suffix.lower() in OTHERS and path.is_file():
         raise ConfigurationError(f"{path}: {OTHERS[path.suffix.lower()]}")
-    if path.suffix.lower() in SUFFIXES or "/" in wanted or path.exists():
-        return str(path), _read(path, is_data=is_data), _plain(path.stem)
+    if path.suffix.lower() in SUFFIXES or "/" in recipe or path.exists():
+        return str(path), _read(path, is_data=is_data), _sanitize_name(path.stem)
     names = bundled_recipes()
     raise ConfigurationError(
-        f"unknown recipe {wanted!r}{did_you_mean(wanted, names)}: use {', '.join(names)}, or the path "
+        f"unknown recipe {recipe!r}{did_you_mean(recipe, names)}: use {', '.join(names)}, or the path "
         "of a .toml or .json file"
     )
 
 
 def _read(path: Path, *, is_data: bool) -> dict[str, Any]:
-    """Read a recipe, or return one for a file of data whose suffix says nothing.
-
-    Raises:
-        ConfigurationError: it is neither; the text says how to train on a table.
-    """
+    """Parse a recipe file; with `is_data`, fall back to a recipe that reads the file as data."""
     try:
         return read_document(path)
     except ConfigurationError as error:
@@ -194,89 +187,93 @@ def _read(path: Path, *, is_data: bool) -> dict[str, Any]:
         if is_data:
             return {"data": {"path": str(path)}}
         raise ConfigurationError(
-            f"{error}; if it is no recipe but a table, add --set data.source=csv"
+            f"{error}; if this is a CSV file and not a recipe, add --set data.source=csv"
         ) from None
 
 
-def _refuse_run(folder: Path) -> None:
-    """Raise ConfigurationError if a folder with a recipe is a run's, and has no images."""
-    from nodes.data.readers.images import list_images  # brings much along
+def _reject_run_directory(directory: Path) -> None:
+    """Raise ConfigurationError if a directory with a recipe file has no images: it is a run's."""
+    from nodes.data.readers.images import list_images  # slow to import
 
-    if not list_images(folder):
-        again = shlex.quote(str(folder / RECIPE_FILE))
+    if not list_images(directory):
+        recipe_file = shlex.quote(str(directory / RECIPE_FILE))
         raise ConfigurationError(
-            f"{folder}: the folder of a run, not of images: `paramserver train --resume "
-            f"{shlex.quote(str(folder))}` goes on with it, `paramserver train {again}` trains anew"
+            f"{directory}: a run directory, not an image dataset: `paramserver train --resume "
+            f"{shlex.quote(str(directory))}` resumes it, `paramserver train {recipe_file}` starts over"
         )
 
 
-def recipe_name(wanted: str | Path) -> str:
-    """Return what a run of a recipe is called: by its own name, or its file's without the suffix."""
+def recipe_name(recipe: str | Path) -> str:
+    """Return the name for a recipe's runs: its `name` key, or else its file name without suffix."""
     try:
-        path = parse_path(wanted)
+        path = parse_path(recipe)
     except ConfigurationError:  # `load_recipe` reports it
-        return str(wanted)
+        return str(recipe)
     if _is_data(path):
         return name_of(path)
     if path.suffix.lower() not in SUFFIXES:
-        return str(wanted)
+        return str(recipe)
     with suppress(ConfigurationError):
-        return _plain(str(_document(str(path))[1].get("name", path.stem)))
+        return _sanitize_name(str(_resolve(str(path))[1].get("name", path.stem)))
     return path.stem
 
 
-def parse_path(wanted: str | Path) -> Path:
-    """Return a path that a program gives, with the home folder in place of its ~.
+def parse_path(path: str | Path) -> Path:
+    """Return a user-supplied path with `~` expanded.
 
     Raises:
-        ConfigurationError: no file can have this name.
+        ConfigurationError: The path is invalid, or the home directory is unknown.
     """
     try:
-        return expand_path(wanted)
+        return expand_path(path)
     except ValueError as error:
         raise ConfigurationError(str(error)) from None
 
 
 def _is_data(path: Path) -> bool:
-    """Return True if a file of this name holds data and no recipe, or if it is a folder of images."""
+    """Return True if `path` is a data file (by its suffix) or a directory, and not a recipe."""
     if path.is_dir():
         return str(path) not in bundled_recipes()
     suffix = path.suffix.lower()
     return bool(suffix) and suffix not in SUFFIXES and source_of(path) is not None
 
 
-def _plain(name: str) -> str:
-    """Return a name with the characters that a recipe's may have."""
-    plain = (c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in name[:64])
-    return "".join(plain) or "recipe"
+def _sanitize_name(name: str) -> str:
+    """Return `name` as a valid recipe name: truncated, with invalid characters replaced by "-"."""
+    chars = (c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in name[:64])
+    return "".join(chars) or "recipe"
 
 
 def with_absolute_paths(recipe: Recipe) -> Recipe:
-    """Return a recipe whose paths are absolute, because peers may run in another folder.
+    """Return the recipe with absolute paths, because peers may run in another directory.
 
-    A file of ``data.root`` keeps its name in there: each peer has a root of its own.
+    Paths under `data.root` stay relative, because each peer has its own root.
     """
 
     def resolved(section: Section, keys: Iterable[str]) -> dict[str, Path]:
         paths = {key: getattr(section, key) for key in keys}
         return {key: path.absolute() for key, path in paths.items() if path is not None}
 
-    data, meets = recipe.data, recipe.cluster.zookeeper
-    places = [key for key in PLACES if key == "root" or not _is_in(data.root, getattr(data, key))]
-    files = resolved(meets, ("auth_file", "ca_file", "cert_file", "key_file"))
+    data, zookeeper = recipe.data, recipe.cluster.zookeeper
+    path_keys = [
+        key for key in PLACES if key == "root" or not _is_under_root(data.root, getattr(data, key))
+    ]
+    files = resolved(zookeeper, ("auth_file", "ca_file", "cert_file", "key_file"))
     cluster = recipe.cluster.model_copy(
         update={
             **resolved(recipe.cluster, ("secret_file",)),
-            "zookeeper": meets.model_copy(update=files),
+            "zookeeper": zookeeper.model_copy(update=files),
         }
     )
     model = recipe.model.model_copy(update=resolved(recipe.model, ("weights",)))
-    data = data.model_copy(update=resolved(data, places))
+    data = data.model_copy(update=resolved(data, path_keys))
     return recipe.model_copy(update={"data": data, "cluster": cluster, "model": model})
 
 
-def _is_in(root: Path | None, path: Path | None) -> bool:
-    """Return True if ``root`` has a file of this name, and the current folder has no other one."""
+def _is_under_root(root: Path | None, path: Path | None) -> bool:
+    """Return True if `path` exists under `root`, and no other file shadows it in the current
+    directory.
+    """
     if root is None or path is None or not (root / path).exists():
         return False
     return not path.exists() or path.samefile(root / path)

@@ -1,1 +1,1 @@
-"""Full-batch solvers over vectors that lie elsewhere: they see nothing but dot products."""
+"""Full-batch solvers for sharded vectors, which they access only by name and through dot products."""

@@ -1,4 +1,4 @@
-"""What a solver asks for: vectors that it never sees, and an objective over them."""
+"""The interfaces that a solver depends on: a store of named vectors, and an objective function."""
 
 from __future__ import annotations
 
@@ -6,37 +6,36 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
 Terms = Mapping[str, float]
-"""A linear combination: the names of vectors, and the coefficient of each."""
+"""A linear combination: a mapping from vector name to coefficient."""
 
 Pair = tuple[str, str]
-"""The names of two vectors whose dot product is asked for."""
+"""The names of the two vectors of a dot product."""
 
 
 class Vectors(Protocol):
-    """Named vectors of one size.
-
-    A vector is written once and never changes. It is dropped when it is of no more use.
-    """
+    """A store of named vectors of equal size. Each vector is written once and is then immutable."""
 
     async def compute(
-        self,
-        made: Mapping[str, Terms],
-        dots: Sequence[Pair] = (),
-        dropped: Collection[str] = (),
+        self, create: Mapping[str, Terms], dots: Sequence[Pair] = (), drop: Collection[str] = ()
     ) -> list[float]:
-        """Make vectors, then return dot products, then drop vectors.
+        """Create vectors, compute dot products and delete vectors, in one request per shard.
 
-        Each new vector is a linear combination of others, also of those before it in ``made``. This is
-        one request to every shard, however much it does.
+        Args:
+            create: The new vectors. Each can refer to earlier entries.
+            dots: The dot products to compute after that.
+            drop: The vectors to delete at the end.
+
+        Returns:
+            The dot products, in the order of `dots`.
         """
 
 
 class Objective(Protocol):
-    """A function to minimize, over the same vectors."""
+    """A function to minimize, whose argument and gradient are named vectors."""
 
     async def evaluate(self, point: str, gradient: str) -> float:
-        """Return the objective at the vector ``point``, and make its gradient the vector ``gradient``.
+        """Return the objective at the vector `point`, and store its gradient as the vector
+        `gradient`.
 
-        The objective may be infinite or NaN, for a point that is too far out. This costs one pass over
-        the data.
+        Costs one pass over the data. The result can be infinite or NaN if the computation overflows.
         """

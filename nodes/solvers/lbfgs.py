@@ -1,4 +1,4 @@
-"""L-BFGS, with its two-loop recursion on dot products alone."""
+"""L-BFGS, with the two-loop recursion computed from dot products only."""
 
 from __future__ import annotations
 
@@ -7,121 +7,126 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from nodes.solvers.interface import Pair, Terms
-from nodes.solvers.method import Point, Step, Wanted
+from nodes.solvers.method import Point, Step, VectorRequest
 
-LEAST_CURVATURE = 2.0**-23
-"""A step is remembered if it flattens the slope by more than this share.
+MIN_CURVATURE = 2.0**-23
+"""A correction pair is stored only if the step raised the slope by more than this fraction.
 
-The condition of the program L-BFGS-B (Zhu, Byrd, Lu, Nocedal, "Algorithm 778", 1997), with float32's
-precision in place of float64's: below it there is only rounding.
+This is the test of L-BFGS-B (Zhu et al. 1997, "Algorithm 778"), with float32's machine epsilon
+instead of float64's.
 """
 
 
-class _Change(NamedTuple):
-    """An accepted step, as the vectors of its changes."""
+class _CorrectionPair(NamedTuple):
+    """The names of one step's position difference (s) and gradient difference (y)."""
 
     position: str
     gradient: str
 
 
 class Lbfgs:
-    """The limited-memory BFGS method, which remembers the last ``memory`` steps.
+    """Limited-memory BFGS (Liu and Nocedal 1989), in vector-free form.
 
-    A direction is a linear combination of the gradient and the remembered changes. Its coefficients
-    follow from dot products, as Chen, Wang and Zhou have it in "Large-scale L-BFGS using MapReduce"
-    (2014). A step needs about 4 ``memory`` new ones.
+    The direction is a linear combination of the gradient and the correction pairs, whose
+    coefficients are computed from dot products (Chen, Wang and Zhou 2014, "Large-scale L-BFGS using
+    MapReduce"). Each step needs about `4 * memory` new dot products.
+
+    Args:
+        memory: The number of correction pairs to keep.
     """
 
-    flatness = 0.9
+    c2 = 0.9
 
     def __init__(self, memory: int = 10) -> None:
         self._memory = memory
-        self._changes: list[_Change] = []
+        self._history: list[_CorrectionPair] = []
         self._products: dict[Pair, float] = {}
 
     def __repr__(self) -> str:
-        return f"<Lbfgs: {len(self._changes)} of {self._memory} steps>"
+        return f"<Lbfgs: {len(self._history)} of {self._memory} steps>"
 
     @property
     def vectors(self) -> Collection[str]:
-        """The remembered changes."""
-        return [name for change in self._changes for name in change]
+        """The vectors of the stored correction pairs."""
+        return [name for pair in self._history for name in pair]
 
     def direction(self, point: Point) -> tuple[Terms, float]:
-        """Return the quasi-Newton direction, whose natural step is 1.
+        """Return the quasi-Newton direction and the initial step size, which is 1 given a history.
 
-        Algorithm 7.4 of Nocedal and Wright, "Numerical Optimization" (2006), over coefficients.
+        This is the two-loop recursion (Nocedal and Wright 2006, algorithm 7.4) on coefficients.
         """
         terms = {point.gradient: -1.0}
-        if not self._changes:
+        if not self._history:
             return terms, point.unit_step
-        shares = []
-        for position, gradient in reversed(self._changes):
-            share = self._product(position, terms) / self._products[position, gradient]
-            terms[gradient] = -share
-            shares.append(share)
-        position, gradient = self._changes[-1]
+        alphas = []
+        for position, gradient in reversed(self._history):
+            alpha = self._product(position, terms) / self._products[position, gradient]
+            terms[gradient] = -alpha
+            alphas.append(alpha)
+        position, gradient = self._history[-1]
         scale = self._products[position, gradient] / self._products[gradient, gradient]
         terms = {name: scale * coefficient for name, coefficient in terms.items()}
-        for position, gradient in self._changes:
-            back = self._product(gradient, terms) / self._products[position, gradient]
-            terms[position] = shares.pop() - back
-        # The oldest change makes room for that of the next step.
-        if len(self._changes) == self._memory:
-            del self._changes[0]
+        for position, gradient in self._history:
+            beta = self._product(gradient, terms) / self._products[position, gradient]
+            terms[position] = alphas.pop() - beta
+        # Free the oldest pair now, before the next step allocates its own.
+        if len(self._history) == self._memory:
+            del self._history[0]
         return terms, 1.0
 
-    def wanted(self, point: Point, position: str, gradient: str) -> Wanted:
-        """Return the step's changes, and the new dot products of the recursion."""
-        new = _Change(f"{position}-{point.position}", f"{gradient}-{point.gradient}")
-        made = {
+    def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
+        """Request the step's correction pair, and the new dot products of the recursion."""
+        new = _CorrectionPair(f"{position}-{point.position}", f"{gradient}-{point.gradient}")
+        create = {
             new.position: {position: 1.0, point.position: -1.0},
             new.gradient: {gradient: 1.0, point.gradient: -1.0},
         }
         names = [*self.vectors, *new]
-        return Wanted(
-            made, [(name, new.gradient) for name in names] + [(name, gradient) for name in names]
+        return VectorRequest(
+            create, [(name, new.gradient) for name in names] + [(name, gradient) for name in names]
         )
 
     def accept(self, step: Step, products: Mapping[Pair, float]) -> None:
-        """Remember a step, unless it found no curvature."""
+        """Store the step's correction pair, unless its curvature is too small."""
         before, after = step.before, step.after
-        new = _Change(f"{after.position}-{before.position}", f"{after.gradient}-{before.gradient}")
-        flattened = products[new]
-        if flattened > -LEAST_CURVATURE * step.length * step.slope_before:
-            self._changes.append(new)
-        self._learn(products)
+        new = _CorrectionPair(
+            f"{after.position}-{before.position}", f"{after.gradient}-{before.gradient}"
+        )
+        curvature = products[new]
+        if curvature > -MIN_CURVATURE * step.length * step.slope_before:
+            self._history.append(new)
+        self._store_products(products)
         known = {*self.vectors, after.gradient}
         self._products = {
             pair: product for pair, product in self._products.items() if known.issuperset(pair)
         }
 
     def restart(self) -> bool:
-        """Forget all steps; return False if there were none."""
-        had = bool(self._changes)
-        self._changes.clear()
+        """Clear the history; return False if it was already empty."""
+        had_history = bool(self._history)
+        self._history.clear()
         self._products.clear()
-        return had
+        return had_history
 
     def save(self) -> Any:
-        """Return changes and dot products as JSON-able values, for `load`."""
+        """Return the correction pairs' names and the dot products as JSON-serializable values."""
         return {
-            "changes": [*self._changes],
+            "changes": [*self._history],
             "products": [[a, b, product] for (a, b), product in self._products.items() if a <= b],
         }
 
     def load(self, values: Any) -> None:
-        """Take over what `save` returned."""
-        self._changes = [_Change(*names) for names in values["changes"]]
+        """Restore the state that `save` returned."""
+        self._history = [_CorrectionPair(*names) for names in values["changes"]]
         self._products = {}
-        self._learn({(a, b): product for a, b, product in values["products"]})
+        self._store_products({(a, b): product for a, b, product in values["products"]})
 
-    def _learn(self, products: Mapping[Pair, float]) -> None:
+    def _store_products(self, products: Mapping[Pair, float]) -> None:
         for (a, b), product in products.items():
             self._products[a, b] = self._products[b, a] = product
 
     def _product(self, vector: str, terms: Terms) -> float:
-        # fsum, as sum() rounds otherwise from Python 3.12 on.
+        # sum() rounds differently since Python 3.12; fsum is the same in every version.
         return math.fsum(
             coefficient * self._products[vector, name] for name, coefficient in terms.items()
         )

@@ -6,52 +6,52 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from nodes.solvers.interface import Pair, Terms
-from nodes.solvers.method import Point, Step, Wanted
+from nodes.solvers.method import Point, Step, VectorRequest
 
 RELAXATION = 0.8
-"""A search begins with this share of the step that would have been best for the last one."""
+"""Each line search starts at this fraction of the previous search's estimated optimal step size."""
 
 
 class LineGradientDescent:
-    """Goes down the gradient.
+    """Steepest descent with relaxed step sizes.
 
-    Steps that always end at the lowest point zigzag. Shorter ones need far fewer passes (Raydan and
-    Svaiter, "Relaxed steepest descent and Cauchy-Barzilai-Borwein method", 2002).
+    Exact line searches zigzag; shorter steps need far fewer passes (Raydan and Svaiter 2002,
+    "Relaxed steepest descent and Cauchy-Barzilai-Borwein method").
     """
 
-    flatness = 0.9
+    c2 = 0.9
 
     def __init__(self) -> None:
-        self._first: float | None = None
+        self._initial_step: float | None = None
 
     def __repr__(self) -> str:
-        return f"<LineGradientDescent: next step {self._first}>"
+        return f"<LineGradientDescent: next step {self._initial_step}>"
 
     @property
     def vectors(self) -> Collection[str]:
-        """None: the gradient is enough."""
+        """Empty: the method needs only the current gradient."""
         return ()
 
     def direction(self, point: Point) -> tuple[Terms, float]:
-        """Return the steepest direction."""
-        return {point.gradient: -1.0}, self._first or point.unit_step
+        """Return the negative gradient and the initial step size."""
+        return {point.gradient: -1.0}, self._initial_step or point.unit_step
 
-    def wanted(self, point: Point, position: str, gradient: str) -> Wanted:
-        """Return nothing: the slopes of the search are enough."""
-        return Wanted({}, ())
+    def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
+        """Request nothing: the line search's slopes are sufficient."""
+        return VectorRequest({}, ())
 
     def accept(self, step: Step, products: Mapping[Pair, float]) -> None:
-        """Take the next search's first step from the slopes of this one."""
-        self._first = RELAXATION * step.to_level
+        """Estimate the next initial step size from this step's slopes."""
+        self._initial_step = RELAXATION * step.secant_length
 
     def restart(self) -> bool:
-        """Return False: every direction is the steepest."""
+        """Return False: there is no history to clear."""
         return False
 
     def save(self) -> Any:
-        """Return the next step as a JSON-able value, for `load`."""
-        return self._first
+        """Return the next initial step size."""
+        return self._initial_step
 
     def load(self, values: Any) -> None:
-        """Take over what `save` returned."""
-        self._first = values
+        """Restore the state that `save` returned."""
+        self._initial_step = values

@@ -1,4 +1,4 @@
-"""The line search: finds how far to go along a direction, at one pass over the data a trial."""
+"""A line search for the step size. Each trial costs one pass over the data."""
 
 from __future__ import annotations
 
@@ -7,28 +7,28 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 SUFFICIENT_DECREASE = 1e-4
-"""The share of the decrease promised by the first slope that a step must bring (c1)."""
+"""The parameter c1 of the Armijo (sufficient decrease) condition."""
 
-ROUNDING = 1e-6
-"""Objectives that differ by no more than this share are compared by their slopes."""
+ROUNDING_TOLERANCE = 1e-6
+"""Objective values within this relative difference are compared by their slopes instead."""
 
 MAX_TRIALS = 20
-"""Passes that a search may cost."""
+"""The maximum number of function evaluations per search."""
 
-FARTHEST = 10.0
-"""How far a trial may go beyond the last one, in multiples of the last advance."""
+MAX_EXTRAPOLATION = 10.0
+"""The longest extrapolation, as a multiple of the previous increase in step size."""
 
-MARGIN = 0.1
-"""A trial keeps this share of the last advance, or of the interval, between itself and known steps."""
+SAFEGUARD_MARGIN = 0.1
+"""A trial's minimum distance from earlier ones, relative to the bracket or the last increase."""
 
 SHRINKAGE = 2 / 3
-"""Two trials must shrink the interval to this share, or the next one halves it."""
+"""If two trials do not shrink the bracket to this fraction, the next trial bisects it."""
 
 
-class Verdict(Enum):
-    """What a trial has brought."""
+class SearchStatus(Enum):
+    """The state of a line search after a trial."""
 
-    GO_ON = auto()
+    CONTINUE = auto()
     ACCEPTED = auto()
     FAILED = auto()
 
@@ -41,58 +41,68 @@ class _Trial:
 
 
 class LineSearch:
-    """A search for a step that meets the strong Wolfe conditions.
+    """A sans-I/O search for a step size that satisfies the strong Wolfe conditions.
 
-    ``step`` is the one to try next, and the accepted one in the end; `take` is told what was there.
-    ``flatness`` is the share of the first slope that may be left there (c2).
+    Evaluate the objective at `step` and call `update`, until `status` is no longer CONTINUE.
 
-    Algorithms 3.5 and 3.6 of Nocedal and Wright, "Numerical Optimization" (2006), as one: the interval
-    has no upper end until a trial encloses a minimum. Near an optimum, differences between objectives
-    drown in rounding. There the slopes say how much lower a trial lies. That makes the first condition
-    the approximate one of Hager and Zhang, "A new conjugate gradient method with guaranteed descent and
-    an efficient line search" (2005). A step may then raise the objective, but not above ``ceiling``.
+    This combines algorithms 3.5 and 3.6 of Nocedal and Wright 2006, "Numerical Optimization": the
+    bracket is unbounded until a trial encloses a minimum. Near an optimum, differences in the
+    objective are lost to rounding, so the decrease is estimated from the slopes: the approximate
+    Wolfe condition of Hager and Zhang 2005, "A new conjugate gradient method with guaranteed
+    descent and an efficient line search".
+
+    Args:
+        objective: The objective at step size 0.
+        slope: The directional derivative at step size 0; must be negative.
+        initial_step: The first step size to try.
+        c2: The curvature parameter: the accepted slope is at most `c2 * |slope|` in magnitude.
+
+    Attributes:
+        step: The next step size to try or, finally, the accepted one.
+        status: The state after the last trial.
+        ceiling: The highest objective of an accepted step; rounding can put it above `objective`.
     """
 
-    def __init__(self, objective: float, slope: float, first: float, flatness: float) -> None:
+    def __init__(self, objective: float, slope: float, initial_step: float, c2: float) -> None:
         self._start = self._low = self._before = _Trial(0.0, objective, slope)
         self._high = _Trial(math.inf, math.inf, math.nan)
-        self.ceiling = objective + ROUNDING * abs(objective)
-        self._flatness = flatness
+        self.ceiling = objective + ROUNDING_TOLERANCE * abs(objective)
+        self._flatness = c2
         self._widths = (math.inf, math.inf)
-        self._left = MAX_TRIALS
-        self._last_resort = False
-        self.step = first
-        self.verdict = Verdict.GO_ON
+        self._trials_left = MAX_TRIALS
+        self._final_trial = False
+        self.step = initial_step
+        self.status = SearchStatus.CONTINUE
 
     def __repr__(self) -> str:
         return f"<LineSearch: {self._low.step:g} to {self._high.step:g}, next {self.step:g}>"
 
-    def take(self, objective: float, slope: float) -> None:
-        """Take the objective and its slope along the direction at ``step``; set ``verdict``.
+    def update(self, objective: float, slope: float) -> None:
+        """Record the objective and directional derivative at `step`; update `status` and `step`.
 
-        Either may be infinite or NaN: then the next step is shorter.
+        If either value is infinite or NaN, the next step is shorter.
         """
-        self._left -= 1
-        trial = _Trial(self.step, self._compared(objective, slope), slope)
-        self.verdict = self._judge(trial)
+        self._trials_left -= 1
+        trial = _Trial(self.step, self._effective_value(objective, slope), slope)
+        self.status = self._advance(trial)
 
-    def _judge(self, trial: _Trial) -> Verdict:
+    def _advance(self, trial: _Trial) -> SearchStatus:
         start, low, high = self._start, self._low, self._high
-        if self._last_resort:
-            return Verdict.ACCEPTED if trial.value < start.value else Verdict.FAILED
-        promised = start.value + SUFFICIENT_DECREASE * trial.step * start.slope
-        if trial.value > promised or trial.value >= low.value:
+        if self._final_trial:
+            return SearchStatus.ACCEPTED if trial.value < start.value else SearchStatus.FAILED
+        armijo_bound = start.value + SUFFICIENT_DECREASE * trial.step * start.slope
+        if trial.value > armijo_bound or trial.value >= low.value:
             self._high = trial
         elif abs(trial.slope) <= -self._flatness * start.slope:
-            return Verdict.ACCEPTED
+            return SearchStatus.ACCEPTED
         else:
             if trial.slope * (high.step - low.step) >= 0:
                 self._high = low
             self._before, self._low = low, trial
-        return self._choose()
+        return self._choose_step()
 
-    def _compared(self, objective: float, slope: float) -> float:
-        """Return the objective to compare with others: by the slopes if it differs by rounding only."""
+    def _effective_value(self, objective: float, slope: float) -> float:
+        """Return the objective to compare, estimated from the slopes if within rounding error."""
         if not math.isfinite(objective) or not math.isfinite(slope):
             return math.inf
         start, rounding = self._start.value, self.ceiling - self._start.value
@@ -101,48 +111,50 @@ class LineSearch:
             return start + change
         return objective
 
-    def _choose(self) -> Verdict:
-        """Choose the next step; the last one goes back to the lowest point found, if there is one."""
+    def _choose_step(self) -> SearchStatus:
+        """Choose the next step size. The final trial returns to the best point found, if any."""
         closed = self._high.step == self._low.step
-        if self._left == 0 or (closed and self._low is self._start):
-            return Verdict.FAILED
-        if closed or (self._left == 1 and self._low is not self._start):
-            self.step, self._last_resort = self._low.step, True
+        if self._trials_left == 0 or (closed and self._low is self._start):
+            return SearchStatus.FAILED
+        if closed or (self._trials_left == 1 and self._low is not self._start):
+            self.step, self._final_trial = self._low.step, True
         elif math.isinf(self._high.step):
-            self.step = self._extrapolated()
+            self.step = self._extrapolate()
         else:
-            self.step = self._interpolated()
-        return Verdict.GO_ON
+            self.step = self._interpolate()
+        return SearchStatus.CONTINUE
 
-    def _extrapolated(self) -> float:
+    def _extrapolate(self) -> float:
         advance = self._low.step - self._before.step
         beyond = _cubic_minimum(self._before, self._low) - self._low.step
         if not beyond > 0:
             beyond = math.inf
-        return self._low.step + min(max(beyond, MARGIN * advance), FARTHEST * advance)
+        return self._low.step + min(
+            max(beyond, SAFEGUARD_MARGIN * advance), MAX_EXTRAPOLATION * advance
+        )
 
-    def _interpolated(self) -> float:
+    def _interpolate(self) -> float:
         low, width = self._low.step, self._high.step - self._low.step
         before_last, last = self._widths
         self._widths = last, abs(width)
         if math.isinf(self._high.value):
-            return MARGIN * width if self._low is self._start else low + width / 2
-        share = (_cubic_minimum(self._low, self._high) - low) / width
-        if math.isnan(share) or abs(width) > SHRINKAGE * before_last:
-            share = 0.5
-        return low + width * min(max(share, MARGIN), 1 - MARGIN)
+            return SAFEGUARD_MARGIN * width if self._low is self._start else low + width / 2
+        fraction = (_cubic_minimum(self._low, self._high) - low) / width
+        if math.isnan(fraction) or abs(width) > SHRINKAGE * before_last:
+            fraction = 0.5
+        return low + width * min(max(fraction, SAFEGUARD_MARGIN), 1 - SAFEGUARD_MARGIN)
 
 
 def _cubic_minimum(a: _Trial, b: _Trial) -> float:
-    """Return where the cubic through two trials has its minimum, NaN if it has none.
+    """Return the minimizer of the cubic that interpolates two trials, or NaN if it has none.
 
-    Equation 3.59 of Nocedal and Wright.
+    This is equation 3.59 of Nocedal and Wright 2006.
     """
     width = b.step - a.step
-    bend = a.slope + b.slope - 3 * (b.value - a.value) / width
-    square = bend * bend - a.slope * b.slope
-    if not square >= 0:
+    d1 = a.slope + b.slope - 3 * (b.value - a.value) / width
+    discriminant = d1 * d1 - a.slope * b.slope
+    if not discriminant >= 0:
         return math.nan
-    root = math.copysign(math.sqrt(square), width)
-    divisor = b.slope - a.slope + 2 * root
-    return b.step - width * (b.slope + root - bend) / divisor if divisor else math.nan
+    d2 = math.copysign(math.sqrt(discriminant), width)
+    divisor = b.slope - a.slope + 2 * d2
+    return b.step - width * (b.slope + d2 - d1) / divisor if divisor else math.nan

@@ -1,4 +1,4 @@
-"""What a solver's methods have in common: each chooses directions from dot products alone."""
+"""The interface of a descent method, which chooses search directions from dot products only."""
 
 from __future__ import annotations
 
@@ -11,7 +11,14 @@ from nodes.solvers.interface import Pair, Terms
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """A point that a solver has reached: its vectors' names, and what their dot products say."""
+    """An evaluated point.
+
+    Attributes:
+        position: The name of the weight vector.
+        gradient: The name of the gradient vector.
+        objective: The value of the objective.
+        gradient_norm: The L2 norm of the gradient.
+    """
 
     position: str
     gradient: str
@@ -20,13 +27,22 @@ class Point:
 
     @property
     def unit_step(self) -> float:
-        """The step along the gradient that moves by 1: the first trial if no scale is known."""
+        """The step size that moves a distance of 1 along the gradient: the default initial step."""
         return 1 / self.gradient_norm
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """An accepted step: ``length`` times the vector ``direction``, with the slopes at both ends."""
+    """A step that the line search accepted.
+
+    Attributes:
+        before: The starting point.
+        after: The new point, `before + length * direction`.
+        direction: The name of the direction vector.
+        length: The step size.
+        slope_before: The directional derivative at `before`.
+        slope_after: The directional derivative at `after`.
+    """
 
     before: Point
     after: Point
@@ -36,43 +52,43 @@ class Step:
     slope_after: float
 
     @property
-    def to_level(self) -> float:
-        """The length at which the slope is 0, if it changes evenly; ``length`` if it does not rise."""
+    def secant_length(self) -> float:
+        """The secant estimate of the optimal step size; `length` if the slope did not increase."""
         rise = self.slope_after - self.slope_before
         return -self.length * self.slope_before / rise if rise > 0 else self.length
 
 
-class Wanted(NamedTuple):
-    """Vectors to make, and dot products to ask for."""
+class VectorRequest(NamedTuple):
+    """The vectors to create and the dot products to compute; see `Vectors.compute`."""
 
-    made: Mapping[str, Terms]
+    create: Mapping[str, Terms]
     dots: Sequence[Pair]
 
 
 class Method(Protocol):
-    """Chooses a direction for each iteration. It does no I/O."""
+    """A descent method: it chooses each iteration's search direction, and does no I/O."""
 
-    flatness: float
-    """The share of a direction's first slope that may be left after the step (c2)."""
+    c2: float
+    """The curvature parameter of the strong Wolfe conditions."""
 
     @property
     def vectors(self) -> Collection[str]:
-        """The vectors that later directions need, beyond the point's own."""
+        """The names of the vectors that later directions depend on, besides the current point's."""
 
     def direction(self, point: Point) -> tuple[Terms, float]:
-        """Return the direction to search from ``point``, and the first step to try."""
+        """Return the search direction from `point`, and the initial step size."""
 
-    def wanted(self, point: Point, position: str, gradient: str) -> Wanted:
-        """Return what `accept` needs if the step from ``point`` to ``position`` is accepted."""
+    def request(self, point: Point, position: str, gradient: str) -> VectorRequest:
+        """Return the vectors and dot products that `accept` needs for a step to `position`."""
 
     def accept(self, step: Step, products: Mapping[Pair, float]) -> None:
-        """Take an accepted step, with the dot products that `wanted` named."""
+        """Update the state with an accepted step and the dot products named by `request`."""
 
     def restart(self) -> bool:
-        """Forget all steps, so that the next direction is the steepest; False if it already was."""
+        """Reset to steepest descent; return False if there was no history to clear."""
 
     def save(self) -> Any:
-        """Return the state as JSON-able values, for `load`."""
+        """Return the state as JSON-serializable values."""
 
     def load(self, values: Any) -> None:
-        """Take over the state that `save` returned."""
+        """Restore the state that `save` returned."""

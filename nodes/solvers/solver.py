@@ -1,4 +1,4 @@
-"""The run of a solver: a method's directions, and a line search along each."""
+"""The solver loop: a descent method chooses directions, and a line search chooses step sizes."""
 
 from __future__ import annotations
 
@@ -9,21 +9,29 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from nodes.solvers.interface import Objective, Terms, Vectors
-from nodes.solvers.line_search import LineSearch, Verdict
-from nodes.solvers.method import Method, Point, Step, Wanted
+from nodes.solvers.line_search import LineSearch, SearchStatus
+from nodes.solvers.method import Method, Point, Step, VectorRequest
 from nodes.solvers.stopping import WINDOW, StoppingCriteria, StopReason
 
-MAX_STEPS = 10
-"""Steps that an iteration may take: rounding can make the objective look higher after some of them."""
+MAX_STEPS_PER_ITERATION = 10
+"""The limit on steps per iteration. More than one is needed if rounding hides a step's decrease."""
 
 
-class _UsedUp(Exception):
-    """The search needs one more pass than there are."""
+class _PassLimitReached(Exception):
+    """The line search needs another pass, but `max_passes` is reached."""
 
 
 @dataclass(frozen=True, slots=True)
 class Iteration:
-    """What is known after an accepted step; ``step`` is its length as a multiple of the direction."""
+    """The progress after one iteration.
+
+    Attributes:
+        number: The iteration's number, from 1.
+        objective: The objective at the new point.
+        gradient_norm: The L2 norm of the gradient at the new point.
+        step: The accepted step size, as a multiple of the direction.
+        passes: The number of objective evaluations so far.
+    """
 
     number: int
     objective: float
@@ -33,11 +41,15 @@ class Iteration:
 
 
 class Solver:
-    """Minimizes an objective over vectors that it never sees.
+    """Minimizes an objective over named vectors, without ever reading their elements.
 
-    `start` makes one, or `load` from what `save` returned. ``point`` is the lowest one so far.
-    ``passes`` counts evaluations of the objective. ``stopped`` says why the last run ended. A trial
-    costs one pass, and two requests to the vectors.
+    Create a solver with `start`, or resume one with `load`. Each line search trial costs one pass
+    over the data and two `Vectors.compute` requests.
+
+    Attributes:
+        point: The best point so far.
+        passes: The number of objective evaluations so far.
+        stopped: The reason why the last `run` ended; None before that.
     """
 
     def __init__(
@@ -50,27 +62,27 @@ class Solver:
         self.stopped: StopReason | None = None
         self._iterations = 0
         self._trials = 0
-        self._most_passes = math.inf
+        self._max_passes = math.inf
         self._first_norm = point.gradient_norm
         self._objectives = deque([point.objective], maxlen=WINDOW + 1)
-        self._there = self._saved = self.live_vectors
+        self._allocated = self._saved = self.live_vectors
 
     def __repr__(self) -> str:
         return f"<Solver: {self._method!r}, iteration {self._iterations}, {self.point}>"
 
     @classmethod
     async def start(
-        cls,
-        vectors: Vectors,
-        objective: Objective,
-        method: Method,
-        position: str,
-        prefix: str = "",
+        cls, vectors: Vectors, objective: Objective, method: Method, position: str, prefix: str = ""
     ) -> Solver:
-        """Return a solver that begins at the vector ``position``, after a pass there.
+        """Evaluate the initial point, which costs one pass, and return a solver that starts there.
 
-        The solver drops that vector once it has a lower point. The names of its own begin with
-        ``prefix``, which keeps apart solvers over the same vectors.
+        Args:
+            vectors: The vector store.
+            objective: The function to minimize.
+            method: The descent method.
+            position: The name of the initial vector. The solver deletes it once it has a better
+                point.
+            prefix: Prepended to the solver's vector names, so that solvers can share a store.
         """
         gradient = f"{prefix}g0"
         value = await objective.evaluate(position, gradient)
@@ -80,26 +92,31 @@ class Solver:
 
     @property
     def live_vectors(self) -> list[str]:
-        """The vectors that the solver needs to go on; it has no use for others."""
+        """The names of the vectors that the solver needs in order to continue."""
         return [self.point.position, self.point.gradient, *self._method.vectors]
 
-    async def run(self, limits: StoppingCriteria) -> AsyncIterator[Iteration]:
-        """Yield each accepted step, up to the first limit; ``stopped`` names it then.
+    async def run(self, criteria: StoppingCriteria) -> AsyncIterator[Iteration]:
+        """Iterate until a stopping criterion is met, and record the reason in `stopped`.
 
-        The objective never rises. With each iteration the caller may save the solver, or leave the run.
-        After an error in between, go on from what was saved. A search that needs more passes than
-        the limits allow is given up.
+        The objective never increases. After any iteration the caller can `save` the solver or break
+        out of the loop. After an exception, resume from the last saved state.
+
+        Args:
+            criteria: When to stop. A line search that would exceed `max_passes` is abandoned.
+
+        Yields:
+            The progress after each iteration.
         """
         self.stopped = None
-        self._most_passes = math.inf if limits.max_passes is None else limits.max_passes
+        self._max_passes = math.inf if criteria.max_passes is None else criteria.max_passes
         while self.stopped is None:
-            self.stopped = self._reached(limits)
+            self.stopped = self._stop_reason(criteria)
             if self.stopped is not None:
                 return
             before = self._method.save()
             try:
                 iteration = await self._descend()
-            except _UsedUp:
+            except _PassLimitReached:
                 self._method.load(before)
                 self.stopped = StopReason.MAX_PASSES
                 return
@@ -110,7 +127,7 @@ class Solver:
                 self.stopped = StopReason.LINE_SEARCH_FAILED
 
     def save(self) -> dict[str, Any]:
-        """Return the state as JSON-able values, for `load`; the vectors in `live_vectors` belong to it."""
+        """Return the state as JSON-serializable values. Resuming also requires `live_vectors`."""
         return {
             "prefix": self._prefix,
             "point": asdict(self.point),
@@ -126,9 +143,13 @@ class Solver:
     def load(
         cls, values: Mapping[str, Any], vectors: Vectors, objective: Objective, method: Method
     ) -> Solver:
-        """Return the solver whose state `save` returned; it goes on as that one would have, to the bit.
+        """Restore a saved solver, which continues bit-identically.
 
-        ``method`` is a new one, with the same settings.
+        Args:
+            values: The result of `save`.
+            vectors: A store that holds the saved solver's `live_vectors`.
+            objective: The function to minimize.
+            method: A new instance of the same method, with the same settings.
         """
         method.load(values["method"])
         loaded = cls(vectors, objective, method, Point(**values["point"]), values["prefix"])
@@ -140,99 +161,108 @@ class Solver:
         loaded._objectives.extend(values["objectives"])
         return loaded
 
-    def _reached(self, limits: StoppingCriteria) -> StopReason | None:
+    def _stop_reason(self, criteria: StoppingCriteria) -> StopReason | None:
         norm = self.point.gradient_norm
         if not math.isfinite(self.point.objective) or not math.isfinite(norm):
             return StopReason.NOT_FINITE
-        share = norm / self._first_norm if norm else 0.0
-        return limits.reached(self._objectives, share, self.passes)
+        relative_norm = norm / self._first_norm if norm else 0.0
+        return criteria.reached(self._objectives, relative_norm, self.passes)
 
     async def _descend(self) -> Iteration | None:
-        """Take steps until one ends no higher than the lowest point; return None if none does.
+        """Take steps until the objective is no higher than the best so far; return None on failure.
 
-        The first one does, except near an optimum, where rounding hides the gain of several steps.
+        One step suffices except near an optimum, where rounding can hide the decrease of several.
         """
-        here, self._saved = self.point, self.live_vectors
-        for _ in range(MAX_STEPS):
-            step = await self._search(here)
+        origin, self._saved = self.point, self.live_vectors
+        for _ in range(MAX_STEPS_PER_ITERATION):
+            step = await self._search(origin)
             if step is None and self._method.restart():
-                step = await self._search(here)
+                step = await self._search(origin)
             if step is None:
                 return None
-            here = step.after
-            if here.objective <= self.point.objective:
-                self.point = here
-                self._objectives.append(here.objective)
+            origin = step.after
+            if origin.objective <= self.point.objective:
+                self.point = origin
+                self._objectives.append(origin.objective)
                 self._iterations += 1
                 return Iteration(
-                    self._iterations, here.objective, here.gradient_norm, step.length, self.passes
+                    self._iterations,
+                    origin.objective,
+                    origin.gradient_norm,
+                    step.length,
+                    self.passes,
                 )
         return None
 
-    async def _search(self, here: Point) -> Step | None:
-        """Search along the method's next direction; return the accepted step, None without one."""
-        terms, first = self._method.direction(here)
+    async def _search(self, origin: Point) -> Step | None:
+        """Run a line search along the method's next direction; return the accepted step, if any."""
+        terms, initial_step = self._method.direction(origin)
         direction = f"{self._prefix}d{self._trials + 1}"
-        [slope] = await self._place(here, direction, first, {direction: terms})
+        [slope] = await self._create_trial(origin, direction, initial_step, {direction: terms})
         if not slope < 0:
             return None
-        search = LineSearch(here.objective, slope, first, self._method.flatness)
-        step = await self._try(here, direction, slope, search)
-        while search.verdict is Verdict.GO_ON:
-            await self._place(here, direction, search.step)
-            step = await self._try(here, direction, slope, search)
+        search = LineSearch(origin.objective, slope, initial_step, self._method.c2)
+        step = await self._evaluate_trial(origin, direction, slope, search)
+        while search.status is SearchStatus.CONTINUE:
+            await self._create_trial(origin, direction, search.step)
+            step = await self._evaluate_trial(origin, direction, slope, search)
         return step
 
-    async def _place(
-        self, here: Point, direction: str, length: float, new: Mapping[str, Terms] = {}
+    async def _create_trial(
+        self, origin: Point, direction: str, length: float, new: Mapping[str, Terms] = {}
     ) -> list[float]:
-        """Make the position of the next trial, and drop what is of no more use.
+        """Create the `new` directions and the next trial position, and delete unused vectors.
 
-        What the caller may have saved stays until the next iteration.
+        The vectors of the last state that the caller could have saved stay until the next iteration.
 
-        Returns the slopes along the ``new`` directions, which are made before.
+        Returns:
+            The slope along each of the `new` directions.
 
         Raises:
-            _UsedUp: no pass is left for the trial.
+            _PassLimitReached: No pass is left for the trial.
         """
-        if self.passes >= self._most_passes:
-            raise _UsedUp
+        if self.passes >= self._max_passes:
+            raise _PassLimitReached
         self._trials += 1
         position = f"{self._prefix}x{self._trials}"
-        made = {**new, position: {here.position: 1.0, direction: length}}
+        create = {**new, position: {origin.position: 1.0, direction: length}}
         needed = [
             *self._saved,
             *self.live_vectors,
-            here.position,
-            here.gradient,
+            origin.position,
+            origin.gradient,
             direction,
             position,
         ]
-        dropped = [name for name in self._there if name not in needed]
-        self._there = list(dict.fromkeys(needed))
-        return await self._vectors.compute(made, [(name, here.gradient) for name in new], dropped)
+        drop = [name for name in self._allocated if name not in needed]
+        self._allocated = list(dict.fromkeys(needed))
+        return await self._vectors.compute(create, [(name, origin.gradient) for name in new], drop)
 
-    async def _try(
-        self, here: Point, direction: str, slope: float, search: LineSearch
+    async def _evaluate_trial(
+        self, origin: Point, direction: str, slope: float, search: LineSearch
     ) -> Step | None:
-        """Evaluate the objective where `_place` has been; return the step if the search accepts it."""
+        """Evaluate the latest trial position; return the step if the line search accepts it."""
         position, gradient = f"{self._prefix}x{self._trials}", f"{self._prefix}g{self._trials}"
         objective = await self._objective.evaluate(position, gradient)
         self.passes += 1
-        self._there.append(gradient)
+        self._allocated.append(gradient)
         if not math.isfinite(objective):
-            search.take(objective, math.nan)
+            search.update(objective, math.nan)
             return None
-        # What is too high will not be accepted: then the slope is enough.
-        low = objective <= search.ceiling
-        made, dots = self._method.wanted(here, position, gradient) if low else Wanted({}, ())
-        self._there.extend(made)
-        asked = [(direction, gradient), (gradient, gradient), *dots]
-        products = dict(zip(asked, await self._vectors.compute(made, asked), strict=True))
-        search.take(objective, products[direction, gradient])
-        if search.verdict is not Verdict.ACCEPTED:
+        # A trial above the ceiling cannot be accepted, so only its slope is needed.
+        acceptable = objective <= search.ceiling
+        create, dots = (
+            self._method.request(origin, position, gradient)
+            if acceptable
+            else VectorRequest({}, ())
+        )
+        self._allocated.extend(create)
+        pairs = [(direction, gradient), (gradient, gradient), *dots]
+        products = dict(zip(pairs, await self._vectors.compute(create, pairs), strict=True))
+        search.update(objective, products[direction, gradient])
+        if search.status is not SearchStatus.ACCEPTED:
             return None
-        there = Point(position, gradient, objective, math.sqrt(products[gradient, gradient]))
-        step = Step(here, there, direction, search.step, slope, products[direction, gradient])
+        accepted = Point(position, gradient, objective, math.sqrt(products[gradient, gradient]))
+        step = Step(origin, accepted, direction, search.step, slope, products[direction, gradient])
         self._method.accept(step, products)
         return step

@@ -1,4 +1,4 @@
-"""When a solver stops."""
+"""The stopping criteria of a solver."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 WINDOW = 5
-"""The iterations over which the decrease of the objective is judged."""
+"""The number of iterations over which the objective's decrease is measured."""
 
 
 class StopReason(StrEnum):
-    """Why a solver has stopped."""
+    """The reason why a solver stopped, as shown to the user."""
 
     GRADIENT_TOLERANCE = "converged: the gradient norm is below the tolerance"
     OBJECTIVE_TOLERANCE = "converged: the decrease of the objective is below the tolerance"
@@ -22,10 +22,13 @@ class StopReason(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoppingCriteria:
-    """What ends a run of a solver; it looks after each iteration, at ``passes`` before each pass.
+    """The conditions that stop a solver.
 
-    ``gradient`` is a share of the first gradient's norm, ``decrease`` one of the objective, over the
-    last 5 iterations. ``passes`` count from the solver's start.
+    Attributes:
+        gradient_tolerance: Stop when the gradient norm falls to this fraction of its initial value.
+        objective_tolerance: Stop when the relative decrease over `WINDOW` iterations is at most this.
+        max_passes: The limit on objective evaluations since the solver's start. It is checked
+            before each pass; the tolerances are checked after each iteration.
     """
 
     gradient_tolerance: float = 1e-6
@@ -35,9 +38,12 @@ class StoppingCriteria:
     def reached(
         self, objectives: Sequence[float], gradient: float, passes: int
     ) -> StopReason | None:
-        """Return the limit that is reached, None if the solver should go on.
+        """Return the criterion that is met, or None to continue.
 
-        ``objectives`` has the last ones, the newest at the end; ``gradient`` is relative to the first.
+        Args:
+            objectives: The recent objective values, oldest first.
+            gradient: The gradient norm, relative to the initial one.
+            passes: The number of objective evaluations so far.
         """
         if gradient <= self.gradient_tolerance:
             return StopReason.GRADIENT_TOLERANCE

@@ -1,4 +1,4 @@
-"""The kinds of layers: their shapes and weights, and what they compute on an engine."""
+"""The layer types: their shapes, weights, and forward and backward passes."""
 
 from nodes.models.layers.convolution import Conv2d
 from nodes.models.layers.dense import Dense

@@ -1,11 +1,16 @@
-"""Layers that convolve planes."""
+"""The convolution layer."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape, Weight
+from nodes.models.layers.interface import (
+    InputGrads,
+    Layer,
+    LayerContext,
+    Shape,
+    Weight,
+)
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.engine.window import Window
@@ -13,7 +18,14 @@ from paramserver_kernels.engine.window import Window
 
 @dataclass(frozen=True)
 class Conv2d(Layer):
-    """A convolution of planes [C,H,W] with ``weight[filters, C, *window]`` and ``bias[filters]``."""
+    """A 2-D convolution over inputs [C, H, W], with a fused bias and activation.
+
+    Attributes:
+        inputs: One example's shape, [C, H, W].
+        filters: The number of output channels.
+        window: The kernel size, stride, padding and dilation.
+        activation: The activation applied to the output.
+    """
 
     inputs: Shape
     filters: int
@@ -23,13 +35,13 @@ class Conv2d(Layer):
 
     @property
     def outputs(self) -> Shape:
-        """One example's planes."""
+        """The output shape, [filters, out_height, out_width]."""
         _, height, width = self.inputs
         return (self.filters, *self.window.output_size((height, width)))
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """Weight and bias."""
+        """`weight` [filters, C, kernel_height, kernel_width] and `bias` [filters]."""
         taps = self.window.taps
         fans = self.inputs[0] * taps, self.filters * taps
         weight = Weight("weight", (self.filters, self.inputs[0], *self.window.size), fans=fans)
@@ -41,20 +53,13 @@ class Conv2d(Layer):
         epilogue = Epilogue(bias, self.activation)
         ctx.engine.convolve(ctx.inputs[0], weight, ctx.out, self.window, epilogue)
 
-    def backward(
-        self,
-        ctx: LayerContext,
-        grad_output: Array,
-        grad_weights: Sequence[Array] | None,
-        grad_inputs: Sequence[InputGrad | None],
-    ) -> None:
-        """Enqueue the convolutions that are its gradients."""
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients with respect to the filters, the bias and the input."""
         engine, (x,) = ctx.engine, ctx.inputs
-        if grad_weights is not None:
-            weight, bias = grad_weights
+        if ctx.grad_weights is not None:
+            weight, bias = ctx.grad_weights
             engine.convolve_backward_filter(x, grad_output, weight, self.window, grad_bias=bias)
-        if (to := grad_inputs[0]) is not None:
-            epilogue = Epilogue(derivative=(to.activation, x))
-            engine.convolve_backward_data(
-                grad_output, ctx.weights[0], to.out, self.window, epilogue
-            )
+        if (grad_input := grad_inputs[0]) is not None:
+            epilogue = Epilogue(derivative=(grad_input.activation, x))
+            weight, out = ctx.weights[0], grad_input.out
+            engine.convolve_backward_data(grad_output, weight, out, self.window, epilogue)

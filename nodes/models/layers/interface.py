@@ -1,4 +1,4 @@
-"""What every kind of layer has: a shape, weights, and a forward and a backward pass."""
+"""The interface of a layer: its output shape, weights, and forward and backward passes."""
 
 from __future__ import annotations
 
@@ -15,11 +15,15 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True, slots=True)
 class Weight:
-    """A parameter of a layer.
+    """The declaration of a parameter tensor.
 
-    Its first values are drawn by ``fans`` (how many inputs one output has, and outputs one input), or
-    are ``fill``: one number, or one for each of its rows. The optimizer does not change ``state``,
-    which only travels with the model.
+    Attributes:
+        name: The tensor's name within its layer.
+        shape: The tensor's shape.
+        fans: (fan_in, fan_out) for random initialization; None initializes with `fill`.
+        fill: The constant initial value: one number, or one per row.
+        state: True for a tensor that is stored with the model but not trained by the optimizer,
+            like a PyTorch buffer.
     """
 
     name: str
@@ -30,57 +34,70 @@ class Weight:
 
     @property
     def size(self) -> int:
-        """How many elements it has."""
+        """The number of elements."""
         return math.prod(self.shape)
 
 
 class InputGrad(NamedTuple):
-    """Where the gradient by an input goes, and the activation whose derivative it is multiplied by.
+    """The destination of the gradient with respect to one input of a layer.
 
-    The input is that activation's output. The activation is "identity" for layers without
-    ``fuses_activation_grad``.
+    Attributes:
+        out: The array to write the gradient to.
+        activation: The activation that produced the input; the layer multiplies the gradient by its
+            derivative. Always "identity" for layers without `fuses_activation_grad`.
     """
 
     out: Array
     activation: str
 
 
+InputGrads = Sequence[InputGrad | None]
+"""One destination per input of a layer; None if that input needs no gradient."""
+
+
 @dataclass(frozen=True, slots=True)
 class LayerContext:
-    """What a layer is given for a minibatch: arrays of float32 [rows, ...] on one engine.
+    """The arguments of a layer's forward or backward pass over one minibatch.
 
-    ``kept`` stays from the forward to the backward pass, ``scratch`` within one of them. ``stream`` and
-    ``purpose`` name the random numbers: see `paramserver_kernels.ops.random`. ``training`` is False where the
-    running statistics count, and nothing is dropped.
+    Attributes:
+        engine: The engine that holds the arrays and runs the operations.
+        inputs: The layer's inputs, float32 [rows, ...].
+        out: The layer's output, float32 [rows, *layer.outputs].
+        weights: The layer's weights, in the order of `Layer.weights`.
+        grad_weights: Receive the weights' gradients; None in the forward pass and if frozen.
+        saved: Flat buffer that persists from the forward pass to the backward pass.
+        scratch: Flat workspace, valid within one pass.
+        rng_state: The minibatch's random state; see `paramserver_kernels.ops.random`.
+        stream_id: The layer's own random stream.
+        training: False in inference mode: no dropout, and batch norm uses its running statistics.
     """
 
     engine: Engine
     inputs: tuple[Array, ...]
     out: Array
     weights: Sequence[Array]
+    grad_weights: Sequence[Array] | None
     saved: Array
     scratch: Array
-    stream: Array
-    purpose: int
+    rng_state: Array
+    stream_id: int
     training: bool
 
 
 class Layer(ABC):
-    """One layer: it maps arrays [rows, *shape] to one array [rows, *outputs].
+    """A layer that maps input arrays [rows, ...] to one output array [rows, *outputs].
 
-    The backward pass is given the gradient of the loss by the output before the activation. It
-    computes the gradients by the weights, unless those are frozen (None), and by those inputs that
-    have a place for it.
+    Layers are immutable descriptions. All arrays come in through the `LayerContext`.
     """
 
     activation: str = "identity"
-    """The function applied last, by the layer itself."""
+    """The activation that the layer itself applies to its output."""
     fuses_activation_grad: bool = False
-    """True if the gradient by the input can be multiplied by an activation's derivative on the way."""
+    """True if `backward` can multiply grad_input by the derivative of the preceding activation."""
     needs_output: bool = False
-    """True if the backward pass reads the layer's own output."""
+    """True if `backward` reads the layer's output."""
     is_stochastic: bool = False
-    """True if it draws random numbers in training."""
+    """True if the layer uses random numbers in training."""
 
     @property
     @abstractmethod
@@ -89,32 +106,44 @@ class Layer(ABC):
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """Its parameters."""
+        """The layer's parameter tensors."""
         return ()
 
     def saved_size(self, rows: int) -> int:
-        """Return how many elements it keeps for the backward pass of so many rows."""
+        """Return the number of elements saved for the backward pass, for `rows` examples."""
         return 0
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Return how many elements it needs within a pass, forward or backward."""
+        """Return the number of workspace elements that one pass needs, for `rows` examples."""
         return 0
 
     @abstractmethod
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue the output."""
+        """Enqueue the computation of `ctx.out`."""
 
     @abstractmethod
-    def backward(
-        self,
-        ctx: LayerContext,
-        grad_output: Array,
-        grad_weights: Sequence[Array] | None,
-        grad_inputs: Sequence[InputGrad | None],
-    ) -> None:
-        """Enqueue the gradients by the weights and by the inputs."""
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients with respect to the weights and the inputs.
+
+        Args:
+            ctx: The arrays of the forward pass; `ctx.grad_weights` receives the weights' gradients.
+            grad_output: The gradient of the loss with respect to the output before `activation`.
+            grad_inputs: The destination of each input's gradient; None entries are skipped.
+        """
+
+
+@dataclass(frozen=True)
+class SameShapeLayer(Layer):
+    """A layer whose output has the same shape as its input."""
+
+    shape: Shape
+
+    @property
+    def outputs(self) -> Shape:
+        """The shape of one example's input and output."""
+        return self.shape
 
 
 def as_matrix(array: Array, columns: int) -> Array:
-    """Return an array as a matrix with so many columns."""
+    """Return a 2-D view of `array` with `columns` columns."""
     return array.view(0, (array.size // columns, columns))

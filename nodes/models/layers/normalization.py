@@ -1,12 +1,17 @@
-"""Layers that normalize: over a minibatch, or over the features of each example or step."""
+"""Batch normalization and layer normalization."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape, Weight, as_matrix
+from nodes.models.layers.interface import (
+    InputGrads,
+    LayerContext,
+    SameShapeLayer,
+    Weight,
+    as_matrix,
+)
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.batch_norm import (
     batch_norm,
@@ -19,25 +24,23 @@ from paramserver_kernels.ops.vectors import fill
 
 
 @dataclass(frozen=True)
-class BatchNorm(Layer):
-    """Batch normalization of features [F] or of the channels of planes [C,H,W].
+class BatchNorm(SameShapeLayer):
+    """Batch normalization (Ioffe and Szegedy 2015) of features [F], or per channel of [C, H, W].
 
-    The running mean and variance are state of the model. They move by ``1 - decay`` towards those of
-    each minibatch, in bsp towards those of each of its parts.
+    The running mean and variance are model state. They move by `1 - decay` toward the statistics of
+    each minibatch; in BSP, those of each microbatch.
+
+    Attributes:
+        decay: The weight of the old running statistics, as Keras's `momentum`.
+        epsilon: Added to the variance for numerical stability.
     """
 
-    shape: Shape
     decay: float
     epsilon: float
 
     @property
-    def outputs(self) -> Shape:
-        """The input's own shape."""
-        return self.shape
-
-    @property
     def weights(self) -> tuple[Weight, ...]:
-        """Gain, bias and the running mean and variance."""
+        """The gain `weight`, `bias`, and the running mean and variance as `running` [2, channels]."""
         channels = self.shape[0]
         return (
             Weight("weight", (channels,), fill=1.0),
@@ -46,79 +49,77 @@ class BatchNorm(Layer):
         )
 
     @property
-    def _planes(self) -> bool:
+    def _is_spatial(self) -> bool:
         return math.prod(self.shape[1:]) > 1
 
     def saved_size(self, rows: int) -> int:
-        """Keep the moments."""
+        """Return the size of the saved per-channel statistics."""
         return 2 * self.shape[0]
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Hold the sums over planes."""
-        return 2 * rows * self.shape[0] if training and self._planes else 0
+        """Return the size of the per-example, per-channel sums that spatial inputs need."""
+        return 2 * rows * self.shape[0] if training and self._is_spatial else 0
 
-    def _arrays(self, ctx: LayerContext) -> tuple[Array, Array]:
-        """Return the arrays of moments and of sums."""
+    def _buffers(self, ctx: LayerContext) -> tuple[Array, Array]:
+        """Return the buffers for the minibatch statistics and for the partial sums."""
         rows, channels = ctx.out.shape[0], self.shape[0]
-        sums = ctx.scratch.view(0, (2, rows, channels) if self._planes else (0,))
+        sums = ctx.scratch.view(0, (2, rows, channels) if self._is_spatial else (0,))
         return ctx.saved.view(0, (2, channels)), sums
 
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue the normalization, by the running moments unless it trains."""
+        """Normalize with the minibatch statistics in training, else with the running statistics."""
         (gain, bias, running), (x,) = ctx.weights, ctx.inputs
         engine, out, epsilon = ctx.engine, ctx.out, self.epsilon
         if ctx.training:
-            batch_norm(engine, x, gain, bias, out, *self._arrays(ctx), epsilon=epsilon)
+            batch_norm(engine, x, gain, bias, out, *self._buffers(ctx), epsilon=epsilon)
         else:
             moments = ctx.saved.view(0, running.shape)
             batch_norm_inference(engine, x, gain, bias, running, out, moments, epsilon=epsilon)
 
-    def backward(
-        self,
-        ctx: LayerContext,
-        grad_output: Array,
-        grad_weights: Sequence[Array] | None,
-        grad_inputs: Sequence[InputGrad | None],
-    ) -> None:
-        """Enqueue the gradients, and what the running moments move by."""
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients, and the running statistics' update in place of their gradient."""
         engine, (x,), (gain, _, running) = ctx.engine, ctx.inputs, ctx.weights
-        assert grad_weights is not None, "frozen normalization is `Affine`"
-        moments, sums = self._arrays(ctx)
+        assert ctx.grad_weights is not None, "check_trainable rules out a frozen batch_norm here"
+        moments, sums = self._buffers(ctx)
         out = grad_inputs[0].out if grad_inputs[0] is not None else grad_output
-        by_gain, by_bias, moved = grad_weights
-        batch_norm_gradient(engine, grad_output, x, gain, moments, sums, out, by_gain, by_bias)
-        if x.size == self.shape[0]:  # one number a channel has no variance
-            fill(engine, moved, 0.0)
+        grad_gain, grad_bias, running_delta = ctx.grad_weights
+        batch_norm_gradient(engine, grad_output, x, gain, moments, sums, out, grad_gain, grad_bias)
+        if x.size == self.shape[0]:  # the variance of one value per channel is undefined
+            fill(engine, running_delta, 0.0)
             return
-        share = 1 - self.decay
+        momentum = 1 - self.decay
         running_stats_update(
-            engine, running, moments, moved, x.shape, momentum=share, epsilon=self.epsilon
+            engine,
+            running,
+            moments,
+            running_delta,
+            x.shape,
+            momentum=momentum,
+            epsilon=self.epsilon,
         )
 
 
 @dataclass(frozen=True)
-class LayerNorm(Layer):
-    """Layer normalization over an example's features, or over those of each step of a sequence."""
+class LayerNorm(SameShapeLayer):
+    """Layer normalization (Ba et al. 2016) over the last axis.
 
-    shape: Shape
+    Attributes:
+        epsilon: Added to the variance for numerical stability.
+    """
+
     epsilon: float
 
     @property
-    def outputs(self) -> Shape:
-        """The input's own shape."""
-        return self.shape
-
-    @property
     def weights(self) -> tuple[Weight, ...]:
-        """Gain and bias."""
+        """The gain `weight` and `bias`, each with one element per feature."""
         return Weight("weight", self.shape[-1:], fill=1.0), Weight("bias", self.shape[-1:])
 
     def saved_size(self, rows: int) -> int:
-        """Keep the moments."""
+        """Return the size of the saved statistics: two per normalized vector."""
         return 2 * rows * math.prod(self.shape[:-1])
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Hold the gradients of frozen weights."""
+        """Return the size of the buffer that receives the unused weight gradients when frozen."""
         return 2 * self.shape[-1] if training else 0
 
     def _moments(self, ctx: LayerContext) -> Array:
@@ -130,20 +131,11 @@ class LayerNorm(Layer):
         x, out = as_matrix(ctx.inputs[0], width), as_matrix(ctx.out, width)
         layer_norm(ctx.engine, x, gain, bias, out, self._moments(ctx), epsilon=self.epsilon)
 
-    def backward(
-        self,
-        ctx: LayerContext,
-        grad_output: Array,
-        grad_weights: Sequence[Array] | None,
-        grad_inputs: Sequence[InputGrad | None],
-    ) -> None:
-        """Enqueue its gradients."""
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients with respect to the gain, the bias and the input."""
         width = self.shape[-1]
-        if grad_weights is None:
-            grad_weights = [ctx.scratch.view(at, (width,)) for at in (0, width)]
-        x, by = as_matrix(ctx.inputs[0], width), as_matrix(grad_output, width)
-        out = as_matrix(grad_inputs[0].out, width) if grad_inputs[0] is not None else by
+        grads = ctx.grad_weights or [ctx.scratch.view(offset, (width,)) for offset in (0, width)]
+        x, dy = as_matrix(ctx.inputs[0], width), as_matrix(grad_output, width)
+        out = as_matrix(grad_inputs[0].out, width) if grad_inputs[0] is not None else dy
         moments = self._moments(ctx)
-        layer_norm_gradient(
-            ctx.engine, by, x, ctx.weights[0], moments, out, grad_weights[0], grad_weights[1]
-        )
+        layer_norm_gradient(ctx.engine, dy, x, ctx.weights[0], moments, out, grads[0], grads[1])

@@ -1,11 +1,10 @@
-"""Layers that pool planes: the largest or the mean element of each window."""
+"""The pooling layer."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape
+from nodes.models.layers.interface import InputGrads, Layer, LayerContext, Shape
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
@@ -13,7 +12,7 @@ from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
 
 @dataclass(frozen=True)
 class Pool2d(Layer):
-    """The largest or the mean element of each window over planes [C,H,W]."""
+    """Max or average pooling over inputs [C, H, W]."""
 
     kind: Pooling
     inputs: Shape
@@ -22,7 +21,7 @@ class Pool2d(Layer):
 
     @property
     def outputs(self) -> Shape:
-        """One example's planes."""
+        """The output shape, [C, out_height, out_width]."""
         channels, height, width = self.inputs
         return (channels, *self.window.output_size((height, width)))
 
@@ -30,16 +29,8 @@ class Pool2d(Layer):
         """Enqueue the pooling."""
         pool(ctx.engine, self.kind, ctx.inputs[0], ctx.out, self.window)
 
-    def backward(
-        self,
-        ctx: LayerContext,
-        grad_output: Array,
-        grad_weights: Sequence[Array] | None,
-        grad_inputs: Sequence[InputGrad | None],
-    ) -> None:
-        """Enqueue the gradient by its input."""
-        if (to := grad_inputs[0]) is not None:
-            x, name = ctx.inputs[0], to.activation
-            pool_gradient(
-                ctx.engine, self.kind, grad_output, x, to.out, self.window, derivative=name
-            )
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the input."""
+        if (grad_input := grad_inputs[0]) is not None:
+            (x,), (out, name) = ctx.inputs, grad_input
+            pool_gradient(ctx.engine, self.kind, grad_output, x, out, self.window, derivative=name)

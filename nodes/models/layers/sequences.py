@@ -1,12 +1,19 @@
-"""Layers of sequences [steps, features]: embedding, long short-term memory, self-attention."""
+"""Layers for sequences [steps, features]: embeddings, LSTM and self-attention."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
 
-from nodes.models.layers.interface import InputGrad, Layer, LayerContext, Shape, Weight, as_matrix
+from nodes.models.layers.interface import (
+    InputGrads,
+    Layer,
+    LayerContext,
+    SameShapeLayer,
+    Shape,
+    Weight,
+    as_matrix,
+)
 from paramserver_kernels.engine.interface import Array
 from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
 from paramserver_kernels.ops.embedding import embedding, embedding_gradient
@@ -23,7 +30,7 @@ from paramserver_kernels.ops.vectors import add_row, affine, fill
 
 @dataclass(frozen=True)
 class Embedding(Layer):
-    """Rows of ``weight[vocabulary, units]`` by ids, which are whole numbers from 0."""
+    """Looks up rows of `weight` [vocab_size, units] by integer id."""
 
     inputs: Shape
     vocab_size: int
@@ -31,74 +38,57 @@ class Embedding(Layer):
 
     @property
     def outputs(self) -> Shape:
-        """One example's output."""
+        """The output shape: the input shape followed by `units`."""
         return (*self.inputs, self.units)
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """The table."""
+        """The embedding table, `weight` [vocab_size, units]."""
         return (Weight("weight", (self.vocab_size, self.units), fans=(self.units, self.units)),)
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the lookup."""
         embedding(ctx.engine, ctx.weights[0], ctx.inputs[0], ctx.out)
 
-    def backward(
-        self,
-        ctx: LayerContext,
-        grad_output: Array,
-        grad_weights: Sequence[Array] | None,
-        grad_inputs: Sequence[InputGrad | None],
-    ) -> None:
-        """Enqueue the gradient by the table. Ids have none."""
-        if grad_weights is not None:
-            embedding_gradient(ctx.engine, grad_output, ctx.inputs[0], grad_weights[0])
-        _clear(ctx, grad_inputs)
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the embedding table. The ids get a zero gradient."""
+        if ctx.grad_weights is not None:
+            embedding_gradient(ctx.engine, grad_output, ctx.inputs[0], ctx.grad_weights[0])
+        _zero_grads(ctx, grad_inputs)
 
 
 @dataclass(frozen=True)
-class PositionEmbedding(Layer):
-    """Learned numbers, added to every example: one vector for each step of a sequence."""
-
-    shape: Shape
-
-    @property
-    def outputs(self) -> Shape:
-        """The input's own shape."""
-        return self.shape
+class PositionEmbedding(SameShapeLayer):
+    """Adds a learned vector to each time step of a sequence [steps, features]."""
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """One vector a step."""
+        """The position vectors, `weight` [steps, features]."""
         return (Weight("weight", self.shape, fans=(self.shape[-1], self.shape[-1])),)
 
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue the sum."""
+        """Enqueue the addition of the position vectors."""
         size = math.prod(self.shape)
         x, out = as_matrix(ctx.inputs[0], size), as_matrix(ctx.out, size)
         add_row(ctx.engine, x, ctx.weights[0].view(0, (size,)), out)
 
-    def backward(
-        self,
-        ctx: LayerContext,
-        grad_output: Array,
-        grad_weights: Sequence[Array] | None,
-        grad_inputs: Sequence[InputGrad | None],
-    ) -> None:
-        """Enqueue the gradients."""
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradients with respect to the position vectors and the input."""
         size = math.prod(self.shape)
-        if grad_weights is not None:
-            column_sum(ctx.engine, as_matrix(grad_output, size), grad_weights[0].view(0, (size,)))
-        if (to := grad_inputs[0]) is not None:
-            affine(ctx.engine, grad_output, to.out)
+        if ctx.grad_weights is not None:
+            column_sum(
+                ctx.engine, as_matrix(grad_output, size), ctx.grad_weights[0].view(0, (size,))
+            )
+        if (grad_input := grad_inputs[0]) is not None:
+            affine(ctx.engine, grad_output, grad_input.out)
 
 
 @dataclass(frozen=True)
 class Lstm(Layer):
-    """Long short-term memory over a sequence; a second input [steps] masks steps by 0.
+    """An LSTM (Hochreiter and Schmidhuber 1997) over a sequence [steps, features].
 
-    At a masked step the state is carried on. The gates stand in PyTorch's order: input, forget,
-    candidate, output.
+    An optional second input [steps] is a mask: a time step with mask 0 leaves the state unchanged.
+    The gates are in PyTorch's order: input, forget, cell, output.
     """
 
     steps: int
@@ -107,12 +97,12 @@ class Lstm(Layer):
 
     @property
     def outputs(self) -> Shape:
-        """The state after each step."""
+        """The output shape, [steps, units]: the hidden state after each time step."""
         return self.steps, self.units
 
     @property
     def weights(self) -> tuple[Weight, ...]:
-        """The weights by the input and by the state before, and the bias."""
+        """The input weights `weight`, the hidden-state weights `recurrent`, and `bias`."""
         gates = 4 * self.units
         return (
             Weight("weight", (self.features, gates), fans=(self.features, self.units)),
@@ -121,28 +111,22 @@ class Lstm(Layer):
         )
 
     def saved_size(self, rows: int) -> int:
-        """Keep gates and cells of all steps."""
+        """Return the size of the saved gates and cell states of all time steps."""
         return lstm_saved_size(rows, self.steps, self.units)
 
     def scratch_size(self, rows: int, *, training: bool) -> int:
-        """Hold what one step passes to the next."""
+        """Return the size of the workspace that carries values between time steps."""
         return lstm_workspace_size(rows, self.units)
 
     def forward(self, ctx: LayerContext) -> None:
-        """Enqueue all steps."""
+        """Enqueue the recurrence over all time steps."""
         x, *masks = ctx.inputs
         mask = masks[0] if masks else None
         weights = LstmWeights(*ctx.weights)
         lstm(ctx.engine, weights, x, ctx.out, ctx.saved, ctx.scratch, mask=mask)
 
-    def backward(
-        self,
-        ctx: LayerContext,
-        grad_output: Array,
-        grad_weights: Sequence[Array] | None,
-        grad_inputs: Sequence[InputGrad | None],
-    ) -> None:
-        """Enqueue all steps backwards."""
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue backpropagation through time."""
         x, *masks = ctx.inputs
         lstm_gradient(
             ctx.engine,
@@ -151,18 +135,20 @@ class Lstm(Layer):
             x,
             ctx.saved,
             ctx.scratch,
-            LstmWeights(*grad_weights) if grad_weights is not None else None,
+            LstmWeights(*ctx.grad_weights) if ctx.grad_weights is not None else None,
             grad_input=grad_inputs[0].out if grad_inputs[0] is not None else None,
             mask=masks[0] if masks else None,
         )
-        _clear(ctx, grad_inputs[1:])
+        _zero_grads(ctx, grad_inputs[1:])
 
 
 @dataclass(frozen=True)
 class Attention(Layer):
-    """Scaled dot-product attention over queries, keys and values, side by side in each step.
+    """Multi-head scaled dot-product attention (Vaswani et al. 2017), without the projections.
 
-    With ``causal`` a step sees itself and those before it. A second input [steps] hides steps by 0.
+    The input [steps, 3 * units] is the concatenated query, key and value of each time step. With
+    `causal`, a time step attends only to itself and earlier ones. An optional second input [steps]
+    is a mask: time steps with mask 0 are not attended to.
     """
 
     steps: int
@@ -173,52 +159,33 @@ class Attention(Layer):
 
     @property
     def outputs(self) -> Shape:
-        """What each step gathered."""
+        """The output shape, [steps, units]."""
         return self.steps, self.units
 
     def saved_size(self, rows: int) -> int:
-        """Keep what the gradient needs of the softmax."""
+        """Return the size of the softmax values saved for the backward pass."""
         return attention_saved_size(rows, self.steps, self.heads)
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the attention of all heads."""
         x, *masks = ctx.inputs
+        mask = masks[0] if masks else None
         attention(
-            ctx.engine,
-            x,
-            ctx.out,
-            ctx.saved,
-            heads=self.heads,
-            causal=self.causal,
-            mask=masks[0] if masks else None,
+            ctx.engine, x, ctx.out, ctx.saved, heads=self.heads, causal=self.causal, mask=mask
         )
 
-    def backward(
-        self,
-        ctx: LayerContext,
-        grad_output: Array,
-        grad_weights: Sequence[Array] | None,
-        grad_inputs: Sequence[InputGrad | None],
-    ) -> None:
-        """Enqueue the gradient by queries, keys and values."""
+    def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
+        """Enqueue the gradient with respect to the queries, keys and values."""
         x, *masks = ctx.inputs
-        if (to := grad_inputs[0]) is not None:
-            attention_gradient(
-                ctx.engine,
-                grad_output,
-                x,
-                ctx.out,
-                ctx.saved,
-                to.out,
-                heads=self.heads,
-                causal=self.causal,
-                mask=masks[0] if masks else None,
-            )
-        _clear(ctx, grad_inputs[1:])
+        if (grad_input := grad_inputs[0]) is not None:
+            arrays = grad_output, x, ctx.out, ctx.saved, grad_input.out
+            mask = masks[0] if masks else None
+            attention_gradient(ctx.engine, *arrays, heads=self.heads, causal=self.causal, mask=mask)
+        _zero_grads(ctx, grad_inputs[1:])
 
 
-def _clear(ctx: LayerContext, grad_inputs: Sequence[InputGrad | None]) -> None:
-    """Give ids and masks the gradient zero, in case that they come from a layer with weights."""
-    for to in grad_inputs:
-        if to is not None:
-            fill(ctx.engine, to.out, 0.0)
+def _zero_grads(ctx: LayerContext, grad_inputs: InputGrads) -> None:
+    """Zero the gradients of ids and masks, in case they come from a trainable layer."""
+    for grad_input in grad_inputs:
+        if grad_input is not None:
+            fill(ctx.engine, grad_input.out, 0.0)

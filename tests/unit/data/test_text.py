@@ -136,10 +136,10 @@ def test_a_text_that_cannot_be_used_is_named(tmp_path: Path, text: bytes, fault:
 def test_a_text_is_sent_to_its_recipe(tmp_path: Path) -> None:
     path = written(tmp_path, "Oh, a table,\nit is not,\nsaid he, and she, and it.\n")
     command = f"`paramserver train charlm-transformer --data {path}`"
-    with pytest.raises(DataError, match="if it is no table but a text") as caught:
+    with pytest.raises(DataError, match="if this is plain text") as caught:
         load_recipe(path)
     assert command in str(caught.value)
-    with pytest.raises(DataError, match="a text needs another kind of model") as caught:
+    with pytest.raises(DataError, match="plain text needs a language model") as caught:
         load_recipe(path, sets=["data.source=text"])
     assert command in str(caught.value)
 

@@ -1,4 +1,4 @@
-"""The plan of a network's buffers, and what a training step takes of a device's memory."""
+"""Static buffer planning, and the device memory use of a training step."""
 
 import math
 
@@ -18,7 +18,7 @@ from paramserver_kernels.opencl.engine import OpenCLEngine
 CPU = [str(info.index) for info in devices() if info.type == "cpu"]
 
 
-def test_what_is_needed_together_lies_apart(rng: np.random.Generator) -> None:
+def test_live_buffers_do_not_overlap(rng: np.random.Generator) -> None:
     for _ in range(200):
         firsts = rng.integers(0, 12, 20)
         buffers = [
@@ -36,17 +36,17 @@ def test_what_is_needed_together_lies_apart(rng: np.random.Generator) -> None:
                 assert apart or not together
 
 
-def test_gradients_take_the_room_of_outputs_that_have_served() -> None:
+def test_gradients_reuse_memory_of_dead_activations() -> None:
     layers = [{"units": 512}, {"units": 512}, {"units": 512}, {"units": 16}]
     model = Model(ModelConfig.model_validate({"layers": layers}), (16,), 16)
 
     def total(*, training: bool) -> int:
-        found = live_ranges(
+        actual = live_ranges(
             model.vertices, model.output_vertices, model.backward_plan, 1, training=training
         )
-        return assign_offsets([need for room in found for need in room])[1]
+        return assign_offsets([buffer for buffers in actual for buffer in buffers])[1]
 
-    # Of the way back's widest step: two outputs below, two gradients.
+    # The peak of the backward pass: two earlier activations and two gradients.
     assert total(training=True) == 512 * 4 + 16
     assert total(training=False) == 1024
 
@@ -54,9 +54,7 @@ def test_gradients_take_the_room_of_outputs_that_have_served() -> None:
 @pytest.mark.skipif(not CPU, reason="no OpenCL CPU device on this host")
 @pytest.mark.parametrize("recipe", ["mnist", "lenet"])
 @pytest.mark.parametrize("rows", [32, 128, 512])
-def test_a_step_takes_little_more_than_weights_gradients_and_activations(
-    recipe: str, rows: int, rng: np.random.Generator
-) -> None:
+def test_step_memory_overhead_is_small(recipe: str, rows: int, rng: np.random.Generator) -> None:
     config: ModelConfig = load_recipe(recipe).config.model
     model = Model(config, (28, 28), 10)
     engine = open_engine(CPU[0])
@@ -70,23 +68,23 @@ def test_a_step_takes_little_more_than_weights_gradients_and_activations(
     learner.gradient(weights, x, y, gradient)
     assert engine.device.memory.allocated == taken, "a step must allocate nothing"
     activations = rows * (model.inputs + sum(math.prod(la.outputs) for la in model.layers))
-    # Weights and gradient lie in the host's own memory; a packed copy of the weights may be held.
-    # What a convolution's work-items lay out for themselves grows with the cores, not with the rows.
-    aside = (2 + engine.info.compute_units) << 20
-    assert taken + 4 * 2 * model.size <= 1.3 * 4 * (3 * model.size + activations) + aside
+    # Weights and gradient are in host memory; the engine may hold a packed copy of the weights.
+    # The workspace of a convolution grows with the number of cores, not with the batch size.
+    workspace_bytes = (2 + engine.info.compute_units) << 20
+    assert taken + 4 * 2 * model.size <= 1.3 * 4 * (3 * model.size + activations) + workspace_bytes
     engine.close()
 
 
-def test_predictions_plan_each_number_of_rows_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    planned: list[int] = []
+def test_inference_plans_each_batch_size_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    planned_sizes: list[int] = []
     monkeypatch.setattr(
         execution,
         "assign_offsets",
-        lambda needs: [planned.append(needs[0].size), assign_offsets(needs)][1],
+        lambda needs: [planned_sizes.append(needs[0].size), assign_offsets(needs)][1],
     )
     model = Model(ModelConfig.model_validate({"layers": [{"units": 3}, {}]}), (4,), 2)
     forward = HostForward(model, model.initial_weights(1))
     x = np.ones((2 * MAX_BATCH_ROWS + 5, 4), np.float32)
     for rows in (x, x[:MAX_BATCH_ROWS], x[:5], x):
         assert forward(rows).shape == (len(rows), 2)
-    assert planned == [3 * MAX_BATCH_ROWS, 3 * 5]
+    assert planned_sizes == [3 * MAX_BATCH_ROWS, 3 * 5]

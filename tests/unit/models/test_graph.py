@@ -1,4 +1,4 @@
-"""Every type of layer: shapes, gradients against finite differences, and the same on every device."""
+"""Every layer type: shapes, gradients against finite differences, and agreement across devices."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -28,7 +28,7 @@ SEQUENCE: tuple[dict[str, Any], ...] = (
     {"type": "reshape", "shape": [4, 6], "name": "steps"},
     {"type": "dense", "units": 8, "activation": "gelu", "time_distributed": True},
 )
-"""Four steps of eight features."""
+"""A sequence of four time steps with eight features."""
 PLANES: tuple[dict[str, Any], ...] = (
     {"type": "reshape", "shape": [2, 3, 4]},
     {"type": "conv2d", "filters": 4, "kernel_size": 2, "activation": "identity"},
@@ -36,7 +36,7 @@ PLANES: tuple[dict[str, Any], ...] = (
 
 MODELS: dict[str, list[dict[str, Any]]] = {
     "stack": [{"units": 5, "activation": "tanh"}, {"units": 4, "activation": "gelu"}],
-    "bounded": [{"units": 5, "activation": "tanh", "max_norm": 0.6}, {"units": 4, "max_norm": 9}],
+    "max_norm": [{"units": 5, "activation": "tanh", "max_norm": 0.6}, {"units": 4, "max_norm": 9}],
     "convolution 1-D": [
         {"type": "reshape", "shape": [2, 12]},
         {"type": "conv1d", "filters": 3, "kernel_size": 3, "padding": 1, "activation": "tanh"},
@@ -50,13 +50,13 @@ MODELS: dict[str, list[dict[str, Any]]] = {
         {"type": "conv1d", "filters": 3, "kernel_size": 3, "activation": "sigmoid"},
         {"type": "global_max_pool1d"},
     ],
-    "planes": [
+    "convolution 2-D": [
         *PLANES,
         {"type": "batch_norm", "activation": "tanh"},
         {"type": "max_pool2d", "kernel_size": 2, "stride": 1},
         {"type": "global_avg_pool2d"},
     ],
-    "planes pooled": [
+    "pooling 2-D": [
         *PLANES,
         {"type": "avg_pool2d", "kernel_size": 2, "stride": 1, "padding": 1},
         {"type": "global_max_pool2d"},
@@ -92,7 +92,7 @@ MODELS: dict[str, list[dict[str, Any]]] = {
         {"type": "lstm", "units": 4, "inputs": ["1", "mask"], "name": "read"},
         {"type": "self_attention", "num_heads": 2, "inputs": ["read", "mask"]},
     ],
-    "joined": [
+    "merging": [
         {"units": 6, "activation": "tanh", "name": "a"},
         {"units": 6, "activation": "sigmoid", "name": "b", "inputs": ["input"]},
         {"type": "multiply", "inputs": ["a", "b"], "name": "product"},
@@ -122,7 +122,7 @@ MODELS: dict[str, list[dict[str, Any]]] = {
 }
 
 
-def model(layers: list[dict[str, Any]], **keys: object) -> Model:
+def build_model(layers: list[dict[str, Any]], **keys: object) -> Model:
     return Model(ModelConfig.model_validate({"layers": [*layers, {}], **keys}), (24,), 3)
 
 
@@ -132,38 +132,38 @@ def minibatch(rng: np.random.Generator) -> tuple[Any, Any]:
     return x, rng.integers(0, 3, ROWS).astype(np.int32)
 
 
-def weights_of(which: Model, rng: np.random.Generator) -> np.ndarray:
-    noise = rng.standard_normal(which.size).astype(np.float32) * 0.1
-    noise[which.size - which.state :] = 0
-    return which.initial_weights(1) + noise
+def random_weights(model: Model, rng: np.random.Generator) -> np.ndarray:
+    noise = rng.standard_normal(model.size).astype(np.float32) * 0.1
+    noise[model.size - model.state :] = 0
+    return model.initial_weights(1) + noise
 
 
-def test_every_type_of_layer_is_in_one_of_the_models() -> None:
+def test_models_cover_every_layer_type() -> None:
     def types(layers: list[dict[str, Any]]) -> Iterator[str]:
         for layer in layers:
             yield layer.get("type", "dense")
             yield from types(layer.get("layers", []))
 
-    found = {one for layers in MODELS.values() for one in types(layers)}
-    assert found == ALLOWED_KEYS.keys() - {"embedding"}  # whose ids have a test of their own
+    actual = {one for layers in MODELS.values() for one in types(layers)}
+    assert actual == ALLOWED_KEYS.keys() - {"embedding"}  # embedding has its own test
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_the_gradient_is_the_loss_s_derivative(name: str, rng: np.random.Generator) -> None:
-    which = model(MODELS[name])
-    learner = exact_learner(which, ROWS)
+def test_gradient_matches_finite_differences(name: str, rng: np.random.Generator) -> None:
+    model = build_model(MODELS[name])
+    learner = exact_learner(model, ROWS)
     x, y = minibatch(rng)
-    weights = weights_of(which, rng).astype(np.float64)
-    gradient, other = np.empty(which.size), np.empty(which.size)
+    weights = random_weights(model, rng).astype(np.float64)
+    gradient, other = np.empty(model.size), np.empty(model.size)
     learner.gradient(weights, x, y, gradient, PLACE)
-    learnt = which.size - which.state
-    for index in rng.choice(learnt, min(learnt, 60), replace=False):
-        sides = []
+    trainable = model.size - model.state
+    for index in rng.choice(trainable, min(trainable, 60), replace=False):
+        losses = []
         for sign in (1, -1):
-            moved = weights.copy()
-            moved[index] += sign * 1e-6
-            sides.append(learner.gradient(moved, x, y, other, PLACE).sums["loss"])
-        slope = (sides[0] - sides[1]) / 2e-6
+            perturbed = weights.copy()
+            perturbed[index] += sign * 1e-6
+            losses.append(learner.gradient(perturbed, x, y, other, PLACE).sums["loss"])
+        slope = (losses[0] - losses[1]) / 2e-6
         assert gradient[index] == pytest.approx(slope, abs=1e-6 * np.abs(gradient).max())
 
 
@@ -175,92 +175,92 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_every_device_computes_what_float64_does(
-    name: str, engine: Engine, rng: np.random.Generator
-) -> None:
-    which = model(MODELS[name])
+def test_every_device_matches_float64(name: str, engine: Engine, rng: np.random.Generator) -> None:
+    model = build_model(MODELS[name])
     x, y = minibatch(rng)
-    weights = weights_of(which, rng)
-    precise, found = np.empty(which.size), np.empty(which.size, np.float32)
-    exact = exact_learner(which, ROWS)
-    wanted = exact.gradient(weights.astype(np.float64), x, y, precise, PLACE)
-    learner = Learner(engine, which, ROWS)
+    weights = random_weights(model, rng)
+    reference, actual = np.empty(model.size), np.empty(model.size, np.float32)
+    exact = exact_learner(model, ROWS)
+    expected = exact.gradient(weights.astype(np.float64), x, y, reference, PLACE)
+    learner = Learner(engine, model, ROWS)
     before = engine.waits
-    result = learner.gradient(weights, x, y, found, PLACE)
+    result = learner.gradient(weights, x, y, actual, PLACE)
     assert engine.waits == before + 1
-    np.testing.assert_allclose(found, precise, atol=1e-5 * np.abs(precise).max())
-    assert result.sums["loss"] == pytest.approx(wanted.sums["loss"], rel=1e-5)
-    again = np.empty_like(found)
+    np.testing.assert_allclose(actual, reference, atol=1e-5 * np.abs(reference).max())
+    assert result.sums["loss"] == pytest.approx(expected.sums["loss"], rel=1e-5)
+    again = np.empty_like(actual)
     learner.gradient(None, x, y, again, PLACE)
-    np.testing.assert_array_equal(found, again)
+    np.testing.assert_array_equal(actual, again)
     np.testing.assert_allclose(
-        EngineForward(engine, which, weights)(x), HostForward(which, weights)(x), atol=1e-5
+        EngineForward(engine, model, weights)(x), HostForward(model, weights)(x), atol=1e-5
     )
 
 
-@pytest.mark.parametrize("name", sorted(MODELS.keys() - {"bounded", "masked", "dropout"}))
+@pytest.mark.parametrize("name", sorted(MODELS.keys() - {"max_norm", "masked", "dropout"}))
 @pytest.mark.integration
-def test_gradients_are_pytorch_s(name: str, rng: np.random.Generator) -> None:
+def test_gradients_match_pytorch(name: str, rng: np.random.Generator) -> None:
     reference = pytest.importorskip("tests.harness.torch_reference")
-    which = model(MODELS[name])
+    model = build_model(MODELS[name])
     x, y = minibatch(rng)
-    weights = weights_of(which, rng)
-    found = np.empty(which.size)
-    exact_learner(which, ROWS).gradient(weights.astype(np.float64), x, y, found, PLACE)
-    learnt = slice(which.size - which.state)
-    wanted = reference.torch_gradient(which, weights, x, y)
-    np.testing.assert_allclose(found[learnt], wanted[learnt], atol=1e-5 * np.abs(wanted).max())
+    weights = random_weights(model, rng)
+    actual = np.empty(model.size)
+    exact_learner(model, ROWS).gradient(weights.astype(np.float64), x, y, actual, PLACE)
+    learned = slice(model.size - model.state)
+    expected = reference.torch_gradient(model, weights, x, y)
+    np.testing.assert_allclose(actual[learned], expected[learned], atol=1e-5 * np.abs(expected).max())
 
 
-def test_ids_are_embedded(rng: np.random.Generator) -> None:
+def test_embedding_gradient(rng: np.random.Generator) -> None:
     layers = [{"type": "embedding", "units": 4}, {"type": "lstm", "units": 5}]
     config = {"layers": [*layers, {"time_distributed": True}]}
-    which = Model(ModelConfig.model_validate(config), (6,), 7, positions=6)
-    assert [layer.outputs for layer in which.layers] == [(6, 4), (6, 5), (6, 7)]
+    model = Model(ModelConfig.model_validate(config), (6,), 7, positions=6)
+    assert [layer.outputs for layer in model.layers] == [(6, 4), (6, 5), (6, 7)]
     x = rng.integers(0, 7, (ROWS, 6))
-    weights, gradient = which.initial_weights(1).astype(np.float64), np.empty(which.size)
-    learner = exact_learner(which, ROWS)
-    answers = rng.integers(0, 7, (ROWS, 6)).astype(np.int32)
-    answers[0, 3:] = -1  # as after the end of a short text
-    result = learner.gradient(weights, x.astype(np.float32), answers, gradient)
+    weights, gradient = model.initial_weights(1).astype(np.float64), np.empty(model.size)
+    learner = exact_learner(model, ROWS)
+    labels = rng.integers(0, 7, (ROWS, 6)).astype(np.int32)
+    labels[0, 3:] = -1  # padding after the end of a short text
+    result = learner.gradient(weights, x.astype(np.float32), labels, gradient)
     table = gradient[:28].reshape(7, 4)
     counted = [*x[0, :3], *x[1:].reshape(-1)]
     assert (np.abs(table).sum(axis=1) > 0).tolist() == np.isin(range(7), counted).tolist()
-    moved = weights.copy()
-    moved[4 * x[1, 0]] += 1e-6
+    perturbed = weights.copy()
+    perturbed[4 * x[1, 0]] += 1e-6
     slope = (
-        learner.evaluate(moved, x.astype(np.float32), answers).sums["loss"] - result.sums["loss"]
+        learner.evaluate(perturbed, x.astype(np.float32), labels).sums["loss"] - result.sums["loss"]
     ) / 1e-6
     assert table[x[1, 0], 0] == pytest.approx(slope, abs=1e-5)
 
 
-def test_a_frozen_layer_keeps_its_weights_and_lies_behind_the_others() -> None:
-    which = model([{"units": 5, "frozen": True}, {"units": 4}])
-    assert [tensor.name for tensor in which.layout] == [
+def test_frozen_layer_is_packed_last_and_has_zero_gradient() -> None:
+    model = build_model([{"units": 5, "frozen": True}, {"units": 4}])
+    assert [tensor.name for tensor in model.layout] == [
         *("layers.1.weight", "layers.1.bias", "layers.2.weight", "layers.2.bias"),
         *("layers.0.weight", "layers.0.bias"),
     ]
-    assert which.state == 24 * 5 + 5
-    gradient = np.ones(which.size)
+    assert model.state == 24 * 5 + 5
+    gradient = np.ones(model.size)
     x = np.ones((2, 24), np.float32)
-    weights = which.initial_weights(1).astype(np.float64)
-    exact_learner(which, 2).gradient(weights, x, np.array([0, 2], np.int32), gradient)
-    assert not gradient[-which.state :].any()
-    assert gradient[: -which.state].any()
+    weights = model.initial_weights(1).astype(np.float64)
+    exact_learner(model, 2).gradient(weights, x, np.array([0, 2], np.int32), gradient)
+    assert not gradient[-model.state :].any()
+    assert gradient[: -model.state].any()
 
 
-def test_the_running_moments_move_towards_those_of_a_minibatch(rng: np.random.Generator) -> None:
-    which = model([{"units": 5, "activation": "identity"}, {"type": "batch_norm", "decay": 0.75}])
-    weights, gradient = which.initial_weights(1).astype(np.float64), np.empty(which.size)
+def test_batch_norm_updates_running_statistics(rng: np.random.Generator) -> None:
+    model = build_model(
+        [{"units": 5, "activation": "identity"}, {"type": "batch_norm", "decay": 0.75}]
+    )
+    weights, gradient = model.initial_weights(1).astype(np.float64), np.empty(model.size)
     x, y = minibatch(rng)
-    exact_learner(which, ROWS).gradient(weights, x, y, gradient)
+    exact_learner(model, ROWS).gradient(weights, x, y, gradient)
     inputs = x @ weights[: 24 * 5].reshape(24, 5)
-    mean, variance = (weights - gradient / ROWS)[-which.state :].reshape(2, 5)
+    mean, variance = (weights - gradient / ROWS)[-model.state :].reshape(2, 5)
     np.testing.assert_allclose(mean, 0.25 * inputs.mean(axis=0), atol=1e-6)
     np.testing.assert_allclose(variance, 0.75 + 0.25 * inputs.var(axis=0, ddof=1), rtol=1e-4)
 
 
-def test_several_inputs_and_outputs_share_an_example() -> None:
+def test_multiple_inputs_and_outputs() -> None:
     config = ModelConfig.model_validate(
         {
             "inputs": {"left": [2, 3], "right": [4]},
@@ -277,13 +277,13 @@ def test_several_inputs_and_outputs_share_an_example() -> None:
             ],
         }
     )
-    which = Model(config, (10,), 3)
-    weights = which.initial_weights(1).astype(np.float64)
-    learner, gradient = exact_learner(which, 2), np.empty(which.size)
+    model = Model(config, (10,), 3)
+    weights = model.initial_weights(1).astype(np.float64)
+    learner, gradient = exact_learner(model, 2), np.empty(model.size)
     x = np.arange(20, dtype=np.float32).reshape(2, 10) / 10
     targets = np.array([[0.5, 1, 0], [2, 0, 0]], np.float32)
     result = learner.gradient(weights, x, targets, gradient)
-    outputs = HostForward(which, weights.astype(np.float32))(x)
+    outputs = HostForward(model, weights.astype(np.float32))(x)
     price = np.square(outputs[:, 0] - targets[:, 0]).sum()
     sold = (np.logaddexp(0, outputs[:, 1:]) - outputs[:, 1:] * targets[:, 1:]).mean(axis=1).sum()
     assert result.sums["loss"] == pytest.approx(price + 0.5 * sold, rel=1e-5)
@@ -291,35 +291,38 @@ def test_several_inputs_and_outputs_share_an_example() -> None:
 
 
 @pytest.mark.parametrize(
-    ("layers", "said"),
+    ("layers", "message"),
     [
         (
             [{"units": 3, "name": "a"}, {"inputs": ["b"]}],
-            r"layers\.1: takes 'b', .* \(there are input, a\)",
+            r"layers\.1: input 'b' is not an earlier layer \(available: input, a\)",
         ),
-        ([{"units": 3, "name": "a"}, {"inputs": ["input"]}], "a leads to no output"),
+        ([{"units": 3, "name": "a"}, {"inputs": ["input"]}], "a is not connected to any output"),
         (
             [{"units": 3, "name": "a"}, {"units": 3, "name": "a"}, {}],
             r"layers\.1 \(a\): another layer",
         ),
         (
             [{"units": 3}, {"type": "add", "inputs": ["0", "input"]}, {}],
-            r"one shape.*\[3\], \[24\]",
+            r"equal shape.*\[3\], \[24\]",
         ),
-        ([{"type": "lstm", "units": 3}, {}], r"lstm takes a sequence \[steps, features\].*\[24\]"),
+        (
+            [{"type": "lstm", "units": 3}, {}],
+            r"lstm expects a sequence \[steps, features\].*\[24\]",
+        ),
         (
             [{"type": "reshape", "shape": [5, 5]}, {}],
-            r"\[5, 5\] has 25 numbers, but is given \[24\]",
+            r"cannot reshape \[24\] to \[5, 5\]",
         ),
         (
             [{"type": "reshape", "shape": [4, 6]}, {"type": "self_attention", "num_heads": 4}, {}],
-            "heads: 4 do not divide the 6 features",
+            "num_heads: 4 does not divide the 6 input features",
         ),
-        ([{"units": 3}, {"type": "batch_norm", "frozen": True}, {}], "a layer below it learns"),
-        ([{"units": 3, "frozen": True}], "an output has no layer that learns"),
-        ([{"type": "block", "layers": [{"units": 3}]}], "that of an activation, but losses take"),
+        ([{"units": 3}, {"type": "batch_norm", "frozen": True}, {}], "after a trainable layer"),
+        ([{"units": 3, "frozen": True}], "no trainable layer"),
+        ([{"type": "block", "layers": [{"units": 3}]}], "has an activation, but the loss"),
         ([{"type": "block", "layers": [{}]}, {}], r"layers\.0\.layers\.0: units: missing"),
-        ([{"type": "slice", "start": 0, "stop": 3}, {"type": "flatten"}], "no layer that learns"),
+        ([{"type": "slice", "start": 0, "stop": 3}, {"type": "flatten"}], "no trainable layer"),
         (
             [
                 {
@@ -329,16 +332,16 @@ def test_several_inputs_and_outputs_share_an_example() -> None:
                 },
                 {},
             ],
-            "beyond 4,096 layers: repeat fewer blocks",
+            "more than 4,096 layers",
         ),
     ],
 )
-def test_a_layer_that_does_not_fit_is_named(layers: list[dict[str, Any]], said: str) -> None:
-    with pytest.raises(ModelError, match=said):
+def test_graph_errors_name_the_layer(layers: list[dict[str, Any]], message: str) -> None:
+    with pytest.raises(ModelError, match=message):
         Model(ModelConfig.model_validate({"layers": layers}), (24,), 3)
 
 
-def test_layers_in_python_have_the_keys_of_a_recipe() -> None:
+def test_python_api_matches_recipe_keys() -> None:
     layers = (nodes.Layer(units=64), nodes.Layer("dropout", rate=0.2), nodes.Layer())
     written = {"layers": [{"units": 64}, {"type": "dropout", "rate": 0.2}, {}]}
     assert (
@@ -348,20 +351,20 @@ def test_layers_in_python_have_the_keys_of_a_recipe() -> None:
         nodes.Layer("dropout")
     with pytest.raises(ModelError, match=r"model\.layers\.0\.units: missing"):
         nodes.Sequential(nodes.Layer(), nodes.Layer())
-    with pytest.raises(ModelError, match=r"layers\.1\.inputs: only a nodes\.Graph"):
+    with pytest.raises(ModelError, match=r"layers\.1\.inputs: not allowed in Sequential"):
         nodes.Sequential(nodes.Layer(units=3), nodes.Layer(inputs=["0"]))
 
 
-def test_outputs_are_layers_of_their_own() -> None:
+def test_outputs_must_be_distinct_existing_layers() -> None:
     layers = [{"units": 2, "name": "a"}, {"units": 1, "name": "b", "inputs": ["a"]}]
-    with pytest.raises(ValidationError, match="no layer is called 'c'; there are a, b"):
+    with pytest.raises(ValidationError, match=r"no layer is named 'c' \(available: a, b\)"):
         ModelConfig.model_validate({"layers": layers, "outputs": [{"layer": "c"}]})
     twice = {"layers": [{"units": 1, "name": "a"}], "outputs": [{"layer": "a"}, {"layer": "a"}]}
-    with pytest.raises(ModelError, match="two are the same layer"):
+    with pytest.raises(ModelError, match="two outputs use the same layer"):
         Model(ModelConfig.model_validate(twice), (24,), 2)
 
 
-def test_a_loss_for_probabilities_takes_targets_as_they_are(rng: np.random.Generator) -> None:
+def test_binary_cross_entropy_requires_unscaled_targets(rng: np.random.Generator) -> None:
     x, y = rng.standard_normal((40, 3)).astype(np.float32), np.arange(40, dtype=np.float32) % 2
     schema = Schema("regression", (3,), 1, target=TargetScale((0.5,), (0.5,)))
     config = ModelConfig.model_validate({"layers": [{}], "loss": "binary_cross_entropy"})
@@ -372,25 +375,25 @@ def test_a_loss_for_probabilities_takes_targets_as_they_are(rng: np.random.Gener
     with pytest.raises(ModelError, match=r"data\.standardize_target = false"):
         Model.for_dataset(config, data(schema, y[:, None]))
     plain = replace(schema, target=None)
-    with pytest.raises(ModelError, match="from 0 to 1, but there is one of 2"):
+    with pytest.raises(ModelError, match=r"in \[0, 1\], but found 2"):
         Model.for_dataset(config, data(plain, 2 * y[:, None]))
-    which = Model.for_dataset(config, data(plain, y[:, None]))
-    np.testing.assert_allclose(which.predictions(np.array([[0.0], [-800.0]])), [[0.5], [0.0]])
+    model = Model.for_dataset(config, data(plain, y[:, None]))
+    np.testing.assert_allclose(model.predictions(np.array([[0.0], [-800.0]])), [[0.5], [0.0]])
 
 
-def test_ids_are_whole_numbers_of_the_vocabulary(rng: np.random.Generator) -> None:
+def test_embedding_ids_must_be_in_vocabulary(rng: np.random.Generator) -> None:
     layers = [{"type": "embedding", "units": 2, "vocab_size": 5}, {}]
     config = ModelConfig.model_validate({"layers": layers})
     x, y = rng.integers(0, 6, (40, 3)).astype(np.float32), np.zeros(40, np.int32)
     x[0] = 5
     data = Dataset("rows", Schema("classification", (3,), 2), x, y, x[:0], y[:0], x[:0], y[:0])
-    with pytest.raises(ModelError, match=r"whole numbers from 0 to 4.*data\.standardize = false"):
+    with pytest.raises(ModelError, match=r"integer ids from 0 to 4.*data\.standardize = false"):
         Model.for_dataset(config, data)
 
 
-def test_masks_and_ids_among_several_inputs_are_not_standardized(rng: np.random.Generator) -> None:
+def test_standardized_masks_and_ids_are_rejected(rng: np.random.Generator) -> None:
     x, y = rng.integers(0, 2, (40, 9)).astype(np.float32), np.zeros(40, np.int32)
-    x[:, 3] = 1  # a step that every row has would be 0, and hidden
+    x[:, 3] = 1  # standardizing would turn this constant mask column into 0
     layers = [
         {"type": "embedding", "units": 2, "vocab_size": 2, "inputs": ["words"]},
         {"type": "lstm", "units": 2, "inputs": ["0", "mask"], "return_sequences": False},
@@ -399,13 +402,13 @@ def test_masks_and_ids_among_several_inputs_are_not_standardized(rng: np.random.
     ]
     inputs = {"words": [3], "mask": [3], "others": [3]}
     config = ModelConfig.model_validate({"layers": layers, "inputs": inputs})
-    for kept, says in ((0, "0 takes whole numbers"), (3, "1 takes a mask"), (6, None)):
+    for kept, message in ((0, "0 expects integer ids"), (3, "1 expects a mask"), (6, None)):
         transform = Transform.fit(x, marks=np.arange(9) < kept)
         ready = transform.apply(x)
         schema = Schema("classification", (9,), 2, transform=transform)
         data = Dataset("rows", schema, ready, y, x[:0], y[:0], x[:0], y[:0])
-        if says is None:
+        if message is None:
             Model.for_dataset(config, data)
             continue
-        with pytest.raises(ModelError, match=rf"{says}.* data\.standardize = false"):
+        with pytest.raises(ModelError, match=rf"{message}.* data\.standardize = false"):
             Model.for_dataset(config, data)

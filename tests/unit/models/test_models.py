@@ -12,7 +12,7 @@ def config(*units: int | None, **keys: object) -> ModelConfig:
     return ModelConfig.model_validate({"layers": layers, **keys})
 
 
-def test_parameters_lie_packed_in_order() -> None:
+def test_parameters_are_packed_in_order() -> None:
     model = Model(config(5, None), shape=(3,), outputs=2)
     assert [(t.name, t.offset, t.shape) for t in model.layout] == [
         ("layers.0.weight", 0, (3, 5)),
@@ -26,7 +26,7 @@ def test_parameters_lie_packed_in_order() -> None:
 
 
 @pytest.mark.parametrize(("init", "bound"), [("glorot", (6 / 300) ** 0.5), ("he", 0.06**0.5)])
-def test_first_weights_are_uniform_and_biases_zero(init: str, bound: float) -> None:
+def test_initial_weights_are_uniform_and_biases_zero(init: str, bound: float) -> None:
     model = Model(config(200, None, init=init), shape=(100,), outputs=10)
     weights = model.initial_weights(3)
     assert weights.dtype == np.float32
@@ -38,7 +38,7 @@ def test_first_weights_are_uniform_and_biases_zero(init: str, bound: float) -> N
     assert not weights[100 * 200 : 100 * 200 + 200].any()
 
 
-def test_first_weights_follow_the_seed_alone() -> None:
+def test_initial_weights_depend_only_on_seed() -> None:
     model = Model(config(8, None), shape=(4,), outputs=3)
     again = Model(config(8, 3), shape=(4,), outputs=3)
     np.testing.assert_array_equal(model.initial_weights(7), again.initial_weights(7))
@@ -47,15 +47,15 @@ def test_first_weights_follow_the_seed_alone() -> None:
     assert not np.array_equal(pair[:16], pair[20:36])
 
 
-def test_the_last_layer_must_fit_the_data() -> None:
+def test_output_units_must_match_data() -> None:
     with pytest.raises(ModelError, match=r"model\.layers\.1\.units: is 9, but the data has 10"):
         Model(config(5, 9), shape=(3,), outputs=10)
 
 
-def test_the_loss_must_fit_the_task() -> None:
+def test_loss_must_match_task() -> None:
     digits = load_dataset(DataConfig(source="digits"))
     assert Model.for_dataset(config(64, None), digits).size == 64 * 64 + 64 + 640 + 10
-    with pytest.raises(ModelError, match=r'model\.loss: is "mean_squared_error"'):
+    with pytest.raises(ModelError, match=r'model\.loss: "mean_squared_error" is not a'):
         Model.for_dataset(config(64, None, loss="mean_squared_error"), digits)
 
 
@@ -71,6 +71,6 @@ def test_the_loss_must_fit_the_task() -> None:
         {"layers": [{"units": 3}], "optimizer": "adam"},
     ],
 )
-def test_models_that_make_no_sense_are_refused(values: dict[str, object]) -> None:
+def test_invalid_model_config_is_rejected(values: dict[str, object]) -> None:
     with pytest.raises(ValidationError):
         ModelConfig.model_validate(values)

@@ -1,4 +1,4 @@
-"""First weights from the file of another model."""
+"""Warm start from another model's file."""
 
 from pathlib import Path
 from typing import Any
@@ -15,25 +15,25 @@ from nodes.models.warm_start import warm_start
 
 @pytest.fixture
 def rows(rng: np.random.Generator) -> np.ndarray:
-    """Raw features of the new run; the third was constant in the old one."""
+    """Raw features of the new run. The third feature was constant in the old run."""
     return rng.normal(size=(50, 4)) * [1, 20, 3, 0.1] + [0, 70, 1, 5]
 
 
-def adopted(
-    folder: Path, rows: np.ndarray, config: dict[str, Any]
+def warm_started(
+    directory: Path, rows: np.ndarray, config: dict[str, Any]
 ) -> tuple[HostForward, Transform, HostForward, Transform, str]:
-    """Return the old model and the new one, each with its transform, and what is said of them."""
+    """Return the old and the warm-started model, each with its transform, and the log line."""
     model = Model(ModelConfig.model_validate(config), (4,), 2)
     before = rows * [1, 2, 0, 1] + [0, 5, 1, 0]
     old, new = Transform.fit(before), Transform.fit(rows)
     weights, first = model.initial_weights(1), model.initial_weights(2)
     schema = Schema("classification", (4,), 2, transform=old)
-    write_model(folder / "old.safetensors", weights, model, schema, "{}")
-    told = warm_start(model, folder / "old.safetensors", first, new)
-    return HostForward(model, weights), old, HostForward(model, first), new, told
+    write_model(directory / "old.safetensors", weights, model, schema, "{}")
+    message = warm_start(model, directory / "old.safetensors", first, new)
+    return HostForward(model, weights), old, HostForward(model, first), new, message
 
 
-def test_dense_layers_see_the_scale_that_they_learned_on(tmp_path: Path, rows: np.ndarray) -> None:
+def test_dense_layers_are_rescaled_to_new_standardization(tmp_path: Path, rows: np.ndarray) -> None:
     graph = {
         "inputs": {"a": [1], "b": [3]},
         "layers": [
@@ -44,20 +44,20 @@ def test_dense_layers_see_the_scale_that_they_learned_on(tmp_path: Path, rows: n
         ],
     }
     for config in ({"layers": [{"units": 5, "frozen": True}, {}]}, graph):
-        before, old, after, new, told = adopted(tmp_path, rows, config)
+        before, old, after, new, message = warm_started(tmp_path, rows, config)
         x = old.apply(rows)
-        x[:, 2] = new.apply(rows)[:, 2]  # its weights learned nothing: they need no other scale
+        x[:, 2] = new.apply(rows)[:, 2]  # a constant feature is not rescaled
         np.testing.assert_allclose(after(new.apply(rows)), before(x), atol=1e-5)
-        assert "another scale" not in told
+        assert "scaled differently" not in message
 
 
-def test_layers_that_cannot_follow_the_scale_are_told(tmp_path: Path, rows: np.ndarray) -> None:
+def test_layers_that_cannot_be_rescaled_are_reported(tmp_path: Path, rows: np.ndarray) -> None:
     layers = [{"type": "layer_norm", "name": "even"}, {"units": 5}, {}]
-    *_, told = adopted(tmp_path, rows, {"layers": layers})
-    assert "another scale than there for layer even: bring" in told
+    *_, message = warm_started(tmp_path, rows, {"layers": layers})
+    assert "scaled differently than in that file for layer even:" in message
 
 
-def test_equal_scales_leave_the_weights_as_they_are(tmp_path: Path, rows: np.ndarray) -> None:
+def test_same_standardization_leaves_weights_unchanged(tmp_path: Path, rows: np.ndarray) -> None:
     model = Model(ModelConfig.model_validate({"layers": [{}]}), (4,), 2)
     schema = Schema("classification", (4,), 2, transform=Transform.fit(rows))
     write_model(tmp_path / "old.safetensors", model.initial_weights(1), model, schema, "{}")

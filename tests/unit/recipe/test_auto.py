@@ -1,4 +1,4 @@
-"""The recipe that is made for a file of data."""
+"""Recipes inferred from a data file."""
 
 from pathlib import Path
 
@@ -17,63 +17,65 @@ PEOPLE = "id,name,sex,age,fare,survived\n" + "".join(
 )
 
 
-def made(folder: Path, text: str = PEOPLE, name: str = "people.csv", **flags: object) -> Recipe:
-    (folder / name).write_text(text)
+def infer(directory: Path, text: str = PEOPLE, name: str = "people.csv", **flags: object) -> Recipe:
+    (directory / name).write_text(text)
     given = {key.replace("__", "."): value for key, value in flags.items()}
-    return load_recipe(folder / name, flags=given, environ={}).config
+    return load_recipe(directory / name, flags=given, environ={}).config
 
 
-def test_a_table_decides_what_is_sensible(
+def test_data_keys_are_inferred_from_a_table(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    recipe = made(tmp_path)
+    recipe = infer(tmp_path)
     data = recipe.data
     assert (recipe.name, data.path) == ("people", tmp_path / "people.csv")
     assert (data.label, data.task) == ("survived", "classification")
     assert (data.drop, data.missing) == (("id", "name"), "mean")
-    said = capsys.readouterr().err.splitlines()
-    assert len(said) == 2
-    assert "classification of column 'survived' (the last column: --label names another)" in said[0]
-    assert "--set data.task=regression predicts numbers" in said[0]
-    assert "left out 'id' (counts the rows), 'name' (200 different texts); --set" in said[1]
+    lines = capsys.readouterr().err.splitlines()
+    assert len(lines) == 2
+    assert (
+        "classification of column 'survived' (the last column; --label selects another)" in lines[0]
+    )
+    assert "--set data.task=regression predicts numbers" in lines[0]
+    assert "dropped 'id' (row index), 'name' (200 distinct strings); --set" in lines[1]
 
 
 @pytest.mark.parametrize(
     ("label", "task"),
     [
         ("fare", "regression"),  # fractions
-        ("age", "regression"),  # 50 different numbers
+        ("age", "regression"),  # 50 distinct numbers
         ("sex", "classification"),
         (-1, "classification"),
     ],
 )
-def test_a_label_of_many_numbers_is_a_quantity(tmp_path: Path, label: str | int, task: str) -> None:
-    assert made(tmp_path, data__label=label).data.task == task
+def test_task_is_inferred_from_the_label(tmp_path: Path, label: str | int, task: str) -> None:
+    assert infer(tmp_path, data__label=label).data.task == task
 
 
 @pytest.mark.parametrize(("label", "odd"), [("{}", "90+"), ('"${},500"', "$0,500")])
-def test_a_label_of_numbers_and_a_text_is_no_class(tmp_path: Path, label: str, odd: str) -> None:
+def test_malformed_numeric_label_is_rejected(tmp_path: Path, label: str, odd: str) -> None:
     rows = "".join(f"{i / 7:.2f},{label.format(i % 80)}\n" for i in range(200))
     text = f"size,age\n{rows}1,90+\n"
     with pytest.raises(DataError) as caught:
-        made(tmp_path, text)
+        infer(tmp_path, text)
     assert f"column 'age' is {odd!r}, not a number: correct it, or predict" in str(caught.value)
-    assert made(tmp_path, text, data__task="classification").data.task == "classification"
+    assert infer(tmp_path, text, data__task="classification").data.task == "classification"
 
 
-def test_what_is_given_is_not_chosen(tmp_path: Path) -> None:
+def test_user_keys_override_inference(tmp_path: Path) -> None:
     flags = {"data__label": "age", "data__task": "classification", "data__missing": "drop"}
-    recipe = made(tmp_path, **flags, data__drop="name", train__epochs=7)
+    recipe = infer(tmp_path, **flags, data__drop="name", train__epochs=7)
     assert (recipe.data.task, recipe.data.missing) == ("classification", "drop")
     assert recipe.train.epochs == 7
 
 
-def test_useless_columns_stay_left_out_beside_those_that_are_given(
+def test_inferred_drops_extend_user_drops(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert made(tmp_path, data__drop="fare").data.drop == ("fare", "id", "name")
-    assert made(tmp_path, data__drop=[]).data.drop == ()
-    assert made(tmp_path, data__columns="id,age").data.drop == ()
+    assert infer(tmp_path, data__drop="fare").data.drop == ("fare", "id", "name")
+    assert infer(tmp_path, data__drop=[]).data.drop == ()
+    assert infer(tmp_path, data__columns="id,age").data.drop == ()
     sets = ["data.drop=fare"]
     assert load_recipe(tmp_path / "people.csv", sets=sets, environ={}).config.data.drop[1:] == (
         "id",
@@ -81,23 +83,27 @@ def test_useless_columns_stay_left_out_beside_those_that_are_given(
     )
 
 
-def test_dates_are_left_out_and_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_date_columns_are_dropped_and_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     rows = "".join(f"c{i}x,2024-01-{i % 28 + 1:02},{i * 3},{i % 2}\n" for i in range(300))
-    recipe = made(tmp_path, f"customer_id,signup,size,churn\n{rows}")
+    recipe = infer(tmp_path, f"customer_id,signup,size,churn\n{rows}")
     assert recipe.data.drop == ("customer_id", "signup")
-    assert "'customer_id' (300 different texts), 'signup' (dates); make" in capsys.readouterr().err
+    assert (
+        "'customer_id' (300 distinct strings), 'signup' (dates); convert" in capsys.readouterr().err
+    )
     assert load_dataset(recipe.data).features == 1
 
 
-def test_a_column_that_only_needs_a_hand_is_not_left_out(tmp_path: Path) -> None:
+def test_malformed_numeric_column_is_not_dropped(tmp_path: Path) -> None:
     rows = "".join(f"${i}.5,{i * 3},{i % 2}\n" for i in range(60))
-    assert made(tmp_path, f"price,size,label\n{rows}$7,x,1\n").data.drop == ()
+    assert infer(tmp_path, f"price,size,label\n{rows}$7,x,1\n").data.drop == ()
 
 
 def test_a_table_may_have_any_suffix(tmp_path: Path) -> None:
-    assert made(tmp_path, name="adult.data").data.kind == "csv"
-    with pytest.raises(ConfigurationError, match=r"if it is no .* --set data\.source=csv"):
-        made(tmp_path, name="adult.test")
+    assert infer(tmp_path, name="adult.data").data.kind == "csv"
+    with pytest.raises(ConfigurationError, match=r"not a recipe, add --set data\.source=csv"):
+        infer(tmp_path, name="adult.test")
     sets = ["data.source=csv"]
     data = load_recipe(tmp_path / "adult.test", sets=sets, environ={}).config.data
     assert (data.path, data.label) == (tmp_path / "adult.test", "survived")
@@ -105,40 +111,40 @@ def test_a_table_may_have_any_suffix(tmp_path: Path) -> None:
 
 def test_decimal_commas_are_kept_in_the_recipe(tmp_path: Path) -> None:
     rows = "".join(f"{i % 9},5;{i % 7};{'xy'[i % 2]}\n" for i in range(60))
-    assert made(tmp_path, f"a;b;label\n{rows}").data.decimal == ","
-    assert made(tmp_path).data.decimal is None
+    assert infer(tmp_path, f"a;b;label\n{rows}").data.decimal == ","
+    assert infer(tmp_path).data.decimal is None
 
 
-def test_more_rows_take_fewer_epochs_and_larger_minibatches(tmp_path: Path) -> None:
+def test_larger_tables_get_fewer_epochs_and_larger_batches(tmp_path: Path) -> None:
     rows = [f"{i * 0.37 % 1:.3f},{i % 2}\n" for i in range(20_000)]
-    small, large = (made(tmp_path, "".join(rows[:count])).train for count in (200, 20_000))
+    small, large = (infer(tmp_path, "".join(rows[:count])).train for count in (200, 20_000))
     assert small.epochs > large.epochs
     assert small.batch_size < large.batch_size
 
 
-def test_arrays_get_a_recipe_too(tmp_path: Path) -> None:
+def test_recipe_is_inferred_for_npz(tmp_path: Path) -> None:
     np.savez(tmp_path / "mine.npz", x=np.arange(60.0).reshape(20, 3), y=np.arange(20) % 2)
     recipe = load_recipe(tmp_path / "mine.npz", environ={}).config
     assert (recipe.data.kind, recipe.name) == ("npz", "mine")
 
 
 @pytest.mark.parametrize(
-    ("wanted", "title"),
+    ("source", "title"),
     [("digits", "digits"), ("a/b.toml", "b"), ("a/b.csv", "b"), ("a/b.csv.gz", "b")],
 )
-def test_a_run_is_called_by_its_file(wanted: str, title: str) -> None:
-    assert recipe_name(wanted) == title
+def test_recipe_name_defaults_to_file_name(source: str, title: str) -> None:
+    assert recipe_name(source) == title
 
 
-def test_a_recipe_that_has_a_name_gives_it_to_its_runs(tmp_path: Path) -> None:
+def test_name_key_overrides_file_name(tmp_path: Path) -> None:
     path = tmp_path / "recipe.toml"
     path.write_text('name = "pumps"\n')
     assert recipe_name(path) == "pumps"
     path.write_text("name = ")
-    assert recipe_name(path) == "recipe", "the error is told when the recipe is loaded"
+    assert recipe_name(path) == "recipe", "the error is reported when the recipe is loaded"
 
 
-def test_a_folder_of_images_is_brought_to_one_size(
+def test_image_directory_gets_default_image_size(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     photos = tmp_path / "photos.2024"
@@ -151,17 +157,13 @@ def test_a_folder_of_images_is_brought_to_one_size(
         "images",
         (64, 64),
     )
-    assert (
-        "images are brought to 64 by 64 pixels; --set data.image_size=" in capsys.readouterr().err
-    )
+    assert "images are resized to 64x64 pixels; --set data.image_size=" in capsys.readouterr().err
     recipe = load_recipe(photos, sets=["data.image_size=[32,48]"], environ={}).config
     assert recipe.data.image_size == (32, 48)
     assert not capsys.readouterr().err
 
 
-def test_a_folder_of_images_may_lie_in_the_home_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_image_directory_path_expands_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "photos/cat").mkdir(parents=True)
     (tmp_path / "photos/cat/1.jpg").touch()
@@ -169,7 +171,7 @@ def test_a_folder_of_images_may_lie_in_the_home_folder(
     assert recipe_name("~/photos") == "photos"
 
 
-def test_data_of_the_root_keep_their_name_because_each_machine_has_its_own_root(
+def test_paths_under_data_root_stay_relative(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root, other = tmp_path / "root", tmp_path / "other"
@@ -179,13 +181,13 @@ def test_data_of_the_root_keep_their_name_because_each_machine_has_its_own_root(
     other.mkdir()
     images = tmp_path / "images.toml"
     images.write_text('[data]\npath = "photos"\n')
-    for folder, given in [(other, root), (root, root), (root, ".")]:
-        monkeypatch.chdir(folder)
+    for directory, given in [(other, root), (root, root), (root, ".")]:
+        monkeypatch.chdir(directory)
         environ = {"PARAMSERVER_DATA": str(given)}
-        for wanted, name in [("people.csv", "people.csv"), (images, "photos")]:
-            data = load_recipe(wanted, environ=environ).config.data
+        for source, name in [("people.csv", "people.csv"), (images, "photos")]:
+            data = load_recipe(source, environ=environ).config.data
             assert (data.path, data.root) == (Path(name), root)
     (other / "people.csv").write_text(PEOPLE)
     monkeypatch.chdir(other)
     data = load_recipe("people.csv", environ={"PARAMSERVER_DATA": str(root)}).config.data
-    assert data.path == other / "people.csv", "the current folder comes first"
+    assert data.path == other / "people.csv", "the current directory takes precedence"

@@ -1,4 +1,4 @@
-"""Logistic regression with a free bias, whose data term is computed in float32."""
+"""A logistic regression objective with an unregularized bias, computed in float32."""
 
 from __future__ import annotations
 

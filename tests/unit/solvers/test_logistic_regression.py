@@ -1,4 +1,4 @@
-"""Logistic regression on real data, from losses and vectors in float32."""
+"""The solvers on logistic regression with real data, in float32."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def problem(request: pytest.FixtureRequest, data_dir: Path) -> tuple[LogisticReg
 
 
 async def passes(function: LogisticRegression, goal: float, method: Method) -> int:
-    """Return the passes after which the objective has reached the goal."""
+    """Return the number of passes until the objective reaches `goal`."""
     vectors = MemoryVectors(np.float32, start=np.zeros(function.size))
     solver = await Solver.start(vectors, Function(vectors, function), method, "start")
     async for iteration in solver.run(StoppingCriteria()):
@@ -38,15 +38,15 @@ async def passes(function: LogisticRegression, goal: float, method: Method) -> i
     pytest.fail(f"{solver} stopped above {goal}: {solver.stopped}")
 
 
-async def test_lbfgs_needs_hardly_more_passes_than_scipys(
+async def test_lbfgs_pass_count_is_close_to_scipy(
     problem: tuple[LogisticRegression, float],
 ) -> None:
     function, goal = problem
-    theirs = 0
+    scipy_passes = 0
 
     def until_goal(weights: np.ndarray) -> tuple[float, np.ndarray]:
-        nonlocal theirs
-        theirs += 1
+        nonlocal scipy_passes
+        scipy_passes += 1
         value, gradient = function(weights)
         if value <= goal:
             raise StopIteration
@@ -55,9 +55,9 @@ async def test_lbfgs_needs_hardly_more_passes_than_scipys(
     with pytest.raises(StopIteration):
         minimize(until_goal, np.zeros(function.size), jac=True, method="L-BFGS-B", tol=1e-12)
     ours = await passes(function, goal, Lbfgs())
-    print(f"L-BFGS: {ours} passes, scipy's {theirs}")
-    # Another order of the columns, so other rounding, changes either by up to a tenth.
-    assert ours <= 1.25 * theirs
+    print(f"L-BFGS: {ours} passes, scipy's {scipy_passes}")
+    # Reordering the columns changes the rounding, and either count by up to 10 %.
+    assert ours <= 1.25 * scipy_passes
 
 
 async def test_conjugate_gradient_reaches_the_minimum(

@@ -1,4 +1,4 @@
-"""Each solver on functions whose minimum is known, and what it asks of its vectors."""
+"""Each solver on functions with a known minimum, and its use of the vector store."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ def rosenbrock(x: Array) -> tuple[float, Array]:
     return float(rosen(x)), rosen_der(x)
 
 
-def quadratic(condition: float, least: float = 0.0) -> Callable[[Array], tuple[float, Array]]:
+def quadratic(condition: float, minimum: float = 0.0) -> Callable[[Array], tuple[float, Array]]:
     def function(x: Array) -> tuple[float, Array]:
-        bends = np.geomspace(1, condition, len(x))
-        return least + float(bends @ (x - 1) ** 2) / 2, bends * (x - 1)
+        curvatures = np.geomspace(1, condition, len(x))
+        return minimum + float(curvatures @ (x - 1) ** 2) / 2, curvatures * (x - 1)
 
     return function
 
 
-async def minimized(
+async def solve(
     function: Callable[[Array], tuple[float, Array]],
     method: Callable[[int], Method],
     start: Sequence[float] | Array,
@@ -60,71 +60,73 @@ async def minimized(
 
 @fast_methods
 @pytest.mark.parametrize("start", [[-1.2, 1.0], [1.3, 0.7, 0.8, 1.9, 1.2] * 2], ids=["2", "10"])
-async def test_rosenbrock_has_the_minimizer_that_scipy_finds(
+async def test_rosenbrock_minimizer_matches_scipy(
     method: Callable[[int], Method], start: list[float]
 ) -> None:
-    solver, vectors, _ = await minimized(rosenbrock, method, start)
-    theirs = minimize(rosenbrock, start, jac=True, method="BFGS", options={"gtol": 1e-9})
-    np.testing.assert_allclose(vectors.arrays[solver.point.position], theirs.x, atol=1e-6)
+    solver, vectors, _ = await solve(rosenbrock, method, start)
+    scipy_result = minimize(rosenbrock, start, jac=True, method="BFGS", options={"gtol": 1e-9})
+    np.testing.assert_allclose(vectors.arrays[solver.point.position], scipy_result.x, atol=1e-6)
 
 
 @pytest.mark.parametrize(
     ("name", "condition"),
     [("lbfgs", 1e4), ("conjugate_gradient", 1e4), ("line_gradient_descent", 100)],
 )
-async def test_a_badly_conditioned_quadratic_has_the_minimizer_that_scipy_finds(
+async def test_ill_conditioned_quadratic_minimizer_matches_scipy(
     name: str, condition: float
 ) -> None:
     function, start = quadratic(condition), np.zeros(10)
-    solver, vectors, _ = await minimized(function, METHODS[name], start)
-    theirs = minimize(function, start, jac=True, method="BFGS", options={"gtol": 1e-9})
-    np.testing.assert_allclose(vectors.arrays[solver.point.position], theirs.x, atol=1e-6)
+    solver, vectors, _ = await solve(function, METHODS[name], start)
+    scipy_result = minimize(function, start, jac=True, method="BFGS", options={"gtol": 1e-9})
+    np.testing.assert_allclose(vectors.arrays[solver.point.position], scipy_result.x, atol=1e-6)
     assert solver.stopped is StopReason.GRADIENT_TOLERANCE
 
 
 @each_method
-async def test_a_pass_takes_two_requests_and_the_vectors_are_few(
+async def test_requests_per_pass_and_vector_count_are_bounded(
     method: Callable[[int], Method],
 ) -> None:
     limits = StoppingCriteria(max_passes=200)
-    solver, vectors, iterations = await minimized(rosenbrock, method, [-1.2, 1.0] * 5, limits)
+    solver, vectors, iterations = await solve(rosenbrock, method, [-1.2, 1.0] * 5, limits)
     assert len(iterations) > 20
     assert vectors.requests <= 2 * solver.passes
-    assert vectors.most <= (2 * 11 + 7 if method is METHODS["lbfgs"] else 8)
+    assert vectors.max_vectors <= (2 * 11 + 7 if method is METHODS["lbfgs"] else 8)
     assert set(solver.live_vectors) <= set(vectors.arrays)
 
 
-async def test_lbfgs_asks_for_new_dot_products_only() -> None:
-    solver, vectors, _ = await minimized(rosenbrock, METHODS["lbfgs"], [-1.2, 1.0] * 5)
+async def test_lbfgs_requests_only_new_dot_products() -> None:
+    solver, vectors, _ = await solve(rosenbrock, METHODS["lbfgs"], [-1.2, 1.0] * 5)
     assert vectors.dots <= (4 * 10 + 7) * solver.passes
 
 
 @each_method
-async def test_a_loaded_solver_goes_on_to_the_bit(method: Callable[[int], Method]) -> None:
+async def test_resumed_solver_is_bit_identical(method: Callable[[int], Method]) -> None:
     vectors = MemoryVectors(np.float32, start=[-1.2, 1.0] * 5)
     solver = await Solver.start(vectors, Function(vectors, rosenbrock), method(10), "start")
     saved: list[tuple[str, dict[str, Array]]] = []
-    whole = []
+    iterations = []
     async for iteration in solver.run(StoppingCriteria(max_passes=100)):
-        whole.append(iteration)
+        iterations.append(iteration)
         saved.append(
             (json.dumps(solver.save()), {n: vectors.arrays[n] for n in solver.live_vectors})
         )
-    for at in (0, 5, 17, len(whole) - 1):
+    for at in (0, 5, 17, len(iterations) - 1):
         state, arrays = saved[at]
         kept = MemoryVectors(np.float32, **arrays)
         loaded = Solver.load(json.loads(state), kept, Function(kept, rosenbrock), method(10))
         assert json.dumps(loaded.save()) == state
-        assert [i async for i in loaded.run(StoppingCriteria(max_passes=100))] == whole[at + 1 :]
+        assert [i async for i in loaded.run(StoppingCriteria(max_passes=100))] == iterations[
+            at + 1 :
+        ]
         assert loaded.save() == solver.save()
         for name in loaded.live_vectors:
             assert kept.arrays[name].tobytes() == vectors.arrays[name].tobytes()
 
 
 @each_method
-async def test_each_limit_stops_a_run_that_may_go_on(method: Callable[[int], Method]) -> None:
+async def test_each_criterion_stops_a_resumable_run(method: Callable[[int], Method]) -> None:
     vectors = MemoryVectors(np.float64, start=np.zeros(10))
-    objective = Function(vectors, quadratic(30, least=1))
+    objective = Function(vectors, quadratic(30, minimum=1))
     solver = await Solver.start(vectors, objective, method(10), "start")
     first = solver.point.gradient_norm
     assert [i async for i in solver.run(StoppingCriteria(max_passes=1))] == []
@@ -143,7 +145,7 @@ async def test_each_limit_stops_a_run_that_may_go_on(method: Callable[[int], Met
 
 
 @each_method
-async def test_a_run_keeps_to_its_passes_and_may_go_on_after_any_of_them(
+async def test_max_passes_is_respected_and_resumable(
     method: Callable[[int], Method],
 ) -> None:
     for passes in range(2, 60):
@@ -163,24 +165,24 @@ async def test_a_run_keeps_to_its_passes_and_may_go_on_after_any_of_them(
 
 
 @each_method
-async def test_a_start_at_the_minimum_or_out_of_reach_ends_the_run(
+async def test_optimal_or_non_finite_start_stops_immediately(
     method: Callable[[int], Method],
 ) -> None:
-    solver, _, iterations = await minimized(quadratic(10), method, np.ones(20))
+    solver, _, iterations = await solve(quadratic(10), method, np.ones(20))
     assert (solver.stopped, iterations) == (StopReason.GRADIENT_TOLERANCE, [])
-    solver, _, iterations = await minimized(lambda x: (math.nan, x), method, [1.0])
+    solver, _, iterations = await solve(lambda x: (math.nan, x), method, [1.0])
     assert (solver.stopped, iterations) == (StopReason.NOT_FINITE, [])
 
 
 @each_method
-async def test_rounding_ends_a_run_that_has_no_other_limit(
+async def test_rounding_stops_a_run_without_other_criteria(
     method: Callable[[int], Method],
 ) -> None:
     def lifted(x: Array) -> tuple[float, Array]:
         value, slopes = quadratic(10)(x)
         return float(np.float32(1000 + value)), slopes
 
-    solver, vectors, _ = await minimized(
+    solver, vectors, _ = await solve(
         lifted,
         method,
         np.full(20, 3.0),
@@ -191,7 +193,7 @@ async def test_rounding_ends_a_run_that_has_no_other_limit(
     np.testing.assert_allclose(vectors.arrays[solver.point.position], 1, atol=1e-2)
 
 
-async def test_solvers_with_their_own_prefix_share_vectors() -> None:
+async def test_prefixed_solvers_share_a_vector_store() -> None:
     vectors = MemoryVectors(np.float64, start=[-1.2, 1.0])
     objective = Function(vectors, rosenbrock)
     first = await Solver.start(vectors, objective, Lbfgs(), "start", prefix="1/")
@@ -204,7 +206,7 @@ async def test_solvers_with_their_own_prefix_share_vectors() -> None:
 
 
 @each_method
-async def test_what_was_saved_stays_until_the_next_iteration(
+async def test_saved_vectors_survive_until_next_iteration(
     method: Callable[[int], Method],
 ) -> None:
     vectors = MemoryVectors(np.float64, start=[-1.2, 1.0] * 5)

@@ -1,4 +1,4 @@
-"""Vectors in memory, and objectives over them, that count what they are asked for."""
+"""An in-memory vector store and objective that count their requests."""
 
 from __future__ import annotations
 
@@ -22,31 +22,31 @@ class MemoryVectors:
             name: np.asarray(values, dtype) for name, values in given.items()
         }
         self.requests = self.dots = 0
-        self.most = len(given)
+        self.max_vectors = len(given)
 
     async def compute(
         self,
-        made: Mapping[str, Terms],
+        create: Mapping[str, Terms],
         dots: Sequence[Pair] = (),
-        dropped: Collection[str] = (),
+        drop: Collection[str] = (),
     ) -> list[float]:
         self.requests += 1
         self.dots += len(dots)
-        for name, terms in made.items():
+        for name, terms in create.items():
             self.add(name, sum(c * self.arrays[of].astype(float) for of, c in terms.items()))
         products = [float(self.arrays[a].astype(float) @ self.arrays[b]) for a, b in dots]
-        for name in dropped:
+        for name in drop:
             del self.arrays[name]
         return products
 
     def add(self, name: str, values: Any) -> None:
         assert name not in self.arrays, f"{name} is written twice"
         self.arrays[name] = np.asarray(values).astype(self.dtype)
-        self.most = max(self.most, len(self.arrays))
+        self.max_vectors = max(self.max_vectors, len(self.arrays))
 
 
 class Function:
-    """An objective that a function of one array computes, with its gradient."""
+    """Adapts a function that returns (value, gradient) to the `Objective` protocol."""
 
     def __init__(
         self, vectors: MemoryVectors, function: Callable[[Array], tuple[float, Array]]
