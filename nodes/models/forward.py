@@ -27,7 +27,7 @@ class HostForward:
     """A `Forward` that runs in NumPy. It keeps no activations between calls, so it is thread-safe.
 
     It computes in float64 because float32 sums depend on the BLAS library and the batch size: by
-    about 1e-6 relative in a logit, which can be 2e-5 or more in a probability.
+    about 1e-6 in a logit, and by 2e-5 or more in a probability if the logits are large.
 
     Args:
         model: The model to run.

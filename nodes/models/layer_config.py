@@ -247,14 +247,14 @@ class LayerConfig(Section):
         values = {key: getattr(self, key) for key in type(self).model_fields}
         return {key: value for key, value in values.items() if value is not None}
 
-    def window(self, plane: Pair) -> Window:
-        """Return the convolution or pooling window for inputs of size `plane`, (height, width).
+    def window(self, input_size: Pair) -> Window:
+        """Return the convolution or pooling window for an input of (height, width).
 
         Raises:
             KernelError: The window is larger than the padded input.
         """
         if self.kernel_size is None:
-            return Window(plane, plane)
+            return Window(input_size, input_size)
         pooling, is_1d = "pool" in self.type, "1d" in self.type
 
         def pair(value: Pair | None, default: Pair, height_1d: int) -> Pair:
@@ -268,5 +268,5 @@ class LayerConfig(Section):
             pair(self.padding, (0, 0), 0),
             pair(self.dilation, (1, 1), 1),
         )
-        window.output_size(plane)
+        window.output_size(input_size)
         return window

@@ -103,7 +103,7 @@ def infer_recipe(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
 def _text_hint(config: DataConfig) -> str:
     """Return a hint with the command that trains on a text file."""
     command = shlex.join(["paramserver", "train", TEXT_RECIPE, "--data", str(config.path)])
-    return f"`{command}` trains one on it"
+    return f"`{command}` trains such a model"
 
 
 def _read(config: DataConfig) -> tuple[Table, str]:

@@ -71,7 +71,10 @@ class EarlyStoppingConfig(Section):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        check_metric_mode(self.metric, self.mode)
+        try:
+            check_metric_mode(self.metric, self.mode)
+        except ValueError as error:
+            raise field_error("metric", str(error)) from None
         return self
 
 

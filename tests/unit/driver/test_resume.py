@@ -57,7 +57,7 @@ def test_a_checkpoint_does_not_choose_what_is_sent_to_zookeeper() -> None:
     given = stored()
     given.spec.recipe["cluster"]["zookeeper"] = {"address": "zoo:2181", "auth_file": "/stored"}
     option = "cluster.zookeeper.auth_file"
-    with pytest.raises(ConfigurationError, match=rf"with --set {option}=FILE$"):
+    with pytest.raises(ConfigurationError, match=rf"use --set {option}=FILE$"):
         recipe_of(given, [], {})
     again = recipe_of(given, [f"{option}=/own"], {})
     assert again.cluster.zookeeper.auth_file == Path("/own")

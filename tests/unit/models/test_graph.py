@@ -207,7 +207,9 @@ def test_gradients_match_pytorch(name: str, rng: np.random.Generator) -> None:
     exact_learner(model, ROWS).gradient(weights.astype(np.float64), x, y, actual, PLACE)
     learned = slice(model.size - model.state)
     expected = reference.torch_gradient(model, weights, x, y)
-    np.testing.assert_allclose(actual[learned], expected[learned], atol=1e-5 * np.abs(expected).max())
+    np.testing.assert_allclose(
+        actual[learned], expected[learned], atol=1e-5 * np.abs(expected).max()
+    )
 
 
 def test_embedding_gradient(rng: np.random.Generator) -> None:
