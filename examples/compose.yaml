@@ -6,7 +6,7 @@
 #   docker compose -f examples/compose.yaml run --rm train digits --epochs 30
 #   docker compose -f examples/compose.yaml down
 #
-# The run's folder appears in examples/runs.
+# The run's directory appears in examples/runs.
 
 name: paramserver
 

@@ -1,12 +1,12 @@
-"""Train a network for handwritten digits on gradients that JAX computes, in any number of processes.
+"""Train a handwritten digit classifier with JAX gradients, in any number of processes.
 
-Install JAX (`pip install jax`). Start a shard, then this program in as many terminals as you
-like, also while others run:
+Install JAX (`pip install jax`). Start a shard, then run this script in as many terminals as you like;
+workers can join at any time:
 
     paramserver serve --embedded --listen 127.0.0.1:7000
     python examples/jax_gradients.py 127.0.0.1:7000
 
-All share one table, whose value is the pytree of the weights. It stays until you drop it:
+All workers share one table, which holds the pytree of weights. It persists until you drop it:
 
     paramserver tables drop digits-jax --join 127.0.0.1:7000
 """
@@ -24,7 +24,7 @@ STEPS, BATCH = 300, 64
 
 
 def predict(weights, x):
-    """Return the scores of the ten digits for each image."""
+    """Return the logits of the ten digits for each image."""
     *hidden, last = weights
     for layer in hidden:
         x = jax.nn.relu(x @ layer["w"] + layer["b"])
@@ -42,7 +42,7 @@ def main(address):
     """Train on the first 1,437 images, and test on the other 360."""
     rows = np.loadtxt(resources.files("nodes.data") / "bundled/digits.csv.gz", delimiter=",")
     x, y = np.float32(rows[:, :64] / 16), rows[:, 64].astype(np.int32)
-    random = np.random.default_rng()  # each process takes examples of its own
+    random = np.random.default_rng()  # each process samples its own minibatches
     initial = [
         {"w": random.normal(scale=inputs**-0.5, size=(inputs, units)), "b": np.zeros(units)}
         for inputs, units in [(64, 32), (32, 10)]
@@ -58,8 +58,8 @@ def main(address):
             batch = random.integers(1437, size=BATCH)
             table.push(gradients(table.pull(), x[batch], y[batch]))
         weights = table.pull()
-    guesses = predict(weights, x[1437:]).argmax(axis=1)
-    print(f"accuracy {(guesses == y[1437:]).mean():.3f}")
+    predictions = predict(weights, x[1437:]).argmax(axis=1)
+    print(f"accuracy {(predictions == y[1437:]).mean():.3f}")
 
 
 if __name__ == "__main__":

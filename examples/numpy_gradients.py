@@ -1,11 +1,11 @@
-"""Train a classifier of handwritten digits on gradients that numpy computes, in many processes.
+"""Train a handwritten digit classifier with numpy gradients, in any number of processes.
 
-Start a shard, then this program in as many terminals as you like, also while others run:
+Start a shard, then run this script in as many terminals as you like; workers can join at any time:
 
     paramserver serve --embedded --listen 127.0.0.1:7000
     python examples/numpy_gradients.py 127.0.0.1:7000
 
-All share one table of weights, which stays until you drop it:
+All workers share one table of weights, which persists until you drop it:
 
     paramserver tables drop digits-numpy --join 127.0.0.1:7000
 """
@@ -22,8 +22,8 @@ STEPS, BATCH = 400, 64
 
 def gradients(weights, x, y):
     """Return the gradients of the mean cross-entropy of softmax(x w + b)."""
-    scores = x @ weights["w"] + weights["b"]
-    error = np.exp(scores - scores.max(axis=1, keepdims=True))
+    logits = x @ weights["w"] + weights["b"]
+    error = np.exp(logits - logits.max(axis=1, keepdims=True))
     error /= error.sum(axis=1, keepdims=True)
     error[np.arange(len(y)), y] -= 1
     return {"w": x.T @ error / len(y), "b": error.mean(axis=0)}
@@ -33,7 +33,7 @@ def main(address):
     """Train on the first 1,437 images, and test on the other 360."""
     rows = np.loadtxt(resources.files("nodes.data") / "bundled/digits.csv.gz", delimiter=",")
     x, y = rows[:, :64] / 16, rows[:, 64].astype(int)
-    random = np.random.default_rng()  # each process takes examples of its own
+    random = np.random.default_rng()  # each process samples its own minibatches
     with paramserver.connect_sync(address) as client:
         table = client.create_table(
             "digits-numpy",
@@ -45,8 +45,8 @@ def main(address):
             batch = random.integers(1437, size=BATCH)
             table.push(gradients(table.pull(), x[batch], y[batch]))
         weights = table.pull()
-    guesses = (x[1437:] @ weights["w"] + weights["b"]).argmax(axis=1)
-    print(f"accuracy {(guesses == y[1437:]).mean():.3f}")
+    predictions = (x[1437:] @ weights["w"] + weights["b"]).argmax(axis=1)
+    print(f"accuracy {(predictions == y[1437:]).mean():.3f}")
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""Train a PyTorch model of handwritten digits in any number of processes, which share its parameters.
+"""Train a handwritten digit classifier with PyTorch, in any number of processes.
 
-Install PyTorch (`pip install torch`). Start a shard, then this program in as many terminals as you
-like, also while others run:
+Install PyTorch (`pip install torch`). Start a shard, then run this script in as many terminals as you
+like; workers can join at any time:
 
     paramserver serve --embedded --listen 127.0.0.1:7000
     python examples/pytorch_gradients.py 127.0.0.1:7000
 
-The shard's optimizer updates the parameters, so the program has none. They stay until you drop them:
+The optimizer runs on the shard, so the script needs none. The table persists until you drop it:
 
     paramserver tables drop digits-pytorch --join 127.0.0.1:7000
 """
@@ -33,7 +33,7 @@ def main(address):
     parameters = dict(model.named_parameters())
 
     def load(weights):
-        model.load_state_dict({name: torch.from_numpy(one) for name, one in weights.items()})
+        model.load_state_dict({name: torch.from_numpy(w) for name, w in weights.items()})
 
     with paramserver.connect_sync(address) as client:
         table = client.create_table(
@@ -44,14 +44,14 @@ def main(address):
         )
         for _ in range(STEPS):
             load(table.pull())
-            batch = torch.randint(1437, (BATCH,))  # each process takes examples of its own
+            batch = torch.randint(1437, (BATCH,))  # each process samples its own minibatches
             model.zero_grad()
             cross_entropy(model(x[batch]), y[batch]).backward()
-            table.push({name: one.grad for name, one in parameters.items()})
+            table.push({name: p.grad for name, p in parameters.items()})
         load(table.pull())
     with torch.no_grad():
-        guesses = model(x[1437:]).argmax(dim=1)
-    print(f"accuracy {(guesses == y[1437:]).float().mean():.3f}")
+        predictions = model(x[1437:]).argmax(dim=1)
+    print(f"accuracy {(predictions == y[1437:]).float().mean():.3f}")
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""Checkpoints: their file format, and how they are taken while a run trains."""
+"""Checkpoints: the on-disk format, and taking consistent snapshots while a run trains."""

@@ -1,4 +1,4 @@
-"""Takes checkpoints of a run while it trains: consistent snapshots, written off the event loop."""
+"""Takes consistent snapshots of a run while it trains, and writes them off the event loop."""
 
 from __future__ import annotations
 
@@ -31,31 +31,37 @@ from paramserver.wire.messages.scheduler import AwaitSnapshot, ResumeRun, Snapsh
 
 log = logging.getLogger(__name__)
 
-AHEAD = 4
-"""Steps from now until a snapshot in bsp is taken, at first and at most."""
-FURTHEST = 4096
-ATTEMPTS = 12
-PAUSE = 0.1
+MIN_STEPS_AHEAD = 4
+"""How far ahead a BSP snapshot is scheduled. The distance doubles each time the step is missed."""
+MAX_STEPS_AHEAD = 4096
+MAX_ATTEMPTS = 12
+RETRY_DELAY = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A run as of one moment: the scheduler's state of it, and the table of its weights."""
+    """A consistent snapshot of a run.
+
+    Attributes:
+        run: The scheduler's state.
+        table: The weights and the optimizer state.
+    """
 
     run: dict[str, object]
     table: TableState
 
 
 class Checkpointer:
-    """Takes snapshots of one run and writes them, one at a time.
+    """Takes, writes and restores the snapshots of one run, one at a time.
 
     Args:
-        spec: the run.
-        links, client: how to reach the scheduler and the shards.
-        run_address: returns the address of the scheduler in the present map.
-        parent: the folder of the run's checkpoints.
-        write_model: writes the weights of a snapshot to a path, as a model file.
-        keep: the number of checkpoints that stay.
+        spec: The run.
+        pool: Connections to the scheduler.
+        client: The client of the run's table.
+        run_address: Returns the scheduler's address in the current cluster map.
+        parent: The directory that holds the run's checkpoints.
+        write_model: Writes a snapshot's weights to the given path, as a model file.
+        keep: The number of checkpoints to keep.
     """
 
     def __init__(
@@ -76,73 +82,79 @@ class Checkpointer:
         self._parent = parent
         self._write_model = write_model
         self._keep = keep
-        self._ahead = AHEAD
+        self._ahead = MIN_STEPS_AHEAD
 
     def __repr__(self) -> str:
         return f"<Checkpointer of {self._spec.name} in {self._parent}>"
 
     async def take_snapshot(self) -> Snapshot:
-        """Take a consistent snapshot without stopping the training.
+        """Take a consistent snapshot without pausing training.
 
-        In bsp the scheduler and the shards each copy their state at the beginning of one step, a few
-        steps ahead, however long those take. If that step has passed when the request comes, a
-        later one is tried. If the run has ended, or has no workers, the state is that of now.
+        In BSP, the scheduler and the shards each copy their state at the start of the same step, a
+        few steps ahead, however long that takes. If the request arrives after that step, a later one
+        is tried. If the run has ended or has no workers, the current state is taken.
+
+        Returns:
+            The snapshot.
 
         Raises:
-            NonFinite, Quarantined: the table takes no more updates.
-            TryAgain: the step had passed each time, or the last step is not whole.
-            RequestFailed, NotReady: the scheduler or a shard did not answer, or copies of it did not.
-            UnknownTable: the run is not in the cluster.
+            NonFinite, Quarantined: The table accepts no more updates.
+            TryAgain: Every attempt missed its step, or the last step was applied on only some shards.
+            RequestFailed, NotReady: The scheduler, a shard, or one of their replicas did not respond.
+            UnknownTable: The run is not in the cluster.
         """
-        torn = failed = False
-        for _ in range(ATTEMPTS):
+        inconsistent = failed = False
+        for _ in range(MAX_ATTEMPTS):
             try:
-                reply = await self._ask(TakeSnapshot(run=self._spec.name, ahead=self._ahead))
+                reply = await self._request(TakeSnapshot(run=self._spec.name, ahead=self._ahead))
                 if reply.state is not None:
-                    snapshot = await self._take_last(reply)
+                    snapshot = await self._snapshot_now(reply)
                     if snapshot is not None:
                         return snapshot
-                    torn = True
-                    await asyncio.sleep(PAUSE)  # pushes may be under way, or a worker may come back
+                    inconsistent = True
+                    await asyncio.sleep(
+                        RETRY_DELAY
+                    )  # pushes may be in flight, or a worker may return
                     continue
                 assert reply.step is not None
-                snapshot = await self._take_at(reply.step)
-                self._ahead = max(self._ahead // 2, AHEAD)
+                snapshot = await self._snapshot_at(reply.step)
+                self._ahead = max(self._ahead // 2, MIN_STEPS_AHEAD)
                 return snapshot
             except (RequestFailed, NotReady):
                 if failed:
                     raise
-                failed = True  # once more: this process may have stood still beyond the timeout
+                failed = True  # retry once: this process may have stalled for the whole timeout
                 continue
-            except _Over:
-                continue  # if training has ended, the next answer brings its last state
+            except _StateUnavailable:
+                continue  # if training has ended, the next reply has the final state
             except (NonFinite, Quarantined, UnknownTable):
                 raise  # there will be no later step
             except Rejected as error:
                 log.debug("the snapshot at step %s was missed: %s", reply.step, error)
-                self._ahead = min(self._ahead * 2, FURTHEST)
+                self._ahead = min(self._ahead * 2, MAX_STEPS_AHEAD)
                 continue
-        if torn:
+        if inconsistent:
             raise TryAgain(
-                f"no checkpoint of run {self._spec.name} now: the last step reached some of its shards "
-                "only, and there is no worker to repeat it; earlier checkpoints stay"
+                f"cannot checkpoint run {self._spec.name}: the last step reached only some shards, "
+                "and no worker is left to repeat it; earlier checkpoints are kept"
             )
         raise TryAgain(
-            f"run {self._spec.name} was too fast for a checkpoint {ATTEMPTS} times: ask for one again"
+            f"run {self._spec.name} passed the snapshot's step {MAX_ATTEMPTS} times: try again"
         )
 
-    async def _take_at(self, step: int) -> Snapshot:
-        """Take the snapshot at the beginning of ``step``, however long it takes to begin.
+    async def _snapshot_at(self, step: int) -> Snapshot:
+        """Take the snapshot at the start of ``step``, however long the run takes to get there.
 
-        The scheduler begins it as soon as the shards hold all microbatches of the one before. If a shard dies
-        then, and no worker is left to repeat them, the shards never do.
+        The scheduler starts a step once the shards have received all microbatches of the previous
+        one. If a shard dies then, and no worker is left to resend them, the shards never reach the
+        step.
         """
         now, timeout = asyncio.get_running_loop().time, self._spec.recovery_timeout
         deadline = math.inf  # for the shards to reach the step; it does not limit the transfer
 
         async def scheduler_state() -> dict[str, object]:
             nonlocal deadline
-            state = await self._state(step)
+            state = await self._scheduler_state_at(step)
             deadline = now() + 2 * timeout
             return state
 
@@ -152,51 +164,50 @@ class Checkpointer:
         assert isinstance(table, TableState)
         return Snapshot(state, table)
 
-    async def _take_last(self, now: SnapshotAt) -> Snapshot | None:
-        """Capture the table of a run that makes no more steps; None if its slices' steps differ.
+    async def _snapshot_now(self, now: SnapshotAt) -> Snapshot | None:
+        """Take a snapshot of a run that is not advancing; return None if its slices' steps differ.
 
-        In bsp the shards may have closed the last step though its last worker was gone before it
-        reported that. Then the scheduler is told.
+        In BSP, the shards may have completed a step that its last worker never reported. The
+        scheduler is then told to count that step.
         """
         assert now.state is not None
-        await self._client.wait_for_chain_version(
-            now.chain_version
-        )  # a deposed primary lacks what the state counts
+        # A deposed primary would lack pushes that the scheduler's state counts.
+        await self._client.wait_for_chain_version(now.chain_version)
         table = await self._client.capture(None, timeout=self._spec.recovery_timeout)
         steps = {int(step) for step in table.versions[:, 1]}
         if now.step is None or steps == {now.step}:
             return Snapshot(now.state, table)
         if steps != {now.step + 1}:
             return None
-        again = await self._ask(
+        updated = await self._request(
             TakeSnapshot(run=self._spec.name, ahead=self._ahead, closed=now.step)
         )
-        return Snapshot(again.state, table) if again.state and {again.step} == steps else None
+        return Snapshot(updated.state, table) if updated.state and {updated.step} == steps else None
 
     async def write(self, snapshot: Snapshot) -> Path:
-        """Write a snapshot as a checkpoint; return its folder.
+        """Write a snapshot as a checkpoint, and return its directory.
 
         Raises:
-            NotReady: it cannot be written; earlier checkpoints stay.
+            NotReady: The checkpoint cannot be written; earlier checkpoints are kept.
         """
         return await asyncio.get_running_loop().run_in_executor(None, self._write, snapshot)
 
     async def restore(self, checkpoint: Checkpoint, table: TableState) -> None:
-        """Restore a checkpoint's weights and state on the cluster, and let the run go on from it."""
+        """Upload a checkpoint's weights and optimizer state, and resume the run from its state."""
         await self._client.restore(table, timeout=self._spec.recovery_timeout)
-        go_on = ResumeRun(run=self._spec.name, state=dict(checkpoint.run), updates=table.updates)
-        await self._pool.request(self._run_address(), go_on, timeout=self._spec.timeout)
+        resume = ResumeRun(run=self._spec.name, state=dict(checkpoint.run), updates=table.updates)
+        await self._pool.request(self._run_address(), resume, timeout=self._spec.timeout)
 
     async def warm_start(self, weights: Floats) -> None:
-        """Begin a run with weights that the driver brings, in place of random ones."""
+        """Start the run from the given weights (float32 [size]) instead of random ones."""
         table = TableState.empty(self._spec.table.size, self._spec.table.optimizer.name)
         for array in table.arrays:
             array[...] = 0
         table.weights[...] = weights
         await self._client.restore(table, timeout=self._spec.recovery_timeout)
         fresh = Run(self._spec, 0.0).progress(0.0)
-        go_on = ResumeRun(run=self._spec.name, state=fresh, updates=0)
-        await self._pool.request(self._run_address(), go_on, timeout=self._spec.timeout)
+        resume = ResumeRun(run=self._spec.name, state=fresh, updates=0)
+        await self._pool.request(self._run_address(), resume, timeout=self._spec.timeout)
 
     def _write(self, snapshot: Snapshot) -> Path:
         return write(
@@ -208,28 +219,28 @@ class Checkpointer:
             keep=self._keep,
         )
 
-    async def _state(self, step: int) -> dict[str, object]:
-        """Wait for the scheduler's state as of ``step``, as long as the scheduler answers."""
+    async def _scheduler_state_at(self, step: int) -> dict[str, object]:
+        """Wait for the scheduler's state at the start of ``step``, as long as it responds."""
         while True:
-            answer = await self._ask(AwaitSnapshot(run=self._spec.name, step=step))
-            if answer.state is not None:
-                return answer.state
-            if answer.unavailable:
-                raise _Over(f"there is no state as of step {step}")
+            reply = await self._request(AwaitSnapshot(run=self._spec.name, step=step))
+            if reply.state is not None:
+                return reply.state
+            if reply.unavailable:
+                raise _StateUnavailable(f"the scheduler has no state for step {step}")
 
-    async def _ask(self, message: TakeSnapshot | AwaitSnapshot) -> SnapshotAt:
-        """Ask the scheduler, and again within the timeout if it fails or another one takes over."""
+    async def _request(self, message: TakeSnapshot | AwaitSnapshot) -> SnapshotAt:
+        """Send a request to the scheduler, retrying through failovers for the run's timeout."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + self._spec.timeout
+        deadline = loop.time() + self._spec.timeout
         while True:
-            left = until - loop.time()
+            remaining = deadline - loop.time()
             try:
-                return await self._pool.request(self._run_address(), message, timeout=left)
+                return await self._pool.request(self._run_address(), message, timeout=remaining)
             except (RequestFailed, NotReady, Unsupported):
-                if until - loop.time() < 2 * PAUSE:
+                if deadline - loop.time() < 2 * RETRY_DELAY:
                     raise
-                await asyncio.sleep(PAUSE)
+                await asyncio.sleep(RETRY_DELAY)
 
 
-class _Over(ParamserverError):
-    """The scheduler will have no state as of the step of the snapshot."""
+class _StateUnavailable(ParamserverError):
+    """The scheduler will never have a state for the snapshot's step."""

@@ -1,14 +1,14 @@
-"""The file format of checkpoints: whole or absent, checked on reading, the last few kept.
+"""The on-disk format of checkpoints: written atomically, verified on reading, and rotated.
 
-A checkpoint is a folder named by run, attempt and step (in ssp and asp: server updates):
+A checkpoint is a directory named after the run, attempt and step (server updates in SSP and ASP):
 
-    manifest.json        format, step, time, the run's specification with its recipe, the run's state,
-                         the (n, step) of each slice, the size and checksum of each file
-    state.safetensors    the optimizer's state: float32 tensors ``state.0``, ``state.1``, … [size]
-    model.safetensors    the weights, in the format of a model file (`nodes.models.file`)
+    manifest.json        format, step, time, the run's specification and recipe, the run's state, the
+                         (update count, step) of each slice, and the size and checksum of each file
+    state.safetensors    the optimizer state: float32 [size] tensors ``state.0``, ``state.1``, …
+    model.safetensors    the weights, as a model file (`nodes.models.file`)
 
-It is written under a name that begins with a dot. Every file and the folder are synced, and then one
-rename gives the folder its name. So a crash at any moment leaves the earlier checkpoints alone.
+It is written under a hidden temporary name; all files and the directory are fsynced, and then the
+directory is renamed. A crash at any point therefore leaves the earlier checkpoints intact.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ MANIFEST = "manifest.json"
 STATE_FILE = "state.safetensors"
 MODEL_FILE = "model.safetensors"
 CHECKPOINTS_DIR = "checkpoints"
-BLOCK = 1 << 20
-LARGEST_MANIFEST = 32 << 20
+READ_SIZE = 1 << 20
+MAX_MANIFEST_BYTES = 32 << 20
 _NAME = re.compile(r"[^.].*-([0-9]{1,10})-([0-9]{9,18})")
 
 
@@ -70,13 +70,13 @@ class _Manifest(FrozenModel):
     @model_validator(mode="after")
     def _check(self) -> _Manifest:
         if set(self.files) != {STATE_FILE, MODEL_FILE}:
-            raise ValueError(f"it names other files: {', '.join(self.files) or 'none'}")
+            raise ValueError(f"unexpected list of files: {', '.join(self.files) or 'none'}")
         slices = len(slice_bounds(self.spec.table.size)) - 1
         if len(self.versions) != slices:
-            raise ValueError(f"it has {len(self.versions)} slices, not {slices}")
+            raise ValueError(f"{len(self.versions)} slices instead of {slices}")
         consistency = self.spec.table.consistency
         if (consistency, self.spec.examples) != (self.run.consistency, self.run.examples_per_epoch):
-            raise ValueError("the run's state is of another run")
+            raise ValueError("the run's state does not match its specification")
         steps = {step for _, step in self.versions}
         if self.step != self.run.updates or (consistency == "bsp" and steps != {self.step}):
             raise ValueError("the run and its slices are not at the same step")
@@ -85,10 +85,15 @@ class _Manifest(FrozenModel):
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A checkpoint's manifest; `load` has checked every file against its checksum.
+    """A checkpoint whose files `load` has verified against their checksums.
 
-    ``run`` is the run's state as `paramserver.scheduler.run.Run.progress` returned it. ``versions`` holds
-    the (n, step) of each slice, int64 [slices, 2].
+    Attributes:
+        directory: The checkpoint's directory.
+        spec: The run's specification.
+        step: The BSP step, or the number of server updates in SSP and ASP.
+        written: When it was written, in seconds since the Unix epoch.
+        run: The scheduler's state, from `paramserver.scheduler.run.Run.progress`.
+        versions: The (update count, step) of each slice, int64 [slices, 2].
     """
 
     directory: Path
@@ -99,10 +104,10 @@ class Checkpoint:
     versions: npt.NDArray[np.int64]
 
     def states(self) -> tuple[Floats, ...]:
-        """Read the optimizer's state: float32 [size] each.
+        """Read the optimizer's state arrays, float32 [size] each.
 
         Raises:
-            BadCheckpoint: the file does not hold the state of the run's optimizer.
+            BadCheckpoint: The tensors do not match the run's table and optimizer.
         """
         names = _check_tensors(self.directory, self.spec.table)
         with safe_open(self.directory / STATE_FILE, "numpy") as file:
@@ -118,30 +123,38 @@ def write(
     *,
     keep: int,
 ) -> Path:
-    """Write a checkpoint under ``parent`` and remove all but the last ``keep``; return its folder.
+    """Write a checkpoint atomically, and delete all but the newest ``keep``.
 
-    If the disk has no room for it, older ones than the last make some.
+    If the disk is full, older checkpoints are deleted to make room, but never the newest one.
 
-    ``run`` is a snapshot of the run's state, and ``write_model`` writes the weights to the path that it
-    is given. The run's attempt must be above all attempts with checkpoints there: see `next_attempt`.
+    Args:
+        parent: The directory that holds the run's checkpoints.
+        spec: The run. Its attempt must be newer than other attempts in ``parent``; see `next_attempt`.
+        run: A snapshot of the scheduler's state.
+        table: A snapshot of the weights and the optimizer state.
+        write_model: Writes the weights to the given path.
+        keep: The number of checkpoints to keep.
+
+    Returns:
+        The checkpoint's directory.
 
     Raises:
-        NotReady: the disk is full, or the folder cannot be written to; earlier checkpoints stay.
+        NotReady: The disk is full, or ``parent`` is not writable; the newest checkpoint is kept.
     """
     step = int(run["step"] if run["consistency"] == "bsp" else run["steps"])
     final = parent / f"{spec.name}-{spec.attempt}-{step:09d}"
-    part = parent / f".{final.name}.part"
+    partial = parent / f".{final.name}.part"
     try:
         parent.mkdir(parents=True, exist_ok=True)
-        _clear(parent)
+        _remove_partial(parent)
         if final.exists():
-            return final  # this attempt's own: nothing was trained since
-        part.mkdir()
+            return final  # written by this attempt, with no training since
+        partial.mkdir()
         save_file(
             {f"state.{index}": values for index, values in enumerate(table.states)},
-            part / STATE_FILE,
+            partial / STATE_FILE,
         )
-        write_model(part / MODEL_FILE)
+        write_model(partial / MODEL_FILE)
         manifest = {
             "format": FORMAT,
             "step": step,
@@ -150,22 +163,22 @@ def write(
             "run": dict(run),
             "versions": table.versions.tolist(),
             "files": {
-                name: {"bytes": regular_file_size(part / name), "xxh3": _digest(part / name)}
+                name: {"bytes": regular_file_size(partial / name), "xxh3": _digest(partial / name)}
                 for name in (STATE_FILE, MODEL_FILE)
             },
         }
         text = json.dumps({**manifest, "checksum": _checksum(manifest)}, allow_nan=False)
-        (part / MANIFEST).write_text(text + "\n", encoding="utf-8")
-        for path in (*part.iterdir(), part):
-            _sync(path)
-        part.rename(final)
-        _sync(parent)
+        (partial / MANIFEST).write_text(text + "\n", encoding="utf-8")
+        for path in (*partial.iterdir(), partial):
+            _fsync(path)
+        partial.rename(final)
+        _fsync(parent)
     except (OSError, SafetensorError, ValueError, NotReady) as error:
-        shutil.rmtree(part, ignore_errors=True)
-        if _make_room(parent):
+        shutil.rmtree(partial, ignore_errors=True)
+        if _free_space(parent):
             return write(parent, spec, run, table, write_model, keep=keep)
-        why = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-        raise NotReady(f"cannot write the checkpoint {final}: {why}") from error
+        reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+        raise NotReady(f"cannot write the checkpoint {final}: {reason}") from error
     with contextlib.suppress(OSError):
         for old in list_checkpoints(parent)[keep:]:
             if old != final:
@@ -173,8 +186,8 @@ def write(
     return final
 
 
-def _make_room(parent: Path) -> bool:
-    """Remove the oldest of several checkpoints if there is no room for one more; return True then."""
+def _free_space(parent: Path) -> bool:
+    """If another checkpoint does not fit, delete the oldest of several; return True if deleted."""
     with contextlib.suppress(OSError):
         newest, *older = list_checkpoints(parent)
         size = sum(path.stat().st_size for path in newest.iterdir())
@@ -185,39 +198,41 @@ def _make_room(parent: Path) -> bool:
 
 
 def next_attempt(parent: Path, checkpoint: Checkpoint) -> int:
-    """Return the number of an attempt that goes on from a checkpoint and writes into ``parent``.
+    """Return the attempt number for a run that resumes from ``checkpoint`` and writes to ``parent``.
 
-    It is above the attempts of all checkpoints there, so that its own count as the newest.
+    It is higher than that of every checkpoint in ``parent``, so that the new checkpoints sort as
+    newest.
     """
     with contextlib.suppress(OSError):
-        found = [_attempt_and_step(folder)[0] for folder in list_checkpoints(parent)]
+        found = [_attempt_and_step(directory)[0] for directory in list_checkpoints(parent)]
         return max(checkpoint.spec.attempt, *found, 0) + 1
     return checkpoint.spec.attempt + 1
 
 
-def load(folder: Path) -> Checkpoint:
-    """Read a checkpoint and check all of it.
+def load(directory: Path) -> Checkpoint:
+    """Read the checkpoint in ``directory``, and verify all its files.
 
     Raises:
-        BadCheckpoint: a file is missing, damaged or of another table, or the format is another one.
+        BadCheckpoint: A file is missing, corrupt or does not match the table, or the format is
+            unsupported.
     """
-    manifest = _manifest(folder)
-    for name, described in manifest.files.items():
+    manifest = _read_manifest(directory)
+    for name, expected in manifest.files.items():
         try:
-            there = regular_file_size(folder / name)
-            digest = _digest(folder / name) if there == described.bytes else "not read"
+            size = regular_file_size(directory / name)
+            digest = _digest(directory / name) if size == expected.bytes else "not read"
         except OSError as error:
             raise BadCheckpoint(
-                f"checkpoint {folder}: cannot read {name}: {error.strerror or error}"
+                f"checkpoint {directory}: cannot read {name}: {error.strerror or error}"
             ) from error
-        if digest != described.xxh3:
+        if digest != expected.xxh3:
             raise BadCheckpoint(
-                f"checkpoint {folder}: {name} is damaged ({there} bytes, checksum {digest}; it was "
-                f"written with {described.bytes}, {described.xxh3})"
+                f"checkpoint {directory}: {name} is corrupt ({size} bytes, checksum {digest}; it was "
+                f"written with {expected.bytes}, {expected.xxh3})"
             )
-    _check_tensors(folder, manifest.spec.table)
+    _check_tensors(directory, manifest.spec.table)
     return Checkpoint(
-        folder,
+        directory,
         manifest.spec,
         manifest.step,
         manifest.written,
@@ -227,136 +242,143 @@ def load(folder: Path) -> Checkpoint:
 
 
 def load_latest(path: Path, warn: Callable[[str], None], since: int = 0) -> Checkpoint:
-    """Read the newest good checkpoint of a run's folder, or the one that ``path`` is.
+    """Read the newest valid checkpoint, skipping corrupt ones.
 
-    ``warn`` is told of each damaged one, and the one before it is read instead. Attempts before
-    ``since`` do not count.
+    Args:
+        path: A run's directory, its checkpoints directory, or a single checkpoint.
+        warn: Called with a message for each corrupt checkpoint that is skipped.
+        since: Ignore the checkpoints of earlier attempts than this.
+
+    Returns:
+        The checkpoint.
 
     Raises:
-        BadCheckpoint: there is none, or all are damaged.
+        BadCheckpoint: There is no checkpoint, or all are corrupt.
     """
     if (path / MANIFEST).exists():
         return load(path)
     if not path.exists():
-        raise BadCheckpoint(f"{path}: there is no such folder")
+        raise BadCheckpoint(f"{path}: no such directory")
     parent = path / CHECKPOINTS_DIR if (path / CHECKPOINTS_DIR).is_dir() else path
     found = list_checkpoints(parent, since)
     if not found:
         raise BadCheckpoint(
-            f"{path} holds no checkpoint: give the folder of a run that was saved (see "
+            f"{path} contains no checkpoint: pass the directory of a run with checkpoints (see "
             "checkpoint.every), or of a checkpoint"
         )
     if len(found) == 1:
         return load(found[0])
-    for folder in found:
+    for directory in found:
         try:
-            return load(folder)
+            return load(directory)
         except BadCheckpoint as error:
-            warn(f"{error}; looking at the one before it")
-    raise BadCheckpoint(f"{path}: all {len(found)} checkpoints are damaged")
+            warn(f"{error}; trying the previous checkpoint")
+    raise BadCheckpoint(f"{path}: all {len(found)} checkpoints are corrupt")
 
 
-def _manifest(folder: Path) -> _Manifest:
-    """Read a manifest; a person may have changed it, and made its checksum anew."""
+def _read_manifest(directory: Path) -> _Manifest:
+    """Read and validate a manifest. It is untrusted even if its checksum matches."""
     try:
-        with open_file(folder / MANIFEST) as file:
-            text = file.read(LARGEST_MANIFEST)
+        with open_file(directory / MANIFEST) as file:
+            text = file.read(MAX_MANIFEST_BYTES)
         document = json.loads(text)
         checksum = document.pop("checksum", None)
-        right = _checksum(document) == checksum
+        intact = _checksum(document) == checksum
     except OSError as error:
         raise BadCheckpoint(
-            f"checkpoint {folder}: cannot read {MANIFEST}: {error.strerror}"
+            f"checkpoint {directory}: cannot read {MANIFEST}: {error.strerror}"
         ) from error
     except (ValueError, RecursionError, AttributeError, TypeError) as error:
-        raise BadCheckpoint(f"checkpoint {folder}: {MANIFEST} is damaged: {error}") from error
+        raise BadCheckpoint(f"checkpoint {directory}: {MANIFEST} is corrupt: {error}") from error
     if (version := document.get("format")) != FORMAT:
         raise BadCheckpoint(
-            f"checkpoint {folder} has format {version!r}, but this version reads {FORMAT!r}: "
+            f"checkpoint {directory} has format {version!r}, but this version reads {FORMAT!r}: "
             "resume with the version of paramserver that wrote it"
         )
-    if not right:
-        raise BadCheckpoint(f"checkpoint {folder}: {MANIFEST} is damaged: its checksum is wrong")
+    if not intact:
+        raise BadCheckpoint(f"checkpoint {directory}: {MANIFEST} is corrupt: checksum mismatch")
     try:
-        # As JSON again: pydantic then bounds its depth, and takes no text for a number.
+        # Validate as JSON: pydantic then limits the depth, and rejects strings for numbers.
         return _Manifest.model_validate_json(json.dumps(document), strict=True)
     except ValidationError as error:
-        fault = error.errors(include_url=False)[0]
-        where = "".join(f"{part}: " for part in fault["loc"][:3])
+        detail = error.errors(include_url=False)[0]
+        where = "".join(f"{part}: " for part in detail["loc"][:3])
         raise BadCheckpoint(
-            f"checkpoint {folder}: {MANIFEST} is damaged: {where}{fault['msg']}"
+            f"checkpoint {directory}: {MANIFEST} is corrupt: {where}{detail['msg']}"
         ) from error
     except BadCheckpoint as error:  # the run's state is in the format of another version
-        raise BadCheckpoint(f"checkpoint {folder}: {error}") from error
+        raise BadCheckpoint(f"checkpoint {directory}: {error}") from error
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
-        raise BadCheckpoint(f"checkpoint {folder}: {MANIFEST} is damaged: {error!r}") from error
+        raise BadCheckpoint(f"checkpoint {directory}: {MANIFEST} is corrupt: {error!r}") from error
 
 
-def _check_tensors(folder: Path, table: TableSpec) -> list[str]:
-    """Check that a checkpoint's arrays have the size of its table; return the names of the states.
+def _check_tensors(directory: Path, table: TableSpec) -> list[str]:
+    """Check that a checkpoint's tensors match its table; return the optimizer state's tensor names.
 
     Raises:
-        BadCheckpoint: one of the files is of another table.
+        BadCheckpoint: A file does not match the table's size or optimizer.
     """
     names = [f"state.{index}" for index in range(state_count(table.optimizer.name))]
-    if _float_tensors(folder / STATE_FILE) != {name: [table.size] for name in names}:
-        raise BadCheckpoint(f"checkpoint {folder}: {STATE_FILE} is of another table")
-    weights = sum(math.prod(shape) for shape in _float_tensors(folder / MODEL_FILE).values())
+    if _float_tensors(directory / STATE_FILE) != {name: [table.size] for name in names}:
+        raise BadCheckpoint(f"checkpoint {directory}: {STATE_FILE} does not match the run's table")
+    weights = sum(math.prod(shape) for shape in _float_tensors(directory / MODEL_FILE).values())
     if weights != table.size:
         raise BadCheckpoint(
-            f"checkpoint {folder}: {MODEL_FILE} has {weights:,} weights, but its table {table.size:,}"
+            f"checkpoint {directory}: {MODEL_FILE} has {weights:,} weights, not {table.size:,}"
         )
     return names
 
 
 def _float_tensors(path: Path) -> dict[str, list[int]]:
-    """Return the shapes of a file's float32 tensors by name; nothing else of it is read.
+    """Return the shapes of a file's float32 tensors by name, reading only the header.
 
     Raises:
-        BadCheckpoint: it is no safetensors file.
+        BadCheckpoint: The file is not a valid safetensors file.
     """
     try:
         with safe_open(path, "numpy") as file:
             slices = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118
             return {
-                name: one.get_shape() for name, one in slices.items() if one.get_dtype() == "F32"
+                name: tensor.get_shape()
+                for name, tensor in slices.items()
+                if tensor.get_dtype() == "F32"
             }
     except (OSError, SafetensorError) as error:
         raise BadCheckpoint(f"{path}: {error}") from error
 
 
-def _attempt_and_step(folder: Path) -> tuple[int, int]:
-    """Return attempt and step from a checkpoint's name; raise ValueError if it is no such name."""
-    found = _NAME.fullmatch(folder.name)
+def _attempt_and_step(directory: Path) -> tuple[int, int]:
+    """Parse the attempt and step from a checkpoint's name; raise ValueError if it does not match."""
+    found = _NAME.fullmatch(directory.name)
     if found is None or int(found[1]) > MAX_ATTEMPTS:
-        raise ValueError(f"{folder.name} is no checkpoint's name")
+        raise ValueError(f"{directory.name} is not a checkpoint name")
     return int(found[1]), int(found[2])
 
 
 def list_checkpoints(parent: Path, since: int = 0) -> list[Path]:
-    """Return the checkpoints in a folder, if it is there, by attempt and step: the newest first.
+    """Return the checkpoint directories in ``parent``, newest first by attempt and step.
 
-    Those of attempts before ``since`` are left out.
+    Attempts before ``since`` are omitted. The list is empty if ``parent`` does not exist.
     """
     found = []
-    for folder in parent.iterdir() if parent.is_dir() else ():
+    for directory in parent.iterdir() if parent.is_dir() else ():
         with contextlib.suppress(ValueError):
-            attempt, step = _attempt_and_step(folder)
-            if attempt >= since and folder.is_dir():
-                found.append((attempt, step, folder))
-    return [folder for *_, folder in sorted(found, reverse=True)]
+            attempt, step = _attempt_and_step(directory)
+            if attempt >= since and directory.is_dir():
+                found.append((attempt, step, directory))
+    return [directory for *_, directory in sorted(found, reverse=True)]
 
 
-def _clear(parent: Path) -> None:
-    """Remove the checkpoints that a process left unfinished when it died."""
-    for left in parent.glob(".*.part"):
-        shutil.rmtree(left, ignore_errors=True)
+def _remove_partial(parent: Path) -> None:
+    """Delete the incomplete checkpoints that a crashed process left behind."""
+    for leftover in parent.glob(".*.part"):
+        shutil.rmtree(leftover, ignore_errors=True)
 
 
 def _digest(path: Path) -> str:
     digest = xxhash.xxh3_128()
     with path.open("rb") as file:
-        while block := file.read(BLOCK):
+        while block := file.read(READ_SIZE):
             digest.update(block)
     checksum: str = digest.hexdigest()
     return checksum
@@ -366,7 +388,7 @@ def _checksum(manifest: Mapping[str, object]) -> str:
     return xxhash.xxh3_128_hexdigest(json.dumps(manifest, sort_keys=True).encode())
 
 
-def _sync(path: Path) -> None:
+def _fsync(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

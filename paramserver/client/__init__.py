@@ -1,1 +1,1 @@
-"""The client: pull from and push to the tables of a cluster."""
+"""The client library: pull weights from, and push gradients to, the tables of a cluster."""

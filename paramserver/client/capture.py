@@ -1,4 +1,4 @@
-"""Capture a table's weights and optimizer state from its shards, and restore them."""
+"""Takes snapshots of a table's weights and optimizer state from its shards, and restores them."""
 
 from __future__ import annotations
 
@@ -22,9 +22,12 @@ from paramserver_kernels.optimizer import state_count
 
 @dataclass(slots=True)
 class TableState:
-    """A table as of one moment: weights, optimizer state, and the (n, step) of each slice.
+    """A snapshot of a table.
 
-    ``n`` counts the updates of a slice. Arrays are float32 [size], versions int64 [slices, 2].
+    Attributes:
+        weights: float32 [size].
+        states: The optimizer's state arrays, float32 [size] each.
+        versions: The (update count, step) of each slice, int64 [slices, 2].
     """
 
     weights: Floats
@@ -33,90 +36,105 @@ class TableState:
 
     @classmethod
     def empty(cls, size: int, optimizer: str) -> TableState:
-        """Return uninitialized arrays for a table of ``size`` elements under an optimizer."""
+        """Allocate uninitialized arrays for a table of ``size`` elements and the named optimizer."""
         arrays = [aligned(size) for _ in range(1 + state_count(optimizer))]
         versions = np.zeros((len(slice_bounds(size)) - 1, 2), np.int64)
         return cls(arrays[0], tuple(arrays[1:]), versions)
 
     @property
     def arrays(self) -> tuple[Floats, ...]:
-        """The weights, then each state."""
+        """The weights, followed by the optimizer's state arrays."""
         return (self.weights, *self.states)
 
     @property
     def updates(self) -> int:
-        """The most updates that any slice holds."""
+        """The highest update count of any slice."""
         return int(self.versions[:, 0].max())
 
 
 class CaptureClient(TableClient):
-    """A `TableClient` that captures and restores whole tables."""
+    """A `TableClient` that can also snapshot and restore the table, with its optimizer state."""
 
-    def _arrays(self, entry: TableEntry) -> int:
+    def _arrays_per_request(self, entry: TableEntry) -> int:
         return 1 + state_count(entry.spec.optimizer.name)
 
     async def capture(
         self, step: int | None, *, timeout: float, overdue: Callable[[], bool] = lambda: False
     ) -> TableState:
-        """Capture weights and optimizer state, in bsp as of the beginning of ``step``.
+        """Take a snapshot of the weights and the optimizer state.
 
-        In ssp and asp each slice is captured as it is now. The step may take any time to begin, as
-        long as the shards answer: cancel this if it will not. ``timeout`` is the seconds that they
-        may take to send the slices, which have more bytes than a pull. Each must be reached within the
-        timeout.
+        Args:
+            step: In BSP, the step at whose start to take the snapshot; the call waits for it as long
+                as the shards respond. If None, each slice is captured in its current state.
+            timeout: Seconds that a transfer may go without progress. Connecting to a shard is limited
+                by the client's own timeout.
+            overdue: Returns True once the shards should have reached ``step``. A transfer that is in
+                progress is not interrupted.
+
+        Returns:
+            The snapshot.
 
         Raises:
-            Refused: the step had passed at a shard.
-            RequestFailed, NotReady: a shard did not answer, or did not copy its slices, in time.
+            Rejected: A shard has already passed ``step``.
+            RequestFailed, NotReady: A shard did not respond, or did not reach ``step``, in time.
         """
         entry, groups = self._router.route()
         state = TableState.empty(self.size, entry.spec.optimizer.name)
-        waiting = {index for group in groups for index in group.indices}
+        pending = {index for group in groups for index in group.indices}
 
-        async def one(entry: TableEntry, group: SliceGroup, left: float) -> None:
+        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> None:
             into = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
-            channel = await self._pool.connection(group.member.address, left)
-            answer = await channel.request(
+            channel = await self._pool.connection(group.member.address, remaining)
+            reply = await channel.request(
                 Capture(table=self.name, slices=slice_refs(entry, group), step=step),
                 timeout=timeout,
                 into=into,
                 attempt=entry.attempt,
             )
-            if answer.ready:
-                state.versions[list(group.indices)] = answer.versions
-                waiting.difference_update(group.indices)
+            if reply.ready:
+                state.versions[list(group.indices)] = reply.versions
+                pending.difference_update(group.indices)
             elif step is None:
                 raise NotReady(
-                    f"{group.member.name} has not copied its slices of table {self.name!r} yet"
+                    f"{group.member.name} has not finished its snapshot of table {self.name!r} yet"
                 )
 
-        while waiting:
+        while pending:
             last_round = overdue()
-            until = asyncio.get_running_loop().time() + self._timeout
+            deadline = asyncio.get_running_loop().time() + self._timeout
             await send_to_all(
-                self._router, one, until, lambda group: not waiting.isdisjoint(group.indices)
+                self._router,
+                send_group,
+                deadline,
+                lambda group: not pending.isdisjoint(group.indices),
             )
-            if waiting and last_round:
+            if pending and last_round:
                 raise NotReady(f"the shards of table {self.name!r} did not reach step {step}")
         return state
 
     async def restore(self, state: TableState, *, timeout: float) -> None:
-        """Set the table, which has no weights yet, to a captured state, within ``timeout`` seconds."""
+        """Upload a snapshot to a table that has no weights yet.
 
-        async def one(entry: TableEntry, group: SliceGroup, left: float) -> None:
+        Args:
+            state: The snapshot.
+            timeout: Seconds for which failed requests are retried, and a transfer may go without
+                progress.
+        """
+
+        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> None:
             parts = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
             versions = [
                 CapturedVersion(int(n), int(step))
                 for n, step in state.versions[list(group.indices)]
             ]
             address = group.member.address
-            channel = await self._pool.connection(address, min(left, self._timeout))
+            channel = await self._pool.connection(address, min(remaining, self._timeout))
             await channel.request(
                 Restore(table=self.name, slices=slice_refs(entry, group), versions=versions),
                 parts,
-                timeout=left,
+                timeout=remaining,
                 attempt=entry.attempt,
             )
 
-        until = asyncio.get_running_loop().time() + timeout
-        await send_to_all(self._router, one, until)
+        deadline = asyncio.get_running_loop().time() + timeout
+        await send_to_all(self._router, send_group, deadline)

@@ -1,4 +1,4 @@
-"""The library's entry: connect a program to the tables of a running cluster."""
+"""The asynchronous client: connects to a running cluster and manages its tables."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paramserver.base.timing import MAX_MAP_LAG
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import find_table
 from paramserver.client.table import PulledTable, TableClient
-from paramserver.client.values import join, put_together, take_apart
+from paramserver.client.values import concatenate, split_value, unflatten
 from paramserver.cluster.map import ClusterMap, TableEntry
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.address import is_peer_address
@@ -35,15 +35,16 @@ from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.cluster import CreateTable, DropTable, TablesChanged
 
 MAX_TIMEOUT = 86_400
-"""Seconds."""
-UNDO_SHARE = 0.1
-"""The share of a creation's timeout that is left to drop the table if the creation fails."""
+"""The longest allowed client timeout, in seconds."""
+ROLLBACK_FRACTION = 0.1
+"""The fraction of the timeout that `Client.create_table` reserves for rolling back a failure."""
 
 
 class Client:
-    """A connection to a cluster: see `connect`.
+    """An asynchronous connection to a cluster. Create one with `connect`.
 
-    A call repeats what failed until its timeout, and asks every peer that it knows of.
+    Each call retries failed requests until its timeout, and fails over to any peer that the client
+    knows.
     """
 
     def __init__(
@@ -59,15 +60,21 @@ class Client:
         return f"<{type(self).__name__} {self._me} of cluster {self._cluster}: {self._maps!r}>"
 
     async def tables(self) -> dict[str, int]:
-        """Return the tables of the cluster and their sizes in elements."""
-        placed = await self.cluster_map()
-        return {name: entry.spec.size for name, entry in placed.tables.items()}
+        """Return the size in elements of each table in the cluster, by name."""
+        cluster_map = await self.cluster_map()
+        return {name: entry.spec.size for name, entry in cluster_map.tables.items()}
 
     async def open_table(self, name: str) -> TableClient:
-        """Open a table that exists.
+        """Open an existing table.
+
+        Args:
+            name: The table's name.
+
+        Returns:
+            A handle to the table.
 
         Raises:
-            UnknownTable: there is no table of that name; the text lists the tables there are.
+            UnknownTable: There is no such table; the message lists the existing ones.
         """
         return self._open(name, await self._find(name))
 
@@ -80,53 +87,70 @@ class Client:
         microbatches: int | None = None,
         exist_ok: bool = False,
     ) -> TableClient:
-        """Create a table and set its first weights.
+        """Create a table and set its initial weights.
+
+        If the call fails without ``exist_ok``, the table is dropped again, provided the cluster is
+        reachable. With ``exist_ok`` it is kept, because other clients may already be using it.
 
         Args:
             name: 1 to 200 letters, digits and ``. _ - : /``.
-            initial: its weights: an array of any shape, or dicts, lists and tuples of arrays. Pulls
-                return the same, and gradients have its shapes; see `paramserver.client.values`.
-            optimizer: applies what is pushed: plain SGD with learning rate 0.1 unless given.
-            microbatches: None: each push is applied as it comes (asp). A number: an update takes the mean
-                gradient of so many `TableClient.push_microbatch` (bsp).
-            exist_ok: open the table if there is one of that name, shapes, optimizer and microbatches, so that
-                several copies of a program share it. Its weights stay as they are.
+            initial: The initial weights: an array, or nested dicts, lists and tuples of arrays. Pulls
+                return this structure, and gradients must match it; see `paramserver.client.values`.
+            optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1.
+            microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
+                synchronous (BSP): each update uses the mean gradient of this many
+                `TableClient.push_microbatch` calls.
+            exist_ok: Open the table if it exists with the same shapes, optimizer and microbatches, so
+                that several processes can share it. Existing weights are never overwritten. If its
+                creator has not set all weights within half the timeout, ``initial`` supplies the
+                missing slices.
+
+        Returns:
+            A handle to the table.
 
         Raises:
-            UserError: name, weights, optimizer or microbatches cannot be a table's; nothing was sent.
-            NotReady: the cluster has no shard, or had no leader within the timeout.
-            TableExists: there is a table of that name, or ``exist_ok`` and it is another.
-            Refused: there is no room for one more.
+            UserError: An argument is invalid; nothing was sent.
+            NotReady: The cluster has no shard, or had no leader within the timeout.
+            TableExists: The table exists and ``exist_ok`` is false, or its specification differs.
+            Rejected: The cluster map has no room for another table.
 
-        A creation that fails leaves no table behind, unless the cluster cannot be reached any more.
+        Example:
+            ```python
+            table = await client.create_table(
+                "model",
+                {"w": numpy.zeros((64, 10)), "b": numpy.zeros(10)},
+                optimizer=paramserver.Optimizer(name="adam", learning_rate=0.01),
+                exist_ok=True,
+            )
+            ```
         """
         check_table_name(name)
-        shapes, arrays = take_apart(name, initial)
-        given: dict[str, object] = {
+        shapes, arrays = split_value(name, initial)
+        fields: dict[str, object] = {
             "size": sum(array.size for array in arrays.values()),
             "shapes": shapes,
         }
         if optimizer is not None:
-            given["optimizer"] = optimizer
+            fields["optimizer"] = optimizer
         if microbatches is not None:
-            given |= {"consistency": "bsp", "microbatches": microbatches}
-        spec = parse_table_spec(name, given)
-        value = put_together(spec, join(name, arrays, spec))
-        until = self._until()
+            fields |= {"consistency": "bsp", "microbatches": microbatches}
+        spec = parse_table_spec(name, fields)
+        value = unflatten(spec, concatenate(name, arrays, spec))
+        deadline = self._deadline()
         creation = 1 + secrets.randbelow((1 << 32) - 1)
         message = CreateTable(name, spec.model_dump(mode="json"), exist_ok, creation)
         if exist_ok:  # never roll back: another client may be using the table already
             with contextlib.suppress(UnknownTable):  # an exclusive creator has rolled it back
-                return await self._create(message, value, until)
-            return await self._create(message, value, self._until())
+                return await self._create(message, value, deadline)
+            return await self._create(message, value, self._deadline())
         try:
-            return await self._create(message, value, until - UNDO_SHARE * self._timeout)
+            return await self._create(message, value, deadline - ROLLBACK_FRACTION * self._timeout)
         except BaseException:
-            await self._undo(name, creation, until)
+            await self._roll_back(name, creation, deadline)
             raise
 
-    async def _create(self, message: CreateTable, initial: object, until: float) -> TableClient:
-        await self._change(message, until)
+    async def _create(self, message: CreateTable, initial: object, deadline: float) -> TableClient:
+        await self._change_tables(message, deadline)
         entry = find_table(self._maps.view.map, message.name)
         table = self._open(message.name, entry)
         now = asyncio.get_running_loop().time
@@ -134,65 +158,68 @@ class Client:
             # Give the creator half of the remaining time, then fill the slices that are still empty.
             with contextlib.suppress(DeadlineExceeded):
                 buffer = PulledTable(entry.spec.size)
-                if await table.pull_into(buffer, step=None, timeout=(until - now()) / 2):
+                if await table.pull_into(buffer, step=None, timeout=(deadline - now()) / 2):
                     return table
-        await table.initialize(initial, timeout=until - now())
+        await table.initialize(initial, timeout=deadline - now())
         return table
 
-    async def _undo(self, name: str, creation: int, until: float) -> None:
-        """Drop the table of a creation that failed, if it was made and can be dropped in time."""
+    async def _roll_back(self, name: str, creation: int, deadline: float) -> None:
+        """Drop the table if the failed request ``creation`` created it; give up at ``deadline``."""
         with contextlib.suppress(ParamserverError):
-            await retry_until(self._maps, until, self._maps.refresh)
+            await retry_until(self._maps, deadline, self._maps.refresh)
             entry = self._maps.view.map.tables.get(name)
             if entry is not None and entry.creation == creation:
-                await self._change(DropTable(name=name, attempt=entry.attempt), until)
+                await self._change_tables(DropTable(name=name, attempt=entry.attempt), deadline)
 
     async def drop_table(self, name: str) -> None:
-        """Drop a table for all clients; its weights and its optimizer's state are lost.
+        """Delete a table, with its weights and optimizer state, for all clients.
+
+        Args:
+            name: The table's name.
 
         Raises:
-            UnknownTable: there is no table of that name; the text lists the tables there are.
-            Refused: a run needs it.
+            UnknownTable: There is no such table; the message lists the existing ones.
+            Rejected: The table belongs to a run in progress.
         """
-        until = self._until()
+        deadline = self._deadline()
         entry = await self._find(name)
-        await self._change(DropTable(name=name, attempt=entry.attempt), until)
+        await self._change_tables(DropTable(name=name, attempt=entry.attempt), deadline)
 
     async def cluster_map(self) -> ClusterMap:
-        """Return the map as a peer knows it now: the tables, and the peers that hold their slices."""
-        await retry_until(self._maps, self._until(), self._maps.refresh)
+        """Fetch the current cluster map: the tables, and the peers that hold their slices."""
+        await retry_until(self._maps, self._deadline(), self._maps.refresh)
         return self._maps.view.map
 
     async def _find(self, name: object) -> TableEntry:
-        """Return a table's entry in the map; the peer that answers first may be behind."""
+        """Return a table's entry in the cluster map, allowing for a peer whose map lags behind."""
         if not isinstance(name, str):
-            raise UserError(f"a table's name is text, not {name!r:.50}")
-        placed = await self.cluster_map()
-        if name not in placed.tables:
-            await self._maps.wait_for_newer(placed.serial, MAX_MAP_LAG)
+            raise UserError(f"a table name must be a string, not {name!r:.50}")
+        cluster_map = await self.cluster_map()
+        if name not in cluster_map.tables:
+            await self._maps.wait_for_newer(cluster_map.serial, MAX_MAP_LAG)
         return find_table(self._maps.view.map, name)
 
     def _open(self, name: str, entry: TableEntry) -> TableClient:
-        """Return a table's client. Each counts its own pushes, so each needs its own incarnation."""
+        """Return a table handle with its own incarnation, since each handle numbers its own pushes."""
         me = new_identity(self._me.name)
         return TableClient(self._pool, self._maps, name, entry.attempt, me, timeout=self._timeout)
 
-    async def _change(self, message: CreateTable | DropTable, until: float) -> None:
-        """Have the leader change the tables, and wait for the map that says so."""
+    async def _change_tables(self, message: CreateTable | DropTable, deadline: float) -> None:
+        """Ask the leader to create or drop a table, and wait for the cluster map that reflects it."""
         loop = asyncio.get_running_loop()
         changed: TablesChanged = await retry_until(
             self._maps,
-            until,
-            lambda left: self._maps.request(message, left),
+            deadline,
+            lambda remaining: self._maps.request(message, remaining),
             (RequestFailed, NotReady),
         )
-        if not await self._maps.wait_for_newer(changed.serial - 1, until - loop.time()):
+        if not await self._maps.wait_for_newer(changed.serial - 1, deadline - loop.time()):
             raise DeadlineExceeded(
-                f"table {message.name!r} is in map {changed.serial}, which no peer has yet: "
-                f"{self._maps!r}"
+                f"table {message.name!r} was changed in cluster map {changed.serial}, but no peer "
+                f"has sent that map yet: {self._maps!r}"
             )
 
-    def _until(self) -> float:
+    def _deadline(self) -> float:
         return asyncio.get_running_loop().time() + self._timeout
 
 
@@ -204,34 +231,45 @@ async def connect(
     secret_file: str | Path | None = None,
     timeout: float = 10.0,
 ) -> AsyncIterator[Client]:
-    """Connect to any peer of a cluster, at ``address`` (host:port, or several: host:port,host:port).
+    """Connect to a cluster through any of its peers.
 
-        async with paramserver.connect("127.0.0.1:7000") as client:
-            table = await client.create_table("weights", numpy.zeros(10, numpy.float32))
-            weights = await table.pull()
-            await table.push(gradient)
+    Args:
+        address: A peer's ``host:port``, or several separated by commas.
+        cluster: The cluster's name (``cluster.name``).
+        secret_file: The file with the cluster's secret, if it has one.
+        timeout: Seconds that a call may go without progress before it fails.
 
-    ``timeout`` bounds each call, in seconds.
+    Yields:
+        The client. It is closed when the ``async with`` block ends.
 
     Raises:
-        UserError: address, secret or timeout cannot be one.
-        Unreachable: no peer answers at ``address``.
-        AuthenticationFailed: the cluster has another name or secret.
+        UserError: The address, secret file or timeout is invalid.
+        Unreachable: No peer responds at ``address``.
+        AuthenticationFailed: The cluster has a different name or secret.
+
+    Example:
+        ```python
+        async with paramserver.connect("127.0.0.1:7000") as client:
+            table = await client.create_table("weights", numpy.zeros(10))
+            weights = await table.pull()
+            await table.push(gradient)
+        ```
     """
     secret = read_secret_file(Path(str(secret_file))) if secret_file is not None else b""
-    addresses = [one.strip() for one in str(address).split(",")]
-    for one in addresses:
-        if not is_peer_address(one):
-            raise UserError(f"{one!r:.80} is no address: write host:port, such as 127.0.0.1:7000")
+    addresses = [peer.strip() for peer in str(address).split(",")]
+    for peer in addresses:
+        if not is_peer_address(peer):
+            raise UserError(
+                f"invalid address {peer!r:.80}: write host:port, such as 127.0.0.1:7000"
+            )
     if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_TIMEOUT:
         raise UserError(
-            f"a timeout is a positive number of seconds, {MAX_TIMEOUT:,} at most, not "
-            f"{timeout!r:.50}"
+            f"timeout must be a positive number of seconds up to {MAX_TIMEOUT:,}, not {timeout!r:.50}"
         )
     async with open_client(
         Client, addresses, cluster=cluster, secret=secret, timeout=timeout
-    ) as found:
-        yield found
+    ) as client:
+        yield client
 
 
 AnyClient = TypeVar("AnyClient", bound=Client)
@@ -239,21 +277,29 @@ AnyClient = TypeVar("AnyClient", bound=Client)
 
 @contextlib.asynccontextmanager
 async def open_client(
-    kind: type[AnyClient],
+    client_class: type[AnyClient],
     addresses: Sequence[str],
     *,
     cluster: str,
     secret: bytes,
     timeout: float,
 ) -> AsyncIterator[AnyClient]:
-    """Connect a client of some ``kind`` to the peers at ``addresses``: see `connect`."""
+    """Like `connect`, but for any `Client` subclass, and with already validated arguments.
+
+    Args:
+        client_class: The class of the client to create.
+        addresses: The addresses of one or more peers.
+        cluster: The cluster's name.
+        secret: The cluster's secret; empty if it has none.
+        timeout: Seconds that a call may go without progress.
+    """
     me = new_identity(None)
     identity = Identity(cluster, me.name, me.incarnation, "client")
     pool = ConnectionPool(TcpNetwork(identity, secret, idle_timeout=idle_timeout_for(timeout)))
     maps = RemoteMap(pool, addresses)
     try:
         await maps.refresh(timeout)
-        yield kind(cluster, pool, maps, me, timeout)
+        yield client_class(cluster, pool, maps, me, timeout)
     finally:
         await maps.close()
         await pool.close()

@@ -1,4 +1,4 @@
-"""Requests of an operator to a run under way, through any peer of its cluster."""
+"""Administrative requests to the run in progress, through any peer of its cluster."""
 
 from __future__ import annotations
 
@@ -16,11 +16,7 @@ from paramserver.errors import NotReady
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
 from paramserver.wire.messages.run_document import RunDocument
-from paramserver.wire.messages.scheduler import (
-    RequestCheckpoint,
-    SetBatchSize,
-    WatchRun,
-)
+from paramserver.wire.messages.scheduler import RequestCheckpoint, SetBatchSize, WatchRun
 from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
@@ -30,31 +26,28 @@ PROGRESS_INTERVAL = 10.0
 
 
 class Operator(Client):
-    """A client that also sends requests to the scheduler of the cluster's run."""
+    """A `Client` that can also inspect and control the cluster's current run."""
 
     @property
     def run(self) -> str:
-        """The name of the run under way.
+        """The name of the run in progress.
 
         Raises:
-            NotReady: there is none.
+            NotReady: No run is in progress.
         """
         entry = self._maps.view.map.run
         if entry is None:
-            raise NotReady(f"cluster {self._cluster} has no run under way")
+            raise NotReady(f"cluster {self._cluster} has no run in progress")
         return entry.name
 
     async def state(self) -> RunDocument | None:
-        """Return the state of the run under way; see `paramserver.scheduler.report.describe`.
-
-        None if there is no run.
-        """
+        """Return the status document of the run in progress, or None if there is no run."""
         run = (await self.cluster_map()).run
         if run is None:
             return None
         try:
-            status = await self._ask(run.name, WatchRun(run=run.name, after=-1))
-        except NotReady:  # it ended meanwhile
+            status = await self._request_scheduler(run.name, WatchRun(run=run.name, after=-1))
+        except NotReady:  # the run has just ended
             return None
         return status.state
 
@@ -75,20 +68,20 @@ class Operator(Client):
             RequestFailed: The scheduler was unreachable for the client's timeout.
         """
         run = self.run
-        asked = await self._ask(run, RequestCheckpoint(run=run))
+        requested = await self._request_scheduler(run, RequestCheckpoint(run=run))
         serial = -1
         loop = asyncio.get_running_loop()
         start = reported = loop.time()
         while True:
-            status = await self._ask(run, WatchRun(run=run, after=serial))
+            status = await self._request_scheduler(run, WatchRun(run=run, after=serial))
             serial = status.serial
-            made = status.state["checkpoint"]
-            if made["number"] >= asked.number:
-                if made["error"] is not None:
-                    raise NotReady(made["error"])
-                return str(made["folder"])
+            latest = status.state["checkpoint"]
+            if latest["number"] >= requested.number:
+                if latest["error"] is not None:
+                    raise NotReady(latest["error"])
+                return str(latest["folder"])
             if status.state["phase"] == "finished":
-                raise _ended(run)
+                raise _run_ended_error(run)
             if status.driver_silent:
                 raise NotReady(
                     f"the driver of run {run} is not responding, so it cannot write a checkpoint: "
@@ -103,47 +96,52 @@ class Operator(Client):
             await asyncio.sleep(0.1)
 
     async def set_batch_size(self, size: int) -> None:
-        """Change the run's minibatch, from the next step or lease on.
+        """Change the run's minibatch size, starting with the next step or lease.
 
         Raises:
-            Refused: it is no minibatch of this run.
+            Rejected: The size is not valid for this run.
         """
         run = self.run
-        await self._ask(run, SetBatchSize(run=run, batch_size=size))
+        await self._request_scheduler(run, SetBatchSize(run=run, batch_size=size))
 
-    async def _ask(self, run: str, message: RequestMessage[A]) -> A:
-        """Ask the run's scheduler, wherever it is by then."""
+    async def _request_scheduler(self, run: str, message: RequestMessage[A]) -> A:
+        """Send a request to the run's scheduler, following it through failovers."""
 
-        async def once(left: float) -> A | None:
-            placed = self._maps.view.map
-            scheduler = placed.scheduler()
-            if placed.run is None or placed.run.name != run or scheduler is None:
+        async def attempt(remaining: float) -> A | None:
+            cluster_map = self._maps.view.map
+            scheduler = cluster_map.scheduler()
+            if cluster_map.run is None or cluster_map.run.name != run or scheduler is None:
                 return None
-            return await self._pool.request(scheduler.address, message, timeout=left)
+            return await self._pool.request(scheduler.address, message, timeout=remaining)
 
-        answer = await retry_until(self._maps, self._until(), once, SCHEDULER_UNAVAILABLE)
-        if answer is None:
-            raise _ended(run)
-        return answer
+        reply = await retry_until(self._maps, self._deadline(), attempt, SCHEDULER_UNAVAILABLE)
+        if reply is None:
+            raise _run_ended_error(run)
+        return reply
 
 
-def _ended(run: str) -> NotReady:
+def _run_ended_error(run: str) -> NotReady:
     return NotReady(
         f"run {run} has ended or lost its driver: its last checkpoint is in the run's directory"
     )
 
 
 async def list_members(cluster: ClusterConfig, join: str | None, secret: bytes) -> list[MemberInfo]:
-    """Return a cluster's peers, from the coordinator at ``join``, else from the cluster's ZooKeeper.
+    """Return a cluster's members, as its coordinator knows them.
+
+    Args:
+        cluster: The cluster's configuration.
+        join: The address of the embedded coordinator; if None, the configured ZooKeeper is used.
+        secret: The cluster's secret.
 
     Raises:
-        NotReady: there is none, or the coordinator cannot be reached.
-        AuthenticationFailed: it refuses the credentials.
+        NotReady: The cluster has no members, or the coordinator is unreachable.
+        AuthenticationFailed: The coordinator rejects the credentials.
     """
     me = new_identity(None)
     identity = Identity(cluster.name, me.name, me.incarnation, "client")
     async with looking_in(cluster, join, TcpNetwork(identity, secret)) as coordinator:
         members = await coordinator.members.read()
     if not members:
-        raise NotReady(f"cluster {cluster.name} has no peer now")
+        raise NotReady(f"cluster {cluster.name} has no peers")
     return members

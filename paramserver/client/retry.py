@@ -1,7 +1,7 @@
-"""Requests that are repeated until their timeout, and how those of a table find its slices again.
+"""Retries requests with backoff until a deadline, following slices to their new primaries.
 
-Each group of slices gets one request, and all groups get theirs at once. If a group's request fails it
-is repeated, to whatever peers the newest map names by then.
+Each group of slices gets one request, and all groups are sent concurrently. A failed request is
+retried at whichever peers the newest cluster map names by then.
 """
 
 from __future__ import annotations
@@ -29,136 +29,148 @@ from paramserver.errors import (
 T = TypeVar("T")
 
 SCHEDULER_UNAVAILABLE = (RequestFailed, NotReady, UnknownTable, Unsupported)
-"""Errors of a request to a run's scheduler that is out of reach, or on its way to another peer."""
+"""The errors that mean a run's scheduler is unreachable or failing over to another peer."""
 
 
 class RetryState:
-    """The attempts at one request ``until`` the loop's time, and the growing pauses between them."""
+    """Exponential backoff for one request, up to a ``deadline`` in event loop time."""
 
-    def __init__(self, source: MapSource, until: float) -> None:
+    def __init__(self, source: MapSource, deadline: float) -> None:
         self._source = source
-        self._until = until
+        self._deadline = deadline
         self._time = asyncio.get_running_loop().time
-        self._pause = MIN_RETRY_DELAY
+        self._delay = MIN_RETRY_DELAY
 
     def __repr__(self) -> str:
-        return f"<Attempts, the next after {self._pause:g} s>"
+        return f"<RetryState, next backoff {self._delay:g} s>"
 
     @property
-    def left(self) -> float:
-        """The seconds left for an attempt."""
-        return max(self._until - self._time(), 0.001)
+    def remaining(self) -> float:
+        """Seconds until the deadline; at least a millisecond."""
+        return max(self._deadline - self._time(), 0.001)
 
     async def backoff(self) -> bool:
         """Wait before the next attempt; return False at once if there is no time left for one.
 
         A newer cluster map ends the wait early.
         """
-        if self.left < 2 * MIN_RETRY_DELAY:
+        if self.remaining < 2 * MIN_RETRY_DELAY:
             return False
         await self._source.wait_for_newer(
-            self._source.view.map.serial, min(self._pause, self.left / 2)
+            self._source.view.map.serial, min(self._delay, self.remaining / 2)
         )
-        self._pause = min(self._pause * 2, MAX_RETRY_DELAY)
+        self._delay = min(self._delay * 2, MAX_RETRY_DELAY)
         return True
 
 
 class MapPoller:
-    """Looks for newer maps from `POLL_INTERVAL` after its beginning on, until its `end`."""
+    """Polls for a newer cluster map every `POLL_INTERVAL` seconds until it is stopped."""
 
     def __init__(self, source: MapSource) -> None:
         self._source = source
         self._loop = asyncio.get_running_loop()
-        self._alarm = self._loop.call_later(POLL_INTERVAL, self._look)
+        self._timer = self._loop.call_later(POLL_INTERVAL, self._poll)
 
     def __repr__(self) -> str:
         return f"<MapPoller over {self._source!r}>"
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._source.start_refresh()
-        self._alarm = self._loop.call_later(POLL_INTERVAL, self._look)
+        self._timer = self._loop.call_later(POLL_INTERVAL, self._poll)
 
-    def end(self) -> None:
-        """Look no more."""
-        self._alarm.cancel()
+    def stop(self) -> None:
+        """Stop polling."""
+        self._timer.cancel()
 
 
 async def retry_until(
     source: MapSource,
-    until: float,
-    ask: Callable[[float], Awaitable[T]],
-    again: tuple[type[ParamserverError], ...] = (RequestFailed,),
+    deadline: float,
+    request: Callable[[float], Awaitable[T]],
+    retry_on: tuple[type[ParamserverError], ...] = (RequestFailed,),
 ) -> T:
-    """Return the answer of ``ask``, which gets the seconds left ``until`` the loop's time.
+    """Call ``request`` until it succeeds, with exponential backoff.
 
-    It is called again after an error of the classes in ``again``.
+    Args:
+        source: Provides cluster maps; a newer map ends a backoff early.
+        deadline: The event loop time at which to give up and raise the last error.
+        request: Makes one attempt, given the remaining seconds.
+        retry_on: The errors to retry.
+
+    Returns:
+        The result of the first successful attempt.
     """
-    attempts = RetryState(source, until)
+    retry = RetryState(source, deadline)
     while True:
         try:
-            return await ask(attempts.left)
-        except again:
-            if not await attempts.backoff():
+            return await request(retry.remaining)
+        except retry_on:
+            if not await retry.backoff():
                 raise
 
 
 Send = Callable[[TableEntry, SliceGroup, float], Coroutine[Any, Any, T]]
-"""Sends a group's request: gets the table's entry, the group, and the seconds left."""
+"""Sends one group's request, given the table's entry, the group, and the remaining seconds."""
 
 
 async def send_to_all(
     router: Router,
     send: Send[T],
-    until: float,
-    wanted: Callable[[SliceGroup], bool] | None = None,
+    deadline: float,
+    select: Callable[[SliceGroup], bool] | None = None,
 ) -> list[T]:
-    """Send a request to every group, or those ``wanted``, all at once; return the answers.
+    """Send a request to each group of a table's slices concurrently, retrying failed requests.
 
-    ``send`` is called again if it fails, perhaps for other groups of the same slices, ``until`` the
-    loop's time.
+    While a request is slow, the cluster map is polled, to learn whether a silent primary was replaced.
 
-    If it takes long, newer maps are looked for meanwhile: they tell if a peer that does not answer has
-    lost its slices to another.
+    Args:
+        router: Groups the table's slices by primary.
+        send: Sends one request. A retry may group the same slices differently.
+        deadline: The event loop time after which nothing is retried.
+        select: If given, only the groups for which it returns True are sent.
+
+    Returns:
+        The replies, in slice order.
 
     Raises:
-        UnknownTable: the table was dropped.
-        RequestFailed, NotReady: a group got no answer in time; the text names its peer.
+        UnknownTable: The table was dropped.
+        RequestFailed, NotReady: A group got no reply in time; the message names its peer.
     """
     groups = router.route()[1]
-    if wanted is not None:
-        groups = [group for group in groups if wanted(group)]
-    watch = MapPoller(router.source)
+    if select is not None:
+        groups = [group for group in groups if select(group)]
+    poller = MapPoller(router.source)
     try:
-        if len(groups) == 1:  # as of a small table; it needs no task
-            return await _deliver(router, send, until, groups[0])
-        return await _deliver_all(router, send, until, groups)
+        if len(groups) == 1:  # fast path for small tables: no task is needed
+            return await _deliver(router, send, deadline, groups[0])
+        return await _deliver_all(router, send, deadline, groups)
     finally:
-        watch.end()
+        poller.stop()
 
 
 async def _deliver_all(
-    router: Router, send: Send[T], until: float, groups: Sequence[SliceGroup]
+    router: Router, send: Send[T], deadline: float, groups: Sequence[SliceGroup]
 ) -> list[T]:
-    answers = await gather_or_cancel(_deliver(router, send, until, group) for group in groups)
-    return [answer for some in answers for answer in some]
+    replies = await gather_or_cancel(_deliver(router, send, deadline, group) for group in groups)
+    return [reply for batch in replies for reply in batch]
 
 
-async def _deliver(router: Router, send: Send[T], until: float, group: SliceGroup) -> list[T]:
-    """Send a group's request until it is answered, or those of the groups that it fell into."""
-    attempts = RetryState(router.source, until)
+async def _deliver(router: Router, send: Send[T], deadline: float, group: SliceGroup) -> list[T]:
+    """Retry a group's request until it succeeds; regroup its slices if the cluster map changes."""
+    retry = RetryState(router.source, deadline)
     while True:
         try:
-            return [await send(router.route()[0], group, attempts.left)]
+            return [await send(router.route()[0], group, retry.remaining)]
         except (Moved, UnknownTable, WrongAttempt) as rejection:
-            if not await attempts.backoff():
+            if not await retry.backoff():
                 raise DeadlineExceeded(
                     f"{group.member.name} at {group.member.address} does not serve the slices that "
                     f"the cluster map assigns to it: {rejection}; if it was restarted they are "
                     "lost, and the table must be dropped"
                 ) from None
         except (RequestFailed, NotReady):
-            if not await attempts.backoff():
+            if not await retry.backoff():
                 raise
         groups = router.group(group.indices)
         if groups != [group]:
-            return await _deliver_all(router, send, until, groups)
+            return await _deliver_all(router, send, deadline, groups)

@@ -1,4 +1,4 @@
-"""Routing: a table's slices grouped by the peer that serves them."""
+"""Groups a table's slices by the primary that serves them."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from paramserver.errors import UnknownTable
 from paramserver.spec.slicing import slice_bounds
 from paramserver.wire.messages.shard import SliceRef
 
-LARGEST_BODY = 32 * 1024 * 1024
+MAX_BODY_BYTES = 32 * 1024 * 1024
 MAX_LISTED = 20
-"""Tables that an error lists."""
+"""The maximum number of table names in an error message."""
 
 
 @dataclass(frozen=True, slots=True)
 class SliceGroup:
-    """Neighboring slices with one primary: elements ``[start, stop)`` of the table."""
+    """Adjacent slices with the same primary; they cover elements ``[start, stop)`` of the table."""
 
     member: Member
     indices: tuple[int, ...]
@@ -29,60 +29,61 @@ class SliceGroup:
 def group_slices(
     entry: TableEntry, members: tuple[Member, ...], slices: Sequence[int], arrays: int = 1
 ) -> list[SliceGroup]:
-    """Group neighboring ``slices`` by primary, each group at most 32 MiB in so many ``arrays``."""
+    """Group adjacent ``slices`` by primary, so that ``arrays`` arrays of a group fit in 32 MiB."""
     bounds = slice_bounds(entry.spec.size)
     groups: list[SliceGroup] = []
-    neighbors: list[int] = []
+    adjacent: list[int] = []
 
-    def close() -> None:
-        if neighbors:
-            member = members[entry.chains[neighbors[0]][0]]
+    def flush() -> None:
+        if adjacent:
+            member = members[entry.chains[adjacent[0]][0]]
             groups.append(
-                SliceGroup(
-                    member, tuple(neighbors), bounds[neighbors[0]], bounds[neighbors[-1] + 1]
-                )
+                SliceGroup(member, tuple(adjacent), bounds[adjacent[0]], bounds[adjacent[-1] + 1])
             )
-            neighbors.clear()
+            adjacent.clear()
 
     for index in slices:
-        if neighbors and (
-            index != neighbors[-1] + 1
-            or entry.chains[index][0] != entry.chains[neighbors[-1]][0]
-            or (bounds[index + 1] - bounds[neighbors[0]]) * 4 * arrays > LARGEST_BODY
+        if adjacent and (
+            index != adjacent[-1] + 1
+            or entry.chains[index][0] != entry.chains[adjacent[-1]][0]
+            or (bounds[index + 1] - bounds[adjacent[0]]) * 4 * arrays > MAX_BODY_BYTES
         ):
-            close()
-        neighbors.append(index)
-    close()
+            flush()
+        adjacent.append(index)
+    flush()
     return groups
 
 
 def slice_refs(entry: TableEntry, group: SliceGroup) -> list[SliceRef]:
-    """Return a group's slices as a request names them, each with the chain version of its chain."""
+    """Return a group's slices as a request refers to them: by index and chain version."""
     return [SliceRef(index, entry.chain_versions[index]) for index in group.indices]
 
 
-def find_table(placed: ClusterMap, name: str) -> TableEntry:
-    """Return a table's entry in a map.
+def find_table(cluster_map: ClusterMap, name: str) -> TableEntry:
+    """Return a table's entry in a cluster map.
 
     Raises:
-        UnknownTable: there is no table of that name; the text lists the tables there are.
+        UnknownTable: There is no such table; the message lists the existing ones.
     """
-    entry = placed.tables.get(name)
+    entry = cluster_map.tables.get(name)
     if entry is None:
-        there = sorted(placed.tables)
-        more = f" and {len(there) - MAX_LISTED} more" if len(there) > MAX_LISTED else ""
+        names = sorted(cluster_map.tables)
+        more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
         raise UnknownTable(
-            f"no table {name!r:.80} in the cluster; there are "
-            f"{', '.join(there[:MAX_LISTED]) or 'none'}{more}"
+            f"no table {name!r:.80} in the cluster; existing tables: "
+            f"{', '.join(names[:MAX_LISTED]) or 'none'}{more}"
         )
     return entry
 
 
 class Router:
-    """Finds the peers that serve one table, by the newest map of ``source``.
+    """Finds the primaries of one table's slices in the newest cluster map.
 
-    ``attempt`` is that of the table's entry: another one is another table, though of the same name.
-    ``arrays`` returns the number of arrays of the table's size that one request carries.
+    Args:
+        source: Provides cluster maps.
+        table: The table's name.
+        attempt: The ``attempt`` of the table's entry, which tells it from a later table of that name.
+        arrays: Returns how many table-sized arrays one request carries.
     """
 
     def __init__(
@@ -102,23 +103,23 @@ class Router:
         return f"<Router of table {self._table!r} under {self.source!r}>"
 
     def route(self) -> tuple[TableEntry, list[SliceGroup]]:
-        """Return the table's entry in the newest map, and its groups of slices.
+        """Return the table's entry in the newest cluster map, and all its slice groups.
 
         Raises:
-            UnknownTable: the table is not in the map.
+            UnknownTable: The table was dropped.
         """
-        placed = self.source.view.map
-        if self._routed is None or self._routed[0] is not placed:
-            entry = find_table(placed, self._table)
+        cluster_map = self.source.view.map
+        if self._routed is None or self._routed[0] is not cluster_map:
+            entry = find_table(cluster_map, self._table)
             if entry.attempt != self._attempt:
                 raise UnknownTable(
-                    f"another table is called {self._table!r} now: this one was dropped and made anew"
+                    f"table {self._table!r} was dropped and recreated: open it again"
                 )
-            self._routed = placed, (entry, self._group(entry, range(entry.slices)))
+            self._routed = cluster_map, (entry, self._group(entry, range(entry.slices)))
         return self._routed[1]
 
     def group(self, slices: Sequence[int]) -> list[SliceGroup]:
-        """Return some slices as the newest map groups them; see `route`."""
+        """Group the given slices by their primaries in the newest cluster map; see `route`."""
         return self._group(self.route()[0], slices)
 
     def _group(self, entry: TableEntry, slices: Sequence[int]) -> list[SliceGroup]:

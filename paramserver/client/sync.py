@@ -1,7 +1,7 @@
-"""The library for programs without an event loop of their own: scripts, notebooks, PyTorch loops.
+"""The blocking client, for code without an event loop: scripts, notebooks, PyTorch training loops.
 
-The client lives on an event loop in a thread of its own, and a call waits for its answer. So it also
-works inside a running loop, such as a notebook's, which the call blocks.
+The asynchronous client runs on an event loop in a background thread, and each call blocks until it
+has a result. It therefore also works inside a running event loop, such as a notebook's.
 """
 
 from __future__ import annotations
@@ -22,47 +22,47 @@ from paramserver.base.loop import run_loop
 from paramserver.client.connect import Client, connect
 from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
-from paramserver.client.values import assemble, take_apart
+from paramserver.client.values import assemble, split_value
 from paramserver.cluster.map_view import CLIENT_CLOSED_MESSAGE
 from paramserver.errors import ClientClosed, DeadlineExceeded, UserError
 from paramserver.spec.table import Optimizer
 
 T = TypeVar("T")
 
-PATIENCE = 5.0
-"""Seconds that the thread may take beyond a call's timeout, to cancel a call, and to end."""
+GRACE_PERIOD = 5.0
+"""Seconds that the background thread gets beyond the timeout, to cancel a call, and to exit."""
 
 
 class _ClientThread:
-    """A thread whose event loop has one client, from `connect` until `end`."""
+    """A background thread whose event loop runs one `Client`, from `connect` until `close`."""
 
-    def __init__(self, opening: AbstractAsyncContextManager[Client]) -> None:
-        self._opening = opening
+    def __init__(self, connection: AbstractAsyncContextManager[Client]) -> None:
+        self._connection = connection
         self._process = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._main: asyncio.Task[object] | None = None
-        self._ending = False
+        self._closing = False
         self._connected: Future[Client] = Future()
         self._thread = threading.Thread(
-            target=lambda: run_loop(self._live()), name="paramserver client", daemon=True
+            target=lambda: run_loop(self._serve()), name="paramserver client", daemon=True
         )
 
     def __repr__(self) -> str:
-        return f"<_ClientThread, {'ending or ended' if self._ending else 'running'}>"
+        return f"<_ClientThread, {'closed' if self._closing else 'running'}>"
 
     def connect(self) -> Client:
         """Start the thread, and return its client once it is connected."""
         self._thread.start()
         return self._connected.result()
 
-    async def _live(self) -> None:
+    async def _serve(self) -> None:
         self._main, self._loop = asyncio.current_task(), asyncio.get_running_loop()
         try:
-            if self._ending:  # before there was a loop to tell
+            if self._closing:  # closed before the event loop started
                 raise asyncio.CancelledError
-            async with self._opening as client:
+            async with self._connection as client:
                 self._connected.set_result(client)
-                await self._loop.create_future()  # until `end` cancels this task
+                await self._loop.create_future()  # until `close` cancels this task
         except asyncio.CancelledError:
             self._connected.cancel()
         except BaseException as error:
@@ -70,42 +70,43 @@ class _ClientThread:
                 raise
             self._connected.set_exception(error)
 
-    def call(self, work: Coroutine[Any, Any, T], seconds: float) -> T:
+    def call(self, work: Coroutine[Any, Any, T], timeout: float) -> T:
         """Run ``work`` on the thread's event loop, and return its result.
 
-        If an exception such as KeyboardInterrupt ends the wait, the work is cancelled first.
+        ``work`` enforces its own timeouts. If an exception such as KeyboardInterrupt ends the wait,
+        ``work`` is canceled first.
 
         Raises:
-            ClientClosed: the client is closed, or was closed meanwhile.
-            DeadlineExceeded: there was no result within ``seconds``.
+            ClientClosed: The client is closed, or was closed during the call.
+            DeadlineExceeded: The event loop was blocked for ``timeout`` seconds.
         """
-        over = threading.Event()
+        finished = threading.Event()
 
         async def run() -> T:
             try:
                 return await work
             finally:
-                over.set()
+                finished.set()
 
         running = run()
         try:
-            self._refuse_ended()
+            self._check_open()
             assert self._loop is not None
             result = asyncio.run_coroutine_threadsafe(running, self._loop)
         except BaseException as error:
             running.close()
             work.close()
-            if isinstance(error, RuntimeError):  # the loop was closed in this very moment
+            if isinstance(error, RuntimeError):  # the event loop has just been closed
                 raise ClientClosed(CLIENT_CLOSED_MESSAGE) from None
             raise
         try:
             while True:
                 try:
-                    return result.result(seconds)
+                    return result.result(timeout)
                 except TimeoutError:
                     if result.done():
                         return result.result()
-                    if not self._is_responsive(seconds):
+                    if not self._is_responsive(timeout):
                         raise
         except CancelledError:
             raise ClientClosed(CLIENT_CLOSED_MESSAGE) from None
@@ -113,44 +114,56 @@ class _ClientThread:
             if result.done():
                 raise
             result.cancel()
-            over.wait(PATIENCE)
+            finished.wait(GRACE_PERIOD)
             if isinstance(error, TimeoutError):
-                raise DeadlineExceeded(f"the client has no answer after {seconds:g} s") from None
+                raise DeadlineExceeded(
+                    f"the client's thread is blocked for {timeout:g} s"
+                ) from None
             raise
         finally:
             del result  # a failed future and this frame would form a reference cycle
 
-    def _is_responsive(self, seconds: float) -> bool:
-        """Return True if the event loop runs a callback within ``seconds``."""
+    def _is_responsive(self, timeout: float) -> bool:
+        """Return True if the event loop runs a callback within ``timeout``."""
         assert self._loop is not None
         ran = threading.Event()
         with contextlib.suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(ran.set)
-        return ran.wait(seconds)
+        return ran.wait(timeout)
 
-    def _refuse_ended(self) -> None:
+    def _check_open(self) -> None:
         if os.getpid() != self._process:
             raise UserError(
                 f"this client belongs to process {self._process}, from which this one was forked: "
                 "connect after the fork"
             )
-        if self._ending:
+        if self._closing:
             raise ClientClosed(CLIENT_CLOSED_MESSAGE)
 
-    def end(self) -> None:
-        """Close the client, and wait for the end of the thread. It may be called again."""
+    def close(self) -> None:
+        """Close the client, and wait for the thread to exit. Idempotent."""
         if os.getpid() != self._process:
             return
-        self._ending = True
+        self._closing = True
         with contextlib.suppress(RuntimeError):  # the loop is closed
             if self._loop is not None and self._main is not None:
                 self._loop.call_soon_threadsafe(self._main.cancel)
-        with contextlib.suppress(RuntimeError):  # the thread collects garbage, or did not start
-            self._thread.join(PATIENCE)
+        with contextlib.suppress(RuntimeError):  # finalized on that thread, or never started
+            self._thread.join(GRACE_PERIOD)
 
 
 class SyncTable:
-    """One table of a `SyncClient`; see `TableClient`, whose calls these are."""
+    """A handle to one table, with blocking calls: the counterpart of `TableClient`.
+
+    Get one from `SyncClient.create_table` or `SyncClient.open_table`. Weights and gradients have the
+    structure and shapes of the value that the table was created with.
+
+    Example:
+        ```python
+        for x, y in minibatches:
+            table.push(gradient(table.pull(), x, y))
+        ```
+    """
 
     def __init__(self, client: SyncClient, table: TableClient) -> None:
         self._client = client
@@ -166,42 +179,87 @@ class SyncTable:
 
     @property
     def size(self) -> int:
-        """The number of elements of the table."""
+        """The number of elements in the table."""
         return self._table.size
 
     @property
     def step(self) -> int:
-        """The step of bsp with which a worker goes on after a `pull`: see `TableClient.step`."""
+        """The BSP step that the table was at in the last `pull`; a restarted worker resumes there."""
         return self._table.step
 
     def pull(self, *, step: int | None = None) -> Any:
-        """Return the table's value, in bsp once ``step`` has begun: see `TableClient.pull`."""
+        """Pull the current weights.
+
+        Args:
+            step: In BSP, block until this step has started, that is, all earlier steps are complete.
+
+        Returns:
+            New float32 arrays, with the structure and shapes that the table was created with.
+
+        Raises:
+            DeadlineExceeded: A shard did not respond, had no weights, or did not reach ``step`` in
+                time.
+            UnknownTable: The table was dropped.
+        """
         return self._client.call(self._table.pull(step=step))
 
     def push(self, gradient: object, *, scale: float = 1.0) -> PushResult:
-        """Push a gradient (times ``scale``), which the optimizer applies: see `TableClient.push`."""
-        taken = _on_host(self.name, gradient)
-        return self._client.call(self._table.push(taken, scale=scale))
+        """Send a gradient, and block until the optimizer has applied it on every shard.
+
+        Args:
+            gradient: Arrays with the table's structure and shapes; cast to float32.
+            scale: A multiplier applied to the gradient before the optimizer step.
+
+        Returns:
+            Staleness (in updates) and duplicates, summed over slices.
+
+        Raises:
+            UserError: The gradient does not match the table's shapes.
+            NonFinite: The gradient or the update contains NaN or infinity.
+            RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
+        """
+        on_host = _to_host(self.name, gradient)
+        return self._client.call(self._table.push(on_host, scale=scale))
 
     def push_microbatch(
         self, gradient: object, *, step: int, microbatch: int, examples: int = 1
     ) -> PushResult:
-        """Push one microbatch of a bsp step: see `TableClient.push_microbatch`."""
-        taken = _on_host(self.name, gradient)
+        """Push the gradient of one microbatch of a BSP step, and block until the step completes.
+
+        Args:
+            gradient: The gradient summed over ``examples`` examples, with the table's structure and
+                shapes.
+            step: The step, counted from 0.
+            microbatch: The index of the microbatch within the step, counted from 0.
+            examples: The number of examples in the microbatch. The optimizer applies the sum of all
+                the step's gradients, divided by their total number of examples.
+
+        Returns:
+            The outcome, summed over slices.
+
+        Raises:
+            UserError: The gradient does not match the table's shapes.
+            NonFinite: The gradient contains NaN or infinity.
+            DeadlineExceeded: Other microbatches are still missing. Push this one again; duplicates
+                are ignored.
+        """
+        on_host = _to_host(self.name, gradient)
         return self._client.call(
-            self._table.push_microbatch(taken, step=step, microbatch=microbatch, examples=examples)
+            self._table.push_microbatch(
+                on_host, step=step, microbatch=microbatch, examples=examples
+            )
         )
 
 
 class SyncClient:
-    """A connection to a cluster whose calls wait for their answers: see `connect_sync`.
+    """A blocking connection to a cluster. Create one with `connect_sync`.
 
-    Several threads may use it. A process that is forked needs a client of its own.
+    The client is thread-safe. A forked process must create its own.
     """
 
-    def __init__(self, opening: AbstractAsyncContextManager[Client], timeout: float) -> None:
-        self._thread = _ClientThread(opening)
-        weakref.finalize(self, self._thread.end)  # also called at the interpreter's exit
+    def __init__(self, connection: AbstractAsyncContextManager[Client], timeout: float) -> None:
+        self._thread = _ClientThread(connection)
+        weakref.finalize(self, self._thread.close)  # also called at the interpreter's exit
         self._timeout = timeout
         try:
             self._client = self._thread.connect()
@@ -224,19 +282,29 @@ class SyncClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connection. All calls raise `ClientClosed` from then on."""
-        self._thread.end()
+        """Close the connection. All later calls raise `ClientClosed`."""
+        self._thread.close()
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return the result of one of the client's coroutines."""
-        return self._thread.call(work, self._timeout + PATIENCE)
+        """Run a coroutine of the asynchronous client in the background thread; return its result."""
+        return self._thread.call(work, self._timeout + GRACE_PERIOD)
 
     def tables(self) -> dict[str, int]:
-        """Return the tables of the cluster and their sizes in elements."""
+        """Return the size in elements of each table in the cluster, by name."""
         return self.call(self._client.tables())
 
     def open_table(self, name: str) -> SyncTable:
-        """Open a table that exists: see `Client.open_table`."""
+        """Open an existing table.
+
+        Args:
+            name: The table's name.
+
+        Returns:
+            A handle to the table.
+
+        Raises:
+            UnknownTable: There is no such table; the message lists the existing ones.
+        """
         return SyncTable(self, self.call(self._client.open_table(name)))
 
     def create_table(
@@ -248,21 +316,46 @@ class SyncClient:
         microbatches: int | None = None,
         exist_ok: bool = False,
     ) -> SyncTable:
-        """Create a table and set its first weights: see `Client.create_table`."""
-        taken = _on_host(name, initial)
-        made = self._client.create_table(
-            name, taken, optimizer=optimizer, microbatches=microbatches, exist_ok=exist_ok
+        """Create a table and set its initial weights; see `Client.create_table` for details.
+
+        Args:
+            name: 1 to 200 letters, digits and ``. _ - : /``.
+            initial: The initial weights: an array, or nested dicts, lists and tuples of arrays.
+            optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1.
+            microbatches: The number of microbatches per BSP step; if None, pushes are applied as they
+                arrive.
+            exist_ok: Open the table if it exists with the same shapes, optimizer and microbatches.
+
+        Returns:
+            A handle to the table.
+
+        Raises:
+            UserError: An argument is invalid; nothing was sent.
+            NotReady: The cluster has no shard, or had no leader within the timeout.
+            TableExists: The table exists and ``exist_ok`` is false, or its specification differs.
+        """
+        on_host = _to_host(name, initial)
+        creation = self._client.create_table(
+            name, on_host, optimizer=optimizer, microbatches=microbatches, exist_ok=exist_ok
         )
-        return SyncTable(self, self.call(made))
+        return SyncTable(self, self.call(creation))
 
     def drop_table(self, name: str) -> None:
-        """Drop a table for all clients: see `Client.drop_table`."""
+        """Delete a table, with its weights and optimizer state, for all clients.
+
+        Args:
+            name: The table's name.
+
+        Raises:
+            UnknownTable: There is no such table.
+            Rejected: The table belongs to a run in progress.
+        """
         self.call(self._client.drop_table(name))
 
 
-def _on_host(table: str, value: object) -> object:
-    """Bring arrays of devices to the host in the caller's thread, whose stream computes them."""
-    return assemble(*take_apart(table, value))
+def _to_host(table: str, value: object) -> object:
+    """Copy device tensors to the host in the caller's thread, whose stream may still compute them."""
+    return assemble(*split_value(table, value))
 
 
 def connect_sync(
@@ -272,20 +365,31 @@ def connect_sync(
     secret_file: str | Path | None = None,
     timeout: float = 10.0,
 ) -> SyncClient:
-    """Connect to any peer of a cluster, from a program without an event loop; see `connect`.
+    """Connect to a cluster through any of its peers, with blocking calls.
 
+    Ctrl-C interrupts a call immediately; an interrupted push may or may not have been applied.
+
+    Args:
+        address: A peer's ``host:port``, or several separated by commas.
+        cluster: The cluster's name (``cluster.name``).
+        secret_file: The file with the cluster's secret, if it has one.
+        timeout: Seconds that a call may go without progress before it fails.
+
+    Returns:
+        The client. Use it as a context manager, or call `SyncClient.close`.
+
+    Raises:
+        UserError: The address, secret file or timeout is invalid.
+        Unreachable: No peer responds at ``address``.
+        AuthenticationFailed: The cluster has a different name or secret.
+
+    Example:
+        ```python
         with paramserver.connect_sync("127.0.0.1:7000") as client:
             table = client.create_table("weights", {"w": numpy.zeros((3, 2)), "b": numpy.zeros(2)})
             weights = table.pull()
-            table.push({"w": gradient_of_w, "b": gradient_of_b})
-
-    Without ``with``, call the client's `close` at the end. ``timeout`` bounds each call, in seconds.
-    Ctrl-C ends a call at once; a push that it ends may have been applied.
-
-    Raises:
-        UserError: address, secret or timeout cannot be one.
-        Unreachable: no peer answers at ``address``.
-        AuthenticationFailed: the cluster has another name or secret.
+            table.push({"w": grad_w, "b": grad_b})
+        ```
     """
-    opening = connect(address, cluster=cluster, secret_file=secret_file, timeout=timeout)
-    return SyncClient(opening, timeout)
+    connection = connect(address, cluster=cluster, secret_file=secret_file, timeout=timeout)
+    return SyncClient(connection, timeout)

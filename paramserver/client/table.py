@@ -1,7 +1,6 @@
-"""Pull from and push to a table, on whatever peers its slices are.
+"""Pulls from and pushes to a table, wherever its slices are placed.
 
-A push has one id, under which `paramserver.client.retry` repeats it, so the shards recognize a
-repeat.
+Each push has a unique ID that `paramserver.client.retry` reuses, so the shards can deduplicate retries.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from paramserver.base.identity import PeerId, new_identity
 from paramserver.client.push_result import PushResult
 from paramserver.client.retry import send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
-from paramserver.client.values import flatten, put_together, scale_of, whole_number
+from paramserver.client.values import check_integer, check_scale, flatten, unflatten
 from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
@@ -39,7 +38,13 @@ from paramserver.wire.messages.shard import (
 
 
 class PulledTable:
-    """The place of a pulled table: its weights, and the version ``n`` and step of each slice."""
+    """A reusable buffer for pulling a table.
+
+    Attributes:
+        weights: float32 [size].
+        versions: The update count of each slice, int64 [slices].
+        steps: The BSP step of each slice, int64 [slices].
+    """
 
     def __init__(self, size: int) -> None:
         slices = len(slice_bounds(size)) - 1
@@ -52,26 +57,37 @@ class PulledTable:
         return f"<PulledTable of {self.weights.size} at steps {steps.min()} to {steps.max()}>"
 
     def buffer_for(self, group: SliceGroup) -> memoryview:
-        """Return the memory for the weights of neighboring slices."""
+        """Return the part of `weights` that a group of slices covers, as bytes."""
         return self.weights[group.start : group.stop].data.cast("B")
 
     def record_versions(self, slices: Sequence[int], versions: Sequence[SliceVersion]) -> None:
-        """Note the versions of slices whose weights have come."""
+        """Record the versions of slices whose weights have arrived."""
         for index, version in zip(slices, versions, strict=True):
             self.versions[index] = version.n
             self.steps[index] = version.step
 
     def is_at_step(self, step: int) -> bool:
-        """Return True if every slice is as of the beginning of ``step``."""
+        """Return True if every slice holds the weights from the start of ``step``."""
         return bool((self.steps == step).all())
 
 
 class TableClient:
-    """One table as a worker or a user's program sees it.
+    """A handle to one table: pull its weights and push gradients.
 
-    Its weights and gradients are one flat float32 array, or have the shapes of the value that the
-    table was created with: see `paramserver.client.values`. ``attempt`` is that of the table's entry
-    in the map; see `paramserver.cluster.map.TableEntry`.
+    Get one from `Client.create_table` or `Client.open_table`. Weights and gradients have the
+    structure and shapes of the value that the table was created with: an array, or nested dicts,
+    lists and tuples of arrays (see `paramserver.client.values`).
+
+    Attributes:
+        name: The table's name.
+
+    Example:
+        ```python
+        table = await client.open_table("weights")
+        for x, y in minibatches:
+            weights = await table.pull()
+            await table.push(gradient(weights, x, y))
+        ```
     """
 
     def __init__(
@@ -85,14 +101,14 @@ class TableClient:
         timeout: float,
     ) -> None:
         self._pool = pool
-        self._router = Router(source, name, attempt, self._arrays)
+        self._router = Router(source, name, attempt, self._arrays_per_request)
         self._me = me
         self._timeout = timeout
         self._sequence = 0
-        self._open: set[int] = set()
+        self._in_flight: set[int] = set()
         self.name = name
         self._pulled: npt.NDArray[np.int64] | None = None
-        """The version of each slice that the last `pull` brought."""
+        """The version of each slice at the last `pull`."""
         self._step: int | None = None
 
     def __repr__(self) -> str:
@@ -100,169 +116,199 @@ class TableClient:
 
     @property
     def chain_version(self) -> int:
-        """The newest chain version of the table that is known here.
+        """The table's newest chain version that this client knows.
 
         Raises:
-            UnknownTable: the table was dropped.
+            UnknownTable: The table was dropped.
         """
         return self._router.route()[0].chain_version
 
     async def wait_for_new_chains(self, since: int, seconds: float) -> None:
-        """Wait for chains newer tha chain version ``since``, or for the table's end, so many seconds at most.
+        """Wait up to ``seconds`` for a chain version above ``since``, or until the table is gone.
 
-        A slice of such a chain may have another primary.
+        A new chain version means that some slices may have a new primary.
         """
         loop, source = asyncio.get_running_loop(), self._router.source
-        until = loop.time() + seconds
+        deadline = loop.time() + seconds
         with contextlib.suppress(UnknownTable):
-            while self.chain_version <= since and (left := until - loop.time()) > 0:
-                await source.wait_for_newer(source.view.map.serial, left)
+            while self.chain_version <= since and (remaining := deadline - loop.time()) > 0:
+                await source.wait_for_newer(source.view.map.serial, remaining)
 
     async def wait_for_chain_version(self, chain_version: int) -> None:
-        """Wait until the table's chains of ``chain_version`` are known here, or newer ones.
+        """Wait until this client knows the table's chains at ``chain_version`` or newer.
 
         Raises:
-            NotReady: they are not within the timeout.
-            UnknownTable: the table was dropped.
+            NotReady: No such cluster map arrived within the timeout.
+            UnknownTable: The table was dropped.
         """
         if self.chain_version < chain_version and not await self._router.source.wait_for_newer(
             chain_version - 1, self._timeout
         ):
             raise NotReady(
-                f"the map in which table {self.name!r} has other primaries is not here yet"
+                f"the cluster map with the new primaries of table {self.name!r} has not arrived yet"
             )
 
     @property
     def size(self) -> int:
-        """The number of elements of the table.
+        """The number of elements in the table.
 
         Raises:
-            UnknownTable: the table was dropped.
+            UnknownTable: The table was dropped.
         """
         return self._spec.size
 
     @property
     def step(self) -> int:
-        """The step of bsp that the table was at in the last `pull`: those before have closed.
+        """The BSP step that the table was at in the last `pull`; all earlier steps are complete.
 
-        A worker that starts again goes on with it.
+        A restarted worker should resume at this step.
 
         Raises:
-            UserError: nothing was pulled yet.
+            UserError: Nothing has been pulled yet.
         """
         if self._step is None:
-            raise UserError(f"pull table {self.name!r} first: its step comes with its weights")
+            raise UserError(f"pull table {self.name!r} first: its step is known only after a pull")
         return self._step
 
     @property
     def _spec(self) -> TableSpec:
         return self._router.route()[0].spec
 
-    def _arrays(self, entry: TableEntry) -> int:
-        """Return the number of arrays of the table's size that one request carries."""
+    def _arrays_per_request(self, entry: TableEntry) -> int:
+        """Return how many table-sized arrays one request carries."""
         return 1
 
     @contextlib.asynccontextmanager
     async def vectors(self) -> AsyncIterator[TableVectors]:
-        """Open vectors beside the weights, for an optimizer of one's own; they go at the end."""
+        """Open a workspace of table-sized vectors on the shards, for implementing a custom solver.
+
+        Yields:
+            The workspace. Its vectors are freed when the ``async with`` block ends.
+        """
         owner = new_identity(self._me.name).incarnation
-        found = TableVectors(self._pool, self._router, self.name, owner, timeout=self._timeout)
+        vectors = TableVectors(self._pool, self._router, self.name, owner, timeout=self._timeout)
         try:
-            yield found
+            yield vectors
         finally:
-            await found.close()
+            await vectors.close()
 
     # Pulls
 
     async def pull(self, *, step: int | None = None) -> Any:
-        """Pull the whole table, in bsp once ``step`` has begun, and return its value.
+        """Pull the current weights.
 
-        The value has the shapes that the table was created with. Its float32 arrays are new ones, and
-        views of one flat array.
+        Args:
+            step: In BSP, wait until this step has started, that is, all earlier steps are complete.
+
+        Returns:
+            The weights, with the structure and shapes that the table was created with. The arrays are
+            float32 views of one newly allocated flat array.
 
         Raises:
-            DeadlineExceeded: a primary had no weights, or did not answer, within the timeout.
+            DeadlineExceeded: A primary did not respond, had no weights, or did not reach ``step``
+                within the timeout.
+            UnknownTable: The table was dropped.
         """
         spec = self._spec
-        copy = PulledTable(spec.size)
-        step = whole_number(step) if step is not None else None
+        buffer = PulledTable(spec.size)
+        step = check_integer(step) if step is not None else None
         if step:
-            why = f"has not begun step {step}: the one before lacks microbatches"
+            reason = f"has not reached step {step}: the previous step is missing microbatches"
         else:
-            why = (
-                "has no weights: its creator has not set them; if that has ended, drop the table "
+            reason = (
+                "has no weights yet; if the client that created it has exited, drop the table "
                 f"with `paramserver tables drop {self.name}`"
             )
         try:
-            ready = await self.pull_into(copy, step=step, timeout=self._timeout)
+            ready = await self.pull_into(buffer, step=step, timeout=self._timeout)
         except DeadlineExceeded as error:
             if not step:
                 raise
-            # A shard waits for a share of its own timeout, which may be longer, before it says so.
-            raise DeadlineExceeded(f"{error}; or table {self.name!r} {why}") from error
+            # The shard's long poll may outlast our timeout, so it may just not be ready.
+            raise DeadlineExceeded(f"{error}; or table {self.name!r} {reason}") from error
         if not ready:
-            raise DeadlineExceeded(f"after {self._timeout:g} s table {self.name!r} {why}")
-        self._pulled, self._step = copy.versions, int(copy.steps.min())
-        return put_together(spec, copy.weights)
+            raise DeadlineExceeded(f"after {self._timeout:g} s table {self.name!r} {reason}")
+        self._pulled, self._step = buffer.versions, int(buffer.steps.min())
+        return unflatten(spec, buffer.weights)
 
-    async def pull_into(self, copy: PulledTable, *, step: int | None, timeout: float) -> bool:
-        """Pull the table into ``copy``, in bsp as of the beginning of ``step``.
+    async def pull_into(self, buffer: PulledTable, *, step: int | None, timeout: float) -> bool:
+        """Pull the weights into an existing buffer.
 
-        Returns False if it was not ready within ``timeout`` seconds. A slice may be beyond ``step``
-        already: see ``copy.steps``.
+        Args:
+            buffer: Receives the weights and their versions.
+            step: In BSP, wait until this step has started. A slice may already be past it; check
+                ``buffer.steps``.
+            timeout: Seconds to wait for the weights to be ready.
+
+        Returns:
+            False if the weights were not ready within ``timeout``.
+
+        Raises:
+            RequestFailed: A primary did not respond.
         """
         loop = asyncio.get_running_loop()
-        until = loop.time() + timeout
-        waiting = set(range(self._router.route()[0].slices))
-        unready = False
+        deadline = loop.time() + timeout
+        pending = set(range(self._router.route()[0].slices))
+        not_ready = False
 
-        async def one(entry: TableEntry, group: SliceGroup, left: float) -> bool:
-            nonlocal unready
-            answer = await self._pool.request(
+        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> bool:
+            nonlocal not_ready
+            reply = await self._pool.request(
                 group.member.address,
                 Pull(table=self.name, slices=slice_refs(entry, group), step=step),
-                timeout=left,
-                into=[copy.buffer_for(group)],
+                timeout=remaining,
+                into=[buffer.buffer_for(group)],
                 attempt=entry.attempt,
             )
-            if answer.ready:
-                copy.record_versions(group.indices, answer.versions)
-                waiting.difference_update(group.indices)
-            unready = unready or not answer.ready
-            return answer.ready
+            if reply.ready:
+                buffer.record_versions(group.indices, reply.versions)
+                pending.difference_update(group.indices)
+            not_ready = not_ready or not reply.ready
+            return reply.ready
 
-        while waiting:
-            if loop.time() >= until:
+        while pending:
+            if loop.time() >= deadline:
                 return False
             try:
                 await send_to_all(
-                    self._router, one, until, lambda group: not waiting.isdisjoint(group.indices)
+                    self._router,
+                    send_group,
+                    deadline,
+                    lambda group: not pending.isdisjoint(group.indices),
                 )
             except DeadlineExceeded:
-                if not unready:
+                if not not_ready:
                     raise
-                return False  # the peer was about to say again that it is not ready
+                return False  # the deadline cut off a long poll at a shard that is not ready
         return True
 
     # Pushes
 
     async def initialize(self, weights: object, *, timeout: float | None = None) -> int:
-        """Set the first weights; return the number of slices that took them (others had some)."""
+        """Set the initial weights of all slices that have none yet.
+
+        Args:
+            weights: Arrays with the table's structure and shapes.
+            timeout: In seconds; defaults to the client's timeout.
+
+        Returns:
+            The number of slices that this call initialized.
+        """
         values = flatten(self.name, weights, self._spec)
 
-        async def one(entry: TableEntry, group: SliceGroup, left: float) -> int:
-            answer = await self._pool.request(
+        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> int:
+            reply = await self._pool.request(
                 group.member.address,
                 Initialize(table=self.name, slices=slice_refs(entry, group)),
                 [values[group.start : group.stop].data.cast("B")],
-                timeout=left,
+                timeout=remaining,
                 attempt=entry.attempt,
             )
-            return answer.initialized
+            return reply.initialized
 
         seconds = timeout if timeout is not None else self._timeout
-        until = asyncio.get_running_loop().time() + seconds
-        return sum(await send_to_all(self._router, one, until))
+        deadline = asyncio.get_running_loop().time() + seconds
+        return sum(await send_to_all(self._router, send_group, deadline))
 
     async def push(
         self,
@@ -273,36 +319,44 @@ class TableClient:
         finite: bool = False,
         timeout: float | None = None,
     ) -> PushResult:
-        """Push a gradient (times ``scale``) and return once every primary has applied it.
+        """Send a gradient, and wait until the optimizer has applied it on every shard.
 
-        ``computed_from`` is the copy that it was computed from (default: the last `pull`'s): the
-        shards measure its staleness against it. ``finite`` says that the caller has checked the
-        gradient. The gradient must stay unchanged until this returns.
+        Failed requests are retried under the same ID, so one call applies its gradient at most once.
 
-        Within ``timeout`` seconds (default: the table's) a request that failed is repeated under the
-        same id. A second call has another id, so a gradient that is pushed again after a failure may
-        count twice.
+        Args:
+            gradient: Arrays with the table's structure and shapes; cast to float32. Must not be
+                modified until the call returns.
+            scale: A multiplier applied to the gradient before the optimizer step.
+            computed_from: The pulled weights that the gradient is based on, for measuring staleness.
+                Defaults to the last `pull`.
+            finite: True if the caller has already checked the gradient for NaN and infinity.
+            timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
+
+        Returns:
+            Staleness (in updates) and duplicates, summed over slices.
 
         Raises:
-            UserError: the gradient has not the table's shapes, or ``scale`` is beyond float32.
-            NonFinite: it holds NaN or infinity, and nothing was sent; or it would lead to them, and a
-                primary that found so applied none of it.
-            Evicted: this incarnation was dropped.
+            UserError: The gradient does not match the table's shapes, or ``scale`` is not a finite
+                float32.
+            NonFinite: The gradient contains NaN or infinity, and nothing was sent; or the update
+                would, and each primary that detected this applied none of it.
+            Evicted: This worker was evicted from the run.
+            RequestFailed: The outcome is unknown; calling again may apply the gradient twice.
         """
         table = self._router.route()[0]
         values = flatten(self.name, gradient, table.spec, finite=finite)
-        scale = scale_of(scale)
+        scale = check_scale(scale)
         sequence = self._sequence
         self._sequence += 1
-        self._open.add(sequence)
-        acknowledged_below = min(self._open)
+        self._in_flight.add(sequence)
+        acknowledged_below = min(self._in_flight)
         source = computed_from.versions if computed_from is not None else self._pulled
         versions = source.tolist() if source is not None else [0] * table.slices
         sent: set[int] = set()
 
-        async def one(entry: TableEntry, group: SliceGroup, left: float) -> PushReply:
-            """Send a push; tell a shard that has forgotten this worker if it cannot have it yet."""
-            repeats = not sent.isdisjoint(group.indices)  # the map may have grouped them otherwise
+        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> PushReply:
+            """Send the push. If the shard has no record of this worker, resend it as a first try."""
+            is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
             sent.update(group.indices)
             first = False
             while True:
@@ -319,50 +373,61 @@ class TableClient:
                     first,
                 )
                 try:
-                    answer = await self._pool.request(
+                    reply = await self._pool.request(
                         group.member.address,
                         message,
                         [values[group.start : group.stop].data.cast("B")],
-                        timeout=min(left, self._timeout),
+                        timeout=min(remaining, self._timeout),
                         attempt=entry.attempt,
                     )
                     break
                 except StaleSequence as error:
-                    if first or repeats or not error.detail.get("forgotten"):
+                    if first or is_retry or not error.detail.get("forgotten"):
                         raise
                     first = True
-            if not answer.committed:
+            if not reply.committed:
                 raise DeadlineExceeded(
-                    f"push {sequence} to table {self.name!r} is still in work at "
+                    f"push {sequence} to table {self.name!r} is still in progress at "
                     f"{group.member.name}, {group.member.address}"
                 )
-            return answer
+            return reply
 
         seconds = timeout if timeout is not None else self._timeout
-        until = asyncio.get_running_loop().time() + seconds
+        deadline = asyncio.get_running_loop().time() + seconds
         result = PushResult()
         try:
-            for answer in await send_to_all(self._router, one, until):
-                result.add(answer)
+            for reply in await send_to_all(self._router, send_group, deadline):
+                result.add(reply)
         finally:
-            self._open.discard(sequence)  # answered or given up: it is never sent again
+            self._in_flight.discard(sequence)  # acknowledged or abandoned: never sent again
         return result
 
     async def push_microbatch(
         self, gradient: object, *, step: int, microbatch: int, examples: int = 1
     ) -> PushResult:
-        """Push a microbatch of a bsp step; return when the step has closed.
+        """Push the gradient of one microbatch of a BSP step, and wait until the step completes.
 
-        Microbatches count from 0. The gradient is the sum over ``examples``: the optimizer takes the sum of
-        all microbatches, divided by their examples. It must be finite, which the shards check, and must stay
-        unchanged until the step has closed.
+        The step completes once all its microbatches have arrived. The optimizer then applies the sum
+        of their gradients, divided by their total number of examples.
+
+        Args:
+            gradient: The gradient summed over ``examples`` examples, with the table's structure and
+                shapes. Must not be modified until the step completes.
+            step: The step, counted from 0.
+            microbatch: The index of the microbatch within the step, counted from 0.
+            examples: The number of examples in the microbatch.
+
+        Returns:
+            The outcome, summed over slices.
 
         Raises:
-            DeadlineExceeded: it lacks other microbatches. Push this one again: if a shard dies meanwhile, no
-                other has it. A repeat does not count twice.
+            UserError: The gradient does not match the table's shapes.
+            NonFinite: The gradient contains NaN or infinity.
+            DeadlineExceeded: Other microbatches are still missing. Push this one again: it is not
+                replicated until the step completes, and duplicates are ignored.
         """
-        until = asyncio.get_running_loop().time() + self._timeout
-        held = asyncio.Event()
+        deadline = asyncio.get_running_loop().time() + self._timeout
+        received = asyncio.Event()
 
         async def send() -> PushResult:
             try:
@@ -371,19 +436,19 @@ class TableClient:
                     step=step,
                     microbatch=microbatch,
                     examples=examples,
-                    on_received=held.set,
-                    until=until,
+                    on_received=received.set,
+                    deadline=deadline,
                 )
             except DeadlineExceeded:
-                if not held.is_set():
+                if not received.is_set():
                     raise
-                return PushResult(committed=False)  # all shards hold it, so the step is open
+                return PushResult(committed=False)  # received by all; the step is incomplete
 
         result = await send()
         while not result.committed:
-            if asyncio.get_running_loop().time() >= until:
+            if asyncio.get_running_loop().time() >= deadline:
                 raise DeadlineExceeded(
-                    f"step {step} of table {self.name!r} lacks other microbatches after "
+                    f"step {step} of table {self.name!r} is still missing microbatches after "
                     f"{self._timeout:g} s: push microbatch {microbatch} again"
                 )
             result.committed = (await send()).committed
@@ -398,28 +463,37 @@ class TableClient:
         examples: int,
         on_received: Callable[[], None] | None = None,
         into: PulledTable | None = None,
-        until: float | None = None,
+        deadline: float | None = None,
     ) -> PushResult:
-        """Push a microbatch as `push_microbatch` does, but wait no longer than one request may.
+        """Like `push_microbatch`, but return after one long poll even if the step is incomplete.
 
-        The result says whether the step has closed. ``held`` is called once every primary holds the
-        microbatch. The weights of the next step come with the answers and go ``into`` a copy, if there is
-        one. Its steps say for which slices they have come. ``until`` is the loop's time to give up, at
-        the timeout unless given.
+        Args:
+            gradient: See `push_microbatch`.
+            step: The step, counted from 0.
+            microbatch: The index of the microbatch within the step.
+            examples: The number of examples in the microbatch.
+            on_received: Called once every primary has received the microbatch.
+            into: Receives the next step's weights with the replies; its ``steps`` show for which
+                slices.
+            deadline: The event loop time at which to give up; defaults to the client's timeout from
+                now.
+
+        Returns:
+            The outcome; ``committed`` is True if the step has completed.
         """
         step, microbatch, examples = (
-            whole_number(number) for number in (step, microbatch, examples)
+            check_integer(number) for number in (step, microbatch, examples)
         )
         values = flatten(self.name, gradient, self._spec, finite=True)
         missing = set(range(self._router.route()[0].slices))
 
-        async def one(entry: TableEntry, group: SliceGroup, left: float) -> PushReply:
-            def note(_: object) -> None:
+        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> PushReply:
+            def on_interim(_: object) -> None:
                 missing.difference_update(group.indices)
                 if on_received is not None and not missing:
                     on_received()
 
-            answer = await self._pool.request(
+            reply = await self._pool.request(
                 group.member.address,
                 PushMicrobatch(
                     table=self.name,
@@ -432,18 +506,18 @@ class TableClient:
                     return_weights=into is not None,
                 ),
                 [values[group.start : group.stop].data.cast("B")],
-                timeout=left,
+                timeout=remaining,
                 into=None if into is None else [into.buffer_for(group)],
                 attempt=entry.attempt,
-                on_interim=note,
+                on_interim=on_interim,
             )
-            if into is not None and answer.versions:
-                into.record_versions(group.indices, answer.versions)
-            return answer
+            if into is not None and reply.versions:
+                into.record_versions(group.indices, reply.versions)
+            return reply
 
-        if until is None:
-            until = asyncio.get_running_loop().time() + self._timeout
+        if deadline is None:
+            deadline = asyncio.get_running_loop().time() + self._timeout
         result = PushResult()
-        for answer in await send_to_all(self._router, one, until):
-            result.add(answer)
+        for reply in await send_to_all(self._router, send_group, deadline):
+            result.add(reply)
         return result

@@ -1,4 +1,4 @@
-"""Vectors beside a table's weights: a program computes with them, and they never leave the shards."""
+"""Linear algebra on table-sized vectors that stay on the shards, for solvers such as L-BFGS."""
 
 from __future__ import annotations
 
@@ -11,36 +11,37 @@ from typing import Any
 from paramserver.base.arrays import Floats, aligned
 from paramserver.client.retry import send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
-from paramserver.client.values import flatten, put_together
+from paramserver.client.values import flatten, unflatten
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import ParamserverError, Rejected, UserError
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.vectors import Compute, DotPair, LinearCombination, Term
 
 WEIGHTS, GRADIENT = "weights", "gradient"
-"""The names of the table's weights among its vectors; and, if a solver makes its weights, of the sum of
-the last step's parts."""
+"""The predefined vectors: the table's weights and, in a solver run, the last step's summed gradient."""
 
-CLOSING = 2.0
-"""Seconds that shards may take to drop a program's vectors when it closes them."""
+CLOSE_TIMEOUT = 2.0
+"""Seconds that `TableVectors.close` waits for the shards to free the vectors."""
 
 PRODUCT = "*"
 Terms = Mapping[str, float]
-"""A linear combination: the coefficient of each vector. "a*b" is the product of two, by elements."""
+"""A linear combination: the coefficient of each vector by name. "a*b" is an elementwise product."""
 
 
 class TableVectors:
-    """Named vectors of a table's size, which lie where its slices lie, and are copied with them.
+    """Named vectors of a table's size, sharded and replicated together with its weights.
 
+    Get one from `TableClient.vectors`. Vectors are immutable, except "weights", which can be
+    reassigned. Only one client at a time can use a table's vectors: the one that opened them last.
+    Calls must not overlap, and after a failed request the vectors must be reopened.
+
+    Example:
+        ```python
         async with table.vectors() as vectors:
-            await vectors.put("gradient 1", gradient)
-            await vectors.compute({"weights": {"weights": 1.0, "gradient 1": -0.1}})
-            (square,) = await vectors.compute(dots=[("gradient 1", "gradient 1")])
-
-    A vector is made once and never changes. `WEIGHTS` is the exception: it can be made again and again.
-    One program at a time has vectors beside a table: the one that opened them last.
-
-    Calls come one after another. After one that fails, the vectors have to be opened anew.
+            await vectors.put("g", gradient)
+            await vectors.compute({"weights": {"weights": 1.0, "g": -0.1}})
+            (squared_norm,) = await vectors.compute(dots=[("g", "g")])
+        ```
     """
 
     def __init__(
@@ -51,19 +52,19 @@ class TableVectors:
         self._table = table
         self._owner = owner
         self._timeout = timeout
-        self._numbers = {WEIGHTS: 0, GRADIENT: 1}
-        self._made = 1
+        self._ids = {WEIGHTS: 0, GRADIENT: 1}
+        self._last_id = 1
         self._request = 0
         self._dropped: list[int] = []
         self._busy = False
 
     def __repr__(self) -> str:
-        return f"<TableVectors of {self._table!r}: {', '.join(self._numbers)}>"
+        return f"<TableVectors of {self._table!r}: {', '.join(self._ids)}>"
 
     @property
     def names(self) -> list[str]:
-        """The vectors that there are, without `WEIGHTS` and `GRADIENT`."""
-        return [name for name, number in self._numbers.items() if number > 1]
+        """The names of the existing vectors, without `WEIGHTS` and `GRADIENT`."""
+        return [name for name, number in self._ids.items() if number > 1]
 
     async def compute(
         self,
@@ -71,108 +72,130 @@ class TableVectors:
         dots: Sequence[tuple[str, str]] = (),
         drop: Collection[str] = (),
     ) -> list[float]:
-        """Make vectors, return the dot products of pairs, and drop vectors, in this order.
+        """Create vectors, compute dot products, and drop vectors, in this order.
 
-        Each new vector is a linear combination of others, also of those made before it in ``made``. It
-        is summed in float64 and rounded to float32 once. Dot products are summed in float64, in an
-        order that depends on the table's size alone. So results depend neither on the number of shards
-        nor on their devices.
+        Linear combinations are summed in float64 and rounded to float32 once. Dot products are summed
+        in float64, in an order that depends only on the table's size. Results are therefore
+        bit-identical for any number of shards and any device. Each call sends each shard one small
+        request.
 
-        Each call sends one request to each shard, with some bytes for each vector and product.
+        Args:
+            create: The new vectors by name, each a linear combination of existing vectors and of
+                earlier entries of ``create``.
+            dots: The pairs of vectors whose dot products to compute.
+            drop: The vectors to free.
+
+        Returns:
+            One dot product for each pair in ``dots``.
 
         Raises:
-            UserError: there is no such vector, or there is one of that name already.
-            NonFinite: a vector would hold NaN or infinity.
-            Refused: another program has opened the vectors, or there are too many.
-            RequestFailed: a shard did not answer within the timeout.
+            UserError: A vector does not exist, or a new name is invalid or already in use.
+            NonFinite: A new vector would contain NaN or infinity.
+            Rejected: Another client has opened the vectors, or there are too many vectors.
+            RequestFailed: A shard did not respond within the timeout.
         """
-        before = dict(self._numbers)
+        before = dict(self._ids)
         try:
-            listed = [
+            combinations = [
                 LinearCombination(
-                    self._name(name), [self._term(one, factor) for one, factor in terms.items()]
+                    self._register(name), [self._term(*term) for term in terms.items()]
                 )
                 for name, terms in (create or {}).items()
             ]
-            pairs = [DotPair(self._number(one), self._number(other)) for one, other in dots]
-            leaving = [self._number(name) for name in drop]
+            pairs = [DotPair(self._id_of(a), self._id_of(b)) for a, b in dots]
+            dropped_ids = [self._id_of(name) for name in drop]
         except UserError:
-            self._numbers = before
+            self._ids = before
             raise
-        parts = await self._send(listed, pairs)
+        parts = await self._send(combinations, pairs)
         for name in drop:
-            del self._numbers[name]
-        self._dropped = leaving
+            del self._ids[name]
+        self._dropped = dropped_ids
         return [math.fsum(of_slices) for of_slices in zip(*parts, strict=True)]
 
     async def put(self, name: str, value: object) -> None:
-        """Make a vector of a value that has the shapes of the table's.
+        """Upload a new vector.
+
+        Args:
+            name: The vector's name.
+            value: Arrays with the table's structure and shapes; cast to float32.
 
         Raises:
-            UserError, NonFinite: see `TableClient.push`.
-            Refused, RequestFailed: see `compute`.
+            UserError: The value does not match the table's shapes, or the name is invalid or in use.
+            NonFinite: The value contains NaN or infinity.
+            Rejected, RequestFailed: See `compute`.
         """
         values = flatten(self._table, value, self._router.route()[0].spec)
-        await self._send((), (), given=(self._name(name), values))
+        await self._send((), (), put=(self._register(name), values))
 
     async def get(self, name: str) -> Any:
-        """Return a vector with the shapes of the table's value; see `compute` for errors."""
+        """Download a vector.
+
+        Args:
+            name: The vector's name. For the weights, use `TableClient.pull` instead.
+
+        Returns:
+            float32 arrays with the table's structure and shapes.
+
+        Raises:
+            UserError, Rejected, RequestFailed: See `compute`.
+        """
         spec = self._router.route()[0].spec
         if name == WEIGHTS:
-            raise UserError("the weights of a table are read by pull()")
+            raise UserError("use pull() to read the weights of a table")
         into = aligned(spec.size)
-        await self._send((), (), wanted=(self._number(name), into))
-        return put_together(spec, into)
+        await self._send((), (), get=(self._id_of(name), into))
+        return unflatten(spec, into)
 
     async def close(self) -> None:
-        """Drop all vectors, if the shards answer. Otherwise they go when others are opened."""
-        self._dropped += [number for number in self._numbers.values() if number > 1]
+        """Free all vectors. A shard that does not respond frees them when vectors are next opened."""
+        self._dropped += [number for number in self._ids.values() if number > 1]
         with contextlib.suppress(ParamserverError, TimeoutError):
-            async with asyncio.timeout(CLOSING):
+            async with asyncio.timeout(CLOSE_TIMEOUT):
                 await self._send((), ())
 
     def _term(self, name: str, coefficient: float) -> Term:
-        one, _, other = name.partition(PRODUCT)
-        factor = self._number(other) if other else None
-        return Term(float(coefficient), self._number(one), factor)
+        vector, _, other = name.partition(PRODUCT)
+        factor = self._id_of(other) if other else None
+        return Term(float(coefficient), self._id_of(vector), factor)
 
-    def _name(self, name: str) -> int:
-        """Return the number of a new vector."""
+    def _register(self, name: str) -> int:
+        """Register a new vector's name, and return its ID."""
         if name == WEIGHTS:
             return 0
-        if name in self._numbers or not name or PRODUCT in name:
-            fault = (
-                "there is one already" if name in self._numbers else f"{PRODUCT} means a product"
-            )
-            raise UserError(f"no vector can be called {name!r}: {fault}; choose another name")
-        self._made += 1
-        self._numbers[name] = self._made
-        return self._made
+        if name in self._ids or not name or PRODUCT in name:
+            reason = "it is in use" if name in self._ids else f"{PRODUCT} denotes a product"
+            raise UserError(f"invalid vector name {name!r}: {reason}")
+        self._last_id += 1
+        self._ids[name] = self._last_id
+        return self._last_id
 
-    def _number(self, name: str) -> int:
-        if name not in self._numbers:
+    def _id_of(self, name: str) -> int:
+        if name not in self._ids:
             raise UserError(
-                f"table {self._table!r} has no vector {name!r}; there are {', '.join(self._numbers)}"
+                f"table {self._table!r} has no vector {name!r}; existing: {', '.join(self._ids)}"
             )
-        return self._numbers[name]
+        return self._ids[name]
 
     async def _send(
         self,
-        made: Sequence[LinearCombination],
+        combinations: Sequence[LinearCombination],
         dots: Sequence[DotPair],
         *,
-        given: tuple[int, Floats] | None = None,
-        wanted: tuple[int, Floats] | None = None,
+        put: tuple[int, Floats] | None = None,
+        get: tuple[int, Floats] | None = None,
     ) -> list[list[float]]:
-        """Send a request to all slices; return the parts of the dot products, slice by slice."""
+        """Send a request for all slices; return each slice's partial dot products."""
         if self._busy:
-            raise Rejected(f"the vectors of table {self._table!r} have to be opened anew")
+            raise Rejected(
+                f"the vectors of table {self._table!r} are busy or have failed: reopen them"
+            )
         self._busy = True
         self._request += 1
         request, dropped = self._request, self._dropped
         parts: dict[int, list[float]] = {}
 
-        async def one(entry: TableEntry, group: SliceGroup, left: float) -> None:
+        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> None:
             span = slice(group.start, group.stop)
             message = Compute(
                 table=self._table,
@@ -180,22 +203,22 @@ class TableVectors:
                 request=request,
                 slices=slice_refs(entry, group),
                 drop=dropped,
-                put=given[0] if given is not None else None,
-                combinations=[*made],
+                put=put[0] if put is not None else None,
+                combinations=[*combinations],
                 dots=[*dots],
-                get=wanted[0] if wanted is not None else None,
+                get=get[0] if get is not None else None,
             )
-            answer = await self._pool.request(
+            reply = await self._pool.request(
                 group.member.address,
                 message,
-                [given[1][span].data.cast("B")] if given is not None else (),
-                timeout=left,
-                into=[wanted[1][span].data.cast("B")] if wanted is not None else None,
+                [put[1][span].data.cast("B")] if put is not None else (),
+                timeout=remaining,
+                into=[get[1][span].data.cast("B")] if get is not None else None,
                 attempt=entry.attempt,
             )
-            parts.update(zip(group.indices, answer.dots, strict=True))
+            parts.update(zip(group.indices, reply.dots, strict=True))
 
-        until = asyncio.get_running_loop().time() + self._timeout
-        await send_to_all(self._router, one, until)
+        deadline = asyncio.get_running_loop().time() + self._timeout
+        await send_to_all(self._router, send_group, deadline)
         self._busy = False
         return [parts[index] for index in sorted(parts)]

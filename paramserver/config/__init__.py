@@ -1,1 +1,1 @@
-"""Configuration: its sections, its loading from files and variables, addresses, secrets."""
+"""Configuration: the schema, loading from files and the environment, addresses and secrets."""

@@ -1,4 +1,4 @@
-"""Addresses as a configuration has them: of a ZooKeeper ensemble, of loopback, of a peer to join."""
+"""Parses and formats the network addresses of peers and ZooKeeper ensembles."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from paramserver.errors import UserError
 
-PORT = 2181
+ZOOKEEPER_PORT = 2181
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,62})"
 _HOST = re.compile(rf"(\[[0-9A-Fa-f:.]+\]|{_LABEL}(?:\.{_LABEL})*)(?::(\d{{1,5}}))?")
 _CHROOT = re.compile(r"(/(?!\.{1,2}(?:/|\Z))[A-Za-z0-9._-]+)*")
@@ -16,36 +16,41 @@ _CHROOT = re.compile(r"(/(?!\.{1,2}(?:/|\Z))[A-Za-z0-9._-]+)*")
 
 @dataclass(frozen=True, slots=True)
 class EnsembleAddress:
-    """The servers of an ensemble, and the path of the cluster's tree in it."""
+    """A parsed ZooKeeper connection string.
+
+    Attributes:
+        hosts: The (host, port) of each server.
+        chroot: The path under which the cluster keeps its znodes; empty for the root.
+    """
 
     hosts: tuple[tuple[str, int], ...]
     chroot: str = ""
 
     def __str__(self) -> str:
-        return ",".join(join_address(*one) for one in self.hosts) + self.chroot
+        return ",".join(join_address(*server) for server in self.hosts) + self.chroot
 
 
 def parse_address(text: str) -> EnsembleAddress:
-    """Read ``host:port,host2:port/chroot`` as ZooKeeper's own clients do; a port may be left out.
+    """Parse a ZooKeeper connection string, ``host:port,host2:port/chroot``; ports default to 2181.
 
     Raises:
-        ValueError: the text is malformed.
+        ValueError: The string is malformed.
     """
     servers, slash, rest = text.partition("/")
     chroot = (slash + rest).rstrip("/")
-    found = [_HOST.fullmatch(one.strip(" ")) for one in servers.split(",")]
-    hosts = [(one[1].strip("[]"), int(one[2] or PORT)) for one in found if one is not None]
-    bad = None in found or any(not 0 < port < 65536 for _, port in hosts)
+    matches = [_HOST.fullmatch(server.strip(" ")) for server in servers.split(",")]
+    hosts = [(m[1].strip("[]"), int(m[2] or ZOOKEEPER_PORT)) for m in matches if m is not None]
+    bad = None in matches or any(not 0 < port < 65536 for _, port in hosts)
     if bad or not _CHROOT.fullmatch(chroot):
-        raise ValueError(f"{text!r} is no address: write host:port, or host:port,host:port/path")
+        raise ValueError(f"invalid address {text!r}: write host:port, or host:port,host:port/path")
     return EnsembleAddress(tuple(hosts), chroot)
 
 
 def split_address(text: str) -> tuple[str, int]:
-    """Read ``host:port``, for IPv6 ``[host]:port``; return the host without brackets, and the port.
+    """Parse ``host:port``, or ``[host]:port`` for IPv6, into the host (without brackets) and port.
 
     Raises:
-        ValueError: the text is malformed.
+        ValueError: The address is malformed.
     """
     host, _, port = text.rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
@@ -56,12 +61,12 @@ def split_address(text: str) -> tuple[str, int]:
 
 
 def join_address(host: str, port: int) -> str:
-    """Return ``host:port``, for IPv6 ``[host]:port``."""
+    """Format an address as ``host:port``, or ``[host]:port`` for IPv6."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_peer_address(text: str) -> bool:
-    """Return True if a peer may be at ``text``: host:port, or unix:/path."""
+    """Return True if ``text`` is a valid peer address: ``host:port`` or ``unix:/path``."""
     host, _, port = text.rpartition(":")
     if text.startswith("unix:/"):
         return True
@@ -70,7 +75,7 @@ def is_peer_address(text: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Return True if ``host`` is a loopback address or "localhost"; other names are not looked up."""
+    """Return True if ``host`` is a loopback address or "localhost". Does no DNS lookup."""
     if host == "localhost":
         return True
     try:
@@ -80,10 +85,10 @@ def is_loopback(host: str) -> bool:
 
 
 def check_join(join: str | None) -> None:
-    """Check the address that ``--join`` gives.
+    """Validate the argument of ``--join``, if one is given.
 
     Raises:
-        UserError: it is not host:port.
+        UserError: The argument is not ``host:port`` with a nonzero port.
     """
     if join is None:
         return

@@ -1,4 +1,4 @@
-"""What the fields of a model expect, by key; and values that are given as text, read for a field."""
+"""Inspects the fields of pydantic models by key path, and parses strings for those fields."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paramserver.config.documents import Key
 
 
 def _alternatives(annotation: object) -> list[object]:
-    """Return the alternatives of an annotation, without Annotated and without None."""
+    """Return the members of a union type, without `Annotated` wrappers and without None."""
     origin = get_origin(annotation)
     if origin is Annotated:
         return _alternatives(get_args(annotation)[0])
@@ -35,15 +35,15 @@ def _inner(annotation: object, part: str | int) -> object:
 
 
 def annotation_at(model: type[BaseModel], key: Key) -> object:
-    """Return the annotation of the field at ``key``, None if there is no such field."""
-    found: object = model
+    """Return the type annotation of the field at ``key``, or None if there is no such field."""
+    result: object = model
     for part in key:
-        found = _inner(found, part)
-    return found
+        result = _inner(result, part)
+    return result
 
 
 def section_at(model: type[BaseModel], key: Key) -> type[BaseModel] | None:
-    """Return the model of the section at ``key``, None if there is no such section."""
+    """Return the model class of the section at ``key``, or None if there is no such section."""
     for kind in _alternatives(annotation_at(model, key)):
         if isinstance(kind, type) and issubclass(kind, BaseModel):
             return kind
@@ -51,25 +51,25 @@ def section_at(model: type[BaseModel], key: Key) -> type[BaseModel] | None:
 
 
 def list_keys(model: type[BaseModel]) -> list[str]:
-    """Return the dotted keys of the values of a model and its sections; a list is one value."""
-    found = []
+    """Return the dotted keys of all fields of a model and its sections; a list is one field."""
+    result = []
     for name, field in model.model_fields.items():
         (kind, *others) = _alternatives(field.annotation)
         if not others and isinstance(kind, type) and issubclass(kind, BaseModel):
-            found += [f"{name}.{key}" for key in list_keys(kind)]
+            result += [f"{name}.{key}" for key in list_keys(kind)]
         else:
-            found.append(name)
-    return found
+            result.append(name)
+    return result
 
 
-def is_near(model: type[BaseModel], word: str) -> bool:
-    """Return True if ``word`` is the name of a field, or a typing error away from one."""
+def resembles_field(model: type[BaseModel], word: str) -> bool:
+    """Return True if ``word`` is a field name of ``model``, or a likely typo of one."""
     names = list(model.model_fields)
     return word in names or bool(difflib.get_close_matches(word, names, n=1, cutoff=0.75))
 
 
-def choices_of(annotation: object) -> list[object]:
-    """Return the values that an annotation with `Literal` allows."""
+def literal_choices(annotation: object) -> list[object]:
+    """Return the values that the `Literal` types in an annotation allow."""
     return [
         choice
         for kind in _alternatives(annotation)
@@ -78,8 +78,8 @@ def choices_of(annotation: object) -> list[object]:
     ]
 
 
-def _only_text(annotation: object) -> bool:
-    """Return True if a field takes text only, so that a number must stay text."""
+def _accepts_only_text(annotation: object) -> bool:
+    """Return True if a field accepts only strings, so that "3" must not be parsed as a number."""
     kinds = _alternatives(annotation)
     return bool(kinds) and all(
         kind in (str, Path)
@@ -89,12 +89,12 @@ def _only_text(annotation: object) -> bool:
 
 
 def parse_text(text: str, annotation: object = None) -> object:
-    """Return the value that a text gives to a field with this annotation.
+    """Parse a string from the command line or the environment for a field of type ``annotation``.
 
-    The text stays as it is if the field takes text only. Otherwise it is read as a TOML value; if it
-    is none it stays text, which validation then refuses.
+    The string is returned unchanged if the field accepts only strings. Otherwise it is parsed as a
+    TOML value or a float; if both fail it is returned unchanged, for validation to reject.
     """
-    if annotation is not None and _only_text(annotation):
+    if annotation is not None and _accepts_only_text(annotation):
         return text
     try:
         return tomllib.loads(f"value = {text}")["value"]

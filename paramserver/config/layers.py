@@ -1,4 +1,4 @@
-"""The layers of a configuration: merges them, and knows the source of each value."""
+"""Merges the layers of a configuration, and tracks the source of each value."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel
 
 from paramserver.config.documents import Key, dotted, leaves
-from paramserver.config.fields import annotation_at, is_near, parse_text
+from paramserver.config.fields import annotation_at, parse_text, resembles_field
 
 PREFIX = "PARAMSERVER_"
 NESTING = "__"
@@ -18,38 +18,45 @@ DEFAULT = "default"
 
 
 class Source(NamedTuple):
-    """The source of a value: its name for ``list_values``, and the opening of an error's line."""
+    """Where a configuration value came from.
 
-    shown: str
-    blamed: str
+    Attributes:
+        origin: The file, environment variable or "command line", as `list_values` shows it.
+        error_prefix: The start of an error message about the value.
+    """
+
+    origin: str
+    error_prefix: str
 
 
 class ConfigLayers:
-    """The layers of one configuration, merged: a later layer wins.
+    """Merges the layers of one configuration; later layers override earlier ones.
 
-    ``merged`` is the document. ``faults`` has a line for each text that could not be merged.
+    Attributes:
+        merged: The merged document.
+        errors: One message for each override that could not be applied.
     """
 
     def __init__(self, model: type[BaseModel]) -> None:
         self._model = model
         self.merged: dict[str, object] = {}
         self._sources: dict[Key, Source] = {}
-        self.faults: list[str] = []
+        self.errors: list[str] = []
 
     def add_document(self, document: Mapping[str, object], name: str) -> None:
-        """Take the content of the file ``name``, as the lowest layer."""
+        """Add the contents of the file ``name`` as the lowest layer."""
         self.merged = json.loads(json.dumps(document, default=str))
         for key, _ in leaves(self.merged):
             self._sources[key] = Source(name, f"{name}: {dotted(key)}")
 
     def add_environment(self, environ: Mapping[str, str], aliases: Mapping[str, str]) -> None:
-        """Take the variables that set a key; see `paramserver.config.loading.load`."""
+        """Add the environment variables that set a key; see `paramserver.config.loading.load`."""
         for variable, text in sorted(environ.items()):
             if variable in aliases:
                 parts = tuple(aliases[variable].split("."))
             elif variable.startswith(PREFIX):
                 parts = tuple(variable[len(PREFIX) :].lower().split(NESTING))
-                if not is_near(self._model, parts[0]):
+                if not resembles_field(self._model, parts[0]):
                     continue
             else:
                 continue
@@ -59,10 +66,10 @@ class ConfigLayers:
             self._put_text(parts, text, source)
 
     def add_text(self, text: str) -> None:
-        """Take one ``key=value`` of the command line."""
+        """Add one ``key=value`` override from the command line."""
         key, equals, value = text.partition("=")
         if not equals or not key.strip():
-            self.faults.append(f"--set {text}: write it as key=value, such as train.epochs=3")
+            self.errors.append(f"--set {text}: write it as key=value, such as train.epochs=3")
             return
         key = key.strip()
         self._put_text(tuple(key.split(".")), value.strip(), Source(COMMAND_LINE, f"--set {key}"))
@@ -72,7 +79,7 @@ class ConfigLayers:
         self.put(key, parse_text(text, annotation_at(self._model, key)), source)
 
     def put(self, key: Key, value: object, source: Source) -> None:
-        """Set one value and make the tables above it; an element of a list must exist already."""
+        """Set one value, creating its parent sections as needed. List elements must already exist."""
         target: Any = self.merged
         for depth, part in enumerate(key[:-1]):
             if isinstance(target, list):
@@ -80,12 +87,12 @@ class ConfigLayers:
                 if target is None:
                     return
                 continue
-            following = target.get(part) if isinstance(target, dict) else None
-            if not isinstance(following, dict | list):
-                following = {}
-                target[part] = following
+            child = target.get(part) if isinstance(target, dict) else None
+            if not isinstance(child, dict | list):
+                child = {}
+                target[part] = child
                 self._sources.pop(key[: depth + 1], None)
-            target = following
+            target = child
         if isinstance(target, list):
             if self._element(target, key, len(key) - 1, source) is None:
                 return
@@ -96,23 +103,23 @@ class ConfigLayers:
             del self._sources[other]
         for inner, _ in leaves(value, key):
             below = "".join(f".{part}" for part in inner[len(key) :])
-            self._sources[inner] = source._replace(blamed=f"{source.blamed}{below}")
+            self._sources[inner] = source._replace(error_prefix=f"{source.error_prefix}{below}")
 
     def _element(self, target: list[Any], key: Key, depth: int, source: Source) -> Any:
         part = key[depth]
         if isinstance(part, int) and part < len(target):
             return target[part]
         line = (
-            f"{source.blamed}: {dotted(key[:depth])} has only the elements 0 to {len(target) - 1}"
+            f"{source.error_prefix}: {dotted(key[:depth])} only has indices 0 to {len(target) - 1}"
         )
-        self.faults.append(line)
+        self.errors.append(line)
         return None
 
-    def blame(self, key: Key, name: str) -> str:
-        """Return the source and key of a fault, which open its line.
+    def locate(self, key: Key, name: str) -> str:
+        """Return the source and key that start an error message about ``key``.
 
-        A section has the source of a value in it, or else ``name``, the file. What validation made of
-        a value, as a list of one, has the value's key.
+        A section is attributed to the source of one of its values, or else to the file ``name``. If
+        validation wrapped a value in a list, the error names the original key.
         """
         if key and isinstance(key[-1], int) and key[:-1] in self._sources:
             key = key[:-1]
@@ -123,16 +130,20 @@ class ConfigLayers:
                 if below:
                     source = below[-1]
                     break
-        shown = source.shown if source is not None else name
-        if source is not None and self._sources.get(key) is source and source.blamed != shown:
-            return source.blamed
-        return f"{shown}: {dotted(key)}" if key else shown
+        origin = source.origin if source is not None else name
+        if (
+            source is not None
+            and self._sources.get(key) is source
+            and source.error_prefix != origin
+        ):
+            return source.error_prefix
+        return f"{origin}: {dotted(key)}" if key else origin
 
     def provenance(self, values: Mapping[str, object]) -> dict[str, str]:
-        """Return the source of every value that was given or is in ``values``, by dotted key."""
-        found = {dotted(key): source.shown for key, source in self._sources.items()}
+        """Return, by dotted key, the source of every value that was set or appears in ``values``."""
+        origins = {dotted(key): source.origin for key, source in self._sources.items()}
         for key, _ in leaves(values):
-            # A value that validation made, as from an alias, has the source of the key above it.
+            # A value derived by validation, as from an alias, inherits its parent key's source.
             given = next(
                 (
                     self._sources[key[:n]]
@@ -141,5 +152,5 @@ class ConfigLayers:
                 ),
                 None,
             )
-            found[dotted(key)] = given.shown if given is not None else DEFAULT
-        return found
+            origins[dotted(key)] = given.origin if given is not None else DEFAULT
+        return origins

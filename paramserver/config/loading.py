@@ -1,13 +1,13 @@
-"""Configuration in layers: command line over environment over file over default.
+"""Loads a layered configuration: command line over environment over file over defaults.
 
-`load` merges the layers, validates the result once, and returns the source of every value with it. It
-raises one `ConfigurationError`, with one line for each fault, which begins with the source:
+`load` merges the layers, validates the result once, and records the source of every value. It raises
+a single `ConfigurationError` with one line per problem, each starting with the source:
 
     recipe.toml: model.layers.2.units: must be positive
 
-Only this module and the command line read the process environment. The keys are declared elsewhere:
-a peer's in `paramserver.config.sections`; a recipe's own in `nodes.recipe.config`,
-`nodes.models.config` and `nodes.data.config`.
+Only this module and the command line read the process environment. The keys are declared elsewhere: a
+peer's in `paramserver.config.sections`; a recipe's in `nodes.recipe.config`, `nodes.models.config`
+and `nodes.data.config`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from paramserver.config.documents import dotted, leaves
-from paramserver.config.error_messages import explain, faults_of, key_of
+from paramserver.config.error_messages import error_key, format_error, relevant_errors
 from paramserver.config.layers import COMMAND_LINE, DEFAULT, ConfigLayers, Source
 from paramserver.errors import ConfigurationError
 
@@ -45,20 +45,24 @@ def load(
     sets: Sequence[str] = (),
     flags: Mapping[str, object] | None = None,
 ) -> LoadedConfig[Model]:
-    """Merge the layers and validate them as ``model``.
+    """Merge the configuration layers and validate them as ``model``.
 
     Args:
-        model: the configuration's model; its fields that are models are the sections.
-        document: the file's content, as from `read_document`; ``name`` is how errors name it.
-        environ: the environment, the process's own unless given. ``PARAMSERVER_TRAIN__BATCH_SIZE``
-            is ``train.batch_size``. A variable whose first part resembles no key is ignored: it may
-            belong to another program.
-        aliases: further variables, each with the dotted key that it sets.
-        sets: ``key=value`` texts of the command line, such as ``train.learning_rate=0.05``.
-        flags: typed values of the command line by dotted key; None means not given.
+        model: The configuration's pydantic model; its nested models are the sections.
+        document: The contents of the configuration file, as from `read_document`.
+        name: The file's name in error messages.
+        environ: The environment; defaults to ``os.environ``. ``PARAMSERVER_TRAIN__BATCH_SIZE`` sets
+            ``train.batch_size``. A variable whose first part resembles no key is ignored, because it
+            may be meant for another command.
+        aliases: Additional environment variables, mapped to the dotted keys that they set.
+        sets: ``key=value`` overrides from the command line, such as ``train.learning_rate=0.05``.
+        flags: Typed command-line values by dotted key; None means not given.
+
+    Returns:
+        The validated configuration and the source of each value.
 
     Raises:
-        ConfigurationError: one line for each fault.
+        ConfigurationError: The configuration is invalid; the message has one line per problem.
     """
     layers = ConfigLayers(model)
     if document is not None:
@@ -69,25 +73,29 @@ def load(
     for key, value in (flags or {}).items():
         if value is not None:
             layers.put(tuple(key.split(".")), value, Source(COMMAND_LINE, COMMAND_LINE))
-    if layers.faults:
-        raise _refusal(layers.faults)
+    if layers.errors:
+        raise _config_error(layers.errors)
     try:
         config = model.model_validate(layers.merged)
     except ValidationError as error:
-        raise _refusal([_line(fault, layers, model, name) for fault in faults_of(error)]) from None
+        raise _config_error(
+            [_error_line(detail, layers, model, name) for detail in relevant_errors(error)]
+        ) from None
     return LoadedConfig(config, layers.provenance(config.model_dump(mode="json")))
 
 
-def _refusal(lines: Sequence[str]) -> ConfigurationError:
+def _config_error(lines: Sequence[str]) -> ConfigurationError:
     return ConfigurationError("\n".join(lines), lines=list(lines))
 
 
-def _line(fault: ErrorDetails, layers: ConfigLayers, model: type[BaseModel], name: str) -> str:
-    return f"{layers.blame(key_of(fault), name)}: {explain(fault, model)}"
+def _error_line(
+    detail: ErrorDetails, layers: ConfigLayers, model: type[BaseModel], name: str
+) -> str:
+    return f"{layers.locate(error_key(detail), name)}: {format_error(detail, model)}"
 
 
 def list_values(loaded: LoadedConfig[Model]) -> list[tuple[str, str, str]]:
-    """Return (dotted key, value as text, source) of every value, in order."""
+    """Return the (dotted key, formatted value, source) of every value, in declaration order."""
     rows = []
     for key, value in leaves(loaded.config.model_dump(mode="json")):
         text = json.dumps(value) if value is not None else "none"

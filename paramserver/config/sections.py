@@ -1,8 +1,8 @@
-"""The keys of a peer's configuration: the sections cluster, device and status.
+"""The schema of a peer's configuration: the sections ``cluster``, ``device`` and ``status``.
 
-Sections are frozen, refuse unknown keys, and are strict: the text "3" is no number. Text from the
-environment and the command line is parsed before, in `paramserver.config.fields`. A recipe has these
-three sections and its own: `nodes.recipe.config` lists them all.
+Sections are immutable, reject unknown keys, and are strictly typed: the string "3" is not a number.
+Strings from the environment and the command line are parsed first, by `paramserver.config.fields`. A
+recipe has these three sections and more; see `nodes.recipe.config`.
 """
 
 from __future__ import annotations
@@ -36,30 +36,30 @@ Text = Annotated[str, Field(min_length=1)]
 Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 
 MAX_MICROBATCHES = 65536
-TIMEOUT = 10.0
+DEFAULT_TIMEOUT = 10.0
 
 
 def field_error(key: str, text: str) -> PydanticCustomError:
-    """Return the error for a section's validator to raise if one ``key`` of the section is wrong.
+    """Return an error for a section's validator to raise about one ``key`` of the section.
 
-    A plain ValueError would name the section only.
+    A plain ValueError would name only the section.
     """
-    return PydanticCustomError("key_fault", "{text}", {"key": key, "text": text})
+    return PydanticCustomError("field_error", "{text}", {"key": key, "text": text})
 
 
 def expand_path(path: str | Path) -> Path:
-    """Return a path with the home folder in place of its ~.
+    """Expand a leading ``~`` in a path to the home directory.
 
     Raises:
-        ValueError: the user has no home, or no file can have this name.
+        ValueError: The home directory is unknown, or the path is not a valid file name.
     """
-    if b"\0" in os.fsencode(path):  # raises a ValueError itself for half of a character
-        raise ValueError(f"{str(path)!r}: no file has such a name")
+    if b"\0" in os.fsencode(path):  # itself raises ValueError for a lone surrogate
+        raise ValueError(f"{str(path)!r}: not a valid file name")
     try:
         return Path(path).expanduser()
     except RuntimeError:
         raise ValueError(
-            f"{path}: the home folder of its ~ is unknown: write the whole path"
+            f"{path}: cannot expand ~, the home directory is unknown: use an absolute path"
         ) from None
 
 
@@ -68,7 +68,7 @@ def _expand(value: object) -> object:
 
 
 def _without_brackets(host: str) -> str:
-    """Return an IPv6 address as sockets take it."""
+    """Strip the brackets from an IPv6 address, as the socket API requires."""
     return host[1:-1] if host.startswith("[") and host.endswith("]") else host
 
 
@@ -77,34 +77,39 @@ FilePath = Annotated[Path, Strict(False), BeforeValidator(_expand)]
 
 
 class Section(BaseModel):
-    """A frozen and strict group of keys, which refuses unknown keys."""
+    """The base of configuration sections: immutable, strictly typed, and rejects unknown keys."""
 
     model_config = ConfigDict(
         frozen=True, extra="forbid", strict=True, allow_inf_nan=False, validate_default=False
     )
 
     def _set_default(self, key: str, value: object) -> None:
-        """Set a default that depends on other keys; a value that was given stays."""
+        """Set a default that depends on other keys, unless the user set ``key`` explicitly."""
         if key not in self.model_fields_set:
             self.__dict__[key] = value
 
 
-def _ensemble(value: object) -> object:
+def _check_ensemble(value: object) -> object:
     if isinstance(value, str):
         parse_address(value)
     return value
 
 
 class ZooKeeperConfig(Section):
-    """The ZooKeeper ensemble at which the peers of a cluster coordinate.
+    """The section ``cluster.zookeeper``: the ZooKeeper ensemble that coordinates the peers.
 
-    ``address`` is host:port,host:port/path, as ZooKeeper's own clients take it. ``auth_file`` holds
-    user:password (digest): other users can then not read or change what the cluster makes. ``tls``
-    encrypts, and is true if one of the following files is given. ``ca_file`` has the certificates to
-    trust instead of the system's; ``cert_file`` and ``key_file`` are this peer's own.
+    Attributes:
+        address: A ZooKeeper connection string, ``host:port,host:port/path``. If None, the cluster
+            uses its embedded coordinator.
+        auth_file: A file with ``user:password`` for digest authentication, so that other users cannot
+            read or change the cluster's znodes.
+        tls: Whether to encrypt the connection. Defaults to true if any of the files below is given.
+        ca_file: The CA certificates to trust instead of the system's.
+        cert_file: This peer's client certificate.
+        key_file: The private key of ``cert_file``.
     """
 
-    address: Annotated[Text, BeforeValidator(_ensemble)] | None = None
+    address: Annotated[Text, BeforeValidator(_check_ensemble)] | None = None
     auth_file: FilePath | None = None
     tls: bool = False
     ca_file: FilePath | None = None
@@ -121,23 +126,32 @@ class ZooKeeperConfig(Section):
                         "tls", f"must be true with {key}: without tls nothing is encrypted"
                     )
         if self.key_file is not None and self.cert_file is None:
-            raise field_error(
-                "key_file", "is of no use without its certificate: give cert_file too"
-            )
+            raise field_error("key_file", "requires cert_file: set both")
         return self
 
 
 class ClusterConfig(Section):
-    """How peers find each other, how many a local cluster starts, and the time limits in seconds.
+    """The section ``cluster``: topology, networking and timeouts. Times are in seconds.
 
-    ``peers`` is the number of peers with both roles that the launcher starts: 2 unless ``workers`` is
-    given. Those only compute, and ``shards``, 1 unless given, hold the slices. ``timeout`` bounds
-    every request. The coordinator forgets a peer that it has not heard of for ``session_timeout``: at
-    most 0.4 of the timeout unless given. A run ends after ``recovery_timeout`` without a worker, or if it
-    cannot be reached for so long. A checkpoint's transfer may take ``recovery_timeout`` too. A peer listens
-    at ``host`` and ``port`` (0: any free port) and announces the host name ``advertise`` instead, if
-    given. An operator raises ``generation`` after the coordinator was wiped, so that terms keep
-    growing.
+    Attributes:
+        name: The cluster's name; peers and clients must agree on it.
+        peers: The number of local peers to start, each both a shard and a worker. Defaults to 2
+            unless ``workers`` is given.
+        shards: The number of dedicated local shards. Requires ``workers``, and then defaults to 1.
+        workers: The number of dedicated local workers.
+        replicas: The number of replicas of each slice, each on a different peer.
+        min_workers: The number of workers that a run waits for before it starts.
+        timeout: How long a request may go without progress.
+        recovery_timeout: How long a run survives without workers, or while it is unreachable.
+        session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
+            0.4 times ``timeout`` if that is less.
+        host: The address to listen on. Anything but loopback requires ``secret_file`` or ``insecure``.
+        port: The port to listen on; 0 picks a free port.
+        advertise: The host name to announce to other peers instead of ``host``.
+        secret_file: A private file with the shared secret that authenticates peers and clients.
+        insecure: Whether to allow connections from other machines without a secret.
+        zookeeper: An external coordinator.
+        generation: Increase this after wiping the coordinator, so that leader terms keep increasing.
     """
 
     name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")] = "local"
@@ -146,7 +160,7 @@ class ClusterConfig(Section):
     workers: Annotated[int, Field(gt=0, le=1024)] | None = None
     replicas: PositiveInt = 2
     min_workers: PositiveInt = 1
-    timeout: Seconds = TIMEOUT
+    timeout: Seconds = DEFAULT_TIMEOUT
     recovery_timeout: Seconds = 60.0
     session_timeout: Seconds = SESSION_TIMEOUT
     host: Host = "127.0.0.1"
@@ -161,23 +175,23 @@ class ClusterConfig(Section):
     def _check(self) -> ClusterConfig:
         if self.peers is None and self.shards is None and self.workers is None:
             self.__dict__["peers"] = 2
-        self._set_default("timeout", max(TIMEOUT, self.session_timeout))
+        self._set_default("timeout", max(DEFAULT_TIMEOUT, self.session_timeout))
         self._set_default(
             "session_timeout", min(SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION * self.timeout)
         )
         if self.peers is not None and (self.shards is not None or self.workers is not None):
-            raise field_error("peers", "give either peers, or shards and workers, not both")
+            raise field_error("peers", "set either peers, or shards and workers, not both")
         if self.workers is not None and self.shards is None:
             self.__dict__["shards"] = 1
         if self.workers is None and self.shards is not None:
-            raise field_error("shards", "is of no use without cluster.workers: give both")
+            raise field_error("shards", "requires cluster.workers: set both")
         if self.timeout < MIN_TIMEOUT:
             raise field_error("timeout", f"must be at least {MIN_TIMEOUT}, not {self.timeout:g}")
         if self.session_timeout > self.timeout:
             raise field_error(
                 "session_timeout",
                 f"must not exceed cluster.timeout ({self.timeout:g} s): a dead peer must be "
-                "noticed within the timeout",
+                "detected within the timeout",
             )
         if not self.insecure and self.secret_file is None and not is_loopback(self.host):
             raise field_error(
@@ -189,21 +203,21 @@ class ClusterConfig(Section):
 
     @property
     def dedicated(self) -> bool:
-        """True if the local cluster starts shards and workers instead of peers with both roles."""
+        """True if the local cluster has separate shard and worker processes."""
         return self.peers is None
 
     @property
     def shard_count(self) -> int:
-        """The number of processes of the local cluster that hold slices."""
+        """The number of local processes that hold slices."""
         return self.shards or self.peers or 0
 
     @property
     def worker_count(self) -> int:
-        """The number of processes of the local cluster that compute."""
+        """The number of local processes that compute gradients."""
         return self.workers or self.peers or 0
 
 
-def _target_cpu(name: str) -> str:
+def _check_target_cpu(name: str) -> str:
     try:
         return validate_cpu_name(name)
     except DeviceError as error:
@@ -211,29 +225,35 @@ def _target_cpu(name: str) -> str:
 
 
 class DeviceConfig(Section):
-    """The device that a worker computes on.
+    """The section ``device``: the device that a worker computes on.
 
-    ``select`` is "auto", an index, a part of a name, a type ("cpu", "gpu") or "numpy". ``cores`` is the
-    number of CPU cores that one worker uses: its share of the machine unless given. ``memory`` bounds
-    one worker's arrays on an OpenCL device: in bytes, or up to 1 as a share of the device's memory.
-    ``target_cpu`` is the CPU that PoCL compiles for: a name that LLVM knows, or "native"; unless
-    given it is this machine's level of the x86-64 psABI. If ``tune`` is true, the first start on a
-    kind of device without shipped figures searches for the best tiling of products, for 10 s at most,
-    and keeps what it finds.
+    Attributes:
+        select: "auto", a device index, a substring of a device name, a type ("cpu", "gpu"), or "numpy".
+        cores: The number of CPU cores per worker. Defaults to an equal share of the machine.
+        memory: The limit for one worker's arrays on an OpenCL device: in bytes, or as a fraction of
+            the device's memory if at most 1.
+        target_cpu: The CPU that PoCL compiles for: an LLVM CPU name, or "native". Defaults to this
+            machine's x86-64 microarchitecture level.
+        tune: Whether to autotune the tiling of matrix multiplication on a device without bundled
+            tuning results. Runs once, for at most 10 s; the result is cached.
     """
 
     select: Text = "auto"
     cores: Annotated[int, Field(gt=0, le=4096)] | None = None
     memory: Annotated[float, Field(gt=0)] | None = None
-    target_cpu: Annotated[str, AfterValidator(_target_cpu)] | None = None
+    target_cpu: Annotated[str, AfterValidator(_check_target_cpu)] | None = None
     tune: bool = True
 
 
 class StatusConfig(Section):
-    """The address at which a peer serves its status page and metrics; port 0 is any free port.
+    """The section ``status``: where a peer serves its status page and metrics.
 
-    Unless given, ``host`` is ``cluster.host`` if that is on loopback: a machine may have ::1 only.
-    In a terminal the page of ``train`` stays for ``linger`` seconds after the run.
+    Attributes:
+        host: The address to listen on. Defaults to ``cluster.host`` if that is a loopback address,
+            because a machine may have only ``::1``.
+        port: The port to listen on; 0 picks a free port.
+        linger: Seconds for which ``train`` keeps serving the page after the run, if it is in a
+            terminal.
     """
 
     host: Host = "127.0.0.1"
@@ -241,14 +261,20 @@ class StatusConfig(Section):
     linger: Annotated[float, Field(ge=0)] = 60.0
 
     def with_default_host(self, cluster: ClusterConfig) -> StatusConfig:
-        """Return this section as it is in the configuration of a peer with the section ``cluster``."""
+        """Return this section with ``host`` defaulting to ``cluster.host`` if that is loopback."""
         if "host" in self.model_fields_set or not is_loopback(cluster.host):
             return self
         return self.model_copy(update={"host": cluster.host})
 
 
 class PeerConfig(Section):
-    """The configuration of a peer that joins a cluster; the cluster has the recipes of its runs."""
+    """The configuration of a peer. It has no recipe: peers receive those from the cluster.
+
+    Attributes:
+        cluster: Topology, networking and timeouts.
+        device: The compute device.
+        status: The status page.
+    """
 
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     device: DeviceConfig = Field(default_factory=DeviceConfig)

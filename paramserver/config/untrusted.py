@@ -1,6 +1,6 @@
-"""Documents that other processes wrote, read as models: what is wrong with one is an error of one line.
+"""Validates documents that other processes wrote; an invalid document raises a one-line error.
 
-A configuration is read by `paramserver.config.loading`, which knows where each of its values is from.
+Configuration files use `paramserver.config.loading` instead, which tracks the source of each value.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from paramserver.errors import InvalidDocument
 
 Model = TypeVar("Model", bound=BaseModel)
 
-MAX_FAULT = 300
-"""The most characters of a fault, which may hold keys and values of the document."""
+MAX_ERROR_LENGTH = 300
+"""Characters after which an error message is truncated; it may quote the document."""
 
 
 def parse_strict(model: type[Model], document: object) -> Model:
-    """Return a document as a model; a key that the model does not know is a fault.
+    """Validate a document as ``model``; unknown keys are errors.
 
     Raises:
-        Unreadable: the text is the first fault, and the number of the others.
+        InvalidDocument: The document is invalid; the message describes the first error.
     """
     try:
         return model.model_validate(document)
@@ -33,54 +33,57 @@ def parse_strict(model: type[Model], document: object) -> Model:
 
 
 def parse_lenient(model: type[Model], document: object) -> tuple[Model, dict[Key, object]]:
-    """Return a document as a model, and by their places the values that the model does not know.
+    """Validate a document as ``model``, setting aside unknown keys, as from a newer release.
+
+    Returns:
+        The model, and the values of the unknown keys by key path.
 
     Raises:
-        Unreadable: a value that the model knows is wrong or missing; see `parse_strict`.
+        InvalidDocument: A known key is invalid or missing.
     """
     unknown: dict[Key, object] = {}
     while True:
         try:
             return model.model_validate(document), unknown
         except ValidationError as error:
-            faults = error.errors(include_url=False, include_context=False, include_input=False)
-            places = [one["loc"] for one in faults if one["type"] == "extra_forbidden"]
-            if not places:
+            details = error.errors(include_url=False, include_context=False, include_input=False)
+            keys = [detail["loc"] for detail in details if detail["type"] == "extra_forbidden"]
+            if not keys:
                 raise _unreadable(error, model) from None
             if not unknown:
-                document = _copied(document)
-            for place in places:
-                unknown[place] = _section(document, place).pop(place[-1])
+                document = _deep_copy(document)
+            for key in keys:
+                unknown[key] = _section(document, key).pop(key[-1])
 
 
 def restore_unknown_keys(
-    unknown: dict[Key, object], before: dict[str, object], now: dict[str, object]
+    unknown: dict[Key, object], before: dict[str, object], after: dict[str, object]
 ) -> None:
-    """Put what `parse_lenient` set aside into ``now``, a later state of the document ``before``.
+    """Add the keys that `parse_lenient` set aside to ``after``, an updated version of ``before``.
 
-    The keys at the top stay. Others stay with their section if it has not changed, for they may not fit
-    another one.
+    Top-level keys are always kept. Nested keys are kept only if their section is unchanged, because
+    they may not be valid for the changed section.
     """
 
-    def stays(place: Key) -> bool:
+    def is_kept(key: Key) -> bool:
         try:
-            return len(place) == 1 or _section(now, place) == _section(before, place)
+            return len(key) == 1 or _section(after, key) == _section(before, key)
         except (KeyError, IndexError, TypeError):
             return False
 
-    for place in [place for place in unknown if stays(place)]:
-        _section(now, place)[place[-1]] = unknown[place]
+    for key in [key for key in unknown if is_kept(key)]:
+        _section(after, key)[key[-1]] = unknown[key]
 
 
-def _copied(document: object) -> object:
+def _deep_copy(document: object) -> object:
     try:
         return copy.deepcopy(document)
     except RecursionError:
-        raise InvalidDocument("it is nested too deeply") from None
+        raise InvalidDocument("the document is nested too deeply") from None
 
 
-def _section(document: Any, place: Key) -> Any:
-    for part in place[:-1]:
+def _section(document: Any, key: Key) -> Any:
+    for part in key[:-1]:
         document = document[part]
     return document
 
@@ -88,7 +91,7 @@ def _section(document: Any, place: Key) -> Any:
 def _unreadable(error: ValidationError, model: type[BaseModel]) -> InvalidDocument:
     words = format_first_error(error, model).removeprefix(": ").split()
     line = " ".join(words).encode(errors="replace").decode()
-    if len(line) > MAX_FAULT:
-        line = f"{line[:MAX_FAULT]}..."
+    if len(line) > MAX_ERROR_LENGTH:
+        line = f"{line[:MAX_ERROR_LENGTH]}..."
     others = error.error_count() - 1
     return InvalidDocument(f"{line} (and {others} more)" if others else line)

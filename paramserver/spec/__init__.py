@@ -1,1 +1,1 @@
-"""What a cluster is asked for: tables, their optimizer and slices, runs, and learning rates."""
+"""Specifications of tables, optimizers, learning rate schedules and training runs."""

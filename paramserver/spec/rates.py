@@ -1,8 +1,9 @@
-"""Learning rates and momentum by server updates: how a recipe writes them, and their values.
+"""Learning rate and momentum schedules.
 
-A rate is a number, a table of (first update, rate), or one of the kinds below; a warm-up goes before
-each of them. Momentum is a number or a table. Updates count from 0, the run's steps in bsp and a
-slice's own updates otherwise. All of it is float64, so every peer finds the same numbers.
+A learning rate is a constant, a piecewise constant list of ``[first_update, rate]`` pairs, or one of
+the decay schedules below; each can be combined with a linear warm-up. Momentum is a constant or a
+list of pairs. Schedules are indexed by server update, counted from 0: the run's step in BSP, and each
+slice's own update count in SSP and ASP. All values are float64, so every peer computes the same ones.
 """
 
 from __future__ import annotations
@@ -19,68 +20,68 @@ from pydantic_core import InitErrorDetails, PydanticCustomError
 
 from paramserver.base.arrays import to_scalar
 
-LARGEST = 1e30
-"""The largest rate."""
+MAX_RATE = 1e30
+"""The largest allowed learning rate."""
 MAX_SAFE_INTEGER = 1 << 53
-"""The largest whole number of a document: every reader of JSON has it exactly."""
+"""The largest integer allowed in a JSON document: every JSON parser represents it exactly."""
 MAX_PAIRS = 1000
-"""The most pairs of a table, which every map of the cluster holds."""
+"""The maximum length of a piecewise constant schedule, which is stored in every cluster map."""
 
-Number = Annotated[float, Field(ge=0, le=LARGEST)]
+RateValue = Annotated[float, Field(ge=0, le=MAX_RATE)]
 Factor = Annotated[float, Field(gt=0, le=1)]
 Updates = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
 
 
-class _RateKind(BaseModel):
+class _DecaySchedule(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
 
 
-class StepDecay(_RateKind):
-    """``start``, multiplied by ``factor`` after every ``every`` updates."""
+class StepDecay(_DecaySchedule):
+    """Multiplies the rate ``start`` by ``factor`` once every ``every`` updates."""
 
     kind: Literal["step"]
-    start: Number
+    start: RateValue
     factor: Factor
     every: Updates
 
     def at(self, update: int) -> float:
-        """Return the rate of an update."""
+        """Return the learning rate of server update ``update``, counted from 0."""
         return self.start * self.factor ** (update // self.every)
 
 
-class ExponentialDecay(_RateKind):
-    """``start``, multiplied by ``factor`` over every ``every`` updates, a little at each one."""
+class ExponentialDecay(_DecaySchedule):
+    """Decays the rate smoothly: ``start * factor ** (update / every)``."""
 
     kind: Literal["exponential"]
-    start: Number
+    start: RateValue
     factor: Factor
     every: Updates = 1
 
     def at(self, update: int) -> float:
-        """Return the rate of an update."""
+        """Return the learning rate of server update ``update``, counted from 0."""
         return self.start * float(self.factor ** (update / self.every))
 
 
-class CosineDecay(_RateKind):
-    """From ``start`` to ``end`` along half a cosine's wave of ``steps`` updates, then ``end``.
+class CosineDecay(_DecaySchedule):
+    """Anneals the rate from ``start`` to ``end`` over ``steps`` updates, then stays at ``end``.
 
     Loshchilov and Hutter 2017, "SGDR: Stochastic Gradient Descent with Warm Restarts", without the
     restarts.
     """
 
     kind: Literal["cosine"]
-    start: Number
-    end: Number = 0.0
+    start: RateValue
+    end: RateValue = 0.0
     steps: Updates
 
     def at(self, update: int) -> float:
-        """Return the rate of an update."""
-        share = min(update / self.steps, 1.0)
-        return self.end + (self.start - self.end) * (1 + math.cos(math.pi * share)) / 2
+        """Return the learning rate of server update ``update``, counted from 0."""
+        fraction = min(update / self.steps, 1.0)
+        return self.end + (self.start - self.end) * (1 + math.cos(math.pi * fraction)) / 2
 
 
 Pairs = tuple[tuple[int, float], ...]
-"""The first update of each number; the first one's is 0."""
+"""A piecewise constant schedule: (first update, value) pairs, starting at update 0."""
 
 _KINDS: dict[str, type[StepDecay] | type[ExponentialDecay] | type[CosineDecay]] = {
     "step": StepDecay,
@@ -90,10 +91,11 @@ _KINDS: dict[str, type[StepDecay] | type[ExponentialDecay] | type[CosineDecay]] 
 
 
 def rate_at(rate: Rate, update: int, warmup: int = 0) -> float:
-    """Return the rate of server update ``update``, counted from 0.
+    """Return the learning rate of server update ``update``, counted from 0.
 
-    Over the first ``warmup`` updates it grows from ``1/warmup`` of ``rate`` to all of it
-    (Goyal et al. 2017, section 2.2); ``rate`` counts its updates from 0 as well.
+    During the first ``warmup`` updates, the scheduled rate is multiplied by a factor that grows
+    linearly from ``1 / warmup`` to 1 (Goyal et al. 2017, section 2.2). The warm-up does not delay the
+    schedule.
     """
     value = (
         piecewise_value_at(rate, update)
@@ -103,44 +105,46 @@ def rate_at(rate: Rate, update: int, warmup: int = 0) -> float:
     return value * (update + 1) / warmup if update < warmup else value
 
 
-def piecewise_value_at(numbers: float | Pairs, update: int) -> float:
-    """Return what a number or a table says for server update ``update``, counted from 0."""
-    if isinstance(numbers, tuple):
-        return numbers[bisect_right(numbers, update, key=itemgetter(0)) - 1][1]
-    return float(numbers)
+def piecewise_value_at(schedule: float | Pairs, update: int) -> float:
+    """Return the value of a constant or piecewise constant schedule at server update ``update``."""
+    if isinstance(schedule, tuple):
+        return schedule[bisect_right(schedule, update, key=itemgetter(0)) - 1][1]
+    return float(schedule)
 
 
-def _read_rate(value: object) -> object:
-    """Read a rate as a person writes it."""
+def _parse_rate(value: object) -> object:
+    """Parse a learning rate as written in a recipe: a number, a list of pairs, or a mapping."""
     if isinstance(value, Mapping):
-        return _kind(value)
+        return _parse_decay(value)
     if isinstance(value, list | tuple):
-        return _table(value, "rate", _number, f"use a kind ({', '.join(_KINDS)})")
-    return value if isinstance(value, _RateKind) else _number(value)
+        return _parse_pairs(
+            value, "rate", _parse_rate_value, f"use a decay schedule ({', '.join(_KINDS)})"
+        )
+    return value if isinstance(value, _DecaySchedule) else _parse_rate_value(value)
 
 
-def _read_momentum(value: object) -> float | Pairs:
-    """Read a momentum as a person writes it."""
+def _parse_momentum(value: object) -> float | Pairs:
+    """Parse a momentum as written in a recipe: a number or a list of pairs."""
     if isinstance(value, list | tuple):
-        return _table(value, "momentum", _momentum, "leave some out")
-    return _momentum(value)
+        return _parse_pairs(value, "momentum", _parse_momentum_value, "use fewer pairs")
+    return _parse_momentum_value(value)
 
 
-def _number(value: object) -> float:
+def _parse_rate_value(value: object) -> float:
     value = to_scalar(value)
     if not isinstance(value, int | float) or isinstance(value, bool):
         raise ValueError(
-            "must be a number, a list of [update, rate] pairs, or keys with a kind "
+            "must be a number, a list of [update, rate] pairs, or a mapping with a kind "
             f"({', '.join(_KINDS)}), not {value!r}"
         )
-    if not 0 <= value <= LARGEST:
+    if not 0 <= value <= MAX_RATE:
         raise ValueError(
-            f"must be a finite rate of at least 0 and at most {LARGEST:g}, not {value!r:.50}"
+            f"must be a finite rate of at least 0 and at most {MAX_RATE:g}, not {value!r:.50}"
         )
     return float(value)
 
 
-def _momentum(value: object) -> float:
+def _parse_momentum_value(value: object) -> float:
     value = to_scalar(value)
     if not isinstance(value, int | float) or isinstance(value, bool):
         raise ValueError(
@@ -151,22 +155,22 @@ def _momentum(value: object) -> float:
     return float(value)
 
 
-def _table(
+def _parse_pairs(
     value: list[object] | tuple[object, ...],
     noun: str,
-    number: Callable[[object], float],
+    parse: Callable[[object], float],
     remedy: str,
 ) -> Pairs:
     if len(value) > MAX_PAIRS:
-        raise ValueError(f"has {len(value)} pairs, and {MAX_PAIRS} are the limit: {remedy}")
+        raise ValueError(f"has {len(value)} pairs, but the limit is {MAX_PAIRS}: {remedy}")
     pairs: list[tuple[int, float]] = []
     for pair in value:
         if not isinstance(pair, list | tuple) or len(pair) != 2:
-            raise ValueError(f"must be a list of [update, {noun}] pairs; {pair!r} is none")
-        update, one = to_scalar(pair[0]), pair[1]
+            raise ValueError(f"must be a list of [update, {noun}] pairs; {pair!r} is not a pair")
+        update, item = to_scalar(pair[0]), pair[1]
         if not isinstance(update, int) or isinstance(update, bool) or update > MAX_SAFE_INTEGER:
-            raise ValueError(f"an update must be a whole number up to 2^53, not {update!r:.50}")
-        pairs.append((update, number(one)))
+            raise ValueError(f"an update must be an integer up to 2^53, not {update!r:.50}")
+        pairs.append((update, parse(item)))
     updates = [update for update, _ in pairs]
     if not updates or updates[0] != 0:
         raise ValueError(f"the first update of a list of [update, {noun}] pairs must be 0")
@@ -175,14 +179,14 @@ def _table(
     return tuple(pairs)
 
 
-def _kind(value: Mapping[str, object]) -> BaseModel:
+def _parse_decay(value: Mapping[str, object]) -> BaseModel:
     name = value.get("kind")
     kind = _KINDS.get(name) if isinstance(name, str) else None
     if kind is None:
-        raise ValueError(f"its kind must be one of {', '.join(_KINDS)}, not {name!r}")
+        raise ValueError(f"kind must be one of {', '.join(_KINDS)}, not {name!r}")
     unknown = [key for key in value if key not in kind.model_fields]
     if unknown:
-        # The type of error that pydantic has for it: a map's reader passes over such keys.
+        # Use pydantic's own error type, so that `parse_lenient` can skip these keys.
         known = ", ".join(kind.model_fields)
         text = PydanticCustomError(
             "extra_forbidden",
@@ -193,13 +197,12 @@ def _kind(value: Mapping[str, object]) -> BaseModel:
             kind.__name__,
             [InitErrorDetails(type=text, loc=(str(key),), input=value[key]) for key in unknown],
         )
-    return kind.model_validate({key: to_scalar(one) for key, one in value.items()})
+    return kind.model_validate({key: to_scalar(item) for key, item in value.items()})
 
 
 Rate = Annotated[
-    float | Pairs | StepDecay | ExponentialDecay | CosineDecay,
-    BeforeValidator(_read_rate),
+    float | Pairs | StepDecay | ExponentialDecay | CosineDecay, BeforeValidator(_parse_rate)
 ]
-"""A rate in a model: read from a number, a list of pairs or a mapping with ``kind``."""
-Momentum = Annotated[float | Pairs, BeforeValidator(_read_momentum)]
-"""A momentum in a model: read from a number or a list of pairs."""
+"""A learning rate field: a number, a list of pairs, or a mapping whose ``kind`` names a decay."""
+Momentum = Annotated[float | Pairs, BeforeValidator(_parse_momentum)]
+"""A momentum field: a number or a list of pairs."""

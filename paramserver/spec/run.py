@@ -1,7 +1,7 @@
-"""The specification of a training run, and its phases.
+"""The specification of a training run, and the phases of a run.
 
-A `RunSpec` is published as JSON under ``/config/<run>``. It holds all that the scheduler and the shards
-need (sizes, consistency, optimizer). The workers' microbatch of the recipe is an opaque map in it.
+A `RunSpec` is published as JSON under ``/config/<run>``. It holds everything that the scheduler and
+the shards need (sizes, consistency model, optimizer), and the workers' recipe as an opaque mapping.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ MAX_ATTEMPTS = 1 << 30
 MAX_EPOCHS = 1_000_000
 
 OVERFLOW_LOSS = 1e300
-"""The loss that a worker reports for a solver's trial whose loss is not finite."""
+"""The loss that a worker reports when the loss at a solver's trial point is not finite."""
 
 Count = Annotated[int, Field(gt=0, le=MAX_SAFE_INTEGER)]
 Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
-"""The number of a run's attempt. Each frame has it in 32 bits, which leaves room for later ones."""
+"""The attempt number of a run. Frame headers store it in 32 bits; the limit leaves room for retries."""
 
 
 MAX_METRICS = 16
@@ -52,9 +52,9 @@ Sums = Annotated[
 class EarlyStoppingSpec(FrozenModel):
     """The conditions under which training ends before its epochs are over.
 
-    It ends after ``patience`` epochs without a validation ``metric`` better by more than ``min_delta``,
-    or after ``max_seconds`` of training; None: never. ``mode`` says whether lower ("min") or
-    higher ("max") values are better; it is required unless `METRIC_MODES` has the metric.
+    It ends after ``patience`` epochs without a validation ``metric`` better by more than
+    ``min_delta``, or after ``max_seconds`` of training; None: never. ``mode`` says whether lower
+    ("min") or higher ("max") values are better; it is required unless `METRIC_MODES` has the metric.
     """
 
     patience: Count | None = None
@@ -83,9 +83,11 @@ def check_metric_mode(metric: str, mode: str | None) -> None:
 
 
 class PretrainedLayer(FrozenModel):
-    """A layer that learns alone for some epochs, and what people are told of it.
+    """A layer that is pretrained on its own (greedy layer-wise pretraining).
 
-    Its loss is a reconstruction error.
+    Attributes:
+        name: The label shown in progress output.
+        epochs: The number of pretraining epochs. Their loss is a reconstruction error.
     """
 
     name: Annotated[str, Field(max_length=200)]
@@ -93,17 +95,36 @@ class PretrainedLayer(FrozenModel):
 
 
 class RunSpec(FrozenModel):
-    """One training run as the cluster sees it.
+    """The specification of one training run, shared by its driver, scheduler, shards and workers.
 
-    ``batch_size`` is the global minibatch of one step in bsp, one push's minibatch otherwise; with
-    a ``local_steps`` of k, one step or push covers k of them. ``local_optimizer`` is the optimizer that workers train
-    with between two exchanges, None if they push gradients. With ``pull_every``, in asp only, they push
-    the sum of a period's gradients, and take steps of their own until they pull after so many.
-    In the first of its ``epochs`` the layers of ``pretraining`` learn, one after the other.
-    ``untrained_loss`` is what a training loss is judged by: far above it the run has diverged.
-    The cluster had so many ``workers`` when it was asked for the run.
-    Times are in seconds. ``driver`` is the peer (name, incarnation) that fetches the result. A
-    ``resumed`` run begins with the weights and the state that its driver brings.
+    Attributes:
+        name: Identifies the run in the cluster.
+        attempt: Increases each time the run is resumed or restarted.
+        seed: Seeds the initial weights, the shuffling and all other random numbers.
+        table: The table that holds the weights.
+        staleness: In SSP, the number of steps that a worker may be ahead of the slowest worker.
+        batch_size: Examples per global minibatch in BSP, and per worker minibatch in SSP and ASP.
+        local_steps: The number of minibatches that one step or push covers.
+        local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
+        pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
+            every ``pull_every`` minibatches, updating their own weights in between (Downpour SGD,
+            Dean et al. 2012).
+        epochs: The total number of epochs, including pretraining.
+        pretraining: The layers that are pretrained, in order, during the first epochs.
+        examples: The size of the training set.
+        test_examples: The size of the test set.
+        validation_examples: The size of the validation set.
+        early_stopping: When to stop before the last epoch.
+        untrained_loss: The loss of an untrained model. A training loss far above it means divergence.
+        data_fingerprint: A hash of the data set, to check that all workers loaded the same data.
+        workers: The number of workers in the cluster when the run was submitted.
+        min_workers: The number of workers required to start.
+        min_shards: The number of shards required to start.
+        timeout: ``cluster.timeout``, in seconds.
+        recovery_timeout: ``cluster.recovery_timeout``, in seconds.
+        driver: The (name, incarnation) of the peer that collects the result.
+        resumed: True if the driver uploads the initial weights and state, as from a checkpoint.
+        recipe: The workers' configuration; the scheduler and the shards do not read it.
     """
 
     name: Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
@@ -134,9 +155,10 @@ class RunSpec(FrozenModel):
 
     @property
     def mode(self) -> Mode:
-        """What workers push: gradients, or what local steps have made.
+        """What workers push.
 
-        That is a difference (delta), the weights (average), or the sum of their gradients (downpour).
+        This is a gradient ("gradient") or the result of local steps: the change of the weights
+        ("delta"), the weights ("average"), or the sum of the gradients ("downpour").
         """
         if self.pull_every is not None:
             return "downpour"
@@ -146,16 +168,16 @@ class RunSpec(FrozenModel):
 
     @property
     def optimizer(self) -> Optimizer:
-        """The optimizer of the recipe: its learning rate is the run's."""
+        """The optimizer that the recipe configures: the workers' if they have one, else the table's."""
         return self.local_optimizer if self.local_optimizer is not None else self.table.optimizer
 
     @property
     def pretraining_epochs(self) -> int:
-        """The epochs before the whole model trains."""
+        """The number of epochs before the whole model is trained."""
         return sum(layer.epochs for layer in self.pretraining)
 
     def pretraining_layer_at(self, epoch: int) -> PretrainedLayer | None:
-        """Return the layer that learns alone in an epoch, counted from 0; None: the model trains."""
+        """Return the layer that is pretrained in ``epoch`` (from 0), or None after pretraining."""
         for layer in self.pretraining:
             if epoch < layer.epochs:
                 return layer
@@ -164,12 +186,12 @@ class RunSpec(FrozenModel):
 
     @property
     def uses_solver(self) -> bool:
-        """True if a solver makes the weights, from the gradients of whole steps."""
+        """True if a solver such as L-BFGS computes the weights from each step's summed gradient."""
         return self.table.combine == "solver"
 
     @property
     def heartbeat_interval(self) -> float:
-        """The seconds between two heartbeats of a worker."""
+        """Seconds between two heartbeats of a worker."""
         return self.timeout / HEARTBEATS_PER_TIMEOUT
 
     @property
@@ -179,7 +201,7 @@ class RunSpec(FrozenModel):
 
 
 class Phase(Enum):
-    """The phase of a run. It solves while its driver makes the weights of the next step."""
+    """The phase of a run. In `SOLVE`, the driver's solver computes the weights for the next step."""
 
     INITIALIZE = "initialize"
     TRAIN = "train"

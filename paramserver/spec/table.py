@@ -1,4 +1,4 @@
-"""The specification of a table of weights: its name, size, optimizer and consistency."""
+"""The specification of a table of weights: its size, shapes, optimizer and consistency model."""
 
 from __future__ import annotations
 
@@ -23,32 +23,35 @@ from paramserver.spec.rates import (
     piecewise_value_at,
     rate_at,
 )
-from paramserver.spec.shapes import Shape, arrays_of, check_shapes
+from paramserver.spec.shapes import Shape, check_shapes, shapes_by_path
 from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
 Combine = Literal["update", "mean", "solver"]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 
 MAX_PHASES = 100
-"""The most phases of an optimizer, which every map of the cluster holds."""
+"""The maximum number of phases of an optimizer, which is stored in every cluster map."""
 RUN_TABLE_SUFFIX = "/model"
-"""What follows the run's name in the name of its table."""
+"""Appended to a run's name to form the name of its table."""
 MOMENTUM_OPTIMIZERS: tuple[OptimizerName, ...] = ("momentum", "nesterov")
-"""The optimizers that use the momentum; the others ignore it."""
+"""The optimizers that use ``momentum``; the others ignore it."""
 _NAME = re.compile(r"[A-Za-z0-9._:/-]{1,200}")
 
 
 class FrozenModel(BaseModel):
-    """A frozen model that refuses unknown keys, NaN and infinity."""
+    """An immutable pydantic model that rejects unknown keys, NaN and infinity."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
 
 class Schedule(BaseModel):
-    """The numbers of an optimizer that may change from update to update.
+    """The hyperparameters that can change from one update to the next.
 
-    ``learning_rate`` is a number, pairs of (first update, rate) or a kind of `paramserver.spec.rates`,
-    and grows to what it says over the first ``warmup`` updates. ``momentum`` is a number or pairs.
+    Attributes:
+        learning_rate: A constant, a list of ``[first_update, rate]`` pairs, or a decay schedule from
+            `paramserver.spec.rates`, such as ``{"kind": "cosine", "start": 0.1, "steps": 1000}``.
+        warmup: The number of updates over which the learning rate ramps up linearly.
+        momentum: A constant in [0, 1), or a list of ``[first_update, momentum]`` pairs.
     """
 
     learning_rate: Rate = 0.1
@@ -57,9 +60,9 @@ class Schedule(BaseModel):
 
 
 class Hyperparameters(Schedule):
-    """The numbers of an optimizer and their ranges, for tables and recipes alike.
+    """An optimizer's hyperparameters and their valid ranges, shared by tables and recipes.
 
-    Its state is set to zero again after every ``reset_every`` updates; None: never.
+    See `Optimizer` for their meaning.
     """
 
     beta1: Fraction = OptimizerSpec.beta1
@@ -72,24 +75,27 @@ class Hyperparameters(Schedule):
 
 
 def _as_tuple(value: object) -> object:
-    """Take a list of JSON for a tuple, also where a checkpoint's values are read strictly."""
+    """Convert a JSON list to a tuple, which strict validation (of checkpoints) would not do."""
     return tuple(value) if isinstance(value, list) else value
 
 
-Edge = Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)]
-Edges = Annotated[tuple[Edge, Edge], BeforeValidator(_as_tuple)]
-"""A span of a table's elements: the first, and the one after the last."""
+Offset = Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)]
+ElementRange = Annotated[tuple[Offset, Offset], BeforeValidator(_as_tuple)]
+"""A half-open range ``(start, stop)`` of a table's elements."""
 
 
 class OptimizerPhase(Schedule, FrozenModel):
-    """A phase of training with a schedule of its own, whose updates count from its ``first``.
+    """A phase of training with its own schedule, such as the pretraining of one layer.
 
-    Only the elements of its spans ``trainable`` change; None: all.
+    Attributes:
+        first: The server update at which the phase starts. The phase's schedule counts from there.
+        trainable: The element ranges that are updated; all others are frozen. None means all elements.
     """
 
     first: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)]
     trainable: (
-        Annotated[tuple[Edges, ...], Field(max_length=1000), BeforeValidator(_as_tuple)] | None
+        Annotated[tuple[ElementRange, ...], Field(max_length=1000), BeforeValidator(_as_tuple)]
+        | None
     ) = None
 
 
@@ -99,46 +105,67 @@ Phases = Annotated[
 
 
 class Optimizer(Hyperparameters, FrozenModel):
-    """An optimizer and its schedule; updates are a slice's on the server, counted from 0.
+    """The optimizer that the shards apply to pushed gradients, and its hyperparameters.
 
-    Each of ``phases`` begins at its ``first`` update with the optimizer's state at zero. Until one has
-    begun, the optimizer's own schedule holds.
+    Schedules count the updates that a shard has applied to each slice, starting at 0.
+
+    Attributes:
+        name: The algorithm: "sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam" or "adamw".
+        learning_rate: A constant, a list of ``[first_update, rate]`` pairs, or a decay schedule from
+            `paramserver.spec.rates`.
+        warmup: The number of updates over which the learning rate ramps up linearly.
+        momentum: For "momentum" and "nesterov": a constant in [0, 1), or a list of ``[first_update,
+            momentum]`` pairs.
+        beta1: Adam's decay rate for the first moment.
+        beta2: Adam's decay rate for the second moment.
+        decay: RMSProp's decay rate for the running average of squared gradients.
+        epsilon: Added to the denominator of adaptive optimizers for numerical stability.
+        weight_decay: The coefficient of the L2 penalty; in AdamW, of decoupled weight decay.
+        l1: The coefficient of the L1 penalty.
+        reset_every: Zero the optimizer state every this many updates; None means never.
+        phases: Later phases with their own schedules. Each starts with zeroed optimizer state. The
+            schedule above applies until the first phase starts.
 
     Raises:
-        UserError: a program gives a name or a number that is none of an optimizer's, or a momentum
-            that this one ignores.
+        UserError: A name or value is invalid, or ``momentum`` is given to an optimizer that ignores it.
+
+    Example:
+        ```python
+        Optimizer(name="adam", learning_rate=1e-3)
+        Optimizer(name="momentum", learning_rate={"kind": "cosine", "start": 0.1, "steps": 1000})
+        ```
     """
 
     name: OptimizerName = "sgd"
     phases: Phases = ()
 
     def __new__(cls, **values: Any) -> Self:
-        """Check what a program writes. (Pydantic, which reads documents, gives no values here.)"""
+        """Validate a direct constructor call. (``model_validate`` passes no values here.)"""
         try:
             if values:
                 cls.__pydantic_validator__.validate_python(values)
         except ValidationError as error:
-            raise UserError(f"optimizer: {_first_fault(error, cls)}") from None
+            raise UserError(f"optimizer: {_format_first_error(error, cls)}") from None
         name = values.get("name", "sgd")
         if values.get("momentum") and name not in MOMENTUM_OPTIMIZERS:
             raise UserError(
-                f'optimizer: momentum: {name} has none: use the name "momentum" or "nesterov"'
+                f'optimizer: {name} does not use momentum: set name="momentum" or "nesterov"'
             )
         return super().__new__(cls)
 
     @model_validator(mode="after")
-    def _in_order(self) -> Self:
+    def _check_phase_order(self) -> Self:
         if any(later.first <= earlier.first for earlier, later in pairwise(self.phases)):
             raise ValueError("the first updates of phases must increase")
         return self
 
     def phase_at(self, update: int) -> OptimizerPhase | None:
-        """Return the phase of a server update (counted from 0); None: the first has yet to begin."""
-        begun = bisect_right(self.phases, update, key=attrgetter("first"))
-        return self.phases[begun - 1] if begun else None
+        """Return the phase that contains server update ``update``, or None before the first phase."""
+        started = bisect_right(self.phases, update, key=attrgetter("first"))
+        return self.phases[started - 1] if started else None
 
     def _schedule_at(self, update: int) -> tuple[Schedule, int]:
-        """Return the schedule of a server update, and the number of the update in it."""
+        """Return the schedule that applies to a server update, and the update's index in it."""
         phase = self.phase_at(update) if self.phases else None
         return (self, update) if phase is None else (phase, update - phase.first)
 
@@ -148,9 +175,10 @@ class Optimizer(Hyperparameters, FrozenModel):
         return rate_at(schedule.learning_rate, since, schedule.warmup)
 
     def hyperparameters_at(self, update: int) -> tuple[float, float, int]:
-        """Return learning rate, momentum and step of a server update (counted from 0).
+        """Return the learning rate, momentum and optimizer step of a server update (counted from 0).
 
-        The step counts updates from 1 since the optimizer's state was zero: step 1 begins with zeros.
+        The optimizer step counts from 1 since the state was last zeroed, as Adam's bias correction
+        needs.
         """
         schedule, since = self._schedule_at(update)
         return (
@@ -161,16 +189,21 @@ class Optimizer(Hyperparameters, FrozenModel):
 
 
 class TableSpec(FrozenModel):
-    """A dense table: a flat float32 vector of ``size`` elements, and how it is updated.
+    """The specification of a dense table: a flat float32 vector, and how it is updated.
 
-    ``shapes`` are those of the arrays that a program sees in it: see `paramserver.spec.shapes`.
-    ``microbatches`` is the number of microbatches of a bsp step and 1 otherwise. With ``combine`` "update" the
-    optimizer applies what is pushed. With "mean", in bsp only, a step's microbatches are weights, and their
-    mean weighted by examples is the next version. With "solver", in bsp only, their sum becomes a
-    vector beside the weights, and a solver makes the next version (`paramserver.shard.vectors`).
-
-    The last ``state`` elements are no weights, but travel with them, as running means do. What is
-    pushed for them is subtracted, times the push's scale. A mean takes them like the others.
+    Attributes:
+        size: The number of elements.
+        optimizer: Applied to pushed gradients if ``combine`` is "update".
+        consistency: The consistency model: "bsp", "ssp" or "asp".
+        microbatches: The number of microbatches per BSP step; 1 in SSP and ASP.
+        combine: How pushes become the next version of the weights. "update": the optimizer applies
+            them. "mean" (BSP only): the pushes are weights, averaged by their numbers of examples.
+            "solver" (BSP only): their sum is stored as a vector, from which a solver computes the
+            next version (see `paramserver.shard.vectors`).
+        state: The number of trailing elements that are non-trainable state, such as running means.
+            The optimizer skips them; the pushed values, times the push's scale, are subtracted
+            instead. "mean" averages them like the weights.
+        shapes: The shapes of the arrays that clients see; see `paramserver.spec.shapes`.
     """
 
     size: Annotated[int, Field(gt=0, le=1 << 40)]
@@ -183,40 +216,40 @@ class TableSpec(FrozenModel):
 
     @cached_property
     def arrays(self) -> dict[str, Shape]:
-        """The shape of each array by its path, in the order in which they lie in the table."""
-        return arrays_of(self.shapes, self.size)
+        """The shape of each array by its path, in table order."""
+        return shapes_by_path(self.shapes, self.size)
 
     @model_validator(mode="after")
     def _check(self) -> TableSpec:
         check_shapes(self.shapes, self.size)
         if self.state > self.size:
-            raise ValueError(f"{self.state} elements of state are more than its size ({self.size})")
+            raise ValueError(f"state ({self.state}) must not exceed size ({self.size})")
         if self.combine != "update" and self.consistency != "bsp":
-            raise ValueError(f"a {self.combine} needs bsp, not {self.consistency}")
+            raise ValueError(f"combine={self.combine!r} requires BSP, not {self.consistency!r}")
         if self.combine != "update" and self.optimizer.name != "sgd":
             raise ValueError(
-                f"a {self.combine} is not updated by {self.optimizer.name}: leave it out"
+                f"combine={self.combine!r} uses no optimizer: remove {self.optimizer.name}"
             )
         if self.microbatches != 1 and self.consistency != "bsp":
-            raise ValueError(f"only a step of bsp has microbatches, not {self.consistency}")
+            raise ValueError(f"microbatches require BSP, not {self.consistency!r}")
         return self
 
 
 def parse_table_spec(name: str, spec: Mapping[str, object]) -> TableSpec:
-    """Return the specification of a table that a client asks for.
+    """Validate the name and specification of a table that a client wants to create.
 
     Raises:
-        UserError: the name or a value is out of range; the text says which.
+        UserError: The name or a value is invalid; the message names the key.
     """
     check_table_name(name)
     try:
         return TableSpec.model_validate(spec)
     except ValidationError as error:
-        raise UserError(f"table {name!r}: {_first_fault(error, TableSpec)}") from error
+        raise UserError(f"table {name!r}: {_format_first_error(error, TableSpec)}") from error
 
 
-def _first_fault(error: ValidationError, model: type[BaseModel]) -> str:
-    """Return the first fault of a specification in one line: its key and what is wrong."""
+def _format_first_error(error: ValidationError, model: type[BaseModel]) -> str:
+    """Format the first validation error as one line: the key and the problem."""
     first = error.errors(include_url=False)[0]
     key = ".".join(map(str, first["loc"]))
     if first["loc"][-3:-2] == ("phases",):
@@ -224,31 +257,31 @@ def _first_fault(error: ValidationError, model: type[BaseModel]) -> str:
     if first["type"] == "extra_forbidden" and (len(first["loc"]) == 1 or model is OptimizerPhase):
         hint = did_you_mean(str(first["loc"][-1]), list(model.model_fields))
         return f"{key}: unknown key" + (hint or f" (known: {', '.join(model.model_fields)})")
-    fault = first["msg"].removeprefix("Value error, ")
-    return f"{key}: {fault}" if key else fault
+    problem = first["msg"].removeprefix("Value error, ")
+    return f"{key}: {problem}" if key else problem
 
 
 def check_table_name(name: object) -> None:
-    """Refuse a name that no client may give a table.
+    """Validate the name of a table that a client wants to create.
 
     Raises:
-        UserError: the text says what a name may be.
+        UserError: The name is invalid, or reserved for the tables of runs.
     """
     if not isinstance(name, str):
-        raise UserError(f"a table's name is text, not {name!r:.50}")
+        raise UserError(f"a table name must be a string, not {name!r:.50}")
     if not _NAME.fullmatch(name):
         raise UserError(
-            f"no table can be called {name[:50]!r} ({len(name)} characters): use 1 to 200 letters, "
+            f"invalid table name {name[:50]!r} ({len(name)} characters): use 1 to 200 letters, "
             "digits and . _ - : /"
         )
     if name.endswith(RUN_TABLE_SUFFIX):
         raise UserError(
-            f"no table can be called {name!r}: runs name theirs so; choose another name"
+            f"invalid table name {name!r}: the suffix {RUN_TABLE_SUFFIX} is reserved for runs"
         )
 
 
 def optimizer_spec(optimizer: Optimizer) -> OptimizerSpec:
-    """Return the kernels' form of an optimizer, without its schedule; its momentum is the first."""
+    """Convert an `Optimizer` to the kernels' `OptimizerSpec`: no schedule, the initial momentum."""
     return OptimizerSpec(
         name=optimizer.name,
         momentum=optimizer.hyperparameters_at(0)[1],

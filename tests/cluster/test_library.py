@@ -1,4 +1,4 @@
-"""The library on a real shard: creations that fail or meet, and the client that waits for answers."""
+"""The library on a real shard: failing and concurrent creation, and the blocking client."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.harness.cluster import until
 from tests.harness.shard_thread import shard_thread
 
 ADD = Optimizer(learning_rate=1.0)
-"""With learning rate 1 a push takes the gradient from the weights."""
+"""With learning rate 1, a push subtracts the gradient from the weights."""
 MODEL = {"layers": [{"w": np.ones((2, 3)), "b": np.zeros(3)}], "scale": 2.0}
 
 
@@ -59,13 +59,11 @@ def client(shard: str) -> Iterator[SyncClient]:
         yield found
 
 
-async def test_it_works_inside_a_running_loop_and_its_tables_have_shapes(
-    client: SyncClient,
-) -> None:
+async def test_sync_client_works_inside_a_running_loop(client: SyncClient) -> None:
     table = client.create_table("net", MODEL, optimizer=ADD)
     assert table.push(MODEL).committed
-    there = client.open_table("net").pull()
-    assert repr(there) == repr(
+    pulled = client.open_table("net").pull()
+    assert repr(pulled) == repr(
         {
             "layers": [{"w": np.zeros((2, 3), np.float32), "b": np.zeros(3, np.float32)}],
             "scale": np.array(0, np.float32),
@@ -77,12 +75,12 @@ async def test_it_works_inside_a_running_loop_and_its_tables_have_shapes(
     with pytest.raises(NonFinite, match="at 'scale': not sent"):
         table.push({**MODEL, "scale": np.nan})
     client.drop_table("net")
-    with pytest.raises(UnknownTable, match="no table 'net' in the cluster; there are none"):
+    with pytest.raises(UnknownTable, match="no table 'net' in the cluster; existing tables: none"):
         table.pull()
 
 
-def test_arrays_are_brought_to_the_host_in_the_callers_thread(client: SyncClient) -> None:
-    """An array of a device may still be computed, on a stream that only the caller's thread knows."""
+def test_device_arrays_are_copied_in_the_callers_thread(client: SyncClient) -> None:
+    """A device array may still be in progress on a stream that only the caller's thread knows."""
     threads: list[threading.Thread] = []
 
     class OnDevice:
@@ -96,19 +94,19 @@ def test_arrays_are_brought_to_the_host_in_the_callers_thread(client: SyncClient
     assert set(threads) == {threading.current_thread()}
 
 
-def test_a_table_is_created_once_unless_any_will_do(client: SyncClient) -> None:
+def test_existing_table_requires_exist_ok_and_the_same_spec(client: SyncClient) -> None:
     client.create_table("t", MODEL)
     with pytest.raises(TableExists, match="table 't' exists: create it with exist_ok=True to use"):
         client.create_table("t", MODEL)
-    turned = dict(reversed(MODEL.items()))
-    assert list(client.create_table("t", turned, exist_ok=True).pull()) == ["layers", "scale"]
+    reordered = dict(reversed(MODEL.items()))
+    assert list(client.create_table("t", reordered, exist_ok=True).pull()) == ["layers", "scale"]
     with pytest.raises(TableExists, match=r"exists with shape of scale \[\], not \[1\]: choose"):
         client.create_table("t", {**MODEL, "scale": [2.0]}, exist_ok=True)
     with pytest.raises(TableExists, match=r"exists with optimizer.learning_rate 0.1, not 1.0: "):
         client.create_table("t", MODEL, optimizer=ADD, exist_ok=True)
 
 
-def test_a_table_s_optimizer_may_have_phases(client: SyncClient) -> None:
+def test_optimizer_with_phases(client: SyncClient) -> None:
     optimizer = Optimizer(
         name="momentum",
         learning_rate=1.0,
@@ -128,7 +126,7 @@ def test_a_table_s_optimizer_may_have_phases(client: SyncClient) -> None:
         client.create_table("t", np.zeros(2), exist_ok=True)
 
 
-def test_of_many_that_create_a_table_at_once_one_sets_its_weights(client: SyncClient) -> None:
+def test_only_one_concurrent_creator_sets_the_weights(client: SyncClient) -> None:
     size = 100_000  # several slices
 
     def create(number: int) -> Any:
@@ -138,7 +136,7 @@ def test_of_many_that_create_a_table_at_once_one_sets_its_weights(client: SyncCl
         pulled = list(pool.map(create, range(8)))
     assert len({float(number) for one in pulled for number in one[:: size // 64]}) == 1
 
-    def insist(number: int) -> bool:
+    def create_exclusively(number: int) -> bool:
         try:
             client.create_table("u", np.full(size, number))
         except TableExists:
@@ -146,12 +144,10 @@ def test_of_many_that_create_a_table_at_once_one_sets_its_weights(client: SyncCl
         return True
 
     with ThreadPoolExecutor(8) as pool:
-        assert sum(pool.map(insist, range(8))) == 1
+        assert sum(pool.map(create_exclusively, range(8))) == 1
 
 
-def test_a_creation_that_fails_leaves_nothing_behind(
-    client: SyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_create_is_rolled_back(client: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(size: int) -> Any:
         raise Rejected("this peer has no memory")
 
@@ -163,10 +159,10 @@ def test_a_creation_that_fails_leaves_nothing_behind(
     client.create_table("t", MODEL)
     with pytest.raises(TableExists):
         client.create_table("t", MODEL)
-    assert client.tables() == {"t": 10}, "what others made stays"
+    assert client.tables() == {"t": 10}, "a table that another call created is kept"
 
 
-def test_workers_in_step_take_the_mean_of_their_microbatches(client: SyncClient) -> None:
+def test_bsp_step_averages_its_microbatches(client: SyncClient) -> None:
     def work(rank: int) -> Any:
         table = client.create_table("t", [8.0, 8.0], optimizer=ADD, microbatches=2, exist_ok=True)
         seen = []
@@ -178,12 +174,14 @@ def test_workers_in_step_take_the_mean_of_their_microbatches(client: SyncClient)
 
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(work, range(2))) == [[[8.0, 8.0], [7.5, 6.0], [7.0, 4.0]]] * 2
-        assert list(pool.map(work, range(2))) == [[], []], "the program was started again"
+        assert list(pool.map(work, range(2))) == [[], []], (
+            "restarted workers resume after the last step"
+        )
     with pytest.raises(Rejected, match="push"):
         client.open_table("t").push([1, 1])
 
 
-def test_a_microbatch_is_pushed_until_its_step_has_closed(client: SyncClient) -> None:
+def test_push_microbatch_waits_for_the_step(client: SyncClient) -> None:
     table = client.create_table("t", [8.0, 8.0], optimizer=ADD, microbatches=2)
     with pytest.raises(DeadlineExceeded, match="push microbatch 0 again"):
         table.push_microbatch([0, 2.0], step=0, microbatch=0)
@@ -196,47 +194,47 @@ def test_a_microbatch_is_pushed_until_its_step_has_closed(client: SyncClient) ->
 
 def test_a_short_timeout_does_not_blame_a_healthy_shard(shard: str, client: SyncClient) -> None:
     client.create_table("t", [8.0, 8.0], optimizer=ADD, microbatches=2)
-    with paramserver.connect_sync(shard, timeout=0.8) as hurried:  # the shard holds it for 1 s
-        table = hurried.open_table("t")
+    with paramserver.connect_sync(shard, timeout=0.8) as impatient:  # the long poll is 1 s
+        table = impatient.open_table("t")
         with pytest.raises(
-            DeadlineExceeded, match="step 0 .* lacks other microbatches after 0.8 s"
+            DeadlineExceeded, match="step 0 .* is still missing microbatches after 0.8 s"
         ):
             table.push_microbatch([0, 2.0], step=0, microbatch=0)
-        with pytest.raises(DeadlineExceeded, match="or table 't' has not begun step 1"):
+        with pytest.raises(DeadlineExceeded, match="or table 't' has not reached step 1"):
             table.pull(step=1)
 
 
-def test_ctrl_c_ends_a_call_and_the_client_goes_on(shard: str) -> None:
-    # Shells have their background jobs ignore it.
+def test_ctrl_c_interrupts_a_call_and_the_client_stays_usable(shard: str) -> None:
+    # Shells make background jobs ignore SIGINT.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        end_a_call_by_ctrl_c(shard)
+        interrupt_a_call(shard)
     finally:
         signal.signal(signal.SIGINT, before)
 
 
-def end_a_call_by_ctrl_c(shard: str) -> None:
+def interrupt_a_call(shard: str) -> None:
     with paramserver.connect_sync(shard, timeout=60.0) as client:
         table = client.create_table("t", [1.0], microbatches=1)
         main = threading.main_thread().ident
         assert main is not None
         began = time.monotonic()
-        bell = threading.Timer(0.2, signal.pthread_kill, (main, signal.SIGINT))
-        bell.start()
+        timer = threading.Timer(0.2, signal.pthread_kill, (main, signal.SIGINT))
+        timer.start()
         with pytest.raises(KeyboardInterrupt):
             table.pull(step=5)
         assert time.monotonic() - began < 5.0
         assert table.pull().tolist() == [1.0]
 
 
-def test_a_call_ends_by_its_timeout(shard: str) -> None:
+def test_call_times_out(shard: str) -> None:
     with paramserver.connect_sync(shard, timeout=1.2) as client:
         table = client.create_table("t", [1.0], microbatches=1)
-        with pytest.raises(DeadlineExceeded, match="after 1.2 s table 't' has not begun step 5"):
+        with pytest.raises(DeadlineExceeded, match="after 1.2 s table 't' has not reached step 5"):
             table.pull(step=5)
 
 
-async def test_a_closed_client_says_so_at_once(shard: str) -> None:
+async def test_closed_client_fails_immediately(shard: str) -> None:
     with paramserver.connect_sync(shard) as client:
         table = client.create_table("t", [1.0])
         waiting = client.create_table("u", [1.0], microbatches=1)
@@ -257,7 +255,7 @@ async def test_a_closed_client_says_so_at_once(shard: str) -> None:
                 await late()
 
 
-def test_a_client_ends_with_its_last_table_and_a_fork_is_told_to_connect(shard: str) -> None:
+def test_client_closes_when_unreferenced_and_rejects_use_after_fork(shard: str) -> None:
     def threads() -> int:
         return sum(one.name == "paramserver client" for one in threading.enumerate())
 
@@ -278,16 +276,16 @@ def test_a_client_ends_with_its_last_table_and_a_fork_is_told_to_connect(shard: 
     assert threads() == 0
 
 
-def test_the_thread_that_never_answers_is_given_up(
+def test_blocked_client_thread_times_out(
     client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sync, "PATIENCE", 0.1)
+    monkeypatch.setattr(sync, "GRACE_PERIOD", 0.1)
     blocked = threading.Event()
 
     async def block() -> None:
         blocked.wait(10.0)
 
-    with pytest.raises(ParamserverError, match="the client has no answer after 0.2 s"):
+    with pytest.raises(ParamserverError, match="the client's thread is blocked for 0.2 s"):
         client._thread.call(block(), 0.2)
     blocked.set()
 
@@ -296,7 +294,7 @@ async def test_slow_call_is_awaited_while_the_event_loop_runs(
     client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A large transfer may take longer than the timeout, which measures lack of progress."""
-    monkeypatch.setattr(sync, "PATIENCE", 0.1)
+    monkeypatch.setattr(sync, "GRACE_PERIOD", 0.1)
     assert client._thread.call(asyncio.sleep(1.0, "done"), 0.3) == "done"
 
 

@@ -16,7 +16,7 @@ import paramserver
 from paramserver.client.connect import Client, open_client
 from paramserver.errors import DeadlineExceeded, NonFinite, RequestFailed, UserError
 from tests.cluster.test_replication import is_whole, start_shard
-from tests.cluster.test_tables import away
+from tests.cluster.test_tables import behind_proxy
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
 from tests.harness.cycles import no_buffers_in_cycles
 from tests.harness.shard_thread import shard_thread
@@ -102,11 +102,11 @@ async def bulk_calls(client: Any) -> list[Callable[[], Awaitable[Any]]]:
 
 
 async def test_retries_after_lost_connections() -> None:
-    async with away(5.0) as (client, proxy):
+    async with behind_proxy(5.0) as (client, proxy):
         calls = await bulk_calls(client)
         with no_buffers_in_cycles():
             for call in calls:
-                proxy.loses = True
+                proxy.drops_reply = True
                 await call()
                 proxy.cut(refuse=True)
                 asyncio.get_running_loop().call_later(0.1, setattr, proxy, "refuses", False)
@@ -119,7 +119,7 @@ async def test_calls_that_time_out() -> None:
             await call()
             pytest.fail("a frozen peer responded")
 
-    async with away(0.8) as (client, proxy):
+    async with behind_proxy(0.8) as (client, proxy):
         calls = await bulk_calls(client)
         proxy.frozen = True
         with no_buffers_in_cycles():

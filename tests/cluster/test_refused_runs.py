@@ -42,7 +42,7 @@ RECIPE = recipe_of(train__epochs=1)
     [
         ({"recipe": {"model": {"layers": [3]}}}, "model.layers.0: must be a table of keys"),
         ({"recipe": dict.fromkeys(map(str, range(10_000)))}, "model: missing (and 10001 more)"),
-        ({"recipe": {**RECIPE.dump(), "data": {"path": "/a\0b.csv"}}}, "no file has such a name"),
+        ({"recipe": {**RECIPE.dump(), "data": {"path": "/a\0b.csv"}}}, "not a valid file name"),
         ({"recipe": recipe_of(model__layers=[{"units": 10}]).dump()}, "the recipe's model has 650"),
         ({"data_fingerprint": "another"}, "its data differs from the run's"),
     ],

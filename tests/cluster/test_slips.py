@@ -115,7 +115,7 @@ async def test_an_optimizer_out_of_range_is_refused_at_every_door(bench: Bench) 
 async def test_a_name_that_no_table_may_have_is_refused(bench: Bench, name: str) -> None:
     spec = TableSpec(size=SIZE).model_dump(mode="json")
     for asking in (bench.client.create_table(name, ONE), bench.send(CreateTable(name, spec))):
-        with pytest.raises(UserError, match="no table can be called") as caught:
+        with pytest.raises(UserError, match="invalid table name") as caught:
             await asking
         assert len(str(caught.value)) < 300
         assert str(caught.value).isprintable()
@@ -148,7 +148,7 @@ async def test_a_failed_update_quarantines_its_table_and_no_other(
 async def test_no_push_makes_weights_that_are_not_finite(bench: Bench) -> None:
     table = await bench.table()
     for scale in (math.inf, -math.inf, math.nan, 1e300):
-        with pytest.raises(UserError, match="cannot be scaled by"):
+        with pytest.raises(UserError, match="scale must be a finite"):
             await table.push(ONE, scale=scale)
         with pytest.raises(BadMessage, match=r"Push\.scale"):
             await bench.send(bench.push(scale=scale), ONE)

@@ -1,4 +1,4 @@
-"""Tables of programs on real peers: through faults of the network, dropped, and made anew."""
+"""User tables on real peers: network faults, dropping, and recreating."""
 
 from __future__ import annotations
 
@@ -27,32 +27,34 @@ from tests.harness.cluster import SECRET, cluster
 from tests.harness.faults.proxy import Proxy
 
 ADD = Optimizer(learning_rate=1.0)
-"""With learning rate 1 a push takes the gradient from the weights."""
+"""With learning rate 1, a push subtracts the gradient from the weights."""
 SIZE = 50_000
 ONES = np.ones(SIZE, np.float32)
 ADVERTISED = "127.0.0.2"
 
 
-class Way(Proxy):
-    """The way to a peer. If it ``loses``, the next answer is lost, and its connection with it."""
+class LossyProxy(Proxy):
+    """A proxy to a peer. If ``drops_reply`` is set, it drops the next reply and its connection."""
 
-    loses = False
+    drops_reply = False
 
     def _ways(self, reader: Any, there: Any, back: Any, writer: Any) -> Any:
-        return self._pass(reader, there), self._answers(back, writer)
+        return self._pass(reader, there), self._forward_replies(back, writer)
 
-    async def _answers(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    async def _forward_replies(
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter
+    ) -> None:
         while chunk := await source.read(65536):
             await self._moving.wait()
-            if self.loses:
-                self.loses = False
+            if self.drops_reply:
+                self.drops_reply = False
                 return
             sink.write(chunk)
             await sink.drain()
 
 
-class Whole(Client):
-    """A client that captures and restores whole tables, as the driver of a run does."""
+class SnapshotClient(Client):
+    """A client that can snapshot and restore tables, as the driver of a run does."""
 
     async def open(self, name: str) -> CaptureClient:
         entry = await self._find(name)
@@ -62,7 +64,7 @@ class Whole(Client):
 
     async def create_empty(self, name: str) -> None:
         spec = TableSpec(size=SIZE).model_dump(mode="json")
-        await self._change(CreateTable(name=name, spec=spec), self._until())
+        await self._change_tables(CreateTable(name=name, spec=spec), self._deadline())
 
 
 def shard(**keys: Any) -> Peer:
@@ -73,35 +75,35 @@ def shard(**keys: Any) -> Peer:
 
 
 @contextlib.asynccontextmanager
-async def away(timeout: float) -> AsyncIterator[tuple[Whole, Way]]:
-    """Run a shard that can be reached on one way only, and a client there."""
+async def behind_proxy(timeout: float) -> AsyncIterator[tuple[SnapshotClient, LossyProxy]]:
+    """Run a shard that is reachable only through a proxy, and a client connected to it."""
     async with shard(advertise=ADVERTISED).running() as peer:
         port = peer.address.rpartition(":")[2]
-        way = Way(f"127.0.0.1:{port}", int(port), host=ADVERTISED)
-        address = await way.start()
+        proxy = LossyProxy(f"127.0.0.1:{port}", int(port), host=ADVERTISED)
+        address = await proxy.start()
         try:
             async with open_client(
-                Whole, [address], cluster="local", secret=SECRET, timeout=timeout
+                SnapshotClient, [address], cluster="local", secret=SECRET, timeout=timeout
             ) as client:
-                yield client, way
+                yield client, proxy
         finally:
-            await way.close()
+            await proxy.close()
 
 
-async def calls_of(client: Whole) -> dict[str, Callable[[], Awaitable[Any]]]:
+async def calls_of(client: SnapshotClient) -> dict[str, Callable[[], Awaitable[Any]]]:
     """Return every call of a client and its tables."""
     table = await client.create_table("t", ONES, optimizer=ADD)
     await client.create_table("old", ONES)
     await client.create_empty("empty")
     await client.create_empty("copy")
-    whole, copy = await client.open("t"), await client.open("copy")
+    capturing, copy = await client.open("t"), await client.open("copy")
     empty = await client.open_table("empty")
-    state = await whole.capture(None, timeout=5.0)
+    state = await capturing.capture(None, timeout=5.0)
     return {
         "push": lambda: table.push(ONES),
         "pull": table.pull,
         "initialize": lambda: empty.initialize(ONES),
-        "capture": lambda: whole.capture(None, timeout=5.0),
+        "capture": lambda: capturing.capture(None, timeout=5.0),
         "restore": lambda: copy.restore(state, timeout=client._timeout),
         "tables": client.tables,
         "open_table": lambda: client.open_table("t"),
@@ -110,54 +112,56 @@ async def calls_of(client: Whole) -> dict[str, Callable[[], Awaitable[Any]]]:
     }
 
 
-async def test_every_call_outlives_a_peer_that_refuses_connections_for_a_moment() -> None:
-    async with away(5.0) as (client, way):
+async def test_every_call_retries_refused_connections() -> None:
+    async with behind_proxy(5.0) as (client, proxy):
         loop = asyncio.get_running_loop()
         for name, call in (await calls_of(client)).items():
-            way.cut(refuse=True)
-            back = loop.call_later(0.2, setattr, way, "refuses", False)
+            proxy.cut(refuse=True)
+            back = loop.call_later(0.2, setattr, proxy, "refuses", False)
             await call()
-            assert loop.time() >= back.when(), f"{name} asked nobody"
+            assert loop.time() >= back.when(), f"{name} sent no request"
         assert await client.tables() == dict.fromkeys(("copy", "empty", "new", "t"), SIZE)
         for name, value in {"t": 0, "copy": 1, "empty": 1, "new": 1}.items():
             assert (await (await client.open_table(name)).pull() == value).all(), name
 
 
-async def test_every_call_ends_in_time_and_names_the_silent_peer() -> None:
-    async with away(0.8) as (client, way):
+async def test_every_call_times_out_and_names_the_silent_peer() -> None:
+    async with behind_proxy(0.8) as (client, proxy):
         calls = await calls_of(client)
-        way.frozen = True
+        proxy.frozen = True
 
-        async def late(name: str, call: Callable[[], Awaitable[Any]]) -> None:
+        async def expect_timeout(name: str, call: Callable[[], Awaitable[Any]]) -> None:
             began = time.monotonic()
             with pytest.raises(RequestFailed, match=ADVERTISED):
                 await call()
             assert time.monotonic() - began < 0.8 + 0.5, name
 
-        await asyncio.gather(*(late(name, call) for name, call in calls.items()))
+        await asyncio.gather(*(expect_timeout(name, call) for name, call in calls.items()))
 
 
-async def test_a_creation_or_push_whose_answer_is_lost_counts_once() -> None:
-    async with away(5.0) as (client, way):
-        way.loses = True
+async def test_create_and_push_apply_once_if_the_reply_is_lost() -> None:
+    async with behind_proxy(5.0) as (client, proxy):
+        proxy.drops_reply = True
         table = await client.create_table("t", ONES, optimizer=ADD)
-        assert not way.loses
-        way.loses = True
+        assert not proxy.drops_reply
+        proxy.drops_reply = True
         assert (await table.push(ONES)).duplicate
-        assert not way.loses
-        assert not (await (await client.open_table("t")).push(ONES)).duplicate, "another client's"
+        assert not proxy.drops_reply
+        assert not (await (await client.open_table("t")).push(ONES)).duplicate, (
+            "another client has its own sequence"
+        )
         assert (await table.pull() == -1).all()
 
 
-async def test_a_client_outlives_the_peer_that_it_first_connected_to() -> None:
+async def test_client_fails_over_from_its_first_peer() -> None:
     async with cluster(shards=2) as running:
-        way = Proxy(running.host.address)
-        addresses = [await way.start()]
+        proxy = Proxy(running.host.address)
+        addresses = [await proxy.start()]
         async with open_client(
             Client, addresses, cluster="local", secret=SECRET, timeout=5.0
         ) as client:
             table = await client.create_table("t", ONES, optimizer=ADD)
-            await way.close()
+            await proxy.close()
             await table.push(ONES)
             other = await client.create_table("u", ONES)
             assert (await other.pull() == 1).all()
@@ -189,20 +193,22 @@ async def test_a_dropped_table_frees_its_memory_and_is_unknown_to_all() -> None:
         assert sum(ref().size for ref in held) == SIZE  # type: ignore[union-attr]
         await client.drop_table("t")
         for call in (lambda: theirs.push(ONES), mine.pull, lambda: client.drop_table("t")):
-            with pytest.raises(UnknownTable, match="no table 't' in the cluster; there are none"):
+            with pytest.raises(
+                UnknownTable, match="no table 't' in the cluster; existing tables: none"
+            ):
                 await call()
         async with asyncio.timeout(5.0):
             while any(ref() is not None for ref in held):
                 await asyncio.sleep(0.01)
         again = await client.create_table("t", 2 * ONES, optimizer=ADD)
-        with pytest.raises(UnknownTable, match="dropped and made anew"):
+        with pytest.raises(UnknownTable, match="dropped and recreated"):
             await mine.push(ONES)
-        with pytest.raises(UnknownTable, match="no table 't' in the cluster|dropped and made anew"):
+        with pytest.raises(UnknownTable, match="no table 't' in the cluster|dropped and recreated"):
             await theirs.push(ONES)  # this client may have seen the new table by now
         assert (await again.pull() == 2).all()
 
 
-async def test_a_client_goes_on_with_a_server_that_was_started_anew() -> None:
+async def test_client_reconnects_to_a_restarted_server() -> None:
     async with shard().running() as first:
         port = int(first.address.rpartition(":")[2])
         clients = open_client(Client, [first.address], cluster="local", secret=SECRET, timeout=5.0)

@@ -1,4 +1,4 @@
-"""Vectors beside a table's weights, on real shards."""
+"""`TableVectors` on real shards."""
 
 from __future__ import annotations
 
@@ -31,13 +31,11 @@ SIZE = 50_000
 PLAIN = Optimizer(name="sgd", learning_rate=1.0)
 
 
-def is_close(found: float, wanted: float) -> bool:
-    return abs(found - wanted) <= 1e-12 * abs(wanted)
+def is_close(actual: float, expected: float) -> bool:
+    return abs(actual - expected) <= 1e-12 * abs(expected)
 
 
-async def test_a_program_computes_with_vectors_that_stay_on_the_shards(
-    rng: np.random.Generator,
-) -> None:
+async def test_vector_operations_on_shards(rng: np.random.Generator) -> None:
     a, b = (rng.normal(size=SIZE).astype(np.float32) for _ in range(2))
     async with (
         cluster(shards=2, replicas=2) as running,
@@ -48,28 +46,28 @@ async def test_a_program_computes_with_vectors_that_stay_on_the_shards(
         table = await client.create_table("t", a, optimizer=PLAIN)
         async with table.vectors() as vectors:
             await vectors.put("b", b)
-            found = await vectors.compute(
+            actual = await vectors.compute(
                 {"c": {"weights": 2.0, "b": -1.0}, "d": {"c": 0.5}, "zero": {}},
                 [("weights", "b"), ("c", "d"), ("zero", "c")],
                 ["b", "zero"],
             )
             c = (2.0 * a.astype(np.float64) - b).astype(np.float32)
             d = 0.5 * c
-            wanted = [a.astype(np.float64) @ b, c.astype(np.float64) @ d, 0.0]
-            assert all(map(is_close, found, wanted))
+            expected = [a.astype(np.float64) @ b, c.astype(np.float64) @ d, 0.0]
+            assert all(map(is_close, actual, expected))
             assert (await vectors.get("d") == d).all()
             await vectors.compute({"weights": {"weights": 1.0, "d": 1.0}})
             assert (await table.pull() == a + d).all()
-            with pytest.raises(UserError, match="no vector 'b'; there are weights, gradient, c, d"):
+            with pytest.raises(UserError, match="no vector 'b'; existing: weights, gradient, c, d"):
                 await vectors.compute({"e": {"b": 1.0}})
             assert vectors.names == ["c", "d"]
             with pytest.raises(NonFinite, match="NaN or infinity"):
                 await vectors.compute({"e": {"c": 1e300}})
-            with pytest.raises(Rejected, match="have to be opened anew"):
+            with pytest.raises(Rejected, match="reopen them"):
                 await vectors.compute()
 
 
-async def test_the_program_that_opens_vectors_last_has_them() -> None:
+async def test_last_client_to_open_vectors_owns_them() -> None:
     async with (
         cluster(shards=1) as running,
         open_client(
@@ -85,7 +83,7 @@ async def test_the_program_that_opens_vectors_last_has_them() -> None:
                 await first.compute(dots=[("a", "a")])
 
 
-async def test_vectors_outlive_the_death_of_shards_and_each_request_counts_once() -> None:
+async def test_vectors_survive_failover_with_exactly_once_requests() -> None:
     async with (
         cluster(replicas=2) as running,
         open_client(
@@ -97,18 +95,18 @@ async def test_vectors_outlive_the_death_of_shards_and_each_request_counts_once(
         async with table.vectors() as vectors:
             await vectors.compute({"sum": {}, "one": {"weights": 1.0}})
             total = 0
-            for life in range(3):
+            for generation in range(3):
                 dying = asyncio.create_task(shards.pop(0).aclose())
                 while not dying.done() or total % 20:
                     total += 1
                     await vectors.compute(
                         {
-                            f"sum {total}": {before(total): 1.0, "one": 1.0},
+                            f"sum {total}": {previous_sum(total): 1.0, "one": 1.0},
                             "weights": {"one": total},
                         },
-                        drop=[before(total)],
+                        drop=[previous_sum(total)],
                     )
-                shards.append(await start_shard(running, f"shard-{3 + life}"))
+                shards.append(await start_shard(running, f"shard-{3 + generation}"))
                 await until(lambda: is_whole(running), 30.0)
             assert (await vectors.get(f"sum {total}") == total).all()
             assert (await table.pull() == total).all()
@@ -116,14 +114,12 @@ async def test_vectors_outlive_the_death_of_shards_and_each_request_counts_once(
             await shards.pop().aclose()
 
 
-def before(number: int) -> str:
-    """Return the name of the sum before one."""
+def previous_sum(number: int) -> str:
+    """Return the name of the sum that precedes sum ``number``."""
     return f"sum {number - 1}" if number > 1 else "sum"
 
 
-async def test_an_operation_takes_some_hundred_bytes_whatever_the_size(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_request_size_is_independent_of_table_size(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
     ask = ConnectionPool.request
 
@@ -152,44 +148,44 @@ async def test_an_operation_takes_some_hundred_bytes_whatever_the_size(
 
 
 class Function:
-    """A function that this process computes, of vectors on shards."""
+    """An objective that this process evaluates at vectors stored on the shards."""
 
-    def __init__(self, vectors: TableVectors, function: Callable[[Doubles], float], slope: Any):
+    def __init__(self, vectors: TableVectors, function: Callable[[Doubles], float], grad: Any):
         self._vectors = vectors
         self._function = function
-        self._slope = slope
+        self._grad = grad
 
     async def evaluate(self, point: str, gradient: str) -> float:
         """Compute the function and its gradient at a vector."""
         x = (await self._vectors.get(point)).astype(np.float64)
-        await self._vectors.put(gradient, self._slope(x))
+        await self._vectors.put(gradient, self._grad(x))
         return self._function(x)
 
 
-BENDS = np.geomspace(1, 1000, 20)
+CURVATURES = np.geomspace(1, 1000, 20)
 
 
 def quadratic(x: Doubles) -> float:
-    return float(BENDS @ (x - 1) ** 2) / 2
+    return float(CURVATURES @ (x - 1) ** 2) / 2
 
 
-def quadratic_slope(x: Doubles) -> Doubles:
-    return BENDS * (x - 1)
+def quadratic_grad(x: Doubles) -> Doubles:
+    return CURVATURES * (x - 1)
 
 
 @pytest.mark.parametrize(
     ("function", "slope", "method", "size"),
     [
-        # Conjugate gradient comes to 1e-4 here: its steps need more than float32 has.
+        # Conjugate gradient only reaches 1e-4 here: it needs more precision than float32.
         (rosen, rosen_der, Lbfgs(), 10),
-        (quadratic, quadratic_slope, Lbfgs(), 20),
-        (quadratic, quadratic_slope, ConjugateGradient(20), 20),
+        (quadratic, quadratic_grad, Lbfgs(), 20),
+        (quadratic, quadratic_grad, ConjugateGradient(20), 20),
     ],
 )
-async def test_the_minimizer_is_that_of_scipy(
-    function: Callable[[Doubles], float], slope: Any, method: Method, size: int
+async def test_minimum_matches_scipy(
+    function: Callable[[Doubles], float], grad: Any, method: Method, size: int
 ) -> None:
-    wanted = minimize(function, np.zeros(size), jac=slope, method="L-BFGS-B", tol=1e-14).x
+    expected = minimize(function, np.zeros(size), jac=grad, method="L-BFGS-B", tol=1e-14).x
     async with (
         cluster(shards=2, replicas=2) as running,
         open_client(
@@ -199,11 +195,11 @@ async def test_the_minimizer_is_that_of_scipy(
         table = await client.create_table("t", np.zeros(size, np.float32))
         async with table.vectors() as vectors:
             await vectors.compute({"start": {"weights": 1.0}})
-            objective = Function(vectors, function, slope)
+            objective = Function(vectors, function, grad)
             solver = await Solver.start(vectors, objective, method, "start")
             async for _ in solver.run(
                 StoppingCriteria(gradient_tolerance=1e-9, objective_tolerance=0, max_passes=800)
             ):
                 pass
-            found = await vectors.get(solver.point.position)
-    assert np.abs(found - wanted).max() < 1e-6
+            actual = await vectors.get(solver.point.position)
+    assert np.abs(actual - expected).max() < 1e-6

@@ -78,7 +78,7 @@ def test_a_forged_checkpoint_is_one_line(tmp_path: Path) -> None:
     checksum = xxhash.xxh3_128_hexdigest(json.dumps(manifest, sort_keys=True).encode())
     (folder / "manifest.json").write_text(json.dumps({**manifest, "checksum": checksum}))
     line = fails(2, "train", "--resume", str(folder), "--json", cwd=tmp_path)
-    assert "manifest.json is damaged: spec: attempt: Input should be less than" in line
+    assert "manifest.json is corrupt: spec: attempt: Input should be less than" in line
 
 
 def test_every_fault_of_a_file_has_a_line_of_its_own(tmp_path: Path) -> None:

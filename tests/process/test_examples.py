@@ -24,7 +24,7 @@ EXAMPLES = ROOT / "examples"
 def test_custom_solver(tmp_path: Path) -> None:
     with shard_thread() as shard:
         result = subprocess.run(
-            [sys.executable, EXAMPLES / "own_solver.py", shard.address],
+            [sys.executable, EXAMPLES / "custom_solver.py", shard.address],
             cwd=tmp_path,
             env=environment(PYTHONPATH=os.pathsep.join([str(ROOT), *sys.path])),
             capture_output=True,

@@ -46,7 +46,7 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
         dropped = run("paramserver", "tables", "drop", "line", *there, cwd=tmp_path)
         assert (dropped.returncode, dropped.stderr) == (0, "table line is dropped\n")
         for words, text in [
-            (("drop", "line"), "no table 'line' in the cluster; there are net/encoder"),
+            (("drop", "line"), "no table 'line' in the cluster; existing tables: net/encoder"),
             (("line",), "tables line: write `tables`, or `tables drop NAME`"),
         ]:
             wrong = run("paramserver", "tables", *there, *words, cwd=tmp_path)

@@ -176,7 +176,7 @@ def test_an_operator_looks_in_and_asks_from_outside(tmp_path: Path, zookeeper: s
     with peers(tmp_path, address, "shard-1", "worker-1", "worker-2", **UNHURRIED):
         none = ask("checkpoint")
         assert none.returncode == 3
-        assert none.stderr == "paramserver: cluster local has no run under way\n"
+        assert none.stderr == "paramserver: cluster local has no run in progress\n"
         assert ask("config", "get").stdout == ""
         with train(address, "--epochs", "100000", "--output", "out", cwd=tmp_path) as training:
             training.wait_until(lambda: "step" in training.said)

@@ -1,4 +1,4 @@
-"""Checkpoints on disk: whole or absent, whatever happens while one is written."""
+"""Checkpoints on disk are complete or absent, whatever happens while one is written."""
 
 from __future__ import annotations
 
@@ -64,27 +64,29 @@ def save(parent: Path, step: int, keep: int = 3, attempt: int = 1) -> Path:
 
 
 def step_at(parent: Path) -> int:
-    found = load_latest(parent, lambda _: None)
-    for index, values in enumerate(found.states()):
-        assert (values == found.step * 10 + index + 1).all()
-    return found.step
+    checkpoint = load_latest(parent, lambda _: None)
+    for index, values in enumerate(checkpoint.states()):
+        assert (values == checkpoint.step * 10 + index + 1).all()
+    return checkpoint.step
 
 
-def test_what_was_written_is_read_and_the_last_few_are_kept(tmp_path: Path) -> None:
-    list_checkpoints = [save(tmp_path, step) for step in (1, 2, 10, 9, 30)]
-    found = load(list_checkpoints[-1])
-    assert (found.step, found.spec, found.versions.tolist()[0]) == (30, SPEC, [30, 30])
-    assert [values[0] for values in found.states()] == [301, 302]
-    assert sorted(folder.name for folder in tmp_path.iterdir()) == sorted(
-        folder.name for folder in (list_checkpoints[2], list_checkpoints[3], list_checkpoints[4])
+def test_round_trip_and_rotation(tmp_path: Path) -> None:
+    directories = [save(tmp_path, step) for step in (1, 2, 10, 9, 30)]
+    checkpoint = load(directories[-1])
+    assert (checkpoint.step, checkpoint.spec, checkpoint.versions.tolist()[0]) == (
+        30,
+        SPEC,
+        [30, 30],
+    )
+    assert [values[0] for values in checkpoint.states()] == [301, 302]
+    assert sorted(directory.name for directory in tmp_path.iterdir()) == sorted(
+        directory.name for directory in (directories[2], directories[3], directories[4])
     )
 
 
 @pytest.mark.parametrize("name", [MANIFEST, STATE_FILE, "model.safetensors"])
 @pytest.mark.parametrize("how", ["flipped", "cut", "gone"])
-def test_a_damaged_checkpoint_is_named_and_the_one_before_it_is_taken(
-    tmp_path: Path, name: str, how: str
-) -> None:
+def test_corrupt_checkpoint_is_reported_and_skipped(tmp_path: Path, name: str, how: str) -> None:
     save(tmp_path, 1)
     bad = save(tmp_path, 2)
     path = bad / name
@@ -94,29 +96,27 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_it_is_taken(
         data = bytearray(path.read_bytes())
         data[len(data) // 2] ^= 1
         path.write_bytes(data[:-7] if how == "cut" else data)
-    said: list[str] = []
-    assert load_latest(tmp_path, said.append).step == 1
-    assert len(said) == 1
-    assert str(bad) in said[0]
-    assert name in said[0]
+    warnings: list[str] = []
+    assert load_latest(tmp_path, warnings.append).step == 1
+    assert len(warnings) == 1
+    assert str(bad) in warnings[0]
+    assert name in warnings[0]
     with pytest.raises(BadCheckpoint):
         load(bad)
     (tmp_path / bad.name / "more").mkdir()
     (tmp_path / "a-run-1-000000001" / MANIFEST).unlink()
     with pytest.raises(BadCheckpoint, match="all 2 checkpoints"):
-        load_latest(tmp_path, said.append)
+        load_latest(tmp_path, warnings.append)
 
 
-def test_a_folder_without_checkpoints_is_told_so(tmp_path: Path) -> None:
-    with pytest.raises(BadCheckpoint, match="holds no checkpoint"):
+def test_directory_without_checkpoints_is_an_error(tmp_path: Path) -> None:
+    with pytest.raises(BadCheckpoint, match="contains no checkpoint"):
         load_latest(tmp_path, print)
-    with pytest.raises(BadCheckpoint, match="nowhere: there is no such folder"):
+    with pytest.raises(BadCheckpoint, match="nowhere: no such directory"):
         load_latest(tmp_path / "nowhere", print)
 
 
-def test_an_attempt_that_began_from_an_older_checkpoint_counts_as_the_newest(
-    tmp_path: Path,
-) -> None:
+def test_attempt_resumed_from_an_older_checkpoint_sorts_newest(tmp_path: Path) -> None:
     for step in (100, 200, 300):
         save(tmp_path, step)
     first = load(tmp_path / "a-run-1-000000100")
@@ -133,7 +133,7 @@ def test_an_attempt_that_began_from_an_older_checkpoint_counts_as_the_newest(
     assert next_attempt(tmp_path / "elsewhere", first) == 2
 
 
-GONE = object()
+MISSING = object()
 
 
 def nested(depth: int) -> Any:
@@ -144,14 +144,14 @@ def nested(depth: int) -> Any:
 
 
 FORGED = [
-    *((key, GONE) for key in ("step", "written", "spec", "run", "versions", "files")),
-    *((f"run.{key}", GONE) for key in ("step", "consistency", "queue", "early_stopping")),
+    *((key, MISSING) for key in ("step", "written", "spec", "run", "versions", "files")),
+    *((f"run.{key}", MISSING) for key in ("step", "consistency", "queue", "early_stopping")),
     *(
         ("versions", value)
         for value in ([], [[2**70, 0]], [["1", 1]] * 5, [[1, -1]] * 5, [[1, 1]] * 5)
     ),
     *(("files", value) for value in ({}, [], {"/etc/passwd": {"bytes": 1, "xxh3": ""}})),
-    ("files.state.safetensors", GONE),
+    ("files.state.safetensors", MISSING),
     ("files.../state.safetensors", {"bytes": 1, "xxh3": ""}),
     ("files.state.safetensors", {"bytes": -1, "xxh3": ""}),
     ("files.state.safetensors", {"bytes": 1 << 50, "xxh3": ""}),
@@ -184,30 +184,30 @@ FORGED = [
 
 
 @pytest.fixture(scope="module")
-def two(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path, str]:
-    """A folder with two checkpoints, the newer of them, and its manifest."""
-    parent = tmp_path_factory.mktemp("two")
+def two_checkpoints(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path, str]:
+    """A directory with two checkpoints, the newer checkpoint, and its manifest."""
+    parent = tmp_path_factory.mktemp("two_checkpoints")
     save(parent, 1)
-    folder = save(parent, 2)
-    return parent, folder, (folder / MANIFEST).read_text()
+    directory = save(parent, 2)
+    return parent, directory, (directory / MANIFEST).read_text()
 
 
 @pytest.mark.parametrize(("key", "value"), FORGED)
-def test_a_forged_manifest_is_one_line_and_the_checkpoint_before_it_is_taken(
-    two: tuple[Path, Path, str], key: str, value: Any
+def test_forged_manifest_is_rejected_and_skipped(
+    two_checkpoints: tuple[Path, Path, str], key: str, value: Any
 ) -> None:
-    parent, folder, text = two
+    parent, directory, text = two_checkpoints
     manifest = place = json.loads(text)
     above, _, last = key.partition(".") if key.startswith("files.") else key.rpartition(".")
     for part in filter(None, above.split(".")):
         place = place[part]
     place[last] = value
-    if value is GONE:
+    if value is MISSING:
         del place[last]
-    refused(folder, manifest)
-    said: list[str] = []
-    assert load_latest(parent, said.append).step == 1
-    assert len(said) == 1
+    assert_rejected(directory, manifest)
+    warnings: list[str] = []
+    assert load_latest(parent, warnings.append).step == 1
+    assert len(warnings) == 1
 
 
 @pytest.mark.parametrize(
@@ -223,7 +223,7 @@ def test_a_forged_manifest_is_one_line_and_the_checkpoint_before_it_is_taken(
         {"epochs": {}, "requeued": [], "next_epoch": 3},
     ],
 )
-def test_leases_that_would_never_end_are_refused(change: dict[str, Any]) -> None:
+def test_inconsistent_leases_are_rejected(change: dict[str, Any]) -> None:
     spec = SPEC.model_copy(update={"table": SPEC.table.model_copy(update={"consistency": "asp"})})
     state = Run(spec, 0.0).progress(0.0)
     state["queue"]["requeued"] = [[0, {"start": 10, "stop": 20}]]
@@ -233,42 +233,39 @@ def test_leases_that_would_never_end_are_refused(change: dict[str, Any]) -> None
         Progress.from_dict({**state, "queue": {**state["queue"], **change}}, spec)
 
 
-def refused(folder: Path, manifest: dict[str, Any]) -> str:
-    """Check that a manifest with the right checksum is refused by one short line; return the line."""
+def assert_rejected(directory: Path, manifest: dict[str, Any]) -> str:
+    """Write a manifest with a valid checksum, check that loading fails, and return the message."""
     changed = {key: value for key, value in manifest.items() if key != "checksum"}
     digest = xxhash.xxh3_128_hexdigest(json.dumps(changed, sort_keys=True).encode())
-    (folder / MANIFEST).write_text(json.dumps({**changed, "checksum": digest}))
+    (directory / MANIFEST).write_text(json.dumps({**changed, "checksum": digest}))
     with pytest.raises(BadCheckpoint) as caught:
-        load(folder)
+        load(directory)
     assert "\n" not in str(caught.value)
-    assert len(str(caught.value)) < 400 + len(str(folder))
+    assert len(str(caught.value)) < 400 + len(str(directory))
     return str(caught.value)
 
 
-@pytest.mark.parametrize(
-    "text",
-    ["", "[]", "3", "[" * 100_000, '{"format": []}', "9" * 5000],
-)
-def test_a_manifest_that_is_no_object_is_a_bad_checkpoint(tmp_path: Path, text: str) -> None:
-    folder = save(tmp_path, 1)
-    (folder / MANIFEST).write_text(text)
+@pytest.mark.parametrize("text", ["", "[]", "3", "[" * 100_000, '{"format": []}', "9" * 5000])
+def test_malformed_manifest_is_rejected(tmp_path: Path, text: str) -> None:
+    directory = save(tmp_path, 1)
+    (directory / MANIFEST).write_text(text)
     with pytest.raises(BadCheckpoint):
-        load(folder)
+        load(directory)
 
 
-def test_state_of_another_optimizer_is_a_bad_checkpoint(tmp_path: Path) -> None:
-    found = load(save(tmp_path, 1))
+def test_mismatched_optimizer_state_is_rejected(tmp_path: Path) -> None:
+    checkpoint = load(save(tmp_path, 1))
     for tensors in ({"state.0": np.zeros(SIZE, np.float32)}, {}):
-        save_file(tensors, found.directory / STATE_FILE)
+        save_file(tensors, checkpoint.directory / STATE_FILE)
         with pytest.raises(BadCheckpoint):
-            found.states()
+            checkpoint.states()
     wrong = {f"state.{index}": np.zeros(3, np.float32) for index in range(2)}
-    save_file(wrong, found.directory / STATE_FILE)
-    with pytest.raises(BadCheckpoint, match="another table"):
-        found.states()
+    save_file(wrong, checkpoint.directory / STATE_FILE)
+    with pytest.raises(BadCheckpoint, match="does not match the run's table"):
+        checkpoint.states()
 
 
-KILLING = """
+CRASH_SCRIPT = """
 import os, signal
 from pathlib import Path
 import sys; sys.path.insert(0, sys.argv[2])
@@ -303,17 +300,17 @@ print(steps)
 
 def test_sigkill_at_any_step_leaves_a_good_checkpoint(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", KILLING, str(tmp_path), str(ROOT)],
+        [sys.executable, "-c", CRASH_SCRIPT, str(tmp_path), str(ROOT)],
         capture_output=True,
         text=True,
         timeout=100,
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert int(done.stdout) > 10  # every open, mkdir, rename and removal was a moment to die at
+    assert int(done.stdout) > 10  # killed at every open, mkdir, rename and removal
 
 
-def test_a_full_disk_changes_nothing_and_training_can_be_saved_later(tmp_path: Path) -> None:
+def test_full_disk_keeps_the_last_checkpoint(tmp_path: Path) -> None:
     save(tmp_path, 1)
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     for limit in (0, 100, SIZE, SIZE * 4, SIZE * 8):
@@ -329,7 +326,7 @@ def test_a_full_disk_changes_nothing_and_training_can_be_saved_later(tmp_path: P
     assert step_at(tmp_path) == 2
 
 
-def test_older_checkpoints_make_room_for_the_next(
+def test_older_checkpoints_are_deleted_to_free_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for step in (1, 2, 3):
@@ -350,22 +347,22 @@ def test_older_checkpoints_make_room_for_the_next(
     fail[0] = 9
     with pytest.raises(NotReady, match="No space left"):
         save(tmp_path, 5)
-    assert step_at(tmp_path) == 4, "the last one stays"
+    assert step_at(tmp_path) == 4, "the newest checkpoint is kept"
 
 
-def test_another_format_is_refused(tmp_path: Path) -> None:
-    folder = save(tmp_path, 1)
-    manifest = json.loads((folder / MANIFEST).read_text())
+def test_unsupported_format_is_rejected(tmp_path: Path) -> None:
+    directory = save(tmp_path, 1)
+    manifest = json.loads((directory / MANIFEST).read_text())
     manifest["format"] = "paramserver-checkpoint/99"
-    (folder / MANIFEST).write_text(json.dumps(manifest))
+    (directory / MANIFEST).write_text(json.dumps(manifest))
     with pytest.raises(BadCheckpoint, match="checkpoint/99"):
-        load(folder)
+        load(directory)
 
 
-def test_a_run_state_of_another_format_is_not_called_damaged(tmp_path: Path) -> None:
-    folder = save(tmp_path, 1)
-    manifest = json.loads((folder / MANIFEST).read_text())
+def test_unsupported_run_state_format_is_not_called_corrupt(tmp_path: Path) -> None:
+    directory = save(tmp_path, 1)
+    manifest = json.loads((directory / MANIFEST).read_text())
     manifest["run"] |= {"format": 99, "new": 1}
-    assert refused(folder, manifest).endswith(
+    assert assert_rejected(directory, manifest).endswith(
         "resume with the version of paramserver that wrote it"
     )

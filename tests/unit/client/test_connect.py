@@ -1,4 +1,4 @@
-"""What the library refuses before it sends anything."""
+"""Arguments that the client rejects before it sends anything."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ ZEROS = np.zeros(3, np.float32)
 
 
 @both_loops
-async def test_what_cannot_be_a_table_is_one_line_and_nothing_is_sent(tmp_path: Path) -> None:
+async def test_invalid_table_is_rejected_before_sending(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(SECRET)
     secret.chmod(0o600)
-    faults: list[tuple[Any, Any, dict[str, Any], str]] = [
-        ("", ZEROS, {}, "no table can be called ''"),
-        ("two\nlines", ZEROS, {}, r"no table can be called 'two\\nlines'"),
-        ("x" * 10_000, ZEROS, {}, "no table can be called 'xxx"),
-        ("run/model", ZEROS, {}, "runs name theirs so"),
+    cases: list[tuple[Any, Any, dict[str, Any], str]] = [
+        ("", ZEROS, {}, "invalid table name ''"),
+        ("two\nlines", ZEROS, {}, r"invalid table name 'two\\nlines'"),
+        ("x" * 10_000, ZEROS, {}, "invalid table name 'xxx"),
+        ("run/model", ZEROS, {}, "is reserved for runs"),
         ("t", ZEROS[:0], {}, "table 't': size: "),
-        (None, ZEROS, {}, "a table's name is text, not None"),
-        ("t", "zeros", {}, "table 't' takes numbers, not str"),
-        ("t", {"w": None}, {}, "table 't' takes numbers for 'w', not NoneType"),
+        (None, ZEROS, {}, "a table name must be a string, not None"),
+        ("t", "zeros", {}, "table 't' expects numbers, not str"),
+        ("t", {"w": None}, {}, "table 't' expects numbers for 'w', not NoneType"),
         ("t", ZEROS, {"optimizer": "adam"}, "table 't': optimizer: "),
         ("t", ZEROS, {"microbatches": 0}, "table 't': microbatches: "),
     ]
@@ -37,30 +37,30 @@ async def test_what_cannot_be_a_table_is_one_line_and_nothing_is_sent(tmp_path: 
         handmade(1) as (peer,),
         paramserver.connect(peer.address, cluster=ME.cluster, secret_file=secret) as client,
     ):
-        for name, weights, more, text in faults:
+        for name, weights, more, text in cases:
             with pytest.raises(UserError, match=text) as error:
                 await client.create_table(name, weights, **more)
             assert "\n" not in str(error.value)
             assert len(str(error.value)) < 200
-        with pytest.raises(NonFinite, match="table 't' hold NaN or infinity: not sent"):
+        with pytest.raises(NonFinite, match="table 't' contain NaN or infinity: not sent"):
             await client.create_table("t", np.full(3, np.nan, np.float32))
         assert peer.asked == []
 
 
-@pytest.mark.parametrize("way", [paramserver.connect, paramserver.connect_sync])
-async def test_what_cannot_be_a_connection_is_one_line(way: Any, tmp_path: Path) -> None:
+@pytest.mark.parametrize("connect", [paramserver.connect, paramserver.connect_sync])
+async def test_invalid_connection_arguments_are_rejected(connect: Any, tmp_path: Path) -> None:
     for address in ("nonsense", "", "127.0.0.1", "127.0.0.1:70000", "a:7000,", 7000, None):
-        with pytest.raises(UserError, match="is no address: write host:port"):
-            await entered(way(address))
+        with pytest.raises(UserError, match="invalid address .*: write host:port"):
+            await enter(connect(address))
     for timeout in (0, -1, np.nan, np.inf, 1e300, "10", None):
-        with pytest.raises(UserError, match="a timeout is a positive number of seconds, .*, not"):
-            await entered(way("127.0.0.1:1", timeout=timeout))
+        with pytest.raises(UserError, match="timeout must be a positive number of seconds .*, not"):
+            await enter(connect("127.0.0.1:1", timeout=timeout))
     with pytest.raises(UserError, match="No such file"):
-        await entered(way("127.0.0.1:1", secret_file=str(tmp_path / "missing")))
+        await enter(connect("127.0.0.1:1", secret_file=str(tmp_path / "missing")))
     with pytest.raises(Unreachable, match="cannot reach 127.0.0.1:1: "):
-        await entered(way("127.0.0.1:1", timeout=1.0))
+        await enter(connect("127.0.0.1:1", timeout=1.0))
 
 
-async def entered(client: Any) -> None:
+async def enter(client: Any) -> None:
     async with client:
         pass

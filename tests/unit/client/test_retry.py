@@ -1,4 +1,4 @@
-"""Requests to a table while its slices move, its peers fail, and others drop it."""
+"""Retries while a table's slices move, its peers fail, or it is dropped."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SLICES = 16
 ME = PeerId("me", 1)
 
 
-def placed(serial: int, *peers: HandmadePeer, attempt: int = 1) -> ClusterMap:
+def cluster_map(serial: int, *peers: HandmadePeer, attempt: int = 1) -> ClusterMap:
     """Return a map whose table "t" is spread over peers."""
     share = SLICES // len(peers)
     blocks = tuple(Block(share, (place,), serial) for place in range(len(peers)))
@@ -41,7 +41,7 @@ def placed(serial: int, *peers: HandmadePeer, attempt: int = 1) -> ClusterMap:
     return ClusterMap(serial=serial, members=members, tables={"t": entry})
 
 
-def taken(message: Push) -> PushReply:
+def applied(message: Push) -> PushReply:
     return PushReply(committed=True, duplicates=0, staleness=0, slices=len(message.slices))
 
 
@@ -49,19 +49,21 @@ def table(pool: ConnectionPool, maps: RemoteMap, timeout: float) -> TableClient:
     return TableClient(pool, maps, "t", 1, ME, timeout=timeout)
 
 
-@pytest.mark.parametrize("refusal", [Moved("it is elsewhere"), WrongAttempt("it is another")])
+@pytest.mark.parametrize("rejection", [Moved("it is elsewhere"), WrongAttempt("it is another")])
 @both_loops
-async def test_a_push_follows_slices_that_move_under_its_own_id(refusal: Exception) -> None:
+async def test_retry_follows_moved_slices_with_the_same_sequence_number(
+    rejection: Exception,
+) -> None:
     async with handmade(2) as (old, new), asking(old.address) as (pool, maps):
-        old.map = placed(1, old)
+        old.map = cluster_map(1, old)
         await maps.refresh(2.0)
 
         def move(message: Any) -> Any:
-            old.map = new.map = placed(2, new, old)
-            old.answer = taken
-            raise refusal
+            old.map = new.map = cluster_map(2, new, old)
+            old.answer = applied
+            raise rejection
 
-        old.answer, new.answer = move, taken
+        old.answer, new.answer = move, applied
         result = await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
         assert result.slices == SLICES
         first, second, third = *old.asked, *new.asked
@@ -71,29 +73,29 @@ async def test_a_push_follows_slices_that_move_under_its_own_id(refusal: Excepti
 
 
 @both_loops
-async def test_a_push_that_a_moved_slice_may_have_is_not_called_its_first() -> None:
+async def test_retry_after_regrouping_is_not_marked_first() -> None:
     async with handmade(2) as (old, new), asking(old.address) as (pool, maps):
-        old.map = placed(1, old)
+        old.map = cluster_map(1, old)
         await maps.refresh(2.0)
 
         def work(message: Push) -> PushReply:
-            old.map = new.map = placed(2, new, old)
+            old.map = new.map = cluster_map(2, new, old)
             old.answer = forget
-            return replace(taken(message), committed=False)
+            return replace(applied(message), committed=False)
 
         def forget(message: Push) -> PushReply:
             raise StaleSequence("this worker was forgotten", forgotten=True)
 
-        old.answer, new.answer = work, taken
+        old.answer, new.answer = work, applied
         with pytest.raises(StaleSequence):
             await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
         assert [one.first for one in old.asked] == [False, False]
 
 
 @both_loops
-async def test_a_dropped_table_is_told_of_at_once() -> None:
+async def test_dropped_table_fails_immediately() -> None:
     async with handmade(1) as (peer,), asking(peer.address) as (pool, maps):
-        peer.map = placed(1, peer)
+        peer.map = cluster_map(1, peer)
         await maps.refresh(2.0)
 
         def drop(message: Any) -> Any:
@@ -101,25 +103,25 @@ async def test_a_dropped_table_is_told_of_at_once() -> None:
             raise UnknownTable("no slice of table 't' is held here")
 
         peer.answer = drop
-        later = [placed(3, peer, attempt=3), ClusterMap(serial=2)]
+        later = [cluster_map(3, peer, attempt=3), ClusterMap(serial=2)]
         began = time.monotonic()
-        for text in ("no table 't' in the cluster; there are none", "dropped and made anew"):
+        for text in ("no table 't' in the cluster; existing tables: none", "dropped and recreated"):
             with pytest.raises(UnknownTable, match=text):
                 await table(pool, maps, 60.0).push(np.ones(SIZE, np.float32))
-            maps.view.map = placed(2, peer)
+            maps.view.map = cluster_map(2, peer)
         assert time.monotonic() - began < 5
 
 
 @both_loops
-async def test_a_peer_that_does_not_know_its_slices_is_named_at_the_timeout() -> None:
+async def test_timeout_names_a_peer_that_lost_its_slices() -> None:
     async with handmade(1) as (peer,), asking(peer.address) as (pool, maps):
-        peer.map = placed(1, peer)
+        peer.map = cluster_map(1, peer)
         await maps.refresh(2.0)
 
-        def refuse(message: Any) -> Any:
+        def reject(message: Any) -> Any:
             raise UnknownTable("no slice of table 't' is held here")
 
-        peer.answer = refuse
+        peer.answer = reject
         began = time.monotonic()
         with pytest.raises(DeadlineExceeded, match=f"peer at {peer.address} .*was restarted"):
             await table(pool, maps, 0.4).pull()
@@ -127,14 +129,14 @@ async def test_a_peer_that_does_not_know_its_slices_is_named_at_the_timeout() ->
         assert len(peer.asked) > 1
 
 
-async def test_a_reader_waits_for_the_chains_that_it_is_told_of() -> None:
+async def test_wait_for_chain_version() -> None:
     async with handmade(1) as (peer,), asking(peer.address) as (pool, maps):
-        peer.map = placed(1, peer)
+        peer.map = cluster_map(1, peer)
         await maps.refresh(2.0)
         reader = table(pool, maps, 0.3)
         await reader.wait_for_chain_version(1)
-        with pytest.raises(NotReady, match="other primaries"):
+        with pytest.raises(NotReady, match="new primaries"):
             await reader.wait_for_chain_version(2)
-        peer.map = placed(2, peer)
+        peer.map = cluster_map(2, peer)
         await reader.wait_for_chain_version(2)
         assert reader.chain_version == 2

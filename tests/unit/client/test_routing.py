@@ -1,8 +1,8 @@
-"""A table's slices grouped by peer, all of them or some."""
+"""Grouping a table's slices by primary."""
 
 from __future__ import annotations
 
-from paramserver.client.routing import LARGEST_BODY, group_slices
+from paramserver.client.routing import MAX_BODY_BYTES, group_slices
 from paramserver.cluster.map import Block, Member, TableEntry
 from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import TableSpec
@@ -11,7 +11,7 @@ SIZE = 16 * 1024
 MEMBERS = tuple(Member(name=name, incarnation=1, address=f"{name}:7000") for name in "ab")
 
 
-def test_neighbors_at_one_peer_go_together_and_gaps_microbatch_them() -> None:
+def test_adjacent_slices_of_one_primary_are_grouped() -> None:
     blocks = (Block(10, (0,), 1), Block(6, (1,), 1))
     entry = TableEntry(spec=TableSpec(size=SIZE), attempt=1, blocks=blocks)
     bounds = slice_bounds(SIZE)
@@ -23,9 +23,9 @@ def test_neighbors_at_one_peer_go_together_and_gaps_microbatch_them() -> None:
     assert (some[0].start, some[0].stop) == (bounds[2], bounds[4])
 
 
-def test_a_group_is_no_larger_than_a_request_may_be() -> None:
+def test_group_fits_the_body_limit() -> None:
     entry = TableEntry(spec=TableSpec(size=1 << 26), attempt=1, blocks=(Block(64, (0,), 1),))
     for arrays in (1, 3):
         groups = group_slices(entry, MEMBERS, range(64), arrays)
         assert sum(len(group.indices) for group in groups) == 64
-        assert all((one.stop - one.start) * 4 * arrays <= LARGEST_BODY for one in groups)
+        assert all((one.stop - one.start) * 4 * arrays <= MAX_BODY_BYTES for one in groups)

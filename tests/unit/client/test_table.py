@@ -1,4 +1,4 @@
-"""A table's client and one shard, on virtual time."""
+"""A `TableClient` and one fake shard, on virtual time."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from paramserver.wire.messages.shard import Pull, PullReply, PushReply, SliceVer
 from tests.harness.virtual_time import VirtualLoop, elapse
 
 SIZE = 2048
-HOLD = 2.5
-"""Seconds that a shard may hold a microbatch whose step is open, until it says so."""
+LONG_POLL = 2.5
+"""Seconds that the shard waits for a step to complete before it replies."""
 
 
 class Shard:
-    """One shard, in place of the connections to it. Its steps never get their second microbatches."""
+    """A fake connection pool to one shard, whose steps never get their second microbatch."""
 
     async def request(
         self, address: str, message: Any, *_: object, timeout: float, **options: Any
@@ -35,14 +35,14 @@ class Shard:
                 [SliceVersion(chain_version, 3, 3 + at) for at, chain_version in message.slices],
             )
         options["on_interim"](None)
-        await elapse(min(timeout, HOLD))
-        if timeout < HOLD:
+        await elapse(min(timeout, LONG_POLL))
+        if timeout < LONG_POLL:
             raise DeadlineExceeded("no answer")
         return PushReply(committed=False, duplicates=0, staleness=0, slices=1)
 
 
 def table(shard: Any) -> TableClient:
-    """Return a client of a table whose two slices lie on one shard; its timeout is 3 s."""
+    """Return a client with a timeout of 3 s, for a table with two slices on one shard."""
     spec = TableSpec(size=SIZE, consistency="bsp", microbatches=2)
     view = MapView()
     view.map = ClusterMap(
@@ -53,7 +53,7 @@ def table(shard: Any) -> TableClient:
     return TableClient(shard, LocalMap(view), "t", 1, PeerId("me", 1), timeout=3.0)
 
 
-def test_the_weights_of_a_pull_are_free_once_the_program_drops_them() -> None:
+def test_client_keeps_no_reference_to_pulled_weights() -> None:
     async def pull(client: TableClient) -> weakref.ref[Any]:
         weights = await client.pull()
         assert isinstance(weights.base, np.ndarray)
@@ -63,10 +63,10 @@ def test_the_weights_of_a_pull_are_free_once_the_program_drops_them() -> None:
         assert runner.run(pull(table(Shard())))() is None
 
 
-def test_a_microbatch_whose_step_stays_open_is_given_up_at_the_timeout() -> None:
+def test_microbatch_of_an_incomplete_step_times_out() -> None:
     async def push() -> float:
         began = asyncio.get_running_loop().time()
-        with pytest.raises(DeadlineExceeded, match="lacks other microbatches after 3 s"):
+        with pytest.raises(DeadlineExceeded, match="is still missing microbatches after 3 s"):
             await table(Shard()).push_microbatch(np.ones(SIZE), step=3, microbatch=0)
         return asyncio.get_running_loop().time() - began
 
@@ -74,7 +74,7 @@ def test_a_microbatch_whose_step_stays_open_is_given_up_at_the_timeout() -> None
         assert runner.run(push()) == pytest.approx(3.0, abs=0.1)
 
 
-def test_a_worker_goes_on_with_the_first_step_that_has_not_closed_in_every_slice() -> None:
+def test_step_is_the_minimum_over_slices() -> None:
     client = table(Shard())
     with pytest.raises(UserError, match="pull table 't' first"):
         _ = client.step

@@ -1,4 +1,4 @@
-"""Values of a program as a table holds them: every array-like, trees of them, and what is none."""
+"""Conversion of array-likes and pytrees to a table's flat array and back."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from paramserver.client.values import flatten, put_together, scale_of, take_apart
+from paramserver.client.values import check_scale, flatten, split_value, unflatten
 from paramserver.errors import NonFinite, UserError
-from paramserver.spec.shapes import LARGEST
+from paramserver.spec.shapes import MAX_SHAPES_BYTES
 from paramserver.spec.table import TableSpec, parse_table_spec
 
 
 def spec_of(value: object) -> TableSpec:
-    """Return the specification of a table for a value, as another peer reads it."""
-    shapes, arrays = take_apart("t", value)
+    """Return the specification of a table for a value, after a round trip through JSON."""
+    shapes, arrays = split_value("t", value)
     size = sum(array.size for array in arrays.values())
     made = parse_table_spec("t", {"size": size, "shapes": shapes})
     return TableSpec.model_validate(json.loads(json.dumps(made.model_dump(mode="json"))))
 
 
-def there_and_back(value: object) -> Any:
+def round_trip(value: object) -> Any:
     spec = spec_of(value)
-    return put_together(spec, flatten("t", value, spec))
+    return unflatten(spec, flatten("t", value, spec))
 
 
 GRID = np.arange(12, dtype=np.float32).reshape(3, 4)
@@ -56,8 +56,8 @@ GRID = np.arange(12, dtype=np.float32).reshape(3, 4)
         memoryview(GRID.tobytes()),
     ],
 )
-def test_whatever_numpy_makes_an_array_of_comes_back_as_float32_of_its_shape(value: Any) -> None:
-    back = there_and_back(value)
+def test_array_likes_round_trip_as_float32(value: Any) -> None:
+    back = round_trip(value)
     assert (back.shape, back.dtype) == (np.shape(value), np.float32)
     np.testing.assert_array_equal(back, np.asarray(value, np.float32))
 
@@ -66,7 +66,7 @@ def test_a_plain_array_is_not_copied() -> None:
     for value in (GRID, GRID.reshape(-1)):
         assert np.shares_memory(flatten("t", value, spec_of(value)), GRID)
         flat = GRID.reshape(-1).copy()
-        assert np.shares_memory(put_together(spec_of(value), flat), flat)
+        assert np.shares_memory(unflatten(spec_of(value), flat), flat)
 
 
 LEAVES = st.lists(st.integers(0, 3), max_size=3).map(tuple)
@@ -83,30 +83,30 @@ TREES = st.recursive(
 
 
 @given(TREES)
-def test_a_tree_comes_back_as_it_was_whatever_the_order_of_its_keys(plan: Any) -> None:
+def test_pytree_round_trips_in_any_key_order(plan: Any) -> None:
     numbers = itertools.count(1)
 
-    def grow(plan: Any) -> Any:
+    def build(plan: Any) -> Any:
         if isinstance(plan, dict):
-            return {key: grow(inner) for key, inner in plan.items()}
+            return {key: build(inner) for key, inner in plan.items()}
         if isinstance(plan, list):
-            return [grow(inner) for inner in plan]
+            return [build(inner) for inner in plan]
         if plan[0] == "tuple":
-            return tuple(grow(inner) for inner in plan[1])
+            return tuple(build(inner) for inner in plan[1])
         return np.full(plan[1], next(numbers), np.float32)
 
-    def turned(value: Any) -> Any:
+    def reverse_keys(value: Any) -> Any:
         if isinstance(value, dict):
-            return OrderedDict((key, turned(value[key])) for key in reversed(value))
-        return type(value)(map(turned, value)) if isinstance(value, list | tuple) else value
+            return OrderedDict((key, reverse_keys(value[key])) for key in reversed(value))
+        return type(value)(map(reverse_keys, value)) if isinstance(value, list | tuple) else value
 
-    value = grow(plan)
+    value = build(plan)
     try:
         spec = spec_of(value)
     except UserError:
-        assume(False)  # it has no element, or two arrays of one path
-    assert repr(put_together(spec, flatten("t", value, spec))) == repr(value)
-    assert repr(put_together(spec, flatten("t", turned(value), spec))) == repr(value)
+        assume(False)  # empty, or two arrays have the same path
+    assert repr(unflatten(spec, flatten("t", value, spec))) == repr(value)
+    assert repr(unflatten(spec, flatten("t", reverse_keys(value), spec))) == repr(value)
 
 
 ONE, TWO = np.array(1.0), np.array(2.0)
@@ -125,9 +125,7 @@ ONE, TWO = np.array(1.0), np.array(2.0)
         ([np.zeros(2), np.zeros(2)], np.array([[1.0, 1.0], [1.0, 2.0]])),
     ],
 )
-def test_a_list_of_numbers_is_for_the_table_what_it_was_at_its_creation(
-    initial: Any, gradient: Any
-) -> None:
+def test_table_structure_disambiguates_lists_of_numbers(initial: Any, gradient: Any) -> None:
     flat = flatten("t", gradient, spec_of(initial))
     assert flat.tolist() == [1.0] * (len(flat) - 1) + [2.0]
 
@@ -150,46 +148,46 @@ MODEL = {"w": np.ones((2, 3)), "b": np.ones(3)}
         ({**MODEL, "b": np.zeros(3, [("float", "f4")])}, "not ndarray of [('float'"),
         ({**MODEL, "b": [[1, 2], [3]]}, "numbers for 'b', not this list: setting an array element"),
         ({**MODEL, "b": np.ma.masked_less([1, 2, 3], 2)}, "not a masked array: fill it first"),
-        ({**MODEL, "b": [0, 0, (1 << 24) + 1]}, "holds exactly: whole ones up to 16,777,216"),
-        ({**MODEL, "b": np.full(3, 1 << 63, np.uint64)}, "holds exactly: whole ones"),
-        (iter([MODEL]), "takes numbers, not list_iterator: make a list of it"),
+        ({**MODEL, "b": [0, 0, (1 << 24) + 1]}, "exact in float32: integers up to 16,777,216"),
+        ({**MODEL, "b": np.full(3, 1 << 63, np.uint64)}, "exact in float32: integers"),
+        (iter([MODEL]), "expects numbers, not list_iterator: convert it to a list"),
     ],
 )
-def test_what_does_not_fit_is_one_error_that_names_the_array(value: Any, text: str) -> None:
+def test_mismatch_error_names_the_array(value: Any, text: str) -> None:
     with pytest.raises(UserError) as caught:
         flatten("t", value, spec_of(MODEL))
     assert text in str(caught.value)
-    assert str(caught.value).startswith("table 't' takes ")
+    assert str(caught.value).startswith("table 't' expects ")
     assert "\n" not in str(caught.value)
 
 
-def test_an_array_of_another_shape_is_named_by_it() -> None:
+def test_wrong_shape_error_names_both_shapes() -> None:
     spec = spec_of(np.ones((3, 2)))
     for value in (np.ones(6), [1.0] * 6, [ONE] * 6):
         with pytest.raises(
-            UserError, match=r"^table 't' takes an array of shape \[3, 2\], not \[6\]$"
+            UserError, match=r"^table 't' expects an array of shape \[3, 2\], not \[6\]$"
         ):
             flatten("t", value, spec)
 
 
 @pytest.mark.parametrize("wrong", [np.nan, -np.inf, 1e300])
-def test_numbers_that_float32_has_not_are_named_by_their_array(wrong: float) -> None:
-    with pytest.raises(NonFinite, match="hold NaN or infinity at 'b': not sent"):
+def test_non_finite_error_names_the_array(wrong: float) -> None:
+    with pytest.raises(NonFinite, match="contain NaN or infinity at 'b': not sent"):
         flatten("t", {**MODEL, "b": [0.0, wrong, 0.0]}, spec_of(MODEL))
-    with pytest.raises(NonFinite, match="table 't' hold NaN or infinity: not sent"):
+    with pytest.raises(NonFinite, match="table 't' contain NaN or infinity: not sent"):
         flatten("t", np.full((2, 2), wrong), spec_of(np.ones((2, 2))))
 
 
-def test_what_no_table_can_hold_is_refused_as_it_is_created() -> None:
+def test_invalid_initial_value_is_rejected() -> None:
     endless: list[Any] = [MODEL]
     endless.append(endless)
     for value, text in [
         ({}, "greater than 0"),
-        ({1: np.ones(2)}, "it has the key 1: a key must be printable text"),
+        ({1: np.ones(2)}, "the value has the key 1: keys must be printable strings"),
         ({"a": {"\n": np.ones(2)}}, r"'a' has the key '\n'"),
-        ({"a.b": 1.0, "a": {"b": 2.0}}, "no two arrays that are called 'a.b'"),
-        (endless, "dicts and lists up to 32 deep"),
-        ({"x" * 99 + str(i): 1.0 for i in range(1000)}, f"and {LARGEST} are the limit"),
+        ({"a.b": 1.0, "a": {"b": 2.0}}, "two arrays have 'a.b'"),
+        (endless, "at most 32 levels of nesting"),
+        ({"x" * 99 + str(i): 1.0 for i in range(1000)}, f"the limit is {MAX_SHAPES_BYTES}"),
     ]:
         with pytest.raises(UserError) as caught:
             spec_of(value)
@@ -212,32 +210,32 @@ def test_what_no_table_can_hold_is_refused_as_it_is_created() -> None:
         {"a": [4]},
     ],
 )
-def test_shapes_that_a_stranger_made_up_are_refused(shapes: object) -> None:
+def test_malformed_shapes_are_rejected(shapes: object) -> None:
     with pytest.raises(UserError, match="^table 't': "):
         parse_table_spec("t", {"size": 5, "shapes": shapes})
 
 
 @pytest.mark.integration
-def test_bfloat16_is_a_number_like_others() -> None:
+def test_bfloat16_is_accepted() -> None:
     types = pytest.importorskip("ml_dtypes", reason="NO ML_DTYPES: bfloat16 was not tried")
-    assert there_and_back(np.array([1.5, -2], types.bfloat16)).tolist() == [1.5, -2.0]
+    assert round_trip(np.array([1.5, -2], types.bfloat16)).tolist() == [1.5, -2.0]
 
 
 @pytest.mark.integration
-def test_tensors_of_pytorch_come_as_they_are() -> None:
+def test_pytorch_tensors_are_accepted() -> None:
     torch = pytest.importorskip("torch", reason="NO PYTORCH: its tensors were not tried")
     model = torch.nn.Linear(3, 2)
-    value = there_and_back(dict(model.named_parameters()))
+    value = round_trip(dict(model.named_parameters()))
     np.testing.assert_array_equal(value["weight"], model.weight.detach().numpy())
     half = {"h": torch.ones(2, dtype=torch.bfloat16), "n": torch.tensor(7)}
-    assert repr(there_and_back(half)["h"].tolist()) == "[1.0, 1.0]"
+    assert repr(round_trip(half)["h"].tolist()) == "[1.0, 1.0]"
     with pytest.raises(UserError, match="'weight', not NoneType"):
         flatten("t", {name: p.grad for name, p in model.named_parameters()}, spec_of(value))
 
 
-def test_a_scale_is_one_number_that_float32_has() -> None:
+def test_scale_must_be_a_finite_float32() -> None:
     for half in (0.5, np.float16(0.5), np.float32(0.5), np.array(0.5)):
-        assert scale_of(half) == 0.5
+        assert check_scale(half) == 0.5
     for wrong in ("1", None, np.ones(1), np.nan, 1e39, np.float64(-1e39), 10**400):
-        with pytest.raises(UserError, match="a gradient cannot be scaled by .*, which is no float"):
-            scale_of(wrong)
+        with pytest.raises(UserError, match="scale must be a finite float32 number, not"):
+            check_scale(wrong)

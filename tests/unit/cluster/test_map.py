@@ -84,7 +84,7 @@ def changed(*place: Any, to: Any) -> dict[str, Any]:
         (changed("tables", TABLE, "blocks", 0, 0, to=0), "must be positive"),
         (changed("tables", TABLE, "blocks", 0, 2, to=-1), "must not be negative"),
         (changed("tables", TABLE, "spec", "size", to=1 << 60), "spec.size: must be at most"),
-        (changed("tables", TABLE, "attempt", to=1 << 32), "attempt: must be below"),
+        (changed("tables", TABLE, "attempt", to=1 << 32), "attempt: must be less than"),
         (changed("members", 1, to=WHOLE["members"][0]), "a member is listed twice"),
         (changed("members", to=[]), "of 0 members"),
         (changed("run", "chain", to=[3]), "the run has a chain (3,) of 3 members"),

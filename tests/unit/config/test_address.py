@@ -1,4 +1,4 @@
-"""Addresses as people write them."""
+"""Parsing and formatting of addresses."""
 
 import pytest
 
@@ -23,7 +23,7 @@ from paramserver.errors import UserError
         ("one:1/", EnsembleAddress((("one", 1),))),
     ],
 )
-def test_servers_ports_and_a_path(text: str, address: EnsembleAddress) -> None:
+def test_connection_string_is_parsed(text: str, address: EnsembleAddress) -> None:
     assert parse_address(text) == address
 
 
@@ -49,12 +49,12 @@ def test_servers_ports_and_a_path(text: str, address: EnsembleAddress) -> None:
         "one/a\n",
     ],
 )
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_connection_string_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="write host:port"):
         parse_address(text)
 
 
-def test_an_address_is_shown_as_it_is_written() -> None:
+def test_ensemble_address_is_formatted() -> None:
     assert str(parse_address("one,two:3/a")) == "one:2181,two:3/a"
     assert str(parse_address("[::1]:7")) == "[::1]:7"
 
@@ -63,7 +63,7 @@ def test_an_address_is_shown_as_it_is_written() -> None:
     ("text", "host", "port"),
     [("one.lab:7000", "one.lab", 7000), ("0.0.0.0:0", "0.0.0.0", 0), ("[fd00::1]:7", "fd00::1", 7)],
 )
-def test_an_address_to_listen_at_is_read_and_written(text: str, host: str, port: int) -> None:
+def test_listen_address_round_trips(text: str, host: str, port: int) -> None:
     assert split_address(text) == (host, port)
     assert join_address(host, port) == text
 
@@ -84,7 +84,7 @@ def test_an_address_to_listen_at_is_read_and_written(text: str, host: str, port:
         "[one]:1",
     ],
 )
-def test_what_is_no_address_of_a_peer_is_refused(text: str) -> None:
+def test_invalid_peer_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="write it as host:port"):
         split_address(text)
     with pytest.raises(UserError, match="--join"):

@@ -19,7 +19,7 @@ def test_files_are_toml_or_json(tmp_path: Path) -> None:
     [
         ("a.toml", b"[cluster\n", "not valid TOML: Expected"),
         ("a.json", b"{", "not valid JSON: "),
-        ("a.json", b"[1]", "the whole must be a table of keys"),
+        ("a.json", b"[1]", "the top level must be an object"),
         ("a.json", b"[" * 100_000, "nested too deeply"),
         ("a.json", b'{"a": ' + b"[" * 65 + b"]" * 65 + b"}", "nested too deeply"),
         ("a.json", b'{"a": ' * 900 + b"1" + b"}" * 900, "nested too deeply"),
@@ -29,7 +29,9 @@ def test_files_are_toml_or_json(tmp_path: Path) -> None:
         ("a.toml", b"#" * (5 << 20), "over 4 MiB"),
     ],
 )
-def test_a_file_that_is_none_is_one_line(tmp_path: Path, name: str, data: bytes, word: str) -> None:
+def test_malformed_file_gives_a_one_line_error(
+    tmp_path: Path, name: str, data: bytes, word: str
+) -> None:
     path = tmp_path / name
     path.write_bytes(data)
     with pytest.raises(ConfigurationError) as caught:
@@ -39,7 +41,7 @@ def test_a_file_that_is_none_is_one_line(tmp_path: Path, name: str, data: bytes,
     assert len(str(caught.value).splitlines()) == 1
 
 
-def test_a_missing_file_or_a_folder_is_one_line(tmp_path: Path) -> None:
+def test_missing_file_or_directory_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="no such file"):
         read_document(tmp_path / "none.toml")
     with pytest.raises(ConfigurationError, match="cannot be read"):

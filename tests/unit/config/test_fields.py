@@ -3,7 +3,7 @@ from pathlib import Path
 from paramserver.config.fields import parse_text
 
 
-def test_text_is_parsed_as_the_field_takes_it() -> None:
+def test_string_is_parsed_by_field_type() -> None:
     assert parse_text("3", int) == 3
     assert parse_text("3", str) == "3"
     assert parse_text("3", str | None) == "3"

@@ -14,7 +14,7 @@ class Layer(Section):
     kind: str = "dense"
 
 
-class Whole(PeerConfig):
+class Config(PeerConfig):
     layers: Annotated[tuple[Layer, ...], Strict(False)] = ()
     size: int = 1
     label: str | int = 0
@@ -22,18 +22,18 @@ class Whole(PeerConfig):
 
 def lines(**layers: Any) -> list[str]:
     with pytest.raises(ConfigurationError) as caught:
-        load(Whole, **{"environ": {}, "name": "my.toml", **layers})
+        load(Config, **{"environ": {}, "name": "my.toml", **layers})
     assert caught.value.exit_code == 2
     assert str(caught.value).splitlines() == caught.value.detail["lines"]
     found: list[str] = caught.value.detail["lines"]
     return found
 
 
-def loaded(**layers: Any) -> LoadedConfig[Whole]:
-    return load(Whole, **{"environ": {}, "name": "my.toml", **layers})
+def loaded(**layers: Any) -> LoadedConfig[Config]:
+    return load(Config, **{"environ": {}, "name": "my.toml", **layers})
 
 
-def test_each_layer_wins_over_the_one_below() -> None:
+def test_layer_precedence() -> None:
     layers: dict[str, Any] = {}
     assert loaded(**layers).config.cluster.port == 0
     assert loaded(**layers).provenance["cluster.port"] == "default"
@@ -51,7 +51,7 @@ def test_each_layer_wins_over_the_one_below() -> None:
     assert loaded(**layers).provenance["cluster.host"] == "default"
 
 
-def test_show_lists_every_value_and_where_it_came_from() -> None:
+def test_list_values_shows_each_source() -> None:
     rows = list_values(loaded(document={"layers": [{"units": 3}]}, sets=["device.select=1"]))
     assert ("layers.0.units", "3", "my.toml") in rows
     assert ("layers.0.kind", '"dense"', "default") in rows
@@ -64,10 +64,10 @@ def test_a_wrong_value_names_source_key_and_value() -> None:
     document = {"cluster": {"port": -1}, "device": {"cores": 2.5}}
     assert lines(document=document) == [
         "my.toml: cluster.port: must not be negative, not -1",
-        "my.toml: device.cores: must be a whole number, not 2.5",
+        "my.toml: device.cores: must be an integer, not 2.5",
     ]
     assert lines(environ={"PARAMSERVER_CLUSTER__PORT": "x"}) == [
-        "PARAMSERVER_CLUSTER__PORT: must be a whole number, not 'x'"
+        "PARAMSERVER_CLUSTER__PORT: must be an integer, not 'x'"
     ]
     assert lines(sets=["cluster.timeout=0"]) == ["--set cluster.timeout: must be positive, not 0"]
     assert lines(flags={"cluster.port": 65536}) == [
@@ -75,8 +75,8 @@ def test_a_wrong_value_names_source_key_and_value() -> None:
     ]
 
 
-def test_text_is_no_number_in_a_file_and_one_in_the_environment() -> None:
-    assert lines(document={"size": "3"}) == ["my.toml: size: must be a whole number, not '3'"]
+def test_numeric_string_is_parsed_only_from_the_environment() -> None:
+    assert lines(document={"size": "3"}) == ["my.toml: size: must be an integer, not '3'"]
     assert loaded(environ={"PARAMSERVER_SIZE": "3"}).config.size == 3
 
 
@@ -113,31 +113,31 @@ def test_text_is_no_number_in_a_file_and_one_in_the_environment() -> None:
         ({"document": {"layers": [{}]}}, "my.toml: layers.0.units: missing"),
         (
             {"document": {"layers": [{"units": 1}]}, "sets": ["layers.1.units=3"]},
-            "--set layers.1.units: layers has only the elements 0 to 0",
+            "--set layers.1.units: layers only has indices 0 to 0",
         ),
     ],
 )
-def test_a_wrong_key_is_one_line(layers: dict[str, Any], line: str) -> None:
+def test_invalid_key_gives_a_one_line_error(layers: dict[str, Any], line: str) -> None:
     assert lines(**layers) == [line]
 
 
-def test_a_fault_between_keys_names_the_key_and_who_gave_the_section() -> None:
+def test_cross_field_error_names_key_and_source() -> None:
     assert lines(sets=["cluster.timeout=0.0001"]) == [
         "--set cluster.timeout: must be at least 0.001, not 0.0001"
     ]
     assert lines(environ={"PARAMSERVER_CLUSTER__SHARDS": "2"}) == [
-        "PARAMSERVER_CLUSTER__SHARDS: is of no use without cluster.workers: give both"
+        "PARAMSERVER_CLUSTER__SHARDS: requires cluster.workers: set both"
     ]
 
 
-def test_variables_of_others_are_left_alone_and_typing_errors_are_not() -> None:
+def test_unrelated_variables_are_ignored_but_typos_are_not() -> None:
     others = {
         "PARAMSERVER_TEST_SESSION": "1",
         "PARAMSERVER_TRAIN__EPOCHS": "3",
         "PARAMSERVER_SIZE": "",
         "PATH": "/bin",
     }
-    assert loaded(environ=others).config == Whole()
+    assert loaded(environ=others).config == Config()
     assert lines(environ={"PARAMSERVER_CLUSTR__PORT": "1"}) == [
         "environment PARAMSERVER_CLUSTR__PORT: clustr: unknown key (did you mean cluster?)"
     ]
@@ -159,7 +159,7 @@ def test_an_element_of_a_list_can_be_set() -> None:
     assert [layer.units for layer in whole.config.layers] == [9]
 
 
-def test_a_parsed_document_is_a_table() -> None:
+def test_toml_date_is_parsed_but_fails_validation() -> None:
     assert parse_document(b"a = 2024-01-01\n", "x")["a"].year == 2024
     assert lines(document=parse_document(b"size = 2024-01-01\n", "x"))[0].startswith(
         "my.toml: size"

@@ -15,7 +15,7 @@ from paramserver.config.sections import (
 from paramserver.spec.table import optimizer_spec
 
 
-def refused(section: type[Any], **values: object) -> str:
+def rejection(section: type[Any], **values: object) -> str:
     with pytest.raises(ValidationError) as caught:
         section(**values)
     errors = caught.value.errors()
@@ -42,26 +42,26 @@ def test_topologies_exclude_each_other() -> None:
     both = ClusterConfig(peers=3)
     assert not both.dedicated
     assert (both.shard_count, both.worker_count) == (3, 3)
-    assert "not both" in refused(ClusterConfig, peers=2, shards=1, workers=1)
-    assert refused(ClusterConfig, shards=2).startswith("shards: is of no use without")
+    assert "not both" in rejection(ClusterConfig, peers=2, shards=1, workers=1)
+    assert rejection(ClusterConfig, shards=2).startswith("shards: requires")
     alone = ClusterConfig(workers=3)
     assert (alone.dedicated, alone.shard_count, alone.worker_count) == (True, 1, 3)
 
 
 @pytest.mark.parametrize("values", [{}, {"peers": 3}, {"workers": 2}, {"shards": 2, "workers": 2}])
-def test_a_dumped_cluster_is_read_again(values: dict[str, int]) -> None:
+def test_cluster_config_round_trips(values: dict[str, int]) -> None:
     cluster = ClusterConfig(**values)
     assert ClusterConfig.model_validate(cluster.model_dump(mode="json")) == cluster
 
 
-def test_timeout_and_session_follow_each_other_and_exclude_each_other_if_both_are_given() -> None:
+def test_timeout_and_session_timeout_defaults_depend_on_each_other() -> None:
     for timeout in (1e-3, 0.5, 2.0):
         assert ClusterConfig(timeout=timeout).session_timeout == pytest.approx(0.4 * timeout)
     assert ClusterConfig(timeout=3).session_timeout == pytest.approx(1.2)
     assert ClusterConfig(timeout=1000.0).session_timeout == 4.0
     assert ClusterConfig(session_timeout=5.0).timeout == 10.0
     assert ClusterConfig(session_timeout=25.0).timeout == 25.0
-    assert refused(ClusterConfig, timeout=2.0, session_timeout=3.0).startswith("session_timeout:")
+    assert rejection(ClusterConfig, timeout=2.0, session_timeout=3.0).startswith("session_timeout:")
 
 
 def test_microbatches_raise_the_minibatch_unless_it_is_given() -> None:
@@ -69,16 +69,16 @@ def test_microbatches_raise_the_minibatch_unless_it_is_given() -> None:
     assert TrainConfig(microbatches=2).batch_size == 128
 
 
-def test_a_certificate_is_for_tls() -> None:
+def test_certificate_implies_tls() -> None:
     assert not ZooKeeperConfig().tls
     assert ZooKeeperConfig(ca_file="a").tls
-    assert refused(ZooKeeperConfig, ca_file="a", tls=False).startswith("tls: must be true with")
-    assert refused(ZooKeeperConfig, key_file="a").startswith("key_file: is of no use without")
+    assert rejection(ZooKeeperConfig, ca_file="a", tls=False).startswith("tls: must be true with")
+    assert rejection(ZooKeeperConfig, key_file="a").startswith("key_file: requires")
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.0.0.5", "trainer.example"])
 def test_binding_beyond_loopback_needs_a_secret(host: str) -> None:
-    assert refused(ClusterConfig, host=host).startswith(f"host: {host} is reachable")
+    assert rejection(ClusterConfig, host=host).startswith(f"host: {host} is reachable")
     assert ClusterConfig(host=host, insecure=True).host == host
     assert ClusterConfig(host=host, secret_file="secret").secret_file is not None
 
@@ -96,7 +96,7 @@ def test_binding_beyond_loopback_needs_a_secret(host: str) -> None:
         ("host", False),
     ],
 )
-def test_loopback_is_told_without_a_lookup(host: str, inside: bool) -> None:
+def test_loopback_is_detected_without_dns(host: str, inside: bool) -> None:
     assert is_loopback(host) is inside
 
 
@@ -131,11 +131,11 @@ def test_loopback_is_told_without_a_lookup(host: str, inside: bool) -> None:
         (PeerConfig, {"train": {}}),
     ],
 )
-def test_wrong_values_are_refused(section: type[Any], values: dict[str, object]) -> None:
-    refused(section, **values)
+def test_invalid_values_are_rejected(section: type[Any], values: dict[str, object]) -> None:
+    rejection(section, **values)
 
 
-def test_the_optimizer_takes_every_number() -> None:
+def test_all_hyperparameters_reach_the_optimizer() -> None:
     train = TrainConfig(
         optimizer="adam",
         learning_rate=[[0, 0.1], [100, 0.01]],
@@ -158,7 +158,7 @@ def test_the_optimizer_takes_every_number() -> None:
     assert (spec.weight_decay, spec.l1) == (0.02, 0.03)
 
 
-def test_the_status_page_is_served_beside_a_peer_on_loopback() -> None:
+def test_status_host_defaults_to_a_loopback_cluster_host() -> None:
     def page(peer: str, **status: str) -> str:
         cluster = {"host": peer, "insecure": True}
         return PeerConfig.model_validate({"cluster": cluster, "status": status}).status.host

@@ -1,4 +1,4 @@
-"""Documents of other processes: read strictly, or with what a newer release added set aside."""
+"""Documents from other processes: parsed strictly, or preserving a newer release's keys."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def newer(document: dict[str, Any]) -> dict[str, Any]:
     return document
 
 
-def test_an_unknown_key_is_refused_or_set_aside() -> None:
+def test_unknown_key_is_rejected_or_preserved() -> None:
     with pytest.raises(
         InvalidDocument,
         match=r"^table\.optimizer\.learning_rate\.restarts: unknown key .* \(and 3 more\)$",
@@ -38,13 +38,13 @@ def test_an_unknown_key_is_refused_or_set_aside() -> None:
     given = newer(SPEC)
     spec, unknown = parse_lenient(RunSpec, given)
     assert spec == parse_strict(RunSpec, SPEC)
-    assert given == newer(SPEC), "the document itself stays as it was"
+    assert given == newer(SPEC), "the input is not modified"
     now = spec.model_dump(mode="json")
     restore_unknown_keys(unknown, SPEC, now)
     assert now == newer(SPEC)
 
 
-def test_what_belongs_to_a_changed_section_is_dropped_with_it() -> None:
+def test_unknown_keys_of_a_changed_section_are_dropped() -> None:
     spec, unknown = parse_lenient(RunSpec, newer(SPEC))
     table = spec.table.model_copy(update={"size": 11})
     now = spec.model_copy(update={"table": table}).model_dump(mode="json")
@@ -58,7 +58,7 @@ def test_what_belongs_to_a_changed_section_is_dropped_with_it() -> None:
 
 
 @pytest.mark.parametrize("learning_rate", [10**400, [[0, 10**400]], float("nan"), "\ud800", None])
-def test_no_other_error_than_one_of_a_line_gets_out(learning_rate: object) -> None:
+def test_invalid_value_gives_a_one_line_error(learning_rate: object) -> None:
     optimizer = {"learning_rate": learning_rate}
     with pytest.raises(InvalidDocument) as caught:
         parse_strict(TableSpec, {"size": 1, "optimizer": optimizer})
@@ -68,7 +68,7 @@ def test_no_other_error_than_one_of_a_line_gets_out(learning_rate: object) -> No
     assert len(text) < 400
 
 
-def test_a_document_that_is_nested_too_deeply_is_refused() -> None:
+def test_deep_nesting_is_rejected() -> None:
     deep = functools.reduce(lambda inner, _: {"": inner}, range(900), {})
     with pytest.raises(InvalidDocument, match="nested too deeply"):
         parse_lenient(TableSpec, {"size": 1, "later": deep})

@@ -310,7 +310,7 @@ def test_a_folder_without_a_model_says_what_to_give(tmp_path: Path) -> None:
 
 def test_a_path_in_a_home_that_is_none_is_one_line() -> None:
     with pytest.raises(
-        ModelError, match="the home folder of its ~ is unknown: write the whole path"
+        ModelError, match="cannot expand ~, the home directory is unknown: use an absolute path"
     ):
         nodes.load("~nobody-of-this-name/runs/one")
 

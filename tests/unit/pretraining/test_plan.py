@@ -117,7 +117,7 @@ def test_pretraining_errors_name_the_key(
 @pytest.mark.parametrize(
     ("sets", "line"),
     [
-        (["epochs=many"], "--set pretrain.epochs: must be a whole number, not 'many'"),
+        (["epochs=many"], "--set pretrain.epochs: must be an integer, not 'many'"),
         (["epochs=10"], "--set pretrain.epochs: requires pretrain.method"),
         (
             ["method=rbm", "corruption=0.5"],

@@ -92,9 +92,7 @@ def test_run_directory_is_rejected_with_hint(
 
 
 def test_unknown_home_directory_is_rejected(tmp_path: Path) -> None:
-    message = (
-        "~nobody-of-this-name/x.csv: the home folder of its ~ is unknown: write the whole path"
-    )
+    message = "~nobody-of-this-name/x.csv: cannot expand ~, the home directory is unknown: use an absolute path"
     path = tmp_path / "own.toml"
     path.write_text(RECIPE_TOML.replace("rows.csv", "~nobody-of-this-name/x.csv"))
     assert error_lines(path) == [f"{path}: data.path: {message}"]
@@ -108,7 +106,7 @@ def test_each_error_is_one_line_with_its_source(tmp_path: Path) -> None:
         '[data]\nsource = "digits"\n[train]\nbatchsize = 3\n'
     )
     assert sorted(error_lines(path, sets=["train.epochs=many"])) == [
-        "--set train.epochs: must be a whole number, not 'many'",
+        "--set train.epochs: must be an integer, not 'many'",
         f"{path}: consistency: must be one of bsp, ssp, asp, not 'bps' (did you mean bsp?)",
         f"{path}: model.layers.1.units: must be positive, not 0",
         f"{path}: train.batchsize: unknown key (did you mean train.batch_size?)",

@@ -1,4 +1,4 @@
-"""Rates by server updates against their closed forms, and what is no rate."""
+"""Learning rate schedules against their closed forms, and invalid schedules."""
 
 import json
 import math
@@ -10,12 +10,12 @@ from pydantic import ValidationError
 from paramserver.spec.table import Optimizer
 
 
-def test_a_number_stays_as_it_is() -> None:
+def test_constant_rate() -> None:
     optimizer = Optimizer(learning_rate=1)
     assert [optimizer.rate_at(update) for update in (0, 1, 10**6)] == [1.0, 1.0, 1.0]
 
 
-def test_numbers_of_numpy_are_numbers() -> None:
+def test_numpy_scalars_are_accepted() -> None:
     half = np.float32(0.5)
     optimizer = Optimizer(
         name="momentum", learning_rate=half, momentum=[[np.int64(0), np.array(0.5)]]
@@ -25,7 +25,7 @@ def test_numbers_of_numpy_are_numbers() -> None:
     assert Optimizer(learning_rate=wave).rate_at(0) == 0.5
 
 
-def test_a_table_holds_from_its_updates_on() -> None:
+def test_piecewise_constant_rate() -> None:
     optimizer = Optimizer(learning_rate=[[0, 0.1], [100, 0.01], [200, 0.0]])
     assert [optimizer.rate_at(update) for update in (0, 99, 100, 199, 200, 10**9)] == [
         0.1,
@@ -38,7 +38,7 @@ def test_a_table_holds_from_its_updates_on() -> None:
 
 
 @pytest.mark.parametrize("update", [0, 1, 99, 100, 101, 250, 999, 1000, 5000])
-def test_every_kind_has_its_closed_form(update: int) -> None:
+def test_decay_schedules_match_their_closed_forms(update: int) -> None:
     step = Optimizer(learning_rate={"kind": "step", "start": 0.4, "factor": 0.5, "every": 100})
     assert step.rate_at(update) == pytest.approx(0.4 / 2 ** (update // 100), rel=1e-14)
     falling = Optimizer(
@@ -65,7 +65,7 @@ def test_every_kind_has_its_closed_form(update: int) -> None:
         {"kind": "cosine", "start": 0.4, "steps": 20},
     ],
 )
-def test_a_warm_up_goes_before_each(rate: object) -> None:
+def test_warmup_applies_to_every_schedule(rate: object) -> None:
     plain, warm = Optimizer(learning_rate=rate), Optimizer(learning_rate=rate, warmup=10)
     for update in range(30):
         share = min((update + 1) / 10, 1)
@@ -84,7 +84,7 @@ def test_a_warm_up_goes_before_each(rate: object) -> None:
         ([], "", "must be 0"),
         ([[5, 0.1]], "", "must be 0"),
         ([[0, 0.1], [0, 0.2]], "", "must increase"),
-        ([[0, 0.1], [1.5, 0.2]], "", "whole number"),
+        ([[0, 0.1], [1.5, 0.2]], "", "integer"),
         ([[0, 0.1, 2]], "", "pairs"),
         ([0.1, 0.2], "", "pairs"),
         ({"start": 0.1}, "", "kind must be one of step, exponential, cosine, not None"),
@@ -101,7 +101,7 @@ def test_a_warm_up_goes_before_each(rate: object) -> None:
         ({"kind": "step", "start": 0.1, "factor": 0.5, "every": 0}, "every", "greater than 0"),
     ],
 )
-def test_what_is_no_rate_is_refused(rate: object, where: str, word: str) -> None:
+def test_invalid_rate_is_rejected(rate: object, where: str, word: str) -> None:
     with pytest.raises(ValidationError) as caught:
         Optimizer.model_validate({"learning_rate": rate})
     (error,) = caught.value.errors()

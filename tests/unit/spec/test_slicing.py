@@ -28,11 +28,11 @@ def test_bounds_cover_the_table_in_slices_of_the_promised_size(size: int) -> Non
         assert lengths[0] <= 4 * 1024 * 1024
 
 
-def test_bounds_do_not_depend_on_anything_else() -> None:
+def test_bounds_are_stable() -> None:
     assert slice_bounds(4810) == (0, 1024, 2048, 3072, 4096, 4810)
 
 
 @pytest.mark.parametrize("size", [0, -1])
-def test_no_table_without_elements(size: int) -> None:
+def test_empty_table_is_rejected(size: int) -> None:
     with pytest.raises(ValueError, match="at least one element"):
         slice_bounds(size)

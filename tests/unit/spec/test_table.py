@@ -1,4 +1,4 @@
-"""What a table may be: its name, and the ranges of its numbers, which recipes share."""
+"""Validation of table names, table specifications and hyperparameters."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from paramserver.spec.table import Optimizer, TableSpec, check_table_name, parse
         ("learning_rate", (-1.0, 1e300, 10**400, math.nan, [[0, 0.1], [1 << 60, 0.2]])),
     ],
 )
-def test_a_number_out_of_range_is_refused_in_tables_and_recipes(
+def test_out_of_range_hyperparameter_is_rejected_in_tables_and_recipes(
     key: str, values: tuple[Any, ...]
 ) -> None:
     for value in values:
@@ -40,7 +40,7 @@ def test_a_number_out_of_range_is_refused_in_tables_and_recipes(
             Optimizer(**{key: value})
 
 
-def test_a_program_s_slip_with_an_optimizer_is_one_line_of_ours() -> None:
+def test_optimizer_typo_raises_user_error() -> None:
     for given, text in [
         ({"name": "adm"}, "name: Input should be 'sgd', "),
         ({"lr": 0.1}, "lr: unknown key (known: learning_rate, "),
@@ -55,15 +55,17 @@ def test_a_program_s_slip_with_an_optimizer_is_one_line_of_ours() -> None:
         assert str(caught.value).startswith(f"optimizer: {text}")
 
 
-def test_a_recipe_s_optimizer_is_the_table_s() -> None:
+def test_recipe_builds_the_same_optimizer() -> None:
     numbers = {"momentum": 0.5, "beta1": 0.6, "epsilon": 1e-5, "warmup": 3, "learning_rate": 0.2}
     made = TrainConfig(optimizer="nesterov", **numbers).build_optimizer()
     assert made == Optimizer(name="nesterov", **numbers)
 
 
-def test_a_momentum_that_would_be_ignored_is_refused_unless_it_is_stored() -> None:
+def test_unused_momentum_is_rejected_unless_deserialized() -> None:
     for given in ({}, {"name": "sgd"}, {"name": "adam"}):
-        with pytest.raises(UserError, match='has none: use the name "momentum" or "nesterov"$'):
+        with pytest.raises(
+            UserError, match='does not use momentum: set name="momentum" or "nesterov"$'
+        ):
             Optimizer(momentum=0.9, **given)
     assert Optimizer(momentum=0.0).name == "sgd"
     stored = Optimizer().model_dump(mode="json")
@@ -72,38 +74,36 @@ def test_a_momentum_that_would_be_ignored_is_refused_unless_it_is_stored() -> No
 
 
 @pytest.mark.parametrize(
-    ("spec", "fault"),
+    ("spec", "message"),
     [
         ({"size": 0}, "size: Input should be greater than 0"),
         ({}, "size: Field required"),
         ({"size": 9, "optimizer": {"name": "adam", "beta1": 1}}, "optimizer.beta1: .* less than 1"),
-        ({"size": 9, "state": 10}, r"10 elements of state are more than its size \(9\)"),
+        ({"size": 9, "state": 10}, r"state \(10\) must not exceed size \(9\)"),
         (
             {"size": 9, "optimizer": {"phases": [{"first": 3}, {"first": 3}]}},
             "optimizer: the first updates of phases must increase",
         ),
         ({"size": 9, "optimizer": {"phases": [{}]}}, "optimizer.phases.0.first: Field required"),
-        ({"size": 9, "combine": "mean"}, "a mean needs bsp, not asp"),
-        ({"size": 9, "microbatches": 3}, "only a step of bsp has microbatches"),
+        ({"size": 9, "combine": "mean"}, "combine='mean' requires BSP, not 'asp'"),
+        ({"size": 9, "microbatches": 3}, "microbatches require BSP"),
         (
             {"size": 9, "combine": "mean", "consistency": "bsp", "optimizer": {"name": "adam"}},
-            "a mean is not updated by adam",
+            "uses no optimizer: remove adam",
         ),
     ],
 )
-def test_a_specification_that_is_wrong_is_refused_in_one_line(
-    spec: dict[str, Any], fault: str
-) -> None:
-    with pytest.raises(UserError, match=f"^table 'weights': .*{fault}") as caught:
+def test_invalid_spec_gives_a_one_line_error(spec: dict[str, Any], message: str) -> None:
+    with pytest.raises(UserError, match=f"^table 'weights': .*{message}") as caught:
         parse_table_spec("weights", spec)
     assert "\n" not in str(caught.value)
     assert parse_table_spec("weights", {"size": 9}) == TableSpec(size=9)
 
 
-def test_names_are_short_and_plain() -> None:
+def test_table_name_validation() -> None:
     for name in ("w", "encoder.layer-0/attention:q_proj", "x" * 200):
         check_table_name(name)
     for name in ("", "x" * 201, "x" * 100_000, "a b", "a\n", "\0", "größe", "run/model"):
-        with pytest.raises(UserError, match="no table can be called") as caught:
+        with pytest.raises(UserError, match="invalid table name") as caught:
             check_table_name(name)
         assert len(str(caught.value)) < 300

@@ -36,7 +36,7 @@ def test_a_run_under_way_without_a_checkpoint_is_called_that(tmp_path: Path) -> 
         ):
             latest(folder.path)
         folder.keep()
-    with pytest.raises(BadCheckpoint, match="holds no checkpoint"):
+    with pytest.raises(BadCheckpoint, match="contains no checkpoint"):
         latest(folder.path)
 
 

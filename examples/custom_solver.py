@@ -1,12 +1,12 @@
-"""Minimize by a method of your own, whose vectors lie beside the weights on the shards.
+"""Implement a custom solver whose vectors are stored on the shards, next to the weights.
 
-Start a cluster, then this program:
+Start a cluster, then run this script:
 
     paramserver serve --embedded --listen 127.0.0.1:7000
-    python examples/own_solver.py 127.0.0.1:7000
+    python examples/custom_solver.py 127.0.0.1:7000
 
-The method is that of Barzilai and Borwein (1988): its steps follow from two dot products. The program
-computes gradients with numpy, and gets these two numbers back.
+The method is that of Barzilai and Borwein (1988), whose step size follows from two dot products. The
+script computes gradients with numpy; the shards compute the dot products and update the weights.
 """
 
 import asyncio
@@ -22,8 +22,8 @@ STEPS = 60
 
 def gradients(weights, x, y):
     """Return the gradients of the mean cross-entropy of softmax(x w + b)."""
-    scores = x @ weights["w"] + weights["b"]
-    error = np.exp(scores - scores.max(axis=1, keepdims=True))
+    logits = x @ weights["w"] + weights["b"]
+    error = np.exp(logits - logits.max(axis=1, keepdims=True))
     error /= error.sum(axis=1, keepdims=True)
     error[np.arange(len(y)), y] -= 1
     return {"w": x.T @ error / len(y), "b": error.mean(axis=0)}
@@ -40,16 +40,16 @@ async def main(address):
             await vectors.put("g0", gradients(await table.pull(), x[:1437], y[:1437]))
             step = 1.0
             for number in range(STEPS):
-                before, here = f"g{number}", f"g{number + 1}"
-                await vectors.compute({"weights": {"weights": 1.0, before: -step}})
-                await vectors.put(here, gradients(await table.pull(), x[:1437], y[:1437]))
-                dots = [(before, before), (before, here)]
-                square, product = await vectors.compute(dots=dots, drop=[before])
+                previous, current = f"g{number}", f"g{number + 1}"
+                await vectors.compute({"weights": {"weights": 1.0, previous: -step}})
+                await vectors.put(current, gradients(await table.pull(), x[:1437], y[:1437]))
+                dots = [(previous, previous), (previous, current)]
+                square, product = await vectors.compute(dots=dots, drop=[previous])
                 step *= square / (square - product)
         weights = await table.pull()
         await client.drop_table("digits")
-    guesses = (x[1437:] @ weights["w"] + weights["b"]).argmax(axis=1)
-    print(f"accuracy {(guesses == y[1437:]).mean():.3f}")
+    predictions = (x[1437:] @ weights["w"] + weights["b"]).argmax(axis=1)
+    print(f"accuracy {(predictions == y[1437:]).mean():.3f}")
 
 
 if __name__ == "__main__":
