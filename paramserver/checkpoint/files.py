@@ -204,8 +204,8 @@ def next_attempt(parent: Path, checkpoint: Checkpoint) -> int:
     newest.
     """
     with contextlib.suppress(OSError):
-        found = [_attempt_and_step(directory)[0] for directory in list_checkpoints(parent)]
-        return max(checkpoint.spec.attempt, *found, 0) + 1
+        attempts = [_attempt_and_step(directory)[0] for directory in list_checkpoints(parent)]
+        return max(checkpoint.spec.attempt, *attempts, 0) + 1
     return checkpoint.spec.attempt + 1
 
 
@@ -260,20 +260,20 @@ def load_latest(path: Path, warn: Callable[[str], None], since: int = 0) -> Chec
     if not path.exists():
         raise BadCheckpoint(f"{path}: no such directory")
     parent = path / CHECKPOINTS_DIR if (path / CHECKPOINTS_DIR).is_dir() else path
-    found = list_checkpoints(parent, since)
-    if not found:
+    checkpoints = list_checkpoints(parent, since)
+    if not checkpoints:
         raise BadCheckpoint(
             f"{path} contains no checkpoint: pass the directory of a run with checkpoints (see "
             "checkpoint.every), or of a checkpoint"
         )
-    if len(found) == 1:
-        return load(found[0])
-    for directory in found:
+    if len(checkpoints) == 1:
+        return load(checkpoints[0])
+    for directory in checkpoints:
         try:
             return load(directory)
         except BadCheckpoint as error:
             warn(f"{error}; trying the previous checkpoint")
-    raise BadCheckpoint(f"{path}: all {len(found)} checkpoints are corrupt")
+    raise BadCheckpoint(f"{path}: all {len(checkpoints)} checkpoints are corrupt")
 
 
 def _read_manifest(directory: Path) -> _Manifest:
@@ -349,10 +349,10 @@ def _float_tensors(path: Path) -> dict[str, list[int]]:
 
 def _attempt_and_step(directory: Path) -> tuple[int, int]:
     """Parse the attempt and step from a checkpoint's name; raise ValueError if it does not match."""
-    found = _NAME.fullmatch(directory.name)
-    if found is None or int(found[1]) > MAX_ATTEMPTS:
+    match = _NAME.fullmatch(directory.name)
+    if match is None or int(match[1]) > MAX_ATTEMPTS:
         raise ValueError(f"{directory.name} is not a checkpoint name")
-    return int(found[1]), int(found[2])
+    return int(match[1]), int(match[2])
 
 
 def list_checkpoints(parent: Path, since: int = 0) -> list[Path]:
@@ -360,13 +360,13 @@ def list_checkpoints(parent: Path, since: int = 0) -> list[Path]:
 
     Attempts before ``since`` are omitted. The list is empty if ``parent`` does not exist.
     """
-    found = []
+    checkpoints = []
     for directory in parent.iterdir() if parent.is_dir() else ():
         with contextlib.suppress(ValueError):
             attempt, step = _attempt_and_step(directory)
             if attempt >= since and directory.is_dir():
-                found.append((attempt, step, directory))
-    return [directory for *_, directory in sorted(found, reverse=True)]
+                checkpoints.append((attempt, step, directory))
+    return [directory for *_, directory in sorted(checkpoints, reverse=True)]
 
 
 def _remove_partial(parent: Path) -> None:

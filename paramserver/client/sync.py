@@ -116,9 +116,7 @@ class _ClientThread:
             result.cancel()
             finished.wait(GRACE_PERIOD)
             if isinstance(error, TimeoutError):
-                raise DeadlineExceeded(
-                    f"the client's thread is blocked for {timeout:g} s"
-                ) from None
+                raise DeadlineExceeded(f"the client thread was blocked for {timeout:g} s") from None
             raise
         finally:
             del result  # a failed future and this frame would form a reference cycle

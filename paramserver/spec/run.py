@@ -50,11 +50,15 @@ Sums = Annotated[
 
 
 class EarlyStoppingSpec(FrozenModel):
-    """The conditions under which training ends before its epochs are over.
+    """The conditions under which training stops before the last epoch.
 
-    It ends after ``patience`` epochs without a validation ``metric`` better by more than
-    ``min_delta``, or after ``max_seconds`` of training; None: never. ``mode`` says whether lower
-    ("min") or higher ("max") values are better; it is required unless `METRIC_MODES` has the metric.
+    Attributes:
+        patience: Stop after this many epochs without improvement of ``metric``; None means never.
+        min_delta: The amount by which ``metric`` must improve to count.
+        metric: The validation metric to monitor.
+        mode: Whether lower ("min") or higher ("max") values are better. Required unless the metric is
+            in `METRIC_MODES`.
+        max_seconds: Stop after this much training time; None means never.
     """
 
     patience: Count | None = None

@@ -285,7 +285,7 @@ def test_blocked_client_thread_times_out(
     async def block() -> None:
         blocked.wait(10.0)
 
-    with pytest.raises(ParamserverError, match="the client's thread is blocked for 0.2 s"):
+    with pytest.raises(ParamserverError, match="the client thread was blocked for 0.2 s"):
         client._thread.call(block(), 0.2)
     blocked.set()
 
