@@ -1,1 +1,1 @@
-"""The cluster map, the leader that changes it, and the view that each peer has of it."""
+"""The cluster map, leader duties, failure detection, and the chain replication protocol."""

@@ -1,10 +1,11 @@
-"""One member's part of a chain: what it holds, what its successor lacks, and what is settled.
+"""The state machine of one replica in a chain. No I/O.
 
-A chain keeps numbered changes: those of a slice, or the commands of a run. The primary records them,
-and each member passes them on in batches. A change is settled once every member behind holds it: then
-clients may be told of it. `docs/replication.md` has the protocol, and what a crash at each step leaves.
+Implements chain replication (van Renesse and Schneider 2004) over a log of numbered changes:
+updates of a slice, or scheduler commands. The primary appends changes, and each replica forwards
+them to its successor in batches. A change is committed once all downstream replicas have it; only
+then may clients see it. `docs/replication.md` describes the protocol and every crash point.
 
-Times are seconds of a monotonic clock given by the caller as ``now``.
+The caller passes ``now`` in seconds of a monotonic clock.
 """
 
 from __future__ import annotations
@@ -21,22 +22,26 @@ from paramserver.errors import Moved, NotReady, Rejected
 C = TypeVar("C")
 
 READ_LEASE_DURATION = 1.0
-"""Seconds for which a primary may answer readers after it asked its chain for the chain version."""
+"""Seconds for which a primary may serve reads after sending a batch that its chain acknowledged."""
 
 
 class ReplicaRole(Enum):
-    """What a member is to its chain. One that is being filled does not belong to it yet."""
+    """A replica's role in its chain. A joining replica is catching up and is not yet a member."""
 
     PRIMARY = "primary"
     BACKUP = "backup"
-    JOINING = "filling"
+    JOINING = "joining"
 
 
 class Position(NamedTuple):
-    """A member's position in a chain, as the map has it under a chain version.
+    """A replica's position in a chain, according to the cluster map.
 
-    ``successor`` is the next member, None for the last one. ``successor_joining`` is True if that is a newcomer
-    which this member fills. ``depth`` counts the members before this one.
+    Attributes:
+        chain_version: The version of the chain that assigns this position.
+        role: Primary, backup or joining.
+        successor: The next replica, or None at the tail.
+        successor_joining: True if the successor is a joining replica that is still catching up.
+        depth: The number of replicas upstream of this one.
     """
 
     chain_version: int
@@ -47,9 +52,13 @@ class Position(NamedTuple):
 
 
 class CatchUpStatus(NamedTuple):
-    """A newcomer that a member fills under a chain version, and whether it lacks nothing by now.
+    """The progress of a joining replica, as seen by the tail that sends it the data.
 
-    The chains are those of a ``table``, or that of the run if it is None.
+    Attributes:
+        joining: The joining replica.
+        chain_version: The chain version under which it catches up.
+        table: The table being replicated, or None for the scheduler's chain.
+        caught_up: True if it has all committed changes.
     """
 
     joining: PeerId
@@ -60,11 +69,17 @@ class CatchUpStatus(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Batch(Generic[C]):
-    """Changes for a successor that has all up to number ``prev_index``, and then has all up to ``last_index``.
+    """Consecutive changes for the successor, like Raft's AppendEntries.
 
-    If ``prev_index`` is None it is an image: it needs nothing before it, and the sender adds all that it
-    holds. A batch without changes asks the rest of the chain to confirm the chain version. A member's
-    batches are counted by ``batch_seq``.
+    A batch without changes is a heartbeat: its acknowledgment confirms the chain version.
+
+    Attributes:
+        chain_version: The sender's chain version.
+        batch_seq: Sequence number among the sender's batches.
+        prev_index: Index of the change before the first one in this batch. None marks a snapshot,
+            to which the sender attaches its entire state.
+        last_index: Index of the successor's last change after it applies this batch.
+        changes: The changes after ``prev_index``, up to ``last_index``.
     """
 
     chain_version: int
@@ -75,12 +90,15 @@ class Batch(Generic[C]):
 
 
 class Replica(Generic[C]):
-    """One member's copy of what a chain keeps.
+    """The replication state of one chain member.
 
-    It holds the changes up to ``last_index``. Those up to ``commit_index`` are held by every member behind it.
+    To send, pass each `next_batch` to the successor, then call `on_ack` or `on_failure`. To
+    receive, call `receive` and `request_ack`, and reply upstream once `is_acked` returns True.
 
-    The caller sends each `next_batch` to the successor, and calls `on_ack` or `on_failure` with it. Once
-    it has taken a batch it calls `request_ack`, and answers when `is_acked` is true for the turn returned.
+    Attributes:
+        position: This replica's position in the chain.
+        last_index: Index of the last change stored here.
+        commit_index: Index of the last change that all downstream replicas have.
     """
 
     def __init__(self, position: Position) -> None:
@@ -88,10 +106,10 @@ class Replica(Generic[C]):
         self.last_index = 0
         self.commit_index = 0
         self._has_state = position.role is not ReplicaRole.JOINING
-        self._log: deque[C] = deque()  # the last changes, which the successor may lack
-        self._match_index: int | None = None  # by the successor; None: it needs an image
-        self._needs_acks = False  # for the successor, before a change is settled
-        self._sent_seq = self._requested_seq = self._acked_seq = 0  # turns
+        self._log: deque[C] = deque()  # recent changes that the successor may lack
+        self._match_index: int | None = None  # successor's last index; None: needs a snapshot
+        self._needs_acks = False  # True if commits wait for the successor
+        self._sent_seq = self._requested_seq = self._acked_seq = 0  # batch sequence numbers
         self._in_flight: tuple[Batch[C], float] | None = None
         self._lease_start = -math.inf
         self._set_position(position)
@@ -99,12 +117,16 @@ class Replica(Generic[C]):
     def __repr__(self) -> str:
         chain_version, role, successor, *_ = self.position
         return (
-            f"<Replica, {role.value} before {successor or 'none'} under chain version {chain_version}, "
-            f"{self.commit_index} of {self.last_index} changes settled>"
+            f"<Replica {role.value}, successor {successor}, chain version {chain_version}, "
+            f"{self.commit_index} of {self.last_index} changes committed>"
         )
 
     def reconfigure(self, position: Position) -> None:
-        """Take another position, by a newer map. Changes that are not settled are sent again."""
+        """Move to the position from a newer cluster map; uncommitted changes will be resent.
+
+        Raises:
+            Rejected: A joining replica without a snapshot was made a chain member.
+        """
         if position.chain_version <= self.position.chain_version:
             return
         if position.role is ReplicaRole.JOINING:
@@ -112,11 +134,11 @@ class Replica(Generic[C]):
             self.last_index = self.commit_index = 0
             self._log.clear()
         elif not self._has_state:
-            raise Rejected(f"{self!r} is not filled, so it cannot be the {position.role.value}")
+            raise Rejected(f"{self!r} has no snapshot and cannot become a {position.role.value}")
         self._set_position(position)
 
     def _set_position(self, position: Position) -> None:
-        """Begin with a successor. One that belongs to the chain holds all that is settled."""
+        """Reset the send state. A successor that is a chain member has all committed changes."""
         self.position = position
         self._in_flight = None
         self._needs_acks = position.successor is not None and not position.successor_joining
@@ -129,17 +151,17 @@ class Replica(Generic[C]):
             self.commit_index = self.last_index
 
     def _truncate_log(self, keep: int) -> None:
-        """Keep only the last changes, so many."""
+        """Discard all but the last ``keep`` changes."""
         while len(self._log) > keep:
             self._log.popleft()
 
-    # Changes
+    # Log
 
     def append(self, change: C) -> int:
-        """Add a change as the primary; return its number.
+        """Append a change on the primary and return its index.
 
         Raises:
-            Moved: this member is not the primary.
+            Moved: This replica is not the primary.
         """
         if self.position.role is not ReplicaRole.PRIMARY:
             raise Moved(f"{self!r} is not the primary", chain_version=self.position.chain_version)
@@ -147,25 +169,27 @@ class Replica(Generic[C]):
         return self.last_index
 
     def receive(self, batch: Batch[C]) -> tuple[C, ...] | None:
-        """Take a batch of the member before; return the changes in it that are new here.
+        """Accept a batch from the predecessor.
 
-        None if it brings nothing. An image that is taken replaces all that this member holds.
+        Returns:
+            The changes that are new to this replica; an empty tuple for a snapshot, which replaces
+            the entire state; or None if the batch contains nothing new.
 
         Raises:
-            Moved: the chain has another chain version by now.
-            NotReady: the batch is of a newer map than this member knows.
-            Refused: changes are missing before it, or this member is the primary.
+            Moved: The batch has an outdated chain version.
+            NotReady: The batch has a newer chain version than this replica knows.
+            Rejected: The batch would leave a gap in the log, or this replica is the primary.
         """
         chain_version = self.position.chain_version
         if batch.chain_version < chain_version:
             raise Moved(
-                f"a batch of chain version {batch.chain_version} came to {self!r}",
+                f"{self!r} received a batch of outdated chain version {batch.chain_version}",
                 chain_version=chain_version,
             )
         if batch.chain_version > chain_version:
-            raise NotReady(f"{self!r} has yet to learn of chain version {batch.chain_version}")
+            raise NotReady(f"{self!r} has not seen chain version {batch.chain_version} yet")
         if self.position.role is ReplicaRole.PRIMARY:
-            raise Rejected(f"a batch came to {self!r}, which takes none")
+            raise Rejected(f"{self!r} is the primary and does not accept batches")
         if self._has_state and batch.last_index <= self.last_index:
             return None
         if batch.prev_index is None:
@@ -173,26 +197,22 @@ class Replica(Generic[C]):
             self.last_index = self.commit_index = batch.last_index
             return ()
         if not self._has_state or batch.prev_index > self.last_index:
-            raise Rejected(
-                f"{self!r} lacks changes before a batch that begins after {batch.prev_index}"
-            )
+            raise Rejected(f"{self!r} is missing changes up to index {batch.prev_index}")
         new = batch.changes[self.last_index - batch.prev_index :]
         self._extend(batch.last_index, new)
         return new
 
     def _extend(self, last_index: int, changes: tuple[C, ...]) -> None:
         self.last_index = last_index
-        if (
-            self._match_index is not None or self._in_flight is not None
-        ):  # else an image will have them
+        if self._match_index is not None or self._in_flight is not None:  # else a snapshot has them
             self._log.extend(changes)
         if not self._needs_acks:
             self.commit_index = last_index
 
-    # The successor
+    # Sending
 
     def next_batch(self, now: float) -> Batch[C] | None:
-        """Return the batch to send now, None if there is nothing to send or one is under way."""
+        """Return the next batch to send, or None if nothing is pending or a batch is in flight."""
         successor, match_index = self.position.successor, self._match_index
         if successor is None or self._in_flight is not None:
             return None
@@ -202,7 +222,7 @@ class Replica(Generic[C]):
         return self._start_batch(match_index, self.last_index, changes, now)
 
     def next_heartbeat(self, now: float) -> Batch[C] | None:
-        """Return a batch without changes if the successor has yet to confirm the chain version."""
+        """Return an empty batch if an acknowledgment is needed and no batch is in flight."""
         match_index = self._match_index
         if (
             match_index is None
@@ -221,29 +241,29 @@ class Replica(Generic[C]):
         return batch
 
     def on_ack(self, batch: Batch[C]) -> None:
-        """Note that the successor has answered a batch: it and all behind it hold the changes."""
+        """Record that the successor and all replicas after it have acknowledged ``batch``."""
         if self._in_flight is None or self._in_flight[0] is not batch:
-            return  # it was given up, or is of an earlier chain version
+            return  # already failed, or from an earlier chain version
         self._lease_start, self._in_flight = self._in_flight[1], None
         self._acked_seq, self._match_index = batch.batch_seq, batch.last_index
         self._truncate_log(self.last_index - batch.last_index)
         if self._needs_acks:
             self.commit_index = max(self.commit_index, batch.last_index)
-        self._needs_acks = True  # also for a newcomer, once it has the image
+        self._needs_acks = True  # a joining successor too, once it has the snapshot
 
     def on_failure(self, batch: Batch[C]) -> None:
-        """Note that a batch has got no answer: the next one brings its changes again."""
+        """Record that ``batch`` was not acknowledged; the next batch will resend its changes."""
         if self._in_flight is not None and self._in_flight[0] is batch:
             self._in_flight = None
 
     @property
     def needs_snapshot(self) -> bool:
-        """True if the successor has nothing yet that changes could follow."""
+        """True if the successor needs a snapshot before it can accept incremental changes."""
         return self._match_index is None
 
     @property
     def successor_caught_up(self) -> bool:
-        """True if the newcomer that this member fills lacks nothing that is settled: it may join."""
+        """True if the joining successor has all committed changes and can be promoted."""
         match_index = self._match_index
         return (
             self.position.successor_joining
@@ -252,25 +272,35 @@ class Replica(Generic[C]):
             and match_index >= self.commit_index
         )
 
-    # Confirmation
+    # Acknowledgments and read lease
 
     def request_ack(self) -> int:
-        """Ask the members behind for all that is held now; return the turn that will answer it."""
+        """Request an acknowledgment of all current changes from the downstream replicas.
+
+        Returns:
+            The batch sequence number to pass to `is_acked`.
+        """
         if self._needs_acks:
             self._requested_seq = self._sent_seq + 1
             return self._requested_seq
         return 0
 
     def is_acked(self, batch_seq: int) -> bool:
-        """Return True if the members behind hold all that was held when `request_ack` returned the turn."""
+        """Return True if all downstream replicas acknowledged batch ``batch_seq``.
+
+        Always True at the tail.
+        """
         return not self._needs_acks or self._acked_seq >= batch_seq
 
     def has_read_lease(self, now: float) -> bool:
-        """Return True if the primary may show what is settled: no other can have served for long."""
+        """Return True if this replica is the primary and may serve reads of committed data.
+
+        The lease limits stale reads from a deposed primary to `READ_LEASE_DURATION` seconds.
+        """
         if self.position.role is not ReplicaRole.PRIMARY:
             return False
         return not self._needs_acks or now - self._lease_start <= READ_LEASE_DURATION
 
     def lease_needs_renewal(self, now: float) -> bool:
-        """Return True if it is time to `request_ack` again, so that the primary may go on to answer readers."""
+        """Return True if half of the read lease has elapsed; `request_ack` renews it."""
         return self._needs_acks and now - self._lease_start > READ_LEASE_DURATION / 2

@@ -1,4 +1,4 @@
-"""The leader's decisions: which run begins, which ends and why, and the map that follows."""
+"""The leader's decision logic: start and end runs, and add and drop tables. No I/O."""
 
 from __future__ import annotations
 
@@ -12,12 +12,18 @@ from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, User
 from paramserver.spec.table import TableSpec
 
 MAX_LISTED_DIFFERENCES = 5
-"""Differences of two tables that an error lists."""
+"""Maximum number of differences between two table specs that an error message lists."""
 
 
 @dataclass(slots=True)
 class Decision:
-    """The writes of a leader: a new map, outcomes of runs that ended, and outcomes to forget."""
+    """The coordinator writes that the leader should perform.
+
+    Attributes:
+        map: The new cluster map, or None if it is unchanged.
+        outcomes: Outcome documents of runs that just ended, by run name.
+        expired_outcomes: Names of runs whose outcome documents should be deleted.
+    """
 
     map: ClusterMap | None = None
     outcomes: dict[str, dict[str, object]] = field(default_factory=dict)
@@ -25,9 +31,9 @@ class Decision:
 
 
 def decide(view: LeaderView) -> Decision:
-    """Decide what to write; the decision is empty if nothing has to change.
+    """Return the writes that the current cluster state calls for, if any.
 
-    A run whose configuration cannot be used has failed, also if it was under way.
+    A run with an invalid configuration fails, even if it is already active.
     """
     if view.map_lost:
         decision = _restore_map(view)
@@ -40,7 +46,7 @@ def decide(view: LeaderView) -> Decision:
     )
     for name, reason in view.invalid_runs.items():
         if name not in view.outcomes:
-            error = f"run {name} was refused: its configuration cannot be used: {reason}"
+            error = f"run {name} was rejected: invalid configuration: {reason}"
             decision.outcomes[name] = {
                 "status": "failed",
                 "error": error,
@@ -50,10 +56,10 @@ def decide(view: LeaderView) -> Decision:
 
 
 def _restore_map(view: LeaderView) -> Decision:
-    """Write the last known map again, once the driver of the run under way has asked for it again.
+    """Rewrite the last known map after the coordinator lost it.
 
-    Until then the run goes on, and nothing is decided: by the map alone, the run would be taken for one
-    that was withdrawn.
+    If a run is active, first wait for its driver to resubmit the configuration. Without the
+    configuration the run would look withdrawn, so it continues and nothing else is decided.
     """
     if not view.run_config_lost:
         return Decision(map=view.map)
@@ -71,14 +77,20 @@ def add_table(
     creation: int = 0,
     exist_ok: bool = True,
 ) -> ClusterMap:
-    """Return the map with a program's table; it is the same map if the table will do that is there.
+    """Return the cluster map with a new client table; unchanged if an existing one is accepted.
 
-    ``max_bytes`` is the number of bytes that the map may take. See `CreateTable` for the others.
+    Args:
+        view: The leader's view of the cluster.
+        name: The table name.
+        spec: The table's shapes, optimizer and consistency model.
+        max_bytes: Size limit of the map, serialized as JSON.
+        creation: Idempotency token of the request; 0 for none.
+        exist_ok: Accept an existing table with the same spec.
 
     Raises:
-        TableExists: there is a table of that name already.
-        Refused: there is no room for one more.
-        NotReady: there is no shard.
+        TableExists: A table with this name exists and is not acceptable.
+        Rejected: The map would exceed ``max_bytes``.
+        NotReady: The cluster has no available shard.
     """
     entry = view.map.tables.get(name)
     if entry is not None:
@@ -89,42 +101,41 @@ def add_table(
             return view.map
         advice = "choose another name" if differences else "create it with exist_ok=True to use it"
         raise TableExists(
-            f"table {name!r} exists{' with ' if differences else ''}{differences}: {advice}, or drop it with "
-            f"`paramserver tables drop {name}`"
+            f"table {name!r} exists{' with ' if differences else ''}{differences}: {advice}, "
+            f"or drop it with `paramserver tables drop {name}`"
         )
     shards = available_shards(view)
     if not shards:
         raise NotReady(
-            "the cluster has no shard to hold a table: start one with `paramserver serve`"
+            "the cluster has no shard to store a table: start one with `paramserver serve`"
         )
     cluster_map = view.map.with_table(name, spec, shards, replicas=view.replicas, creation=creation)
     size = len(json.dumps(cluster_map.dump()))
     if size > max_bytes:
         raise Rejected(
-            f"there is no room for table {name!r}: the map of {len(cluster_map.tables)} tables would take "
-            f"{size} bytes, and the limit is {max_bytes}; drop tables with `paramserver tables drop NAME`"
+            f"cannot create table {name!r}: the cluster map with {len(cluster_map.tables)} tables "
+            f"would take {size} bytes, and the limit is {max_bytes}; drop tables with "
+            "`paramserver tables drop NAME`"
         )
     return cluster_map
 
 
 def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
-    """Return the map without one table; it is the same map if that table has gone already.
+    """Return the cluster map without this attempt of a table; unchanged if it is already gone.
 
     Raises:
-        Refused: it is the table of the run under way.
+        Rejected: The table holds the model of the active run.
     """
     entry, run = view.map.tables.get(name), view.map.run
     if entry is None or entry.attempt != attempt:
         return view.map
     if run is not None and name == run.table:
-        raise Rejected(
-            f"table {name!r} is the model of run {run.name}, which needs it until it ends"
-        )
+        raise Rejected(f"cannot drop table {name!r}: it is the model of active run {run.name}")
     return view.map.without_table(name)
 
 
 def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
-    """Return the first differences of two specifications in words; empty if there are none."""
+    """Describe the first few differences between two table specs; empty if they are equal."""
     old, new = _flatten_spec(existing), _flatten_spec(requested)
     differences = [
         f"{key} {old.get(key, 'none')!s:.50}, not {new.get(key, 'none')!s:.50}"
@@ -140,7 +151,7 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
 
 
 def _flatten_spec(spec: TableSpec) -> dict[str, object]:
-    """Return a table's specification by key: the optimizer's keys and the arrays beside the table's."""
+    """Flatten a table spec, its optimizer settings and its array shapes into one dict."""
     values = spec.model_dump(mode="json", exclude={"size", "shapes"})
     optimizer = {f"optimizer.{key}": value for key, value in values.pop("optimizer").items()}
     arrays = {
@@ -150,7 +161,7 @@ def _flatten_spec(spec: TableSpec) -> dict[str, object]:
 
 
 def _start_run(view: LeaderView) -> Decision:
-    """Start the first run asked for that has enough members."""
+    """Start the first queued run for which enough shards and workers are available."""
     shards, workers = available_shards(view), workers_of(view)
     for name in view.queued_runs:
         spec = view.runs[name]
@@ -160,10 +171,10 @@ def _start_run(view: LeaderView) -> Decision:
 
 
 def _check_run(view: LeaderView) -> Decision:
-    """End the run under way if it was withdrawn, lost a peer that it needs, or delays another run.
+    """End the active run if it was withdrawn, lost all replicas of a chain, or blocks another run.
 
-    A run that has finished keeps its weights until its driver has fetched them and withdraws it, or,
-    if the driver is gone, until another run is asked for.
+    A finished run keeps its weights until its driver fetches them and withdraws the run or, if the
+    driver is gone, until another run is queued.
     """
     run = view.map.run
     assert run is not None
@@ -171,7 +182,7 @@ def _check_run(view: LeaderView) -> Decision:
     table = run.table
     if spec is None or run.name in view.outcomes:
         return Decision(map=view.map.without_run(table))
-    if spec.attempt != run.attempt or spec.table != view.map.tables[table].spec:  # it begins anew
+    if spec.attempt != run.attempt or spec.table != view.map.tables[table].spec:  # resubmitted
         return Decision(map=view.map.without_run(table))
     if view.finished and view.queued_runs and not is_registered(view, spec.driver):
         outcome = {"status": "finished", "attempt": run.attempt}
@@ -183,12 +194,12 @@ def _check_run(view: LeaderView) -> Decision:
     total = entry.slices
     descriptions = []
     for members, slices in lost.items():
-        held = f"{slices} of {total} slices" if slices else "no slice"
+        held = f"{slices} of {total} slices" if slices else "no slices"
         descriptions.append(
             f"{' and '.join(f'{member.name} at {member.address}' for member in members)} "
             f"({held}{', the scheduler' if members[0] == view.map.scheduler() else ''})"
         )
-    error = f"lost {'; '.join(descriptions)}: no other peer holds a copy"
+    error = f"lost {'; '.join(descriptions)}: no other replica exists"
     return Decision(
         map=view.map.without_run(table),
         outcomes={

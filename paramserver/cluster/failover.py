@@ -1,6 +1,7 @@
-"""Failover: chains lose the members that are gone, and get newcomers in their place. Pure.
+"""Failover logic: remove failed replicas from chains and choose replacements. No I/O.
 
-The next member of a chain is the primary at once. `docs/replication.md` has the whole protocol.
+When a primary is removed, its successor becomes the primary immediately. See `docs/replication.md`
+for the protocol.
 """
 
 from __future__ import annotations
@@ -15,31 +16,33 @@ from paramserver.cluster.view import LeaderView, available_shards, is_registered
 
 
 def repair_chains(view: LeaderView) -> ClusterMap:
-    """Return the map without the members that are gone, and with newcomers where members are missing.
+    """Return the cluster map with failed replicas removed and joining replicas added where needed.
 
-    It is the same map if nothing changes. A member that is only silent is taken out too, if another one
-    of its chain has answered the leader's last probe. If none has, the chain stays: the other may be
-    dead, and the silent one may come back with its copy. A member that is
-    leaving stays until others have as many copies as there can be without it. A chain on fewer hosts
-    than it could be on gets a newcomer too, and then loses a member that shares a host.
+    - An unresponsive replica is removed only if another replica of its chain responded to the
+      leader's last probe. Otherwise the others may be dead, and it may come back with the only
+      data.
+    - A draining replica stays until the chain has as many other replicas as the cluster allows.
+    - A chain that could span more hosts gains a joining replica, and later loses a colocated one.
+
+    Returns ``view.map`` itself if nothing changes.
     """
     shards, load = available_shards(view), _slice_counts(view.map)
-    leaving = {one.member for one in view.present.values() if one.leaving}
-    hosts = {one.host for one in shards}
+    leaving = {peer.member for peer in view.present.values() if peer.leaving}
+    hosts = {peer.host for peer in shards}
 
     def repair(chain: Chain) -> Chain:
-        members = tuple(one for one in chain.members if not _is_unavailable(view, one))
-        if all(one.id in view.unconfirmed for one in members):
+        members = tuple(peer for peer in chain.members if not _is_unavailable(view, peer))
+        if all(peer.id in view.unconfirmed for peer in members):
             return chain
         joining = chain.joining
         if joining is not None and (joining in leaving or _is_unavailable(view, joining)):
             joining = None
-        staying = tuple(one for one in members if one not in leaving)
+        staying = tuple(peer for peer in members if peer not in leaving)
         target = min(chain.replicas, len(shards))
         enough = len(staying) >= target > 0
         if enough:
             members = _trim_members(staying, chain.replicas)
-        spread = len({one.host for one in staying}) >= min(target, len(hosts))
+        spread = len({peer.host for peer in staying}) >= min(target, len(hosts))
         if not (enough and spread) and joining is None and chain.replicas > 1:
             joining = _pick_joining(staying, shards, load)
             load.update({joining: chain.slices} if joining is not None else {})
@@ -57,36 +60,39 @@ def remove_unreachable(
     *,
     rejected: Collection[tuple[PeerId, str | None]] | None = None,
 ) -> ClusterMap:
-    """Return the map without a member in the chains in which it takes nothing from the one before.
+    """Remove ``successor`` from the chains in which ``sender`` cannot replicate to it.
 
-    These are the chains of some tables, and that of the run for None. Another member is filled in its
-    place, if there is any, or else that one anew.
+    Another shard joins in its place. If there is none, `repair_chains` later adds ``successor``
+    again as a joining replica. Nothing changes if the leader cannot reach ``sender`` itself.
 
-    If it is images alone that a newcomer does not take, ``rejected`` has the members that refused those
-    of a table. Then a newcomer stays if there is no other, since the changes that a chain waits for are
-    taken.
-
-    Chains that have changed after the map of ``serial`` stay as they are. So do all if it is the member
-    before it that does not answer.
+    Args:
+        view: The leader's view of the cluster.
+        sender: The replica that reported the failure.
+        successor: The replica that does not accept its batches.
+        serial: Serial of the sender's map; chains that changed since then are left alone.
+        tables: The affected tables; None stands for the scheduler's chain.
+        rejected: If only snapshots fail, the (peer, table) pairs that have rejected snapshots.
+            Commits are not blocked in that case, so a joining replica stays unless another shard is
+            eligible.
     """
-    shards = [one for one in available_shards(view) if one.id != successor]
+    shards = [peer for peer in available_shards(view) if peer.id != successor]
     load = _slice_counts(view.map)
 
     def remove(chain: Chain) -> Chain:
-        order, joining = [one.id for one in chain.all_members], chain.joining
+        order, joining = [peer.id for peer in chain.all_members], chain.joining
         if chain.table not in tables or chain.chain_version > serial:
             return chain
         if (sender, successor) not in pairwise(order):
             return chain
         is_joining = joining is not None and joining.id == successor
         if rejected is not None:
-            eligible = [one for one in shards if (one.id, chain.table) not in rejected]
-            if len(chain.members) >= chain.replicas:  # it lacks a host, not a copy
-                used_hosts = {one.host for one in chain.members}
-                eligible = [one for one in eligible if one.host not in used_hosts]
+            eligible = [peer for peer in shards if (peer.id, chain.table) not in rejected]
+            if len(chain.members) >= chain.replicas:  # only host diversity is missing
+                used_hosts = {peer.host for peer in chain.members}
+                eligible = [peer for peer in eligible if peer.host not in used_hosts]
             other = _pick_joining(chain.members, eligible, load) if is_joining else None
             return chain._replace(joining=other or joining)
-        members = tuple(one for one in chain.members if one.id != successor)
+        members = tuple(peer for peer in chain.members if peer.id != successor)
         if joining is None or is_joining:
             joining = _pick_joining(members, shards, load)
         return chain._replace(members=members, joining=joining)
@@ -101,10 +107,14 @@ def promote_joining(
     chain_version: int,
     tables: Collection[str | None],
 ) -> ClusterMap:
-    """Return the map in which a newcomer belongs to the chains that it was filled for.
+    """Return the cluster map with a caught-up joining replica promoted to the tail of its chains.
 
-    These are the chains of some tables, and that of the run for None, under this ``chain_version``, whose
-    ``tail`` member says so. If they have changed since, it is the same map.
+    Args:
+        cluster_map: The current map.
+        tail: The replica that reported the catch-up.
+        replica: The joining replica.
+        chain_version: The version under which it caught up; other chains are left alone.
+        tables: The tables that it caught up on; None stands for the scheduler's chain.
     """
 
     def promote(chain: Chain) -> Chain:
@@ -119,28 +129,29 @@ def promote_joining(
 
 
 def lost_chains(view: LeaderView) -> dict[tuple[Member, ...], int]:
-    """Return the chains of the run under way that have no member left, with their numbers of slices."""
+    """Return the active run's chains that lost every replica, mapped to their slice counts."""
     lost = Counter[tuple[Member, ...]]()
     for chain in view.map.chains_of_run:
-        if all(_is_permanently_lost(view, one) for one in chain.members):
+        if all(_is_permanently_lost(view, peer) for peer in chain.members):
             lost[chain.members] += chain.slices
     return lost
 
 
 def missing_replicas(view: LeaderView) -> set[PeerId]:
-    """Return the members that the run under way has to wait for: no other has a copy of theirs."""
+    """Return the members of the active run's chains that have no available replica."""
     return {
         member.id
         for chain in view.map.chains_of_run
         if not any(
-            is_registered(view, one.id) and one.id not in view.unreachable for one in chain.members
+            is_registered(view, peer.id) and peer.id not in view.unreachable
+            for peer in chain.members
         )
         for member in chain.members
     }
 
 
 def unreachable_replicas(view: LeaderView) -> set[PeerId]:
-    """Return the members that the run under way misses though the coordinator hears of them."""
+    """Return the `missing_replicas` that are still registered but that the leader cannot reach."""
     return {
         peer
         for peer in missing_replicas(view)
@@ -149,7 +160,7 @@ def unreachable_replicas(view: LeaderView) -> set[PeerId]:
 
 
 def _slice_counts(cluster_map: ClusterMap) -> Counter[Member]:
-    """Return how many slices each member holds."""
+    """Return the number of slices that each peer holds."""
     load = Counter[Member]()
     for chain in cluster_map.chains:
         load.update(dict.fromkeys(chain.all_members, chain.slices))
@@ -159,26 +170,23 @@ def _slice_counts(cluster_map: ClusterMap) -> Counter[Member]:
 def _pick_joining(
     members: Sequence[Member], shards: Sequence[Member], load: Counter[Member]
 ) -> Member | None:
-    """Return the shard that holds least, for a chain that lacks a member; None if there is no other.
-
-    It is on a host of its own if there is one.
-    """
-    used_hosts = {one.host for one in members}
-    free = [one for one in shards if one not in members]
-    return min(free, key=lambda one: (one.host in used_hosts, load[one]), default=None)
+    """Return the least loaded shard outside the chain, if any, preferring unused hosts."""
+    used_hosts = {peer.host for peer in members}
+    free = [peer for peer in shards if peer not in members]
+    return min(free, key=lambda peer: (peer.host in used_hosts, load[peer]), default=None)
 
 
 def _trim_members(members: Sequence[Member], limit: int) -> tuple[Member, ...]:
-    """Return so many of a chain's members at most, on as many hosts as can be. The primary stays."""
+    """Trim a chain to ``limit`` members, removing colocated ones first and keeping the primary."""
     kept = list(members)
     while len(kept) > limit:
-        colocated = [one for i, one in enumerate(kept) if one.host in {o.host for o in kept[:i]}]
+        colocated = [peer for i, peer in enumerate(kept) if peer.host in {o.host for o in kept[:i]}]
         kept.remove((colocated or kept)[-1])
     return tuple(kept)
 
 
 def _is_unavailable(view: LeaderView, member: Member) -> bool:
-    """Return True if a member does not answer now, as the leader and the coordinator see it."""
+    """Return True if the failure detector or the coordinator considers a member down."""
     if member.id in view.unreachable:
         return True
     if member.name in view.present:
@@ -187,7 +195,7 @@ def _is_unavailable(view: LeaderView, member: Member) -> bool:
 
 
 def _is_permanently_lost(view: LeaderView, member: Member) -> bool:
-    """Return True if a member will not come back, or has been out of reach for too long."""
+    """Return True if a member is dead, has restarted, or exceeded the recovery timeout."""
     if is_registered(view, member.id):
         return member.id in view.unreachable and view.quiesced and member.id not in view.awaited
     if member.name in view.present:

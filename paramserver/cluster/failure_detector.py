@@ -1,17 +1,17 @@
-"""The failure detector: finds dead and silent members, and a dead leader, before their sessions end.
+"""Detects dead and unresponsive peers before their coordinator sessions expire.
 
-Candidates watch the leader, and the leader watches all members. It finds two kinds of trouble:
+Election candidates monitor the leader, and the leader monitors all members, for two failures:
 
-- If a process ends, the system closes its connections, and its port refuses new ones or belongs to the
-  next incarnation. If that lasts for a moment, the peer that sees it removes the other one's nodes from
-  the coordinator.
-- A member that answers no probe may be frozen, cut off, or dead with its whole machine. It stays a
-  member until its session ends.
+- Dead: the process exited, so its connections close and its port refuses connections or belongs to
+  a new incarnation. After a short grace period the observer deletes the peer's coordinator nodes.
+- Silent: the peer misses probes because it is frozen, partitioned, or its machine is down. It
+  remains a member until its session expires.
 
-The leader gives the slices of both to other copies at once: they are `unreachable`. If most members answer no
-probe, the leader's own network is to blame, and it lets another candidate lead. A mistake costs a copy,
-and no update. Each write of a leader checks its election node, and a member that lives registers again
-before its slices count as lost (see `paramserver.coordination.removal`).
+Both kinds count as `unreachable`, and the leader fails their slices over immediately. If a majority
+is silent, the leader assumes that it is partitioned itself and steps down.
+
+A false positive costs a replica but never an update: leader writes are fenced, and a live member
+registers again before its slices count as lost (see `paramserver.coordination.removal`).
 """
 
 from __future__ import annotations
@@ -41,15 +41,23 @@ log = logging.getLogger(__name__)
 
 
 class PeerGone(Exception):
-    """A peer's address refuses connections, or belongs to its next incarnation."""
+    """A peer's address refuses connections or now belongs to another process."""
 
 
 class FailureDetector:
-    """Holds a connection to each peer that this one may have to remove.
+    """Keeps a connection to each monitored peer and, on the leader, probes it.
 
-    Nothing else may use the ``pool``: a probe behind a large body would come too late. ``view`` has
-    the map. A peer that ``hosts`` the coordinator is reached by all. ``changes`` is notified when
-    other peers are `unreachable`, and when one that was `unconfirmed` answers: a chain may wait for it.
+    Args:
+        coordinator: Membership and leader election.
+        pool: Connections reserved for probes, which must not queue behind bulk data.
+        view: The cluster map.
+        me: This peer.
+        timeout: Timeout of connections and probes, in seconds.
+        hosts_coordinator: True if this peer hosts the coordinator, so all members can reach it.
+
+    Attributes:
+        changes: Notified when `unreachable` changes, and when an `unconfirmed` peer responds, which
+            a chain repair may be waiting for.
     """
 
     def __init__(
@@ -71,68 +79,67 @@ class FailureDetector:
         self._changes = Notifier()
         self._dirty = False
         self._watched: dict[PeerId, tuple[str, asyncio.Task[None]]] = {}
-        self._seen: set[PeerId] = set()
+        self._seen_alive: set[PeerId] = set()
         self._suspects: set[PeerId] = set()
         self._refusing: set[PeerId] = set()
-        self._missed: dict[PeerId, int] = {}  # probes in a row
+        self._missed: dict[PeerId, int] = {}  # consecutive missed probes
         self._reported: frozenset[PeerId] = frozenset()
         self.changes = Notifier()
 
     def __repr__(self) -> str:
-        return f"<FailureDetector of {self._me} over {len(self._watched)}>"
+        return f"<FailureDetector of {self._me}, monitoring {len(self._watched)} peers>"
 
     @property
     def unreachable(self) -> frozenset[PeerId]:
-        """The peers that cannot be reached now, if this peer leads.
-
-        If others fall silent with it, this peer's own network is to blame: then none is out for
-        silence.
-        """
+        """The peers that are `silent` or refuse connections."""
         return self.silent | self._refusing
 
     @property
     def silent(self) -> frozenset[PeerId]:
-        """Those of them that may live: they answer nothing, and refuse no connection."""
+        """The peers that miss probes but do not refuse connections, so they may be alive.
+
+        Empty if a majority misses probes, because then this peer is probably the partitioned one.
+        """
         peers = (
             set()
             if self._majority_missed(MAX_MISSED_PROBES - 1)
-            else self._silent(MAX_MISSED_PROBES)
+            else self._peers_that_missed(MAX_MISSED_PROBES)
         )
         return frozenset(peers - self._refusing)
 
     @property
     def unconfirmed(self) -> frozenset[PeerId]:
-        """The members that have not answered the last probe of this peer, while it leads."""
+        """The members that have not responded to this leader's most recent probe."""
         others = self._members().keys() - {self._me}
         return frozenset(peer for peer in others if self._missed.get(peer) != 0)
 
-    def _silent(self, missed: int) -> set[PeerId]:
-        """Return the peers that missed so many probes."""
+    def _peers_that_missed(self, missed: int) -> set[PeerId]:
+        """Return the peers that missed at least ``missed`` consecutive probes."""
         return {peer for peer, count in self._missed.items() if count >= missed}
 
     def _majority_missed(self, missed: int) -> bool:
-        """Return True if most places missed so many probes; this peer's own has missed none.
+        """Return True if most failure domains, counting this peer's, missed ``missed`` probes.
 
-        The peers of another machine are in one place: they fall silent together if it loses power. One
-        that was never reached, and holds nothing, may serve its own host alone. It counts only if all
-        are such, and could lead in this one's place.
+        Each remote host is one domain, because its peers fail together if it loses power. A peer
+        that was never reached and holds no slices may be reachable only from its own host. Such
+        peers count only if all peers are like that and one of them could take over as leader.
         """
-        silent, watched = self._silent(missed), self._watched.keys()
-        known = watched & (self._seen | {member.id for member in self._view.map.members})
+        silent, watched = self._peers_that_missed(missed), self._watched.keys()
+        known = watched & (self._seen_alive | {member.id for member in self._view.map.members})
         if not known and not self._hosts_coordinator:
             known = set(watched)
         addresses = {peer: self._watched[peer][0] for peer in known}
         hosts = {peer: address.rpartition(":")[0] for peer, address in addresses.items()}
         mine = self._coordinator.members.mine
         own_host = mine.address.rpartition(":")[0] if mine is not None else None
-        # Of one host's peers each is a place, if there is no other host.
+        # In a single-host cluster, each peer is its own failure domain.
         domains = {peer: host for peer, host in hosts.items() if host != own_host} or addresses
         all_domains = set(domains.values())
         responsive = {domain for peer, domain in domains.items() if peer not in silent}
         return 2 * len(all_domains - responsive) > len(all_domains) + 1
 
     def _report_changes(self) -> None:
-        """Tell if other peers are `unreachable`."""
+        """Log and notify if the set of `unreachable` peers changed."""
         unreachable = self.unreachable
         for peer in sorted(unreachable ^ self._reported):
             log.debug("%s is %s", peer, "unreachable" if peer in unreachable else "reachable again")
@@ -141,17 +148,17 @@ class FailureDetector:
             self.changes.notify()
 
     def wake(self) -> None:
-        """Look again soon: the members or the leader may have changed."""
+        """Schedule a check because the membership or the leader may have changed."""
         self._dirty = True
         self._changes.notify()
 
     async def run(self) -> None:
-        """Watch the peers and remove those that died, until cancelled."""
+        """Monitor peers and remove dead ones, until cancelled."""
         try:
             while True:
                 self._dirty = False
                 known = self._members() | self._leader()
-                self._seen &= known.keys()
+                self._seen_alive &= known.keys()
                 self._suspects &= known.keys()
                 suspects = sorted(self._suspects)
                 targets = self._targets() | {peer: known[peer] for peer in suspects}
@@ -182,7 +189,7 @@ class FailureDetector:
         return {member.id: member.address for member in members}
 
     def _targets(self) -> dict[PeerId, str]:
-        """Return the peers to watch, with addresses: the leader, or all others on the leader itself."""
+        """Return the addresses to monitor: all other members on the leader, otherwise the leader."""
         peers = self._members() if self._coordinator.election.leads else self._leader()
         peers.pop(self._me, None)
         return peers
@@ -193,7 +200,7 @@ class FailureDetector:
             return
         if known is not None:
             known[1].cancel()
-        task = asyncio.create_task(self._monitor(peer, address), name=f"watch over {peer}")
+        task = asyncio.create_task(self._monitor(peer, address), name=f"monitor {peer}")
         self._watched[peer] = address, task
 
     async def _monitor(self, peer: PeerId, address: str) -> None:
@@ -202,9 +209,9 @@ class FailureDetector:
             group.create_task(self._probe(peer, address))
 
     async def _probe(self, peer: PeerId, address: str) -> None:
-        """Ask a peer again and again whether it is there, while this one leads.
+        """Probe a peer periodically while this peer is the leader.
 
-        A late answer is one too: a slow link may have much to carry before it.
+        Late responses count too, because a slow link may have much data queued ahead of them.
         """
         loop = asyncio.get_running_loop()
         probe: asyncio.Task[bool | None] | None = None
@@ -224,8 +231,8 @@ class FailureDetector:
                         if responded and before != 0:
                             self.changes.notify()
                     if self._missed.get(peer) == MAX_MISSED_PROBES:
-                        level = logging.WARNING if peer in self._seen else logging.DEBUG
-                        log.log(level, "%s does not answer", peer.name)
+                        level = logging.WARNING if peer in self._seen_alive else logging.DEBUG
+                        log.log(level, "%s is not responding to probes", peer.name)
                         self.wake()
                 else:
                     self._missed.pop(peer, None)
@@ -237,20 +244,20 @@ class FailureDetector:
                 await asyncio.gather(probe, return_exceptions=True)
 
     async def _send_probe(self, peer: PeerId, address: str) -> bool | None:
-        """Return True if a peer answers a probe, None if it cannot be asked now."""
+        """Return whether a peer responds to a probe, or None if it cannot be probed now."""
         try:
             await self._pool.request(address, Probe(), timeout=self._timeout)
         except RequestFailed:
             return False
         except ParamserverError as error:
-            log.debug("%s is not probed now: %s", peer, error)
+            log.debug("cannot probe %s: %s", peer, error)
             return None
         return True
 
     async def _keep_connected(self, peer: PeerId, address: str) -> None:
-        """Hold a connection to a peer; suspect the peer if it is gone for a moment."""
+        """Stay connected to a peer, and suspect it if it is gone for a whole grace period."""
         loop = asyncio.get_running_loop()
-        pause, since = MIN_RETRY_DELAY, None
+        backoff, since = MIN_RETRY_DELAY, None
         while True:
             try:
                 connection = await self._connect(peer, address)
@@ -266,7 +273,7 @@ class FailureDetector:
                 if loop.time() - since >= grace and peer not in self._suspects:
                     self._suspects.add(peer)
                     self.wake()
-                pause = min(pause, REFUSED_BACKOFF_FRACTION * grace)
+                backoff = min(backoff, REFUSED_BACKOFF_FRACTION * grace)
             else:
                 since = None
                 self._refusing.discard(peer)
@@ -275,35 +282,36 @@ class FailureDetector:
                     started = loop.time()
                     await self._wait_closed(connection)
                     if loop.time() - started > MIN_RETRY_DELAY:
-                        pause = MIN_RETRY_DELAY
-                        continue  # if the peer has died, its address refuses connections already
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, POLL_INTERVAL)
+                        backoff = MIN_RETRY_DELAY
+                        continue  # reconnect now: a dead peer's port already refuses connections
+            await asyncio.sleep(backoff)
+            backoff = min(2 * backoff, POLL_INTERVAL)
 
     async def _connect(self, peer: PeerId, address: str) -> Channel | None:
-        """Return a connection to a peer, None if it cannot be told whether the peer is alive.
+        """Return a connection to a peer, or None if its liveness cannot be determined.
 
         Raises:
-            PeerGone: its next incarnation is there; or the peer was seen alive, and its address refuses
-                connections or belongs to another peer. (A wrong address refuses connections, too.)
+            PeerGone: A later incarnation has the address; or the peer was seen alive and its
+                address now refuses connections or belongs to another peer. A peer never seen alive
+                may merely advertise a wrong address.
         """
         try:
             connection = await self._pool.connection(address, self._timeout)
         except NotReady as error:
-            log.debug("%s is not watched now: %s", peer, error)
+            log.debug("cannot connect to %s: %s", peer, error)
             return None
         except RequestFailed as error:
-            if peer in self._seen and isinstance(error.__cause__, ConnectionRefusedError):
+            if peer in self._seen_alive and isinstance(error.__cause__, ConnectionRefusedError):
                 raise PeerGone from error
             return None
         remote = PeerId(connection.remote.name, connection.remote.incarnation)
         if remote == peer:
-            if peer not in self._seen:
+            if peer not in self._seen_alive:
                 log.debug("monitoring %s at %s", peer, address)
-            self._seen.add(peer)
+            self._seen_alive.add(peer)
             self._suspects.discard(peer)
             return connection
-        if peer in self._seen or (
+        if peer in self._seen_alive or (
             remote.name == peer.name and remote.incarnation > peer.incarnation
         ):
             raise PeerGone
@@ -315,18 +323,15 @@ class FailureDetector:
         await closed.wait()
 
     async def _step_down(self) -> None:
-        """Let another candidate lead, if there is one; if that fails it is tried again."""
+        """Step down if another candidate exists; a failed attempt is retried on the next check."""
         try:
             if await self._coordinator.election.step_down():
-                log.warning("most peers do not answer this one: another one leads from now on")
+                log.warning("stepping down as leader: most peers are not responding to this peer")
         except StoreError as error:
-            log.debug("this peer leads still: %s", error)
+            log.debug("failed to step down as leader: %s", error)
 
     async def _remove(self, peer: PeerId, address: str) -> None:
-        """Remove a suspected peer's nodes from the coordinator, if it is still gone.
-
-        A write that fails is tried again.
-        """
+        """Delete a suspect's coordinator nodes if it is still gone; retried on the next check."""
         coordinator, leader = self._coordinator, self._leader()
         if peer not in leader and not self._coordinator.election.leads:
             return
@@ -334,15 +339,15 @@ class FailureDetector:
             await self._connect(peer, address)
             return
         except PeerGone:
-            log.debug("%s is gone", peer)
+            log.debug("%s is dead", peer)
         try:
             current = coordinator.leader()
             if current is not None and current.id == peer:
                 await coordinator.election.depose(current)
             else:
                 await coordinator.removals.remove(*peer)
-                # If it registers again it is alive, though not reachable from here: once is enough.
+                # Remove it only once: if it registers again, it is alive but unreachable from here.
                 self._suspects.discard(peer)
-                self._seen.discard(peer)
+                self._seen_alive.discard(peer)
         except (Fenced, StoreError) as error:
-            log.debug("%s is gone, and not removed yet: %s", peer, error)
+            log.debug("failed to remove dead peer %s, will retry: %s", peer, error)

@@ -1,8 +1,9 @@
-"""The leader's duties: keep the map in step with the members, start and end runs.
+"""The leader's control loop: keeps the cluster map up to date, and starts and ends runs.
 
-Each write is fenced: it is one multi with a version check of the leader's own election node, so a
-deposed leader changes nothing. A leader is deposed by `paramserver.cluster.failure_detector` if it is
-dead, else when its session ends. `paramserver.cluster.decisions` decides what is written, and is pure.
+Every write is fenced by a version check on the leader's election node in the same transaction, so a
+deposed leader cannot change anything. A dead leader is deposed by
+`paramserver.cluster.failure_detector`, any other when its session expires. The decision logic is in
+`paramserver.cluster.decisions`.
 """
 
 from __future__ import annotations
@@ -49,16 +50,22 @@ from paramserver.wire.messages.scheduler import WatchRun
 log = logging.getLogger(__name__)
 
 MAX_TABLES_BYTES = LARGEST_VALUE - 64 * 1024
-"""Bytes that the map may have with the tables of programs; the rest is for the table of a run."""
+"""Maximum map size in bytes after adding a client table; the rest is reserved for a run's table."""
 
 
 class Leader:
-    """Leads while this peer's term lasts, and is idle otherwise.
+    """Maintains the cluster map while this peer is the elected leader, and idles otherwise.
 
-    ``view`` has the newest map known here, and ``stored`` reads the coordinator's. ``detector`` knows
-    the members that cannot be reached. New tables have ``replicas`` copies. ``recovery_timeout`` is the seconds
-    for which a run waits that the coordinator lost; ``clock`` returns monotonic seconds. For
-    ``rejoin_grace`` seconds from now members may come back that know the coordinator's last map.
+    Args:
+        coordinator: Membership, election and stored documents.
+        pool: Connections to other peers.
+        view: The newest cluster map known to this peer.
+        stored: Reads and serializes the coordinator's map.
+        detector: Reports unreachable members.
+        replicas: Replication factor of new tables.
+        recovery_timeout: Seconds to wait for a driver to resubmit a run that the coordinator lost.
+        rejoin_grace: Seconds from now in which peers that know an earlier map may still rejoin.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
@@ -98,16 +105,16 @@ class Leader:
 
     @property
     def leads(self) -> bool:
-        """True if this peer's term is valid now."""
+        """True if this peer is currently the leader."""
         return self._coordinator.election.leads
 
     def wake(self) -> None:
-        """Look again soon: members, runs or the map may have changed."""
+        """Schedule a reconciliation because the members, runs or map may have changed."""
         self._dirty = True
         self._changes.notify()
 
     async def run(self) -> None:
-        """Do a leader's duties while this peer leads, until cancelled."""
+        """Reconcile the cluster whenever this peer is the leader, until cancelled."""
         while True:
             await self._changes.until(lambda: self._dirty, POLL_INTERVAL)
             self._dirty = False
@@ -118,66 +125,64 @@ class Leader:
                 await self._reconcile()
                 self._last_error = ""
             except (Fenced, BadVersion) as error:
-                log.debug("not written: %s", error)
+                log.debug("leader write was not applied: %s", error)
             except InvalidDocument as error:
-                log.debug("nothing is decided: %s", error)  # who follows the map has reported it
+                log.debug("skipping reconciliation: %s", error)  # StoredMap has reported it
             except ParamserverError as error:
                 if str(error) != self._last_error:
                     self._last_error = str(error)
-                    log.warning("this peer leads the cluster, and cannot write now: %s", error)
+                    log.warning("the leader cannot write to the coordinator: %s", error)
 
     async def _reconcile(self) -> None:
         async with self._lock:
             members = self._coordinator.members
             if members.mine is None or members.mine.name not in members.current:
-                return  # the members are not read yet
+                return  # the member list is not loaded yet
             view, version = await self._read_view()
             if await self._step_down_if_partitioned(view):
                 return
             await self._withdraw_orphaned_run(view)
             decision = decide(view)
             for run, outcome in decision.outcomes.items():
-                log.warning("run %s ends: %s", run, outcome.get("error", outcome["status"]))
+                log.warning("run %s ended: %s", run, outcome.get("error", outcome["status"]))
                 await self._coordinator.records.put_outcome(run, outcome)
             if decision.map is not None:
                 if view.map_lost:
-                    log.warning("the coordinator had forgotten the cluster: this peer reminds it")
+                    log.warning("the coordinator lost the cluster map: restoring it from this peer")
                 await self._write_decision(decision.map, version)
-            for (
-                run
-            ) in decision.expired_outcomes:  # last: a node that cannot be deleted keeps nothing up
+            for run in decision.expired_outcomes:  # last, so that a failure blocks nothing
                 await self._coordinator.records.drop_outcome(run, leading=True)
 
     async def _step_down_if_partitioned(self, view: LeaderView) -> bool:
-        """Step down, once for each such peer, if this one cannot reach the last copy of some slices.
+        """Step down, once per peer, if this leader cannot reach the last replica of a chain.
 
-        Another peer may reach it, as the workers do, and then the run is well.
+        The workers and the next leader may be able to reach it, in which case the run is healthy.
         """
         lost = (unreachable_replicas(view) & self._detector.silent) - self._stepped_down_for
         if not lost or not await self._coordinator.election.step_down():
             return False
         self._stepped_down_for |= lost
         names = ", ".join(sorted(peer.name for peer in lost))
-        log.warning("this peer cannot reach %s: another one leads from now on", names)
+        log.warning("stepping down as leader: cannot reach %s", names)
         return True
 
     async def _write_decision(self, cluster_map: ClusterMap, version: int) -> None:
-        """Write a map; a run that it has no room for fails, since it would wait for ever."""
+        """Write a map. If it is too large, fail its run, which would otherwise stay queued forever."""
         try:
             await self._write(cluster_map, version)
         except ValueTooLarge as error:
             if cluster_map.run is None:
                 raise
             text = (
-                f"the map has no room for the run ({error}): shorten the run's table of learning "
-                "rates, or drop tables with `paramserver tables drop NAME`"
+                f"the run does not fit in the cluster map ({error}): shorten its learning rate "
+                "schedule, or drop tables with `paramserver tables drop NAME`"
             )
-            log.warning("run %s cannot begin: %s", cluster_map.run.name, text)
+            log.warning("run %s cannot start: %s", cluster_map.run.name, text)
             outcome = {"status": "failed", "error": text, "attempt": cluster_map.run.attempt}
             await self._coordinator.records.put_outcome(cluster_map.run.name, outcome)
 
     async def _withdraw_orphaned_run(self, view: LeaderView) -> None:
-        """Withdraw the run under way if its driver has been gone for the run's ``recovery_timeout``."""
+        """Withdraw the active run if its driver has been gone for the run's ``recovery_timeout``."""
         run = view.map.run
         spec = view.runs.get(run.name) if run is not None else None
         if (
@@ -188,18 +193,21 @@ class Leader:
         ):
             return
         if spec.driver not in view.awaited:
-            log.warning("run %s is withdrawn: its driver %s is gone", spec.name, spec.driver[0])
+            log.warning("withdrawing run %s: its driver %s is gone", spec.name, spec.driver[0])
             await self._coordinator.records.drop_config(spec.name, leading=True)
 
     async def create_table(
         self, name: str, spec: TableSpec, *, creation: int, exist_ok: bool
     ) -> int:
-        """Add a table to the map; return the map's serial. See `add_table`.
+        """Add a table to the cluster map. See `add_table` for the arguments.
+
+        Returns:
+            The serial of a map that contains the table.
 
         Raises:
-            NotReady: this peer does not lead, or there is no shard.
-            TableExists: there is a table of that name already.
-            Refused: there is no room in the map.
+            NotReady: This peer is not the leader, or the cluster has no shard.
+            TableExists: A conflicting table with this name exists.
+            Rejected: The map would exceed its size limit.
         """
         return await self._update_map(
             lambda view: add_table(
@@ -208,21 +216,24 @@ class Leader:
         )
 
     async def drop_table(self, name: str, attempt: int) -> int:
-        """Take a table out of the map; return the map's serial. If it has gone that is no error.
+        """Remove one attempt of a table from the cluster map, if it is still there.
+
+        Returns:
+            The serial of a map without the table.
 
         Raises:
-            NotReady: this peer does not lead.
-            Refused: a run needs the table.
+            NotReady: This peer is not the leader.
+            Rejected: The active run needs the table.
         """
         return await self._update_map(lambda view: drop_table(view, name, attempt))
 
     async def promote_joining(
         self, tail: PeerId, joining: PeerId, chain_version: int, tables: Collection[str | None]
     ) -> None:
-        """Let a newcomer join the chains for which it was filled: see `promote_joining`.
+        """Promote a caught-up replica; see `paramserver.cluster.failover.promote_joining`.
 
         Raises:
-            NotReady: this peer does not lead.
+            NotReady: This peer is not the leader.
         """
         await self._update_map(
             lambda view: promote_joining(view.map, tail, joining, chain_version, tables)
@@ -237,10 +248,13 @@ class Leader:
         *,
         snapshots: bool,
     ) -> None:
-        """Take a member out of the chains in which the one before cannot reach it: see `remove_unreachable`.
+        """Replace a replica that its predecessor cannot replicate to.
+
+        See `paramserver.cluster.failover.remove_unreachable`. ``snapshots`` is True if only
+        snapshot transfers fail.
 
         Raises:
-            NotReady: this peer does not lead.
+            NotReady: This peer is not the leader.
         """
         if snapshots:
             current = self._members_by_id()
@@ -260,29 +274,29 @@ class Leader:
         )
 
     async def _update_map(self, change: Callable[[LeaderView], ClusterMap]) -> int:
-        """Write the map that ``change`` makes; return its serial."""
+        """Write the map that ``change`` returns, if it is new, and return its serial."""
         if not self.leads:
-            raise NotReady("this peer does not lead the cluster now: ask again")
+            raise NotReady("this peer is not the cluster leader: retry the request")
         async with self._lock:
             try:
                 view, version = await self._read_view()
                 if view.run_config_lost:
                     raise NotReady(
-                        "the coordinator was wiped, and the driver of the run under way has yet to ask "
-                        "for it again: ask again in a moment"
+                        "the coordinator was wiped, and the driver has not resubmitted the "
+                        "active run yet: retry shortly"
                     )
                 cluster_map = change(view)
                 if cluster_map.serial > view.map.serial:
                     await self._write(cluster_map, version)
             except (Fenced, StoreError) as error:
-                raise NotReady(f"the leader cannot write the map now: {error}") from error
+                raise NotReady(f"the leader cannot write the cluster map: {error}") from error
             return cluster_map.serial
 
     async def _read_view(self) -> tuple[LeaderView, int]:
-        """Read all that a leader decides by; return it with the map's version in the store.
+        """Read the leader's view of the cluster, and the store version of the map node.
 
         Raises:
-            Unreadable: the map cannot be read, so nothing can be decided.
+            InvalidDocument: The stored map is invalid.
         """
         document = await self._coordinator.records.map_document()
         cluster_map, known = self._stored.read(document), self._view.map
@@ -320,7 +334,7 @@ class Leader:
         awaited = self._recovery_timer.awaited_peers(view, now)
         for name, _ in awaited - self._awaited:
             log.warning(
-                "%s is silent: its run waits for it for cluster.recovery_timeout at most", name
+                "%s is unresponsive: the run waits for it for up to cluster.recovery_timeout", name
             )
         self._awaited = awaited
         view = replace(
@@ -331,9 +345,9 @@ class Leader:
         return view, document.version if document is not None else ABSENT
 
     async def _outcomes(self, runs: Mapping[str, RunSpec]) -> tuple[frozenset[str], frozenset[str]]:
-        """Return the runs that have ended, and those of which an earlier attempt has.
+        """Return the runs that have ended, and the runs whose outcome is from an earlier attempt.
 
-        Reports outcomes and configurations that cannot be read.
+        Also reports invalid outcome and configuration documents.
         """
         records = self._coordinator.records
         outcomes = await records.outcomes()
@@ -342,11 +356,9 @@ class Leader:
             for name, value in outcomes.items()
             if isinstance(value, InvalidDocument)
         }
-        problems = {
-            f"outcomes/{name}": f"passed over: {reason}" for name, reason in unreadable.items()
-        }
+        problems = {f"outcomes/{name}": f"ignored: {reason}" for name, reason in unreadable.items()}
         problems |= {
-            f"config/{name}": f"no run begins of it: {reason}"
+            f"config/{name}": f"invalid run configuration: {reason}"
             for name, reason in self._specs.invalid_runs.items()
         }
         records.report("the leader", problems)
@@ -359,7 +371,7 @@ class Leader:
         return frozenset(outcomes.keys() - unreadable.keys() - stale_outcomes), stale_outcomes
 
     def _may_preempt(self, view: LeaderView) -> bool:
-        """Return True if a run waits, and the one under way ends for it if it has finished."""
+        """Return True if a run is queued and the active run's driver is gone."""
         run, scheduler = view.map.run, view.map.scheduler()
         if (
             run is None
@@ -372,7 +384,7 @@ class Leader:
         return spec is not None and not is_registered(view, spec.driver)
 
     async def _has_finished(self, cluster_map: ClusterMap) -> bool:
-        """Ask the scheduler whether its run has ended."""
+        """Query the scheduler for whether the active run has finished."""
         scheduler = cluster_map.scheduler()
         assert cluster_map.run is not None
         assert scheduler is not None
@@ -384,7 +396,7 @@ class Leader:
             )
         except ParamserverError as error:
             log.debug(
-                "it is not known whether run %s has finished: %s", cluster_map.run.name, error
+                "cannot determine whether run %s has finished: %s", cluster_map.run.name, error
             )
             return False
         return bool(reply.state["phase"] == "finished")
@@ -396,13 +408,13 @@ class Leader:
         self.wake()
 
     async def _check_no_map_exists(self) -> None:
-        """Learn the map from the other members before the first one is written.
+        """Query the other members for an existing map before writing the initial one.
 
-        A peer that has just joined may lead a cluster whose coordinator was wiped.
+        A peer that just joined may be leading a cluster whose coordinator was wiped.
 
         Raises:
-            BadVersion: a member knows a map, which this peer knows now too; or one may come back that
-                does.
+            BadVersion: A member had a map, which this peer has now adopted; or a peer with a map
+                may still rejoin.
         """
         members = self._coordinator.members
         await self._fetch_maps(
@@ -410,17 +422,18 @@ class Leader:
         )
         if self._view.map.serial:
             self.wake()
-            raise BadVersion("the coordinator had lost the map, which other peers know")
+            raise BadVersion("the coordinator lost the cluster map; recovered it from other peers")
         if self._clock() < self._rejoin_deadline:
-            raise BadVersion("peers that know the coordinator's last map may come back")
+            raise BadVersion("waiting for peers that may rejoin with an earlier cluster map")
 
     async def recover_map(self) -> None:
-        """Learn newer maps that members know, if this peer hosts the coordinator; until cancelled.
+        """Fetch newer maps from joining members, until cancelled. Runs on the coordinator's host.
 
-        The coordinator forgets the map with each restart, and a run may go on meanwhile. If no member
-        brings a map soon, this peer begins one: clients of an earlier cluster see that theirs is over.
-        The first map's serial is the time, and a machine's clock may go back with its restart: the
-        members would follow no map of this peer then.
+        The embedded coordinator loses the map when it restarts, while a run may continue. If no
+        member supplies a map within the rejoin grace period, this peer creates an initial one,
+        which tells clients of an earlier cluster that it is gone. Fetching continues afterward: the
+        initial serial is a timestamp, and if a reboot set the clock back, members would ignore this
+        peer's maps.
         """
         while True:
             known = self._view.map.serial
@@ -443,7 +456,7 @@ class Leader:
         return {member.id: member for member in members}
 
     async def _fetch_maps(self, members: Iterable[MemberInfo]) -> set[PeerId]:
-        """Learn the newest map that some members know; return those that answered."""
+        """Adopt the newest map that these members know, and return the members that responded."""
         responded = set()
 
         async def fetch(member: MemberInfo) -> None:
@@ -455,7 +468,7 @@ class Leader:
                     self._view.update(parse_map(reply.document))
                 responded.add(member.id)
             except ParamserverError as error:
-                log.debug("the map that %s knows is not known here: %s", member.name, error)
+                log.debug("cannot fetch the cluster map from %s: %s", member.name, error)
 
         await asyncio.gather(*map(fetch, members))
         return responded

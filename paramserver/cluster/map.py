@@ -1,10 +1,10 @@
-"""The map: the peers that hold each slice and the run's scheduler.
+"""The cluster map: which peers hold each slice and the run's scheduler.
 
-The bounds of a table's slices depend on the table alone, never on the number of peers. So a
-checkpoint, a ledger or a checksum of one cluster means the same in another.
+Slice bounds depend only on the table's size, never on the number of peers, so checkpoints,
+deduplication logs and checksums are portable between clusters.
 
-`ClusterMap` checks that the parts of a map fit together, so all others look members and slices up
-without a check.
+`ClusterMap` validates its internal consistency, so callers can index members and slices without
+checks.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import RUN_TABLE_SUFFIX, FrozenModel, TableSpec
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
-"""A number that fits into a message."""
+"""A non-negative integer that fits in a signed 64-bit message field."""
 
 REQUIRED_KEYS = ("serial", "members", "tables", "run")
-"""The keys that every release writes into a map; a key of a later release has a default."""
+"""The keys that every release writes into a map. Keys added by later releases have defaults."""
 
 
 class Member(FrozenModel):
-    """A peer in the map: one incarnation at one address."""
+    """A peer in the cluster map: one incarnation at one address (``host:port``)."""
 
     name: str
     incarnation: NonNegativeInt64
@@ -42,21 +42,25 @@ class Member(FrozenModel):
 
     @property
     def id(self) -> PeerId:
-        """The incarnation that it is."""
+        """The peer's name and incarnation."""
         return PeerId(self.name, self.incarnation)
 
     @property
     def host(self) -> str:
-        """The host of its address."""
+        """The host part of the peer's address."""
         return self.address.rpartition(":")[0]
 
 
 class Chain(NamedTuple):
-    """The members that hold the same slices of a ``table`` or, if that is None, the run.
+    """The replicas of a range of slices, or of the scheduler.
 
-    The primary comes first. ``joining`` is the newcomer that the last one fills; it does not belong to
-    the chain yet. The chain changed last in the map whose serial is ``chain_version``, and is to have
-    ``replicas`` members.
+    Attributes:
+        members: The replicas in chain order, primary first.
+        joining: The replica that is catching up from the tail, if any; not yet a member.
+        chain_version: Serial of the map in which this chain last changed.
+        slices: The number of slices in the range; 0 for the scheduler's chain.
+        replicas: The target number of members.
+        table: The table name, or None for the scheduler's chain.
     """
 
     members: tuple[Member, ...]
@@ -68,14 +72,18 @@ class Chain(NamedTuple):
 
     @property
     def all_members(self) -> tuple[Member, ...]:
-        """The members and the newcomer."""
+        """The members followed by the joining replica, if any."""
         return self.members if self.joining is None else (*self.members, self.joining)
 
 
 class Block(NamedTuple):
-    """Neighboring slices with one chain and one chain version.
+    """Consecutive slices that share a chain, as stored in the cluster map.
 
-    The chain holds indices of the map's members, the primary first. ``joining`` is that of a newcomer.
+    Attributes:
+        slices: The number of slices.
+        chain: Indices into `ClusterMap.members`, primary first.
+        chain_version: Serial of the map in which the chain last changed.
+        joining: Member index of the joining replica, if any.
     """
 
     slices: Annotated[int, Field(gt=0)]
@@ -85,12 +93,15 @@ class Block(NamedTuple):
 
 
 class TableEntry(FrozenModel):
-    """A table in the map. Its slices are written as blocks, so a large table takes no more room.
+    """A table in the cluster map.
 
-    ``attempt`` tells tables of one name apart, in the header of each frame: a run's table has the run's
-    attempt, any other table the low 32 bits of the serial that it came with. ``creation`` is the number
-    of the request that made it; see `paramserver.wire.messages.cluster.CreateTable`. Each chain is to
-    have ``replicas`` members.
+    Attributes:
+        spec: The table's shapes, optimizer and consistency model.
+        attempt: Distinguishes tables with the same name; sent in every frame header. For a run's
+            table it is the run's attempt, otherwise the low 32 bits of the map serial at creation.
+        blocks: The chains, run-length encoded so that the map does not grow with the table.
+        creation: Idempotency token of the `CreateTable` request that created the table.
+        replicas: The target number of replicas per chain.
     """
 
     spec: TableSpec
@@ -101,12 +112,12 @@ class TableEntry(FrozenModel):
 
     @field_serializer("blocks")
     def _write_blocks(self, blocks: tuple[Block, ...]) -> list[tuple[object, ...]]:
-        """Leave out that nothing is filled: a large table has many blocks."""
+        """Omit ``joining`` where it is None, to keep the map small."""
         return [block if block.joining is not None else block[:3] for block in blocks]
 
     @field_serializer("spec")
     def _write_spec(self, spec: TableSpec) -> dict[str, object]:
-        """Leave out defaults: the slices live no longer than the peers of this release."""
+        """Omit default values, which is safe because slices do not outlive this release's peers."""
         return spec.model_dump(mode="json", exclude_defaults=True)
 
     @cached_property
@@ -126,12 +137,12 @@ class TableEntry(FrozenModel):
 
     @cached_property
     def chain_version(self) -> int:
-        """The newest chain version of its slices."""
+        """The highest chain version among the table's slices."""
         return max(block.chain_version for block in self.blocks)
 
 
 class RunEntry(FrozenModel):
-    """The run under way and the chain of its scheduler."""
+    """The active run and its scheduler's chain. The chain fields are the same as in `Block`."""
 
     name: str
     attempt: Attempt
@@ -141,12 +152,19 @@ class RunEntry(FrozenModel):
 
     @property
     def table(self) -> str:
-        """The name of the run's table of weights."""
+        """The name of the table that holds the run's weights."""
         return f"{self.name}{RUN_TABLE_SUFFIX}"
 
 
 class ClusterMap(FrozenModel):
-    """The map: the chain and the chain version of each slice, and the run under way."""
+    """An immutable assignment of slices and the scheduler to peers.
+
+    Attributes:
+        serial: The map's version, which increases with every change.
+        members: The peers that chains refer to by index.
+        tables: The tables by name.
+        run: The active run, if any.
+    """
 
     serial: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     members: tuple[Member, ...] = ()
@@ -161,7 +179,7 @@ class ClusterMap(FrozenModel):
             slices = len(slice_bounds(entry.spec.size)) - 1
             if entry.slices != slices:
                 raise ValueError(
-                    f"table {name!r:.100} of {slices} slices has blocks of {entry.slices}"
+                    f"table {name!r:.100} has {slices} slices, but its blocks cover {entry.slices}"
                 )
             for chain, joining in {(block.chain, block.joining) for block in entry.blocks}:
                 self._check_chain(chain, joining, f"table {name!r:.100}")
@@ -169,34 +187,36 @@ class ClusterMap(FrozenModel):
             self._check_chain(self.run.chain, self.run.joining, "the run")
             table = self.tables.get(self.run.table)
             if table is None or table.attempt != self.run.attempt:
-                raise ValueError(f"run {self.run.name!r:.100} has no table of its attempt")
+                raise ValueError(f"run {self.run.name!r:.100} has no table with a matching attempt")
         return self
 
     def _check_chain(self, chain: tuple[int, ...], joining: int | None, owner: str) -> None:
         known = range(len(self.members))
         indices = chain if joining is None else (*chain, joining)
         if not chain or len(set(indices)) < len(indices) or any(i not in known for i in indices):
-            raise ValueError(f"{owner} has a chain {indices!r:.100} of {len(known)} members")
+            raise ValueError(
+                f"{owner} has an invalid chain {indices!r:.100} for {len(known)} members"
+            )
 
     def dump(self) -> dict[str, object]:
-        """Return the map as JSON-able values."""
+        """Return the map as a JSON-serializable dict."""
         return self.model_dump(mode="json")
 
     def scheduler(self) -> Member | None:
-        """Return the member that is the run's scheduler, None if no run is under way."""
+        """Return the primary of the scheduler's chain, or None if no run is active."""
         return self.members[self.run.chain[0]] if self.run is not None else None
 
     def primary_slices(self, name: str, incarnation: int) -> dict[str, list[int]]:
-        """Return the slices whose primary is this incarnation, by table."""
-        held: dict[str, list[int]] = {}
+        """Return the indices of the slices whose primary is the given peer, by table name."""
+        slices: dict[str, list[int]] = {}
         for table, entry in self.tables.items():
             first = 0
             for block in entry.blocks:
                 primary = self.members[block.chain[0]]
                 if primary.id == (name, incarnation):
-                    held.setdefault(table, []).extend(range(first, first + block.slices))
+                    slices.setdefault(table, []).extend(range(first, first + block.slices))
                 first += block.slices
-        return held
+        return slices
 
     def with_table(
         self,
@@ -208,19 +228,26 @@ class ClusterMap(FrozenModel):
         replicas: int = 1,
         creation: int = 0,
     ) -> ClusterMap:
-        """Return this map with one more table, whose slices have ``replicas`` members among ``shards``.
+        """Return the next map, with a new table placed on ``shards``.
 
-        Its chain versions begin at the map's new serial, so a table made anew under an old name never
-        has an old chain version.
+        Chain versions start at the new serial, so a recreated table never reuses a chain version.
+
+        Args:
+            name: The table name.
+            spec: The table's shapes, optimizer and consistency model.
+            shards: The peers that may hold slices.
+            attempt: The run's attempt; by default derived from the new serial.
+            replicas: The target number of replicas per slice.
+            creation: Idempotency token of the creating request.
         """
         members = self._members_with(shards)
         serial = self.serial + 1
-        chains = place(len(slice_bounds(spec.size)) - 1, [one.host for one in shards], replicas)
+        chains = place(len(slice_bounds(spec.size)) - 1, [shard.host for shard in shards], replicas)
         entry = TableEntry(
             spec=spec,
             attempt=attempt if attempt is not None else serial % (1 << 32),
             blocks=tuple(
-                Block(slices, tuple(members.index(shards[one]) for one in chain), serial)
+                Block(slices, tuple(members.index(shards[shard]) for shard in chain), serial)
                 for slices, chain in chains
             ),
             creation=creation,
@@ -231,7 +258,7 @@ class ClusterMap(FrozenModel):
         )
 
     def with_run(self, spec: RunSpec, shards: Sequence[Member], *, replicas: int = 1) -> ClusterMap:
-        """Return this map with a run: its table, and its scheduler in the chain of the first slice."""
+        """Return the next map, with a run's table and a scheduler on the first slice's chain."""
         cluster_map = self.with_table(
             spec.table_name, spec.table, shards, spec.attempt, replicas=replicas
         )
@@ -242,17 +269,17 @@ class ClusterMap(FrozenModel):
         return cluster_map.model_copy(update={"run": run})
 
     def without_table(self, table: str) -> ClusterMap:
-        """Return this map without a table."""
+        """Return the next map, without ``table``."""
         tables = {name: entry for name, entry in self.tables.items() if name != table}
         return self.model_copy(update={"serial": self.serial + 1, "tables": tables})
 
     def without_run(self, table: str) -> ClusterMap:
-        """Return this map without the run under way and its table."""
+        """Return the next map, without the active run and its ``table``."""
         return self.without_table(table).model_copy(update={"run": None})
 
     @property
     def chains(self) -> list[Chain]:
-        """The chain of the run's scheduler, and those of all tables."""
+        """All chains: the scheduler's first, then those of each table."""
         return [
             *self._scheduler_chain(),
             *(chain for name in self.tables for chain in self.chains_of(name)),
@@ -260,7 +287,7 @@ class ClusterMap(FrozenModel):
 
     @property
     def chains_of_run(self) -> list[Chain]:
-        """The chains that the run under way needs: its scheduler's, and those of its table."""
+        """The active run's chains: the scheduler's first, then those of the run's table."""
         run = self.run
         return [*self._scheduler_chain(), *self.chains_of(run.table)] if run is not None else []
 
@@ -271,7 +298,7 @@ class ClusterMap(FrozenModel):
         return [self._chain(run, 0, self.tables[run.table].replicas, None)]
 
     def chains_of(self, table: str) -> list[Chain]:
-        """Return the chains of a table, in the order of its slices."""
+        """Return a table's chains in slice order."""
         entry = self.tables[table]
         return [self._chain(block, block.slices, entry.replicas, table) for block in entry.blocks]
 
@@ -283,7 +310,7 @@ class ClusterMap(FrozenModel):
         return Chain(members, joining, entry.chain_version, slices, replicas, table)
 
     def with_chains(self, change: Callable[[Chain], Chain]) -> ClusterMap:
-        """Return this map with all chains as ``change`` returns them; the same map if none changes."""
+        """Return the next map, with ``change`` applied to every chain; ``self`` if none changes."""
         before = self.chains
         after = [change(chain) for chain in before]
         if after == before:
@@ -317,7 +344,7 @@ class ClusterMap(FrozenModel):
         return ClusterMap(serial=serial, members=tuple(members), tables=tables, run=run)
 
     def _members_with(self, shards: Sequence[Member]) -> list[Member]:
-        """Return the members with ``shards``; new ones take the places that no chain names."""
+        """Return the member list extended by ``shards``, reusing slots that no chain refers to."""
         in_use = {member for chain in self.chains for member in chain.all_members}
         needed = {i for i, member in enumerate(self.members) if member in in_use}
         members = list(self.members)
@@ -332,7 +359,7 @@ class ClusterMap(FrozenModel):
 
 
 def _merge_blocks(blocks: Iterable[Block]) -> tuple[Block, ...]:
-    """Return blocks with neighbors of the same chain and chain version as one."""
+    """Merge adjacent blocks that have the same chain and chain version."""
     return tuple(
         Block(sum(block.slices for block in same), *chain)
         for chain, same in groupby(blocks, key=lambda block: block[1:])
@@ -340,7 +367,7 @@ def _merge_blocks(blocks: Iterable[Block]) -> tuple[Block, ...]:
 
 
 def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
-    """Return the members that lost their place in tables which both maps have."""
+    """Return the former replicas of surviving tables that are in no chain of ``after``."""
     kept = [
         name
         for name, entry in before.tables.items()
@@ -354,38 +381,41 @@ def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
 
 
 def initial_map(now: float) -> ClusterMap:
-    """Return the empty map of a cluster that begins ``now``, in seconds of the system's clock.
+    """Return the empty map of a cluster that starts at Unix time ``now``.
 
-    Its serial is the time in milliseconds: clients of an earlier cluster at the same address see that
-    it is newer than theirs.
+    The serial is the time in milliseconds, so that clients of an earlier cluster at the same
+    address accept the map as newer.
     """
     return ClusterMap(serial=int(now * 1000))
 
 
 def parse_map(document: object) -> ClusterMap:
-    """Read the map of a cluster that this process looks at from outside.
+    """Parse a cluster map received from a peer.
 
     Raises:
-        VersionMismatch: this release cannot read it.
+        VersionMismatch: This release cannot read the map.
     """
     try:
         return read_map(document)[0]
     except InvalidDocument as error:
         raise VersionMismatch(
-            f"the cluster's map cannot be read ({error}): use the release that its peers run"
+            f"cannot read the cluster map ({error}): use the same release as the cluster"
         ) from error
 
 
 def read_map(document: object) -> tuple[ClusterMap, dict[Key, object]]:
-    """Read a map that another peer wrote; return it with what only a newer release knows.
+    """Parse a stored cluster map.
+
+    Returns:
+        The map, and the unknown keys that a newer release wrote.
 
     Raises:
-        Unreadable: it is no map, or its parts do not fit together.
+        InvalidDocument: The document is not a valid, consistent map.
     """
     cluster_map, unknown = parse_lenient(ClusterMap, document)
     for key in REQUIRED_KEYS:
         if key not in cluster_map.model_fields_set:
             raise InvalidDocument(f"{key}: missing")
     if cluster_map.serial == MAX_SAFE_INTEGER:
-        raise InvalidDocument("serial: there is none after it")
+        raise InvalidDocument("serial: has reached its maximum")
     return cluster_map, unknown

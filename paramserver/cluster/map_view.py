@@ -1,4 +1,4 @@
-"""The newest map that a peer or client knows, and how it learns a newer one."""
+"""The locally cached cluster map, and the sources from which it is refreshed."""
 
 from __future__ import annotations
 
@@ -26,13 +26,17 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 T = TypeVar("T")
 
-CLIENT_CLOSED_MESSAGE = (
-    "this client is closed: make its calls before the end of its `with`, or connect again"
-)
+CLIENT_CLOSED_MESSAGE = "this client is closed: use it inside its `with` block, or connect again"
 
 
 class MapView:
-    """The newest map known here; ``lost`` is True if the coordinator has it no more."""
+    """The newest cluster map known to this process.
+
+    Attributes:
+        map: The cached map.
+        lost: True if the coordinator has lost the map or rolled back to an older one.
+        changes: Notified when ``map`` is replaced.
+    """
 
     def __init__(self) -> None:
         self.map = ClusterMap()
@@ -43,18 +47,18 @@ class MapView:
         return f"<MapView of {self.map.serial}: {sorted(self.map.tables)}, run {self.map.run}>"
 
     def address(self, peer: PeerId) -> str:
-        """Return a member's address.
+        """Return a peer's address.
 
         Raises:
-            NotReady: the map does not name it.
+            NotReady: The peer is not in the map.
         """
         for member in self.map.members:
             if member.id == peer:
                 return member.address
-        raise NotReady(f"{peer} is not in the map")
+        raise NotReady(f"{peer} is not in the cluster map")
 
     def update(self, cluster_map: ClusterMap) -> bool:
-        """Take a map if it is newer than the one known; return True if it was."""
+        """Replace the cached map if ``cluster_map`` is newer, and return whether it was."""
         if cluster_map.serial <= self.map.serial:
             return False
         self.map = cluster_map
@@ -63,21 +67,21 @@ class MapView:
 
 
 class MapSource(Protocol):
-    """The source of a client's maps."""
+    """Supplies a client with cluster maps."""
 
     @property
     def view(self) -> MapView:
-        """The newest map known."""
+        """The newest known cluster map."""
 
     async def wait_for_newer(self, serial: int, timeout: float) -> bool:
-        """Wait for a map beyond ``serial``, ``timeout`` at most; return True if it is known."""
+        """Wait up to ``timeout`` seconds for a map newer than ``serial``; return False on timeout."""
 
     def start_refresh(self) -> None:
-        """Begin to look for a newer map, if nothing does."""
+        """Start fetching a newer map in the background, unless a fetch is in progress."""
 
 
 class LocalMap:
-    """The map of a peer that follows the coordinator itself."""
+    """The `MapSource` of a peer, which watches the coordinator directly."""
 
     def __init__(self, view: MapView) -> None:
         self._view = view
@@ -87,23 +91,26 @@ class LocalMap:
 
     @property
     def view(self) -> MapView:
-        """The newest map known."""
+        """The newest known cluster map."""
         return self._view
 
     async def wait_for_newer(self, serial: int, timeout: float) -> bool:
-        """Wait for a map beyond ``serial``, ``timeout`` at most; return True if it is known."""
+        """Wait up to ``timeout`` seconds for a map newer than ``serial``; return False on timeout."""
         return await self._view.changes.until(lambda: self._view.map.serial > serial, timeout)
 
     def start_refresh(self) -> None:
-        """Do nothing: newer maps come by themselves."""
+        """Do nothing: the coordinator watch delivers new maps."""
 
 
 class RemoteMap:
-    """The map as other peers know it, for clients that do not follow the coordinator.
+    """The `MapSource` of an external client, which fetches maps from peers.
 
-    Any peer will do: those at ``addresses``, then the members of the last map. The next one is asked
-    once a peer fails or is silent for `HEDGE_DELAY`. Close it when it is no longer needed: all else
-    raises `ClientClosed` from then on.
+    Requests are hedged: the next peer is tried when one fails or is silent for `HEDGE_DELAY`
+    seconds. After `close`, calls raise `ClientClosed`.
+
+    Args:
+        pool: Connections to peers.
+        addresses: Seed addresses, tried before the members of the cached map.
     """
 
     def __init__(self, pool: ConnectionPool, addresses: Sequence[str]) -> None:
@@ -118,7 +125,7 @@ class RemoteMap:
 
     @property
     def view(self) -> MapView:
-        """The newest map known."""
+        """The newest known cluster map."""
         self._raise_if_closed()
         return self._view
 
@@ -127,30 +134,35 @@ class RemoteMap:
             raise ClientClosed(CLIENT_CLOSED_MESSAGE)
 
     async def close(self) -> None:
-        """Ask no more."""
+        """Stop polling for maps and reject further calls."""
         self._closed = True
         if self._poll_task is not None:
             await cancel_and_wait(self._poll_task)
 
     async def request(self, message: RequestMessage[A], timeout: float) -> A:
-        """Return the answer of the first peer that has one, within ``timeout`` seconds.
+        """Send a request that any peer can serve, and return the first reply.
+
+        Args:
+            message: The request.
+            timeout: Timeout per peer, in seconds.
 
         Raises:
-            RequestFailed: no peer answers; the text names the first that was asked.
-            ParamserverError: a peer's refusal.
+            RequestFailed: No peer responded; the message names the first peer that failed.
+            ParamserverError: A peer rejected the request.
         """
         return await self._try_peers(lambda address: self._request(address, message, timeout))
 
     async def refresh(self, timeout: float) -> None:
-        """Learn the map as a peer knows it now; see `request`."""
+        """Fetch a peer's current map. Raises the same errors as `request`."""
         reply = await self.request(GetMap(after=self._view.map.serial, wait=0.0), timeout)
         if reply.document is not None:
             self._view.update(parse_map(reply.document))
 
     async def wait_for_newer(self, serial: int, timeout: float) -> bool:
-        """Wait for a map beyond ``serial``, ``timeout`` at most; return True if it is known.
+        """Wait up to ``timeout`` seconds for a map newer than ``serial``; return False on timeout.
 
-        All that wait share one request, which goes on beyond ``timeout``: the next ones wait for it.
+        All callers share one long poll, which outlives ``timeout`` so that later callers can reuse
+        it.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -165,13 +177,13 @@ class RemoteMap:
         return self._view.map.serial > serial
 
     def start_refresh(self) -> None:
-        """Begin to look for a newer map, if nothing does."""
+        """Start fetching a newer map in the background, unless a fetch is in progress."""
         if not self._closed and (self._poll_task is None or self._poll_task.done()):
             loop = asyncio.get_running_loop()
-            self._poll_task = loop.create_task(self._poll(), name="look for a newer map")
+            self._poll_task = loop.create_task(self._poll(), name="poll the cluster map")
 
     async def _poll(self) -> None:
-        """Ask every known peer for a newer map, until one has it."""
+        """Long-poll the known peers until one returns a newer map or all have failed."""
         try:
             await self._try_peers(self._fetch_newer)
         except ParamserverError as error:
@@ -179,15 +191,15 @@ class RemoteMap:
             await asyncio.sleep(MIN_RETRY_DELAY)
 
     async def _fetch_newer(self, address: str) -> None:
-        """Take a peer's map if it is newer.
+        """Long-poll one peer for a newer map, and disconnect from members that it removes.
 
         Raises:
-            NotReady: the peer has no newer one; its map may even be older.
+            NotReady: The peer has no newer map.
         """
         request = GetMap(after=self._view.map.serial, wait=MAX_RETRY_DELAY)
         reply = await self._request(address, request, MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT)
         if reply.document is None:
-            raise NotReady(f"{address} has no map beyond {request.after}")
+            raise NotReady(f"{address} has no cluster map newer than {request.after}")
         cluster_map, known = parse_map(reply.document), self._view.map
         if self._view.update(cluster_map):
             gone = [member.address for member in removed_members(known, cluster_map)]

@@ -1,7 +1,4 @@
-"""Placement: the members that hold each slice of a new table, and the one that comes next. Pure.
-
-Members are known by their places among all shards.
-"""
+"""Initial placement of a new table's slices on shards, which are identified by index. No I/O."""
 
 from __future__ import annotations
 
@@ -9,23 +6,29 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 BACKUP_FANOUT = 3
-"""Members among which the backups of one primary are divided: with more the map would be too large."""
+"""Maximum number of shards that share the backups of one primary; this bounds the map's size."""
 
 
 def assign(count: int, members: int) -> tuple[int, ...]:
-    """Assign each of ``count`` slices a member's index, in contiguous and even blocks.
+    """Return the owner of each of ``count`` slices, in contiguous blocks of nearly equal size.
 
-    So a worker exchanges one range of its flat buffer with each peer.
+    A worker then exchanges a single range of its flat buffer with each peer.
     """
     return tuple(i * members // count if count >= members else i for i in range(count))
 
 
 def place(slices: int, hosts: Sequence[str], replicas: int) -> list[tuple[int, tuple[int, ...]]]:
-    """Return the chains of a table's slices, each with the number of neighbors that have it.
+    """Choose the chains of a new table.
 
-    ``hosts`` has the host of each shard. A chain has ``replicas`` members if there are so many shards,
-    the primary first. The slices of one primary have their backups on several others: if it dies, each
-    of these takes over a share.
+    The backups of each primary are spread over several shards, which split its load if it fails.
+
+    Args:
+        slices: The number of slices.
+        hosts: The host of each shard.
+        replicas: The chain length, capped at the number of shards.
+
+    Returns:
+        (slice count, chain) pairs in slice order. A chain lists shard indices, primary first.
     """
     return [
         block
@@ -37,7 +40,7 @@ def place(slices: int, hosts: Sequence[str], replicas: int) -> list[tuple[int, t
 def _extend(
     chain: tuple[int, ...], count: int, hosts: Sequence[str], replicas: int
 ) -> Iterator[tuple[int, tuple[int, ...]]]:
-    """Yield the chains that begin with ``chain``, for so many neighboring slices."""
+    """Yield the complete chains with the prefix ``chain`` for ``count`` consecutive slices."""
     choices = candidates(chain, hosts)[:BACKUP_FANOUT] if len(chain) < replicas else []
     if not choices:
         yield count, chain
@@ -47,9 +50,9 @@ def _extend(
 
 
 def candidates(chain: Sequence[int], hosts: Sequence[str]) -> list[int]:
-    """Return the shards that may come next in a chain: on hosts of their own, if there are any.
+    """Return the shards that can extend a chain, restricted to unused hosts if there are any.
 
-    The first one is the last member's neighbor.
+    They are in ring order, starting after the chain's tail.
     """
     shards = len(hosts)
     after = [(chain[-1] + step) % shards for step in range(1, shards)]

@@ -1,4 +1,4 @@
-"""A member's positions: where the map puts it in the chains of all slices that it holds."""
+"""Looks up a peer's chain positions in the cluster map."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from paramserver.cluster.map import Chain, ClusterMap
 
 
 def position_in(chain: Chain, me: PeerId) -> Position | None:
-    """Return a member's position in a chain, None if it has none there."""
+    """Return the position of peer ``me`` in a chain, or None if it is not in the chain."""
     order = [member.id for member in chain.all_members]
     if me not in order:
         return None
@@ -22,7 +22,7 @@ def position_in(chain: Chain, me: PeerId) -> Position | None:
 
 
 def positions_of(cluster_map: ClusterMap, table: str, me: PeerId) -> dict[int, Position]:
-    """Return a member's position in the chain of each slice of a table that it holds."""
+    """Return the position of peer ``me`` for each slice of ``table`` that it replicates, by index."""
     positions: dict[int, Position] = {}
     first = 0
     for chain in cluster_map.chains_of(table):

@@ -1,4 +1,4 @@
-"""What a run needs and has to wait for: peers that are away, or its driver's word. Pure."""
+"""Tracks how long the active run has been waiting for missing peers or its driver. No I/O."""
 
 from __future__ import annotations
 
@@ -7,16 +7,18 @@ from paramserver.cluster.failover import missing_replicas
 from paramserver.cluster.view import LeaderView, is_registered
 
 MAX_POLL_GAP = 5.0
-"""Seconds between two looks of a leader at most, while its process runs."""
+"""Longest expected gap between two leader checks, in seconds; longer gaps mean a paused process."""
 
 
 class RecoveryTimer:
-    """Remembers since when each peer that the run under way needs has been away.
+    """Records since when each peer that the active run depends on has been missing.
 
-    No other peer has a copy of such a peer's slices. The run can go on when the peer comes back, so it
-    waits as long as for its driver or its workers.
+    Such a peer is the driver or holds the last replica of a chain. The run can resume when the peer
+    returns, so it waits for its ``recovery_timeout``.
 
-    ``recovery_timeout`` is the seconds for which a run is waited for whose configuration the coordinator lost.
+    Args:
+        now: The current time in monotonic seconds.
+        recovery_timeout: Seconds to wait for a driver to resubmit a run that the coordinator lost.
     """
 
     def __init__(self, now: float, recovery_timeout: float) -> None:
@@ -29,7 +31,7 @@ class RecoveryTimer:
         return f"<RecoveryTimer {sorted(self._missing_since)}>"
 
     def awaited_peers(self, view: LeaderView, now: float) -> frozenset[tuple[str, int]]:
-        """Return the peers that have been away for no longer than the run's ``recovery_timeout``."""
+        """Update the timers, and return the missing peers still within the run's recovery timeout."""
         now = self._awake.read(now)
         run = view.map.run
         spec = view.runs.get(run.name) if run is not None else None
@@ -47,7 +49,7 @@ class RecoveryTimer:
         )
 
     def is_run_abandoned(self, view: LeaderView, now: float) -> bool:
-        """Return True if the driver has not asked again in time for a run that the coordinator lost."""
+        """Return True if the wait for the driver to resubmit a lost run has timed out."""
         now = self._awake.read(now)
         if not view.run_config_lost or not view.quiesced:
             self._config_lost_since = None

@@ -1,4 +1,4 @@
-"""The runs asked for, as their configurations say: each version of a document is parsed once."""
+"""Parses and caches the configurations of submitted runs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.spec.run import RunSpec
 
 
 class RunSpecs:
-    """The parsed configurations of the runs that were asked for at the last look."""
+    """A cache of parsed run configurations, which parses each document version once."""
 
     def __init__(self) -> None:
         self._parsed: dict[str, tuple[tuple[int, str], RunSpec | InvalidDocument]] = {}
@@ -20,14 +20,13 @@ class RunSpecs:
         return f"<RunSpecs of {sorted(self._parsed)}>"
 
     def parse(self, documents: Mapping[str, Document]) -> dict[str, RunSpec]:
-        """Return the specifications of the runs whose configuration can be used, by name.
+        """Return the specs of the runs with a valid configuration, by run name.
 
-        A document is parsed if it was written since the last call. What is no longer among the
-        ``documents`` is forgotten.
+        Cache entries of runs that are not in ``documents`` are evicted.
         """
         previous, self._parsed = self._parsed, {}
         for name, document in documents.items():
-            # A run that is asked for anew under its name begins with version 0 again.
+            # A run that is resubmitted under the same name restarts at version 0.
             version = (document.version, document.request)
             cached = previous.get(name)
             if cached is None or cached[0] != version:
@@ -41,7 +40,7 @@ class RunSpecs:
 
     @property
     def invalid_runs(self) -> dict[str, str]:
-        """The runs whose configuration cannot be used, and why."""
+        """The validation error of each run with an invalid configuration, by run name."""
         return {
             name: str(spec)
             for name, (_, spec) in self._parsed.items()
@@ -50,14 +49,14 @@ class RunSpecs:
 
 
 def read_spec(name: str, config: object) -> RunSpec:
-    """Return the specification in the configuration of run ``name``.
+    """Parse the configuration document of run ``name``.
 
     Raises:
-        Unreadable: it has a key that this release does not know, or a wrong value.
+        InvalidDocument: It has an unknown key or an invalid value.
     """
     spec = parse_strict(RunSpec, config)
     if spec.name != name:
-        raise InvalidDocument(f"name: must be that of its node, not {spec.name}")
+        raise InvalidDocument(f"name: must match the name of its coordinator node, not {spec.name}")
     return spec
 
 

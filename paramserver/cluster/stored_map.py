@@ -1,8 +1,8 @@
-"""The map in the coordinator, beside the newest map that this peer knows.
+"""Reconciles the cluster map stored in the coordinator with this peer's cached map.
 
-The map known stays in force while the coordinator's cannot be read, is older, or is gone. The leader
-writes the map known over an older one, or where there is none. It leaves a map that cannot be read as
-it is: a newer release may have written it, and its tables would be lost. So an operator decides.
+The cached map remains in effect while the stored one is invalid, older or missing. The leader
+overwrites an older or missing map with the cached one. It leaves an invalid map for an operator to
+resolve, because a newer release may have written it and overwriting would lose its tables.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from paramserver.errors import InvalidDocument
 
 
 class StoredMap:
-    """Reads each version of the coordinator's map once, for all parts of a peer."""
+    """Parses each version of the coordinator's map once, on behalf of all components of a peer."""
 
     def __init__(self, records: Records, view: MapView) -> None:
         self._records = records
@@ -27,13 +27,13 @@ class StoredMap:
         self._unknown: dict[Key, object] = {}
 
     def __repr__(self) -> str:
-        return f"<StoredMap beside {self._view!r}>"
+        return f"<StoredMap for {self._view!r}>"
 
     def read(self, document: Document | None) -> ClusterMap:
-        """Return the map of a document, an empty one if there is none.
+        """Return the cluster map in ``document``, or an empty map if ``document`` is None.
 
         Raises:
-            Unreadable
+            InvalidDocument: The document is not a valid map.
         """
         if document is None:
             return ClusterMap()
@@ -41,7 +41,7 @@ class StoredMap:
             self._cached = document.written, self._parse(document.value)
         result = self._cached[1]
         if isinstance(result, InvalidDocument):
-            raise InvalidDocument(f"the map cannot be read: {result}")
+            raise InvalidDocument(f"invalid cluster map: {result}")
         return result
 
     def _parse(self, value: object) -> ClusterMap | InvalidDocument:
@@ -56,21 +56,28 @@ class StoredMap:
         return cluster_map
 
     def dump(self, cluster_map: ClusterMap) -> dict[str, object]:
-        """Return a map for the coordinator: with what only a newer release knew of the one before."""
+        """Serialize a map for the coordinator, preserving unknown keys that a newer release wrote."""
         document = cluster_map.dump()
         restore_unknown_keys(self._unknown, self._newest.dump(), document)
         return document
 
     def read_if_newer(self, document: Document | None) -> ClusterMap | None:
-        """Return the map of a document if it is newer than the one known; report its faults."""
+        """Return the map in ``document`` if it is newer than the cached map, otherwise None.
+
+        Reports an invalid, missing or rolled-back map as a cluster problem.
+        """
         known = self._view.map.serial
         try:
             cluster_map = self.read(document)
         except InvalidDocument as error:
-            effect = f"Map {known} stays in force, and no run begins" if known else "No run begins"
+            effect = (
+                f"Map {known} remains in effect, and no run can start"
+                if known
+                else "No run can start"
+            )
             self._report(
-                f"{error}. {effect}. Unless a newer release wrote this node, delete it: the leader then "
-                "writes the last map that it could read again"
+                f"{error}. {effect}. Unless a newer release wrote this node, delete it: the "
+                "leader will then restore the last valid map"
             )
             return None
         self._view.lost = cluster_map.serial < known
@@ -78,11 +85,12 @@ class StoredMap:
             self._report(None)
         elif document is None:
             self._report(
-                "the coordinator has lost the map that training goes on under: was it wiped?"
+                "the coordinator lost the cluster map, which is still in use: was it wiped?"
             )
         else:
             self._report(
-                f"the coordinator went back to map {cluster_map.serial}: map {known} stays in force"
+                f"the coordinator rolled back to map {cluster_map.serial}: map {known} remains in "
+                "effect"
             )
         return cluster_map if cluster_map.serial > known else None
 

@@ -1,4 +1,4 @@
-"""All that a leader decides by: the members, the map, and the runs. Pure."""
+"""The cluster state on which the leader bases its decisions. No I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from paramserver.spec.run import RunSpec
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """A member of the cluster as it registered itself; one that is ``leaving`` gets no more slices."""
+    """A peer's registration in the coordinator. A ``leaving`` peer is assigned no new slices."""
 
     member: Member
     roles: tuple[str, ...]
@@ -21,23 +21,27 @@ class Registration:
 
 @dataclass(frozen=True, slots=True)
 class LeaderView:
-    """All that a leader decides by: the members, the map, the runs asked for and the outcomes.
+    """A snapshot of the membership, the cluster map and the submitted runs.
 
-    The chains of new tables are to have ``replicas`` members.
-
-    ``invalid_runs`` has the runs whose configuration cannot be used, and why. ``stale_outcomes`` are the runs whose
-    outcome is an earlier attempt's.
-
-    ``map_lost`` is True if the coordinator has no map any more, or an older one: ``map`` is the last one
-    known then. ``run_abandoned`` is True if it lost the run under way too, and the driver has not asked for
-    that run again in time.
-
-    ``finished`` is True if the scheduler says that the run under way has ended. ``quiesced`` is True if
-    absent members have gone, and do not come back after an absence of the coordinator. Peers of
-    ``removed`` have gone in any case. ``suspects`` were removed a moment ago, and register again at
-    once if they live. Peers that are ``awaited`` are silent, and may come back. Peers that are ``unreachable`` are
-    members which cannot be reached now. Those that are ``unconfirmed`` have not answered the leader's last
-    probe, or it has just begun to lead.
+    Attributes:
+        present: The registered peers by name.
+        map: The cluster map; the last known one if ``map_lost`` is set.
+        runs: The submitted runs with a valid configuration, by name.
+        outcomes: Names of the runs that have ended.
+        replicas: Replication factor of new tables.
+        invalid_runs: The validation error of each run with an invalid configuration.
+        stale_outcomes: Names of the runs whose stored outcome is from an earlier attempt.
+        map_lost: True if the coordinator's map is missing or older than the last known one.
+        run_abandoned: True if the coordinator also lost the active run, and its driver did not
+            resubmit it in time.
+        finished: True if the scheduler reports that the active run has finished.
+        quiesced: False while peers may still be registering again after a coordinator outage.
+        removed: Peers confirmed dead, regardless of ``quiesced``.
+        suspects: Peers removed moments ago, which will register again if they are alive.
+        awaited: Missing peers that are still within the run's recovery timeout.
+        unreachable: Peers that the leader's failure detector cannot reach.
+        unconfirmed: Peers that have not responded to this leader's latest probe, or were not probed
+            yet.
     """
 
     present: Mapping[str, Registration]
@@ -59,7 +63,7 @@ class LeaderView:
 
     @property
     def run_config_lost(self) -> bool:
-        """True if the coordinator lost the run under way, and the driver has not asked for it again."""
+        """True if the coordinator lost the active run and its driver has not resubmitted it yet."""
         run = self.map.run
         return (
             self.map_lost and run is not None and run.name not in {*self.runs, *self.invalid_runs}
@@ -67,13 +71,13 @@ class LeaderView:
 
     @property
     def queued_runs(self) -> list[str]:
-        """The runs asked for that have neither begun nor ended."""
+        """The sorted names of the submitted runs that have neither started nor ended."""
         current = self.map.run.name if self.map.run is not None else None
         return sorted(name for name in self.runs if name not in self.outcomes and name != current)
 
 
 def available_shards(view: LeaderView) -> list[Member]:
-    """Return the members that can be given slices now, in the order of their names."""
+    """Return the reachable, non-draining shards, sorted by name."""
     members = [
         peer.member for peer in view.present.values() if "shard" in peer.roles and not peer.leaving
     ]
@@ -84,12 +88,12 @@ def available_shards(view: LeaderView) -> list[Member]:
 
 
 def workers_of(view: LeaderView) -> list[Member]:
-    """Return the members that compute, in the order of their names."""
+    """Return the registered workers, sorted by name."""
     members = [peer.member for peer in view.present.values() if "worker" in peer.roles]
     return sorted(members, key=lambda member: member.name)
 
 
 def is_registered(view: LeaderView, peer: tuple[str, int] | None) -> bool:
-    """Return True if a peer is a member in this very incarnation."""
+    """Return True if exactly this incarnation of a peer is registered."""
     entry = view.present.get(peer[0]) if peer is not None else None
     return entry is not None and peer is not None and entry.member.incarnation == peer[1]

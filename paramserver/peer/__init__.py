@@ -1,1 +1,1 @@
-"""One process of a cluster: its parts in order, what it answers, and how it joins and leaves."""
+"""One process of a cluster: startup, request routing, joining and graceful shutdown."""

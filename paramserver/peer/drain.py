@@ -1,4 +1,4 @@
-"""How a peer leaves in good order: nothing that others need goes with it."""
+"""Graceful shutdown: hands off a peer's slices, or checkpoints the run, before the peer exits."""
 
 from __future__ import annotations
 
@@ -24,10 +24,17 @@ log = logging.getLogger(__name__)
 
 
 class Drain:
-    """Makes one peer ready to leave.
+    """Prepares one peer for a graceful shutdown.
 
-    ``recovery_timeout`` is the seconds that other peers may take to get its slices, and a run to end and to be
-    saved. If one that is needed for that is out of reach, the peer waits `LEAVE_TIMEOUT` at most.
+    Args:
+        me: This peer.
+        role: Its worker role, if any.
+        view: The cluster map.
+        runs: Locates the run's scheduler.
+        pool: Connections to other peers.
+        coordinator: The cluster's membership.
+        recovery_timeout: Seconds allowed for the handoff, and for the run to stop and be saved. If
+            a required peer is unreachable, the wait ends after `LEAVE_TIMEOUT` instead.
     """
 
     def __init__(
@@ -53,9 +60,10 @@ class Drain:
         return f"<Drain of {self._me}>"
 
     async def run(self) -> None:
-        """Give this peer's slices to others, and let the role finish its work.
+        """Hand this peer's slices off to other shards, and let its role finish its work.
 
-        If no other peer can take them, the run stops, and its driver saves it before this peer ends.
+        If this peer still holds a last replica of the run, stop the run and wait for the driver to
+        save it.
         """
         await self._hand_off_slices()
         cluster_map = self._view.map
@@ -63,45 +71,43 @@ class Drain:
         run_table = run.table if run is not None else None
         unreplicated = {chain.table for chain in cluster_map.chains if self._is_last_replica(chain)}
         for table in sorted({name for name in unreplicated if name is not None} - {run_table}):
-            log.warning(
-                "table %s loses the slices that this peer holds: no other copy exists", table
-            )
+            log.warning("table %s will lose this peer's slices: no other replica exists", table)
         if run is not None and self._is_needed(cluster_map):
             await self._stop(run)
         elif self._role is not None:
             await self._role.leave(self._recovery_timeout)
 
     async def _hand_off_slices(self) -> None:
-        """Wait until this peer has no place in a chain, for as long as others can take it.
+        """Mark this peer as leaving, and wait until other shards have taken over its replicas.
 
-        Whether they can or not, the leader gives it nothing new from now on.
+        The leader assigns a leaving peer nothing new, even if no handoff is possible.
         """
         members = self._coordinator.members
         mine, can_hand_off = members.mine, self._can_hand_off()
         if mine is None or "shard" not in mine.roles:
             return
         if can_hand_off:
-            log.info("giving the slices that this peer holds to others")
+            log.info("handing off this peer's slices to other shards")
         elif self._coordinator.state != "connected":
             return
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT if can_hand_off else POLL_INTERVAL):
                 await members.register(replace(mine, leaving=True))
         except (ParamserverError, TimeoutError) as error:
-            reason: str | None = str(error) or "the coordinator is out of reach"
+            reason: str | None = str(error) or "the coordinator is unreachable"
         else:
             reason = await self._wait_for(
                 lambda: not self._can_hand_off(), self._unreachable_coordinator
             )
         if reason is not None:
-            log.warning("the slices were not given away: %s", reason)
+            log.warning("failed to hand off slices: %s", reason)
 
     async def _wait_for(
         self, condition: Callable[[], bool], unreachable: Callable[[], Awaitable[str | None]]
     ) -> str | None:
-        """Wait for a condition; return None, or why it was given up.
+        """Wait for ``condition``; return None on success, otherwise the reason for giving up.
 
-        ``unreachable`` returns who is needed for it and out of reach.
+        ``unreachable`` returns the name of a required party that cannot be reached, if any.
         """
         loop = asyncio.get_running_loop()
         deadline, last_seen = loop.time() + self._recovery_timeout, loop.time()
@@ -111,16 +117,16 @@ class Drain:
                 last_seen = loop.time()
             if loop.time() > min(last_seen + LEAVE_TIMEOUT, deadline):
                 return (
-                    f"{blocker} is out of reach"
+                    f"{blocker} is unreachable"
                     if blocker
-                    else f"not within {self._recovery_timeout:g} s"
+                    else f"timed out after {self._recovery_timeout:g} s"
                 )
         return None
 
     def _can_hand_off(self) -> bool:
-        """Return True if this peer has slices, or the run, that another one can get.
+        """Return True if this peer is in a chain and another shard can replace it.
 
-        Those that are to have one copy stay.
+        Chains with a replication factor of 1 are never moved.
         """
         has_replicas = any(
             chain.replicas > 1 and any(member.id == self._me for member in chain.members)
@@ -133,8 +139,8 @@ class Drain:
         return others and has_replicas
 
     async def _stop(self, run: RunEntry) -> None:
-        """Ask the scheduler to stop a run, and wait until its driver has saved it."""
-        log.info("stopping run %s: this peer holds a part of it", run.name)
+        """Request that the scheduler stop a run, and wait until the driver has saved it."""
+        log.info("stopping run %s: this peer holds the last replica of part of it", run.name)
         reason = f"{self._me.name}, which holds slices, is leaving"
         try:
             await self._pool.request(
@@ -143,7 +149,7 @@ class Drain:
                 timeout=LEAVE_TIMEOUT,
             )
         except ParamserverError as error:
-            log.warning("run %s was not stopped: %s", run.name, error)
+            log.warning("failed to stop run %s: %s", run.name, error)
             return
         await self._wait_until_saved(run)
 
@@ -159,17 +165,17 @@ class Drain:
             lambda: self._is_over(run), lambda: self._unreachable_for_save(driver)
         )
         if reason is not None:
-            log.warning("leaving, though run %s may not be saved: %s", run.name, reason)
+            log.warning("shutting down although run %s may not be saved: %s", run.name, reason)
 
     async def _unreachable_coordinator(self) -> str | None:
-        """Return "the coordinator" if it is out of reach, else None."""
+        """Return "the coordinator" if this peer is disconnected from it, otherwise None."""
         return "the coordinator" if self._coordinator.state != "connected" else None
 
     async def _unreachable_for_save(self, driver: tuple[str, int] | None) -> str | None:
-        """Return who is out of reach: the driver, which saves the run, or the coordinator; or None.
+        """Name the unreachable party that blocks saving the run: driver, coordinator or None.
 
-        While the coordinator is away, a driver that answers may still save the run. Any driver counts
-        if the coordinator has not said which one drives the run.
+        During a coordinator outage, a responsive driver can still save the run. If the run's driver
+        is unknown, any driver counts.
         """
         members = self._coordinator.members.current
         if self._coordinator.state != "connected":
@@ -194,13 +200,13 @@ class Drain:
         return cluster_map.run is None or not self._is_needed(cluster_map)
 
     def _is_needed(self, cluster_map: ClusterMap) -> bool:
-        """Return True if no other peer has a copy of the run's scheduler, or of slices of its model."""
+        """Return True if this peer holds the last replica of any of the run's chains."""
         return any(map(self._is_last_replica, cluster_map.chains_of_run))
 
     def _is_last_replica(self, chain: Chain) -> bool:
-        """Return True if no other member of a chain that this peer belongs to can take over.
+        """Return True if this peer is in the chain and no other member can take over.
 
-        Without the coordinator none can, since no leader can say so.
+        Without the coordinator there is no failover, so every replica counts as the last.
         """
         connected = self._coordinator.state == "connected"
         registered = self._coordinator.members.current.values() if connected else ()

@@ -1,4 +1,4 @@
-"""How a peer joins: the address that it announces, and the proof that it belongs to the cluster."""
+"""Joining a cluster: the advertised address, authentication with members, and registration."""
 
 from __future__ import annotations
 
@@ -16,16 +16,19 @@ from paramserver.transport.pool import ConnectionPool
 log = logging.getLogger(__name__)
 
 WILDCARDS = ("0.0.0.0", "::")
-"""Hosts to listen at that stand for every address of the machine; no other peer can connect to them."""
+"""Bind addresses that mean all interfaces; other peers cannot connect to them."""
 
 MAX_MEMBERS_TRIED = 3
-"""The most members that a new peer connects to before it registers."""
+"""Maximum number of members that a new peer tries to authenticate with before registering."""
 
 
 def announced_address(bound: str, host: str, advertise: str | None) -> str:
-    """Return the address that other peers connect to: ``advertise``, or else ``host``, with the port.
+    """Return the ``host:port`` at which other peers should connect to this peer.
 
-    ``bound`` is host:port as the peer listens. The machine's name replaces a wildcard host.
+    Args:
+        bound: The ``host:port`` that the listener is bound to.
+        host: The configured bind host. A wildcard is replaced by the machine's hostname.
+        advertise: A host that overrides the bound one.
     """
     if advertise is None and host in WILDCARDS:
         advertise = socket.gethostname()
@@ -35,13 +38,14 @@ def announced_address(bound: str, host: str, advertise: str | None) -> str:
 async def verify_membership(
     me: PeerId, members: Members, pool: ConnectionPool, *, timeout: float
 ) -> None:
-    """Connect to the newest members until one accepts this peer.
+    """Connect to the newest members until one accepts this peer's handshake.
 
-    Any process that may write to a ZooKeeper can register there. The secret, which both sides prove
-    when they connect, is what makes a process a peer of the cluster.
+    Any process with write access to ZooKeeper can register there. Only the shared secret, which
+    both sides prove in the handshake, makes it a peer of the cluster.
 
     Raises:
-        NotReady: members answer, and none accepts this peer, as with another secret.
+        NotReady: Members responded but none accepted this peer, for example because of a wrong
+            secret.
     """
     others = [member for member in await members.read() if member.name != me.name]
     others.sort(key=lambda member: member.incarnation)
@@ -50,7 +54,7 @@ async def verify_membership(
         try:
             await pool.connection(other.address, min(PROBE_TIMEOUT, timeout))
         except RequestFailed as error:
-            log.debug("%s does not answer: %s", other.name, error)
+            log.debug("cannot connect to %s: %s", other.name, error)
         except NotReady as error:
             rejection = error
         else:
@@ -60,10 +64,10 @@ async def verify_membership(
 
 
 async def register(info: MemberInfo, members: Members) -> None:
-    """Make this peer a member, which every other peer sees.
+    """Register this peer as a cluster member.
 
     Raises:
-        NotReady: another peer of this name is a member.
+        NotReady: Another member has the same name.
     """
     try:
         await members.register(info)

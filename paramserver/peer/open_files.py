@@ -1,4 +1,4 @@
-"""The number of files that a peer may have open: each connection takes one."""
+"""Raises the file descriptor limit, since every connection uses a descriptor."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import contextlib
 import resource
 
 MIN_OPEN_FILES = 4096
-"""Enough for as many connections as a peer accepts, those that it makes, and its files."""
+"""Enough file descriptors for a peer's inbound connections, outbound connections and files."""
 
 
 def raise_open_file_limit() -> None:
-    """Raise this process's own limit of open files to `MIN_OPEN_FILES`, or as far as the system allows."""
+    """Raise the soft ``RLIMIT_NOFILE`` to `MIN_OPEN_FILES`, or to the hard limit if that is lower."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     target = MIN_OPEN_FILES if hard == resource.RLIM_INFINITY else min(MIN_OPEN_FILES, hard)
     if soft != resource.RLIM_INFINITY and soft < target:

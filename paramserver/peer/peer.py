@@ -1,4 +1,4 @@
-"""The life of one peer: its start, its parts in order, its end."""
+"""A peer's lifecycle: builds its components, starts them in order, and shuts them down."""
 
 from __future__ import annotations
 
@@ -52,17 +52,28 @@ from paramserver.wire.handshake import Identity
 from paramserver_kernels.factory import OptimizerBackend
 
 CLOSE_TIMEOUT = 1.0
-"""Seconds that the server's connections have to close."""
+"""Seconds to wait for the server's connections to close."""
 
 
 class Peer:
-    """One process of a cluster.
+    """One process of a cluster. Start it with `running`.
 
-    It joins the coordinator at ``join`` (host:port). If ``join`` is None it joins at the
-    configuration's ZooKeeper; without a ZooKeeper it hosts the embedded coordinator. If ``candidate``
-    is False the peer never leads, as a launcher or a driver. A peer with ``shard`` holds slices, and
-    needs ``open_optimizer_device``. It reaches others over ``network``: TCP by default. ``clock`` returns
-    monotonic seconds. ``open_page`` makes what shows people its status: by default a page over HTTP.
+    Args:
+        config: The peer's configuration.
+        me: Its name and incarnation.
+        secret: The cluster's shared secret.
+        shard: True if the peer stores slices.
+        role: An additional role, such as the worker.
+        join: ``host:port`` of the peer that hosts the coordinator. If None, the peer uses the
+            configured ZooKeeper or, without one, hosts the embedded coordinator.
+        candidate: False for peers that must never be the leader, such as launchers and drivers.
+        open_optimizer_device: Opens the device that applies updates; required for a shard.
+        network: The transport; TCP by default.
+        clock: Returns monotonic seconds.
+        open_page: Creates the status server; HTTP by default.
+
+    Raises:
+        ValueError: ``shard`` is set without ``open_optimizer_device``.
     """
 
     def __init__(
@@ -95,16 +106,14 @@ class Peer:
         self._coordinator: Coordinator | None = None
         self._listener: Listener | None = None
         self.roles = (*(("shard",) if shard else ()), *((role.name,) if role is not None else ()))
-        """The roles of this peer; a spare has none."""
+        """The names of this peer's roles; empty for a standby peer."""
         self._network = network or TcpNetwork(
             self._identity, secret, idle_timeout=idle_timeout_for(timeout)
         )
         self.pool = ConnectionPool(self._network)
-        self._probe_links = ConnectionPool(
-            self._network
-        )  # on `pool` a probe would wait behind bodies
-        self.bulk_links = ConnectionPool(self._network)
-        """For whole models: what is asked on `pool` does not wait behind them."""
+        self._probe_pool = ConnectionPool(self._network)  # probes must not queue behind bulk data
+        self.bulk_pool = ConnectionPool(self._network)
+        """Connections for whole-model transfers, so that they do not delay `pool`."""
         self.requests = RequestRouter(me, self.roles, self.view, self.pool, timeout=timeout)
         self.store = SliceStore()
         monitor = LinkMonitor(clock)
@@ -113,7 +122,7 @@ class Peer:
         self._replicator: Replicator | None = None
         if shard:
             if open_optimizer_device is None:
-                raise ValueError("a shard needs open_optimizer_device")
+                raise ValueError("shard=True requires open_optimizer_device")
             self._applier = Applier(open_optimizer_device)
             self._shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
             self.requests.add(self._shard.handlers)
@@ -158,14 +167,14 @@ class Peer:
 
     @property
     def coordinator(self) -> Coordinator:
-        """The coordinator, once the peer is running."""
+        """The coordinator client. Raises `NotReady` before the peer is running."""
         if self._coordinator is None:
             raise NotReady(f"peer {self.me.name} has not joined its coordinator yet")
         return self._coordinator
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Peer]:
-        """Run while the context is open; a failure of any part ends it with that part's error."""
+        """Run the peer for the duration of the context; a component's failure is raised from it."""
         async with contextlib.AsyncExitStack() as stack:
             try:
                 await self._prepare(stack)
@@ -183,11 +192,11 @@ class Peer:
                 raise root_cause(errors) from errors
 
     def show_run(self, document: Callable[[], dict[str, object]]) -> None:
-        """Show in the status document the run that this process drives, as ``document`` returns it."""
+        """Add the run that this process drives to the status document, as ``document`` returns it."""
         self._status.driver_document = document
 
     async def drain(self) -> None:
-        """Make ready to leave in good order."""
+        """Prepare for a graceful shutdown; see `Drain`."""
         await Drain(
             self.me,
             self._role,
@@ -199,11 +208,11 @@ class Peer:
         ).run()
 
     async def _prepare(self, stack: contextlib.AsyncExitStack) -> None:
-        """Open the device, listen, join: in this order, so that a peer can serve once it is seen."""
+        """Open the device, listen, then join, so that the peer can serve as soon as it is visible."""
         raise_open_file_limit()
         stack.push_async_callback(self.pool.close)
-        stack.push_async_callback(self._probe_links.close)
-        stack.push_async_callback(self.bulk_links.close)
+        stack.push_async_callback(self._probe_pool.close)
+        stack.push_async_callback(self.bulk_pool.close)
         if self._applier is not None:
             await self._applier.prepare()
         if self._role is not None:
@@ -219,23 +228,23 @@ class Peer:
         await self._join_coordinator(stack, embedded)
 
     async def _listen(self, stack: contextlib.AsyncExitStack) -> None:
-        """Serve peers, and serve people the status page."""
-        cluster, page = self.config.cluster, self.config.status
+        """Start the peer listener and the status server."""
+        cluster, status = self.config.cluster, self.config.status
         dispatch, budget = self.requests.dispatch, ReceiveBudget()
         bound, self._listener = await self._network.listen(
             cluster.host, cluster.port, dispatch, budget
         )
         stack.push_async_callback(self._listener.close, CLOSE_TIMEOUT)
         self.address = announced_address(bound, cluster.host, cluster.advertise)
-        # An address that the operator gave may lead through a proxy, which a Unix socket would bypass.
+        # An advertised address may point to a proxy, which a Unix socket would bypass.
         if cluster.host in WILDCARDS or self.address == bound:
             await self._listener.announce(self.address)
         self.pool.add(self.address, LoopbackChannel(self._identity, dispatch, budget))
         self._status.address = self.address
         server = self._open_page(self._status.document, self._status.ready)
         name = self.address.rpartition(":")[0].strip("[]")
-        known_as = None if is_loopback(name) else name
-        self.status_address = await server.start(page.host, page.port, known_as)
+        advertised = None if is_loopback(name) else name
+        self.status_address = await server.start(status.host, status.port, advertised)
         stack.push_async_callback(server.close)
 
     async def _join_coordinator(
@@ -253,7 +262,7 @@ class Peer:
 
     @property
     def _rejoin_grace(self) -> float:
-        """Seconds in which peers may come back from an earlier life of the coordinator here."""
+        """Seconds in which peers may rejoin from before a restart of the coordinator hosted here."""
         if not self._hosts_coordinator or not self._candidate or not self.config.cluster.port:
             return 0.0
         slowest = (
@@ -262,7 +271,7 @@ class Peer:
         return max(REJOIN_GRACE, slowest)
 
     def _start_tasks(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
-        """Start all tasks of this peer; they belong to ``group``."""
+        """Start the peer's background tasks in ``group`` and return them."""
         coordinator = self.coordinator
         stored = StoredMap(coordinator.records, self.view)
         leader: Leader | None = None
@@ -273,7 +282,7 @@ class Peer:
         if self._candidate:
             detector = FailureDetector(
                 coordinator,
-                self._probe_links,
+                self._probe_pool,
                 self.view,
                 self.me,
                 self._timeout,
@@ -321,7 +330,7 @@ class Peer:
         await register(info, members)
 
     async def _follow_map(self, stored: StoredMap, group: asyncio.TaskGroup) -> None:
-        """Give each newer map to the parts of this peer."""
+        """Watch the coordinator, and apply each newer cluster map to this peer's components."""
         async for document in self.coordinator.records.follow_map():
             cluster_map = stored.read_if_newer(document)
             if cluster_map is None:
@@ -330,7 +339,7 @@ class Peer:
                 self._shard.apply_map(cluster_map)
                 self._replicator.apply_map(cluster_map)
             for member in removed_members(self.view.map, cluster_map):
-                if member.id != self.me:  # what it does not answer is asked of the next member
+                if member.id != self.me:  # fail its requests, so that they are rerouted
                     group.create_task(self.pool.drop(member.address))
             self.view.update(cluster_map)
             self.runs.reconcile(cluster_map, group)

@@ -1,4 +1,4 @@
-"""Which handler answers which message, and the answers that every peer gives."""
+"""Request routing, and the handlers that every peer provides."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ from paramserver.wire.messages.replication import (
 
 
 class RequestRouter:
-    """Passes each request to the handler of its message.
+    """Dispatches requests by message type, and serves probes, map requests and leader requests.
 
-    ``handlers`` is by message. What any peer answers is answered here; the parts of the peer add
-    theirs.
+    Attributes:
+        handlers: The handler for each message type. Other components add theirs.
     """
 
     def __init__(
@@ -63,21 +63,23 @@ class RequestRouter:
         self.handlers: dict[type, Handler] = collect_handlers(self)
 
     def __repr__(self) -> str:
-        return f"<Requests of {self._me}: {', '.join(kind.__name__ for kind in self.handlers)}>"
+        return (
+            f"<RequestRouter of {self._me}: {', '.join(kind.__name__ for kind in self.handlers)}>"
+        )
 
     def add(self, handlers: Mapping[type, Handler]) -> None:
-        """Serve the messages of another part of the peer."""
+        """Register another component's handlers."""
         self.handlers.update(handlers)
 
     def attach(self, coordinator: Coordinator, leader: Leader | None) -> None:
-        """Serve what needs the coordinator; ``leader`` is None if this peer never leads."""
+        """Enable the handlers that need the coordinator; ``leader`` is None on non-candidates."""
         self._coordinator, self._leader = coordinator, leader
 
     def dispatch(self, request: Request[object]) -> HandlerResult:
-        """Answer one request.
+        """Call the handler for a request.
 
         Raises:
-            Unsupported: no part of this peer serves the message.
+            Unsupported: This peer has no handler for the message type.
         """
         handler = self.handlers.get(type(request.message))
         if handler is None:
@@ -112,7 +114,7 @@ class RequestRouter:
     async def _report_caught_up(self, request: Request[ReportCaughtUp]) -> Response:
         message = request.message
         if self._leader is None:
-            raise NotReady(f"peer {self._me.name} does not lead the cluster")
+            raise NotReady(f"peer {self._me.name} is not the cluster leader")
         tail = PeerId(message.tail, message.tail_incarnation)
         joining = PeerId(message.joining, message.joining_incarnation)
         await self._leader.promote_joining(tail, joining, message.chain_version, message.tables)
@@ -122,7 +124,7 @@ class RequestRouter:
     async def _report_unreachable(self, request: Request[ReportUnreachable]) -> Response:
         message = request.message
         if self._leader is None:
-            raise NotReady(f"peer {self._me.name} does not lead the cluster")
+            raise NotReady(f"peer {self._me.name} is not the cluster leader")
         sender = PeerId(message.sender, message.sender_incarnation)
         successor = PeerId(message.successor, message.successor_incarnation)
         chains = message.serial, message.tables
@@ -132,10 +134,10 @@ class RequestRouter:
         return Response(ReportUnreachableReply())
 
     async def _change_tables(self, request: Request[CreateTable] | Request[DropTable]) -> Response:
-        """Create or drop a table if this peer leads the cluster, else ask the leader to.
+        """Create or drop a table if this peer is the leader, otherwise forward the request.
 
-        What another peer passed on goes no further: two peers that take each other for the leader would
-        send it to and fro.
+        A request is forwarded only once; otherwise two peers that each consider the other the
+        leader would bounce it forever.
         """
         message = request.message
         spec = (
@@ -157,7 +159,7 @@ class RequestRouter:
         leader = self._coordinator.leader()
         forwarded = request.connection.remote.role == "peer"
         if leader is None or leader.name == self._me.name or forwarded:
-            raise NotReady("the cluster has no leader now: ask again in a moment")
+            raise NotReady("the cluster currently has no leader: retry shortly")
         return Response(
             await self._pool.request(
                 leader.address, message, timeout=LONG_POLL_FRACTION * self._timeout

@@ -1,4 +1,4 @@
-"""The port for what a peer does besides holding slices; `nodes.worker` implements it."""
+"""The interface between a peer and a role that it runs, such as the training worker."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.transport.pool import ConnectionPool
 
 
 class RoleHost(Protocol):
-    """What a role may use of the peer that runs it."""
+    """The parts of a peer that a role may use."""
 
     @property
     def me(self) -> PeerId:
@@ -27,27 +27,27 @@ class RoleHost(Protocol):
 
     @property
     def maps(self) -> LocalMap:
-        """The cluster's map, and how to wait for a newer one."""
+        """The source of cluster maps."""
 
     @property
     def runs(self) -> SchedulerHost:
-        """The cluster's run, and where its scheduler is."""
+        """Locates the active run and its scheduler."""
 
 
 class Role(Protocol):
-    """A role of a peer, such as the worker's."""
+    """A service that a peer runs besides storing slices, such as the training worker."""
 
     name: str
 
     @property
     def device(self) -> str:
-        """The device's name."""
+        """The name of the role's compute device."""
 
     async def prepare(self) -> None:
-        """Get ready, before the peer registers."""
+        """Initialize the role, before the peer registers."""
 
     async def run(self, peer: RoleHost) -> None:
-        """Do the role's work until cancelled."""
+        """Run the role until cancelled."""
 
     async def leave(self, seconds: float) -> None:
-        """Finish the work under way and take no more, within ``seconds``."""
+        """Stop accepting work, and finish the work in progress within ``seconds``."""

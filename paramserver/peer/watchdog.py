@@ -1,7 +1,7 @@
-"""When a peer gives its cluster up: the peer that hosts the coordinator is gone, and no run needs it.
+"""Shuts a peer down when its embedded coordinator is gone and no run needs the peer.
 
-Only a new cluster could give such a peer work, and to that it has to be started anew. Over ZooKeeper
-peers wait instead: an ensemble comes back with all that it knew.
+Such a peer could only get work from a new cluster, which requires a restart. With ZooKeeper, peers
+keep waiting instead, because an ensemble recovers with its state intact.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from paramserver.peer.peer import Peer
 
 
 async def watch_coordinator(peer: Peer) -> None:
-    """Watch the coordinator of a peer that joined another, until cancelled.
+    """Monitor the connection to a coordinator that another peer hosts, until cancelled.
 
     Raises:
-        TryAgain: it was gone for ``cluster.recovery_timeout``, and no run was under way meanwhile.
+        TryAgain: The coordinator was unreachable for ``cluster.recovery_timeout`` and no run is
+            active.
     """
     loop, timeout = asyncio.get_running_loop(), peer.config.cluster.recovery_timeout
     awake = PauseAwareClock(loop.time(), PROBE_TIMEOUT + 2 * POLL_INTERVAL)
@@ -33,9 +34,9 @@ async def watch_coordinator(peer: Peer) -> None:
             finished = state is None or state["phase"] == "finished"
             if finished and (was_finished or (state is None and peer.view.map.run is None)):
                 raise TryAgain(
-                    f"the coordinator at {peer.join} was gone for {timeout:g} s, and no run is under "
-                    "way: start its peer again, and then this one"
+                    f"the coordinator at {peer.join} was unreachable for {timeout:g} s and no run "
+                    "is active: restart the peer that hosts it, then this peer"
                 )
-            # Once more if the run has finished: its driver may still fetch the model. So too if the
-            # scheduler does not answer: it may be busy, and this peer may hold the only copy of slices.
+            # Wait one more period: the driver of a finished run may still fetch the model, and an
+            # unresponsive scheduler may just be busy while this peer holds a last replica.
             since = now

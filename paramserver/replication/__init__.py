@@ -1,1 +1,1 @@
-"""Replication: chains of members that hold the same, so that one may die and nothing is lost."""
+"""Chain replication of table slices, so that no acknowledged update is lost when a shard fails."""

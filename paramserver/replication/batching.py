@@ -1,4 +1,4 @@
-"""Packing: what the successor of some slices lacks, as batches with their arrays. Pure."""
+"""Builds the batches and payload arrays that bring a successor's slices up to date. No I/O."""
 
 from __future__ import annotations
 
@@ -22,18 +22,25 @@ from paramserver.wire.messages.replication import (
 )
 
 MAX_BODY_BYTES = 32 * 1024 * 1024
+"""Payload size in bytes after which no further slice is added to a message."""
 MAX_ENTRIES = 2048
-"""Bytes of arrays, and entries of ledgers, after which a message takes no further slice."""
+"""Number of deduplication entries after which no further slice is added to a message."""
 
 
 class OutgoingBatch(NamedTuple):
-    """A batch that is ready to be sent, for which the versions in ``pinned`` keep their memory.
+    """A batch for one slice, ready to send. Its arrays stay pinned until `complete` is called.
 
-    These are versions of the slice that was ``primary`` then, the newest first. It may have lent its
-    ``state``.
+    Attributes:
+        local: The sending replica.
+        batch: The batch as the chain state machine issued it.
+        message: The batch in wire format.
+        body: The payload arrays.
+        primary: The slice, if this peer was its primary when the batch was built.
+        pinned: The pinned weight versions of ``primary``, newest first.
+        state: The pinned optimizer state of ``primary``, if any.
     """
 
-    chained: SliceReplica
+    local: SliceReplica
     batch: Batch[Change]
     message: SliceBatch
     body: Sequence[Floats]
@@ -42,8 +49,8 @@ class OutgoingBatch(NamedTuple):
     state: tuple[Floats, ...] | None = None
 
     def complete(self, *, acked: bool) -> None:
-        """Note whether the successor has answered; show the version that all members hold now."""
-        replica = self.chained.replica
+        """Record the outcome, commit the sent version if it was acknowledged, and unpin the arrays."""
+        replica = self.local.replica
         (replica.on_ack if acked else replica.on_failure)(self.batch)
         if self.primary is None:
             return
@@ -56,27 +63,27 @@ class OutgoingBatch(NamedTuple):
 
 
 class MessageBudget:
-    """What a message has room for yet."""
+    """The remaining capacity of one replication message, in bytes and entries."""
 
     def __init__(self) -> None:
         self._bytes, self._entries = MAX_BODY_BYTES, MAX_ENTRIES
 
     def __repr__(self) -> str:
-        return f"<Room for {self._bytes} bytes, {self._entries} entries>"
+        return f"<MessageBudget: {self._bytes} bytes, {self._entries} entries>"
 
     @property
     def has_room(self) -> bool:
-        """True if a message may take one more slice."""
+        """True if another slice may be added to the message."""
         return self._bytes > 0 and self._entries > 0
 
     def consume(self, message: SliceBatch, body: Sequence[Floats]) -> None:
-        """Count a slice."""
+        """Deduct one slice's batch from the budget."""
         self._bytes -= sum(array.nbytes for array in body)
         self._entries -= len(message.dedup) + len(message.changes)
 
 
 class BuildBatchesWork(Work):
-    """Packs batches of slices that this peer serves, between two updates."""
+    """Builds batches for primary slices. Queued like an update, so it sees a consistent state."""
 
     def __init__(self, table: ShardTable, slices: Iterable[SliceReplica], clock: Clock) -> None:
         self.table = table
@@ -86,13 +93,13 @@ class BuildBatchesWork(Work):
         self._clock = clock
 
     def prepare(self) -> Job:
-        """Pack the batches, which leaves nothing to compute."""
+        """Build the batches and return an empty job."""
         budget = MessageBudget()
-        for chained in self._slices:
+        for local in self._slices:
             if not budget.has_room:
                 break
-            slice_ = chained.primary
-            batch = chained.replica.next_batch(self._clock()) if slice_ is not None else None
+            slice_ = local.primary
+            batch = local.replica.next_batch(self._clock()) if slice_ is not None else None
             if slice_ is None or batch is None:
                 continue
             pinned: list[Weights] = []
@@ -102,19 +109,19 @@ class BuildBatchesWork(Work):
                 state = slice_.pin_state()
             weights = [version.array for version in pinned]
             body = [*weights[:1], *(state or ()), *weights[1:]]
-            dedup = self.table.dedup.entries(chained.index) if batch.prev_index is None else []
+            dedup = self.table.dedup.entries(local.index) if batch.prev_index is None else []
             vectors, ranges = _vector_delta(slice_.vectors, batch)
-            message = _to_message(chained, batch, dedup, len(body), slice_.n, slice_.step, vectors)
+            message = _to_message(local, batch, dedup, len(body), slice_.n, slice_.step, vectors)
             body += ranges
-            self.batches.append(OutgoingBatch(chained, batch, message, body, slice_, pinned, state))
+            self.batches.append(OutgoingBatch(local, batch, message, body, slice_, pinned, state))
             budget.consume(message, body)
         return Job(())
 
     def finish(self, job: Job) -> None:
-        """Do nothing: the parcels are ready."""
+        """Do nothing: `prepare` has built the batches."""
 
     def fail(self, error: Exception) -> ParamserverError:
-        """Give the batches up: later ones bring their changes."""
+        """Discard the batches; later batches will resend their changes."""
         for outgoing in self.batches:
             outgoing.complete(acked=False)
         assert isinstance(error, ParamserverError)
@@ -122,13 +129,13 @@ class BuildBatchesWork(Work):
 
 
 def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[OutgoingBatch]:
-    """Return batches of slices of which this peer is a backup."""
+    """Return the next batches for slices of which this peer is a backup."""
     batches: list[OutgoingBatch] = []
     budget = MessageBudget()
-    for chained in slices:
+    for local in slices:
         if not budget.has_room:
             break
-        backup, batch = chained.backup, chained.replica.next_batch(now)
+        backup, batch = local.backup, local.replica.next_batch(now)
         if batch is None:
             continue
         body = [*backup.arrays] if _needs_weights(batch) else []
@@ -137,42 +144,41 @@ def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[Out
             body.append(backup.previous)
         dedup = backup.dedup.entries(0) if batch.prev_index is None else []
         vectors, ranges = _vector_delta(backup.vectors, batch)
-        message = _to_message(chained, batch, dedup, len(body), backup.n, backup.step, vectors)
+        message = _to_message(local, batch, dedup, len(body), backup.n, backup.step, vectors)
         body += ranges
-        batches.append(OutgoingBatch(chained, batch, message, body))
+        batches.append(OutgoingBatch(local, batch, message, body))
         budget.consume(message, body)
     return batches
 
 
 def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[OutgoingBatch]:
-    """Return batches without changes, of slices whose table takes no more updates.
+    """Return empty batches that renew the read leases of a stopped table.
 
-    Its weights can still be pulled, and for that the chain has to confirm the chain version. The changes
-    that wait stay here: the error that stopped the table may have left the optimizer's state half
-    changed.
+    A stopped table still serves pulls, which requires the lease. Pending changes are not sent,
+    because the error that stopped the table may have left the optimizer state partially updated.
     """
     return [
-        OutgoingBatch(chained, batch, _to_message(chained, batch, [], 0, 0, 0, None), ())
-        for chained in slices
-        if (batch := chained.replica.next_heartbeat(now)) is not None
+        OutgoingBatch(local, batch, _to_message(local, batch, [], 0, 0, 0, None), ())
+        for local in slices
+        if (batch := local.replica.next_heartbeat(now)) is not None
     ]
 
 
 def _needs_weights(batch: Batch[Change]) -> bool:
-    """Return True if a batch has more than evictions."""
+    """Return True if a batch is a snapshot or contains a weight update."""
     changed = any(entry is None or entry.sequence >= 0 for entry in batch.changes)
     return batch.prev_index is None or changed
 
 
 def _needs_previous(batch: Batch[Change]) -> bool:
-    """Return True if the successor may lack the weights of the step before, too."""
+    """Return True if the successor may also lack the previous BSP step's weights."""
     return batch.prev_index is None or batch.changes.count(None) > 1
 
 
 def _vector_delta(
     vectors: Vectors, batch: Batch[Change]
 ) -> tuple[VectorsState | None, Sequence[Floats]]:
-    """Return what the successor may lack of a slice's vectors, and their ranges."""
+    """Return the solver vector metadata and arrays that the successor may lack."""
     if batch.prev_index is None:
         return vectors.export(0) if vectors.revision else (None, ())
     for entry in batch.changes:
@@ -182,7 +188,7 @@ def _vector_delta(
 
 
 def _to_message(
-    chained: SliceReplica,
+    local: SliceReplica,
     batch: Batch[Change],
     dedup: list[DedupEntry],
     arrays: int,
@@ -190,5 +196,5 @@ def _to_message(
     step: int,
     vectors: VectorsState | None,
 ) -> SliceBatch:
-    header = chained.index, batch.chain_version, batch.prev_index, batch.last_index
+    header = local.index, batch.chain_version, batch.prev_index, batch.last_index
     return SliceBatch(*header, [*batch.changes], dedup, arrays, n, step, vectors)

@@ -1,4 +1,4 @@
-"""The slices of a table that this peer holds in chains: those that it serves, and its backups. Pure."""
+"""This peer's primary and backup replicas of one table's slices. No I/O."""
 
 from __future__ import annotations
 
@@ -19,10 +19,14 @@ from paramserver_kernels.optimizer import state_count
 
 
 class ReplicatedTable:
-    """All slices of a table that this peer holds in chains.
+    """This peer's replicas of one table. Implements `paramserver.shard.table.TableReplication`.
 
-    It is the table's `paramserver.shard.table.Chains`. ``on_change`` is called with the table and the
-    position of a slice that may have something to send.
+    Args:
+        name: The table name.
+        entry: The table's entry in the cluster map.
+        on_change: Called with the table name and a slice's position when the slice may have
+            something to send.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
@@ -44,84 +48,90 @@ class ReplicatedTable:
         return f"<ReplicatedTable of {self.name}: {len(self.slices)} slices>"
 
     def reconfigure(self, positions: Mapping[int, Position], table: ShardTable | None) -> None:
-        """Hold the slices at these positions, and no others; ``table`` has those that are served."""
+        """Replicate exactly the slices in ``positions``, promoting backups that became primaries.
+
+        Args:
+            positions: This peer's chain position by slice index.
+            table: The shard's table with the primary slices; None if there are none.
+        """
         for index in set(self.slices) - set(positions):
             del self.slices[index]
         for index, position in positions.items():
-            chained = self.slices.get(index)
-            if chained is None:
-                chained = self.slices[index] = SliceReplica(index, position)
-            elif position.chain_version > chained.replica.position.chain_version:
-                chained.replica.reconfigure(position)
+            local = self.slices.get(index)
+            if local is None:
+                local = self.slices[index] = SliceReplica(index, position)
+            elif position.chain_version > local.replica.position.chain_version:
+                local.replica.reconfigure(position)
                 if position.role is ReplicaRole.JOINING:
-                    chained.reset()
-            if position.role is ReplicaRole.PRIMARY and chained.primary is None:
+                    local.reset()
+            if position.role is ReplicaRole.PRIMARY and local.primary is None:
                 assert table is not None
-                chained.promote(table.slices[index], table.dedup)
-            chained.commit()
-            self._notify(chained)
+                local.promote(table.slices[index], table.dedup)
+            local.commit()
+            self._notify(local)
 
-    def _notify(self, chained: SliceReplica) -> None:
-        if chained.replica.position.successor is not None:
-            self._on_change(self.name, chained.replica.position)
+    def _notify(self, local: SliceReplica) -> None:
+        if local.replica.position.successor is not None:
+            self._on_change(self.name, local.replica.position)
 
-    # As the shard's service sees it
+    # Primary side
 
     def record(self, slices: Iterable[Slice], entry: Change) -> None:
-        """Note a change of slices that this peer serves."""
+        """Append a change to the replication log of each given primary slice."""
         for slice_ in slices:
-            chained = self.slices.get(slice_.index)
-            if chained is not None and chained.primary is slice_:
-                chained.replica.append(entry)
-                chained.commit()
-                self._notify(chained)
+            local = self.slices.get(slice_.index)
+            if local is not None and local.primary is slice_:
+                local.replica.append(entry)
+                local.commit()
+                self._notify(local)
 
     def commit_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
-        """Return what is true once all members hold what these slices hold now."""
+        """Return a predicate that is True once the slices' current changes are committed."""
         targets = [(slice_, self._primary_replica(slice_).replica.last_index) for slice_ in slices]
         return lambda: all(
             self._primary_replica(slice_).replica.commit_index >= index for slice_, index in targets
         )
 
     def has_read_lease(self, slices: Sequence[Slice]) -> bool:
-        """Return True if no other peer can have served one of these slices for long."""
+        """Return True if all slices hold a read lease, and start renewing leases that expire soon."""
         now, valid = self._clock(), True
         for slice_ in slices:
-            chained = self._primary_replica(slice_)
-            valid = chained.replica.has_read_lease(now) and valid
-            if chained.replica.lease_needs_renewal(now):
-                chained.replica.request_ack()
-                self._notify(chained)
+            local = self._primary_replica(slice_)
+            valid = local.replica.has_read_lease(now) and valid
+            if local.replica.lease_needs_renewal(now):
+                local.replica.request_ack()
+                self._notify(local)
         return valid
 
     def _primary_replica(self, slice_: Slice) -> SliceReplica:
-        chained = self.slices.get(slice_.index)
-        if chained is None or chained.primary is not slice_:
+        local = self.slices.get(slice_.index)
+        if local is None or local.primary is not slice_:
             raise Moved(
-                f"slice {slice_.name} is served by another peer now",
+                f"this peer is no longer the primary of slice {slice_.name}",
                 table=self.name,
                 index=slice_.index,
                 chain_version=-1,
             )
-        return chained
+        return local
 
-    # As the member before sees it
+    # Backup side
 
     def split_body(self, batches: Sequence[SliceBatch], body: Floats) -> list[list[Floats]]:
-        """Return the arrays of each batch.
+        """Split the body of a replication message into the arrays of each batch, without copying.
 
         Raises:
-            BadMessage: a batch has not as many changes as it says, or the body has another size.
+            BadMessage: A slice index, a change count or the body size is inconsistent.
         """
         result: list[list[Floats]] = []
         start = 0
         for batch in batches:
             if not 0 <= batch.slice < len(self._bounds) - 1:
                 raise BadMessage(f"table {self.name!r} has no slice {batch.slice}")
-            after = batch.last_index if batch.prev_index is None else batch.prev_index
-            if len(batch.changes) != batch.last_index - after:
+            prev_index = batch.last_index if batch.prev_index is None else batch.prev_index
+            if len(batch.changes) != batch.last_index - prev_index:
                 raise BadMessage(
-                    f"a batch from {after} to {batch.last_index} has {len(batch.changes)} changes"
+                    f"a batch from index {prev_index} to {batch.last_index} has "
+                    f"{len(batch.changes)} changes"
                 )
             size = self._bounds[batch.slice + 1] - self._bounds[batch.slice]
             arrays = batch.arrays + (
@@ -132,41 +142,50 @@ class ReplicatedTable:
             result.append([body[start + i * size :][:size] for i in range(arrays)])
             start += size * arrays
         if start != body.size:
-            raise BadMessage(f"the body has {body.size} numbers, the batches take {start}")
+            raise BadMessage(f"the body has {body.size} elements, expected {start}")
         return result
 
     def receive(
         self, batch: SliceBatch, arrays: Sequence[Floats], *, shared: bool = False
     ) -> Callable[[], bool]:
-        """Take a batch; return what is true once all behind hold it.
+        """Apply a batch from the predecessor.
 
-        Its ``arrays`` are copied, unless their memory ``shared`` for as long as they do.
+        Args:
+            batch: The batch for one slice.
+            arrays: Its payload, from `split_body`.
+            shared: True if the arrays' memory outlives the request, so they need not be copied.
+
+        Returns:
+            A predicate that is True once all downstream replicas have the batch. It raises `Moved`
+            if the chain has changed.
 
         Raises:
-            Moved, NotReady, Refused: see `Replica.receive`.
-            OutOfMemory: nothing has changed.
+            Moved, NotReady, Rejected: See `Replica.receive`.
+            OutOfMemory: The arrays could not be copied; nothing was changed.
         """
-        chained = self.slices.get(batch.slice)
-        if chained is None:
-            raise Moved(f"slice {self.name}/{batch.slice} is not copied here", chain_version=-1)
-        is_new = batch.last_index > chained.replica.last_index
+        local = self.slices.get(batch.slice)
+        if local is None:
+            raise Moved(
+                f"this peer is not a replica of slice {self.name}/{batch.slice}", chain_version=-1
+            )
+        is_new = batch.last_index > local.replica.last_index
         if batch.vectors is not None and batch.prev_index is not None and is_new:
-            chained.backup.vectors.check(batch.vectors)
+            local.backup.vectors.check(batch.vectors)
         replica, owned = (
-            chained.replica,
+            local.replica,
             arrays if shared else [copy_array(array) for array in arrays],
         )
         new = replica.receive(
             Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
         )
         if new is not None:
-            chained.backup.apply(batch, new, owned, self._states, shared=shared)
+            local.backup.apply(batch, new, owned, self._states, shared=shared)
         batch_seq = replica.request_ack()
-        self._notify(chained)
+        self._notify(local)
 
         def is_acked() -> bool:
             if (
-                self.slices.get(batch.slice) is not chained
+                self.slices.get(batch.slice) is not local
                 or replica.position.chain_version != batch.chain_version
             ):
                 raise Moved(

@@ -1,4 +1,4 @@
-"""Forwarding: sends changes to the next member of each chain, and takes those of the member before."""
+"""The replication service: sends slice changes to successors and receives them from predecessors."""
 
 from __future__ import annotations
 
@@ -48,15 +48,19 @@ from paramserver.wire.messages.replication import (
 log = logging.getLogger(__name__)
 
 MIN_SNAPSHOT_BANDWIDTH = 100_000
-"""Bytes a second with which a newcomer can still be filled."""
+"""Lowest bandwidth, in bytes per second, at which a snapshot transfer does not time out."""
 
 
 class ReplicationStream(NamedTuple):
-    """The way that a table's changes take to one successor; one message at a time is on it.
+    """One table's traffic to one successor, with at most one message in flight.
 
-    Slices of another ``depth`` have a way of their own. So an answer waits for members further behind
-    alone, and no two wait for each other. The ``snapshots`` for a newcomer have one too, and take half of
-    its time: updates overtake them.
+    Attributes:
+        table: The table name.
+        successor: The receiving replica.
+        depth: The sender's depth in the chains. With one stream per depth, a reply waits only for
+            deeper replicas, so streams cannot deadlock.
+        snapshots: True for the snapshot stream to a joining replica. It is throttled to half of the
+            time so that updates can overtake it.
     """
 
     table: str
@@ -66,11 +70,20 @@ class ReplicationStream(NamedTuple):
 
 
 class Replicator:
-    """Keeps the chains of which this peer is a member. `run` must run meanwhile.
+    """Replicates all tables that this peer holds. `run` must be running.
 
-    ``leader`` returns the address of the cluster's leader, None if none is known. ``run`` returns the
-    newcomer that this peer fills in the chain of a run, if there is one. The leader is told of the
-    ``monitor`` links. ``clock`` returns monotonic seconds.
+    Args:
+        me: This peer.
+        store: The slices of which this peer is the primary.
+        applier: Orders the building of batches with updates.
+        pool: Connections to other peers.
+        view: The cluster map.
+        leader: Returns the leader's address, or None if it is unknown.
+        timeout: Request timeout in seconds.
+        run_catch_up: Returns the status of this peer's joining successor in the scheduler's chain,
+            if any.
+        monitor: Tracks failing links, which are reported to the leader.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
@@ -105,11 +118,11 @@ class Replicator:
 
     @property
     def handlers(self) -> dict[type, Handler]:
-        """The handlers of this service, by message."""
+        """This service's request handlers by message type."""
         return collect_handlers(self)
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
-        """Take the positions that a map gives this peer; its shard has adopted the map before."""
+        """Adopt this peer's chain positions from a new map. Call `Shard.apply_map` first."""
         for name, entry in cluster_map.tables.items():
             if entry.replicas == 1:
                 continue
@@ -163,21 +176,21 @@ class Replicator:
     async def _build_batches(
         self, replicated: ReplicatedTable, stream: ReplicationStream
     ) -> list[OutgoingBatch]:
-        """Return what is to be sent now.
+        """Return the batches to send next on a stream.
 
         Raises:
-            ParamserverError: there is no memory for it.
+            ParamserverError: The batches could not be built, for example for lack of memory.
         """
         due = [
-            chained
-            for chained in replicated.slices.values()
-            if chained.sends_to(stream.successor, stream.depth)
-            and chained.replica.needs_snapshot == stream.snapshots
+            local
+            for local in replicated.slices.values()
+            if local.sends_to(stream.successor, stream.depth)
+            and local.replica.needs_snapshot == stream.snapshots
         ]
         batches = build_backup_batches(
-            [chained for chained in due if chained.primary is None], self._clock()
+            [local for local in due if local.primary is None], self._clock()
         )
-        primaries = [chained for chained in due if chained.primary is not None]
+        primaries = [local for local in due if local.primary is not None]
         table = self._store.tables.get(replicated.name)
         if table is not None and table.stopped is not None:
             return batches + build_heartbeats(primaries, self._clock())
@@ -190,7 +203,7 @@ class Replicator:
     async def _deliver(
         self, replicated: ReplicatedTable, stream: ReplicationStream, batches: list[OutgoingBatch]
     ) -> bool:
-        """Send parcels; return True if the successor, and all behind it, have taken them."""
+        """Send batches in one message; return True if all downstream replicas acknowledged them all."""
         acked = set[int]()
         link = ReplicationLink(stream.successor, stream.table, stream.snapshots)
         message = ReplicateSlices(replicated.name, [outgoing.message for outgoing in batches])
@@ -208,9 +221,9 @@ class Replicator:
         return len(acked) == len(batches)
 
     async def _report(self) -> None:
-        """Tell the leader of newcomers that have all that they were to get, until cancelled.
+        """Report caught-up and unreachable successors to the leader, until cancelled.
 
-        Tell it of members that are cut off from this one, too: a chain would wait for them for ever.
+        Without the second report, a chain with a broken link would stall forever.
         """
         while True:
             await asyncio.sleep(POLL_INTERVAL)
@@ -232,7 +245,7 @@ class Replicator:
             groups.setdefault((link.successor, link.snapshots), []).append(link)
         for (successor, snapshots), links in groups.items():
             tables = [link.table for link in links]
-            log.debug("%s takes nothing of tables %s from here", successor, tables)
+            log.debug("cannot replicate to %s, tables %s", successor, tables)
             serial = self._view.map.serial
             if await self._notify_leader(
                 ReportUnreachable(*self._me, *successor, serial, tables, snapshots)
@@ -241,24 +254,24 @@ class Replicator:
                     self._monitor.reset(link)
 
     async def _notify_leader(self, message: ReportCaughtUp | ReportUnreachable) -> bool:
-        """Tell the leader something; return False if it has to be told again."""
+        """Send a report to the leader; return False if it must be retried."""
         leader = self._leader()
         if leader is None:
             return False
         try:
             await self._pool.request(leader, message, timeout=self._timeout)
         except ParamserverError as error:
-            log.debug("the leader has yet to hear this: %s: %s", message, error)
+            log.debug("failed to send %s to the leader, will retry: %s", message, error)
             return False
         return True
 
     def _catch_up_statuses(self) -> list[CatchUpStatus]:
-        """Return the newcomers that this member fills, for each table as all its slices see them."""
+        """Return the status of each joining successor, aggregated over the slices of each table."""
         run = self._run_catch_up()
         statuses = [run] if run is not None else []
         for name, replicated in self._tables.items():
             groups: dict[tuple[PeerId, int], list[Replica[Change]]] = {}
-            for replica in (chained.replica for chained in replicated.slices.values()):
+            for replica in (local.replica for local in replicated.slices.values()):
                 chain_version, _, successor, successor_joining, _ = replica.position
                 if successor is not None and successor_joining:
                     groups.setdefault((successor, chain_version), []).append(replica)
@@ -267,13 +280,13 @@ class Replicator:
                     joining,
                     chain_version,
                     name,
-                    all(chained.successor_caught_up for chained in replicas),
+                    all(local.successor_caught_up for local in replicas),
                 )
                 for (joining, chain_version), replicas in groups.items()
             ]
         return statuses
 
-    # From the member before
+    # Receiving
 
     @handles(ReplicateSlices)
     async def _receive(self, request: Request[ReplicateSlices]) -> Response:
@@ -282,7 +295,7 @@ class Replicator:
         await self._view.changes.until(lambda: self._view.map.serial >= newest, wait)
         replicated = self._tables.get(message.table)
         if replicated is None:
-            raise UnknownTable(f"no slice of table {message.table!r} is copied here")
+            raise UnknownTable(f"this peer is not a replica of table {message.table!r}")
         if replicated.attempt != request.attempt:
             raise WrongAttempt(
                 f"table {message.table!r} is at attempt {replicated.attempt}, not {request.attempt}",
@@ -298,9 +311,9 @@ class Replicator:
             try:
                 waiting[batch.slice] = replicated.receive(batch, slice_arrays, shared=shared)
             except OutOfMemory:
-                raise  # the chain goes on without this member, if that lasts
+                raise  # if this persists, the leader removes this replica from the chain
             except (Rejected, NotReady) as error:
-                log.debug("a batch is refused: %s", error)
+                log.debug("rejected a batch: %s", error)
         acked: list[int] = []
 
         def collect_acks() -> bool:
@@ -310,7 +323,7 @@ class Replicator:
                         continue
                     acked.append(index)
                 except Rejected as error:
-                    log.debug("a batch is not answered: %s", error)
+                    log.debug("cannot acknowledge a batch: %s", error)
                 del waiting[index]
             return not waiting
 

@@ -1,4 +1,4 @@
-"""One slice as a member of its chain holds it: served here, or as a backup. Pure."""
+"""One replica of one slice, in the primary or backup role. No I/O."""
 
 from __future__ import annotations
 
@@ -13,15 +13,21 @@ from paramserver.shard.vectors import Vectors
 from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry, SliceBatch
 
 Change = DedupEntry | None
-"""A change of a slice: a push, or an eviction; None stands for first weights and for a step of bsp."""
+"""A log entry of a slice: a push, eviction or vector change; None for any other weight change."""
 
 
 class BackupState:
-    """What a peer holds of a slice that another one serves.
+    """A backup's copy of a slice. Its arrays are replaced, never modified.
 
-    ``arrays`` has the weights after ``n`` updates and each optimizer state; there are none before the
-    first weights. ``previous`` has the weights of bsp's step before. An array never changes. They are
-    ``shared`` if their memory is another process's, or if they may still be on their way to others.
+    Attributes:
+        arrays: The weights followed by the optimizer state; empty before initialization.
+        previous: The weights of the previous BSP step.
+        n: The number of updates applied to the weights.
+        step: The BSP step that the weights are for.
+        shared: True if the arrays are in another process's memory or may still be in flight to a
+            successor, so they must not be reused after a promotion.
+        dedup: The pushes that the slice has applied.
+        vectors: The slice's solver vectors.
     """
 
     def __init__(self) -> None:
@@ -33,7 +39,7 @@ class BackupState:
         self.vectors = Vectors()
 
     def __repr__(self) -> str:
-        return f"<Backup n={self.n} step={self.step} of {len(self.arrays)} arrays>"
+        return f"<BackupState n={self.n} step={self.step}, {len(self.arrays)} arrays>"
 
     def apply(
         self,
@@ -44,7 +50,15 @@ class BackupState:
         *,
         shared: bool,
     ) -> None:
-        """Take a batch, its ``new_changes`` changes, and the arrays that are ``body``, of so many states."""
+        """Apply a batch from the predecessor.
+
+        Args:
+            batch: The batch.
+            new_changes: The changes in it that this replica did not have.
+            body: The batch's payload arrays.
+            states: The number of optimizer state arrays.
+            shared: True if ``body`` is in another process's memory.
+        """
         arrays, vectors = [*body[: batch.arrays]], body[batch.arrays :]
         if arrays:
             if len(arrays) > 1 + states:
@@ -64,7 +78,7 @@ class BackupState:
 
 
 class SliceReplica:
-    """One slice in its chain: ``primary`` if this peer is the primary, else a ``backup``."""
+    """A slice's replication state and its data: in ``primary`` if set, otherwise in ``backup``."""
 
     def __init__(self, index: int, position: Position) -> None:
         self.index = index
@@ -76,12 +90,12 @@ class SliceReplica:
         return f"<SliceReplica {self.index}: {self.replica!r}>"
 
     def sends_to(self, successor: PeerId, depth: int) -> bool:
-        """Return True if its changes go from a member of this depth to this successor."""
+        """Return True if this replica is at chain depth ``depth`` and sends to ``successor``."""
         position = self.replica.position
         return position.successor == successor and position.depth == depth
 
     def promote(self, slice_: Slice, dedup: DedupLog) -> None:
-        """Serve the slice from now on, with what the backup has."""
+        """Become the primary: move the backup's state into ``slice_`` and the table's ``dedup`` log."""
         backup, self.backup, self.primary = self.backup, BackupState(), slice_
         slice_.replicated, slice_.vectors = True, backup.vectors
         if backup.arrays:
@@ -98,11 +112,11 @@ class SliceReplica:
             dedup.apply_entry(entry, self.index)
 
     def reset(self) -> None:
-        """Serve the slice no longer, and forget it: this peer is to be filled anew."""
+        """Discard all data, before catching up again as a joining replica."""
         self.primary, self.backup = None, BackupState()
 
     def commit(self) -> None:
-        """Show the newest version if all members hold it."""
+        """Make the newest weights visible to readers if all replicas have them."""
         slice_, replica = self.primary, self.replica
         if (
             slice_ is not None

@@ -1,1 +1,1 @@
-"""The shard: slices of the weights, their updates, and the service that answers for them."""
+"""The shard: stores slices of tables, applies updates to them, and serves pulls and pushes."""

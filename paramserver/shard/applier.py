@@ -1,4 +1,4 @@
-"""The applier: does a shard's work in order, and has a thread for jobs that take long."""
+"""Executes a shard's work in order: small jobs on the event loop, large jobs on a thread."""
 
 from __future__ import annotations
 
@@ -27,10 +27,12 @@ from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
 log = logging.getLogger(__name__)
 
 MAX_RUNNERS = 16
-"""Optimizers whose kernels and scratch memory are kept."""
+"""Maximum number of optimizers whose kernels and scratch memory are cached."""
 MAX_INLINE_COST = 800.0
-"""Microseconds at most of a job that is done on the event loop. To wake a thread and to be woken by it
-takes 80 if there is an idle core, and 500 if they share one."""
+"""Maximum estimated cost, in microseconds, of a job that runs on the event loop.
+
+A round trip to the thread takes 80 microseconds with an idle core and 500 with a shared one.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -43,37 +45,46 @@ class _QueuedWork:
 
 
 class Applier:
-    """Does the work of a shard, for each table in the order in which it was accepted.
+    """Executes a shard's work, in submission order within each table.
 
-    One thread owns the shard's engine and runs the jobs. A small job runs at once on the event loop, if
-    no other work of its table is under way. An error of the device ends `run`, and with it the peer.
+    One thread owns the device and runs the jobs. A small job runs inline on the event loop if its
+    table has no other work in progress. A device error ends `run`, and with it the peer.
+
+    Args:
+        open_device: Opens the optimizer backend; called on the thread.
+
+    Attributes:
+        published: Notified when work completes or other state changes that requests wait for.
     """
 
     def __init__(self, open_device: Callable[[], OptimizerBackend]) -> None:
         self._open_device = open_device
         self._device: OptimizerBackend | None = None
         self._numpy = open_optimizer_device("numpy")
-        self._optimizers: dict[OptimizerSpec, OptimizerRunner] = {}  # for the thread
-        self._inline_runners: dict[
-            OptimizerSpec, OptimizerRunner
-        ] = {}  # those that give the same bits
+        self._optimizers: dict[OptimizerSpec, OptimizerRunner] = {}  # device runners, LRU order
+        self._inline_runners: dict[OptimizerSpec, OptimizerRunner] = {}  # bit-identical, in NumPy
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="applier")
         self._queue: list[_QueuedWork] = []
-        self._out_of_memory: set[ShardTable] = set()  # of memory, until they are tried again
+        self._out_of_memory: set[ShardTable] = set()  # tables waiting for a retry
         self._wake = asyncio.Event()
         self.published = Notifier()
 
     async def prepare(self) -> None:
-        """Open the device. An optimizer's kernel is built when a table first needs it."""
+        """Open the device. Optimizer kernels are compiled on first use."""
         loop = asyncio.get_running_loop()
         self._device = await loop.run_in_executor(self._thread, self._open_device)
 
     def submit(
         self, work: Work, release: Callable[[], None] = lambda: None
     ) -> asyncio.Future[None]:
-        """Do or queue work; await the result until it is done and published, or has failed.
+        """Run work inline or enqueue it.
 
-        ``release`` is called once the work no longer needs the memory of its request.
+        Args:
+            work: The work to execute.
+            release: Called once the work no longer needs its request's buffer.
+
+        Returns:
+            A future that resolves when the result is published, or raises the work's error.
         """
         queued = _QueuedWork(work, release, asyncio.get_running_loop().create_future())
         is_next = not self._queue or all(item.work.table is not work.table for item in self._queue)
@@ -83,7 +94,7 @@ class Applier:
         return queued.done
 
     async def run(self) -> None:
-        """Do the work that is queued until cancelled."""
+        """Execute queued work until cancelled."""
         try:
             while True:
                 await self._run_next()
@@ -92,25 +103,25 @@ class Applier:
             for queued in self._queue:
                 queued.release()
                 if not queued.done.done():
-                    queued.done.set_exception(ConnectionLost("this shard is leaving"))
-                    queued.done.exception()  # its waiter may have gone
+                    queued.done.set_exception(ConnectionLost("this shard is shutting down"))
+                    queued.done.exception()  # mark as retrieved: it may have no waiter
             if self._device is not None:
                 self._device.close()
 
     async def _run_next(self) -> None:
-        """Do the next work of a table that does not lack memory, or wait until there may be some."""
+        """Run the oldest work whose table is not waiting for memory, or wait for more work."""
         runnable = (item for item in self._queue if item.work.table not in self._out_of_memory)
         queued = next(runnable, None)
         if queued is None:
             self._wake.clear()
             await self._wake.wait()
         elif self._run_inline(queued):
-            await asyncio.sleep(0)  # others have their turn
+            await asyncio.sleep(0)  # yield to other tasks
         else:
             await self._run_in_thread(queued)
 
     def _run_inline(self, queued: _QueuedWork) -> bool:
-        """Do work on the event loop; return False if its job is too large, or needs the device."""
+        """Run work on the event loop; return False if its job is too large or needs the device."""
         table = queued.work.table
         try:
             if table.stopped is not None:
@@ -129,7 +140,7 @@ class Applier:
         return True
 
     async def _run_in_thread(self, queued: _QueuedWork) -> None:
-        """Do work on the thread."""
+        """Run a prepared job on the applier's thread."""
         loop, job = asyncio.get_running_loop(), queued.job
         assert job is not None
         try:
@@ -143,7 +154,7 @@ class Applier:
             self._complete(queued)
 
     async def _prepare(self, table: ShardTable) -> Runners:
-        """Return a table's optimizers for the thread, which builds their kernels at the first use."""
+        """Return the device runners of a table's optimizers, compiling them on first use."""
         loop, runners = asyncio.get_running_loop(), {}
         for optimizer in table.optimizers:
             runner = self._optimizers.pop(optimizer, None)
@@ -151,7 +162,7 @@ class Applier:
                 runner, inline = await loop.run_in_executor(self._thread, self._build, optimizer)
                 if inline is not None:
                     self._inline_runners[optimizer] = inline
-            self._optimizers[optimizer] = runner  # the last one used is the last one
+            self._optimizers[optimizer] = runner  # most recently used last
             runners[optimizer] = runner
         while len(self._optimizers) > MAX_RUNNERS:
             oldest = next(iter(self._optimizers))
@@ -160,17 +171,19 @@ class Applier:
         return runners
 
     def _build(self, optimizer: OptimizerSpec) -> tuple[OptimizerRunner, OptimizerRunner | None]:
-        """Return an optimizer for the thread, and one in numpy if that gives the same bits."""
+        """Return an optimizer's device runner, and a NumPy runner if that is bit-identical."""
         assert self._device is not None
         try:
             runner = OptimizerRunner(self._device, optimizer)
             equal = runner.reference_matches_kernel
             return runner, OptimizerRunner(self._numpy, optimizer) if equal else None
         except MemoryError as error:
-            raise HostOutOfMemory(f"no memory to prepare the optimizer {optimizer.name}") from error
+            raise HostOutOfMemory(
+                f"out of memory while preparing optimizer {optimizer.name}"
+            ) from error
 
     def _complete(self, queued: _QueuedWork, error: Exception | None = None) -> None:
-        """End work, or try it again later if it waits for memory; tell what waits for the result."""
+        """Complete work and resolve its future, or schedule a retry if it is waiting for memory."""
         work, done = queued.work, queued.done
         if (
             error is not None
@@ -178,7 +191,7 @@ class Applier:
             and isinstance(error, OutOfMemory | HostOutOfMemory)
         ):
             if not queued.oom_logged:
-                log.warning("table %r waits for memory: %s", work.table.name, error)
+                log.warning("table %r is waiting for memory: %s", work.table.name, error)
             queued.oom_logged = True
             self._out_of_memory.add(work.table)
             asyncio.get_running_loop().call_later(MIN_RETRY_DELAY, self._retry, work.table)
@@ -194,7 +207,7 @@ class Applier:
             done.set_result(None)
         else:
             done.set_exception(failure)
-            done.exception()  # so that asyncio does not complain if its waiter has gone
+            done.exception()  # mark as retrieved: it may have no waiter
 
     def _retry(self, table: ShardTable) -> None:
         self._out_of_memory.discard(table)
@@ -202,9 +215,9 @@ class Applier:
 
 
 def _finish_or_fail(queued: _QueuedWork, error: Exception | None) -> ParamserverError | None:
-    """Finish work, or have it fail; return why it failed, if it did.
+    """Call the work's `finish` or `fail`, and return the error to report, if any.
 
-    An error that was not foreseen may have left the table half changed: it takes no more updates.
+    An unexpected error may have left the table partially updated, so the table is quarantined.
     """
     work, job = queued.work, queued.job
     try:
@@ -216,9 +229,9 @@ def _finish_or_fail(queued: _QueuedWork, error: Exception | None) -> Paramserver
     except Exception as unexpected:
         error = unexpected
     name = work.table.name
-    log.error("table %r is quarantined: it takes no more updates", name, exc_info=error)
+    log.error("table %r is quarantined and accepts no more updates", name, exc_info=error)
     work.table.stopped = Quarantined(
-        f"table {name!r} is quarantined, because an update failed by {type(error).__name__}: {error}; "
-        "its weights can still be pulled: put them into another table, and see the log of its peer"
+        f"table {name!r} is quarantined because an update raised {type(error).__name__}: {error}; "
+        "its weights can still be pulled: copy them to a new table, and check the shard's log"
     )
     return work.table.stopped.copy()

@@ -1,14 +1,14 @@
-"""The ledger of the pushes that a table has seen, by which the retry of a push does no harm.
+"""Deduplicates SSP and ASP pushes, so that each slice applies a push exactly once.
 
-A push is named by (worker incarnation, sequence number), and each slice applies it once. Each push
-says below which number all pushes of its worker are acknowledged, so what is kept of a worker is a
-window. A retry of a push in work joins it, a retry of an applied push is answered and changes nothing,
-and a push below the window is refused.
+A push is identified by (worker incarnation, sequence number). It also carries the number below
+which all of its worker's pushes are acknowledged, so only a sliding window is stored per worker. A
+retry of an in-flight push waits for the original, a retry of an applied push is acknowledged
+without effect, and a push below the window is rejected.
 
-The workers that have not pushed for longest are forgotten. A late retry of theirs must not pass for the
-first push of a newcomer. An incarnation above all forgotten ones is new, since incarnations grow. From
-any other the push is refused; if its worker never sent it before, it says so then, and is believed.
-An evicted incarnation is refused for good.
+The least recently active workers are expired, and their delayed retries must not be mistaken for
+new pushes. Incarnations only increase, so one above all expired incarnations is new. Any other
+unknown worker is rejected unless it declares that it never sent the push before. An evicted
+incarnation is rejected permanently.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from paramserver.wire.messages.replication import (
 )
 
 MAX_UNACKED = 4096
-"""Pushes of one worker at most that are not acknowledged."""
+"""Maximum number of unacknowledged pushes per worker."""
 MAX_WORKERS = 1024
-"""Workers that are remembered: as many as a peer has connections."""
+"""Maximum number of workers tracked, equal to a peer's connection limit."""
 MAX_EVICTED = 4096
-"""Evicted incarnations that are remembered by name."""
+"""Maximum number of evicted incarnations tracked individually."""
 NEVER = -1
 
 
 class PushState(NamedTuple):
-    """The slices that a push has reached, as bits: where it is in work, and where it was applied."""
+    """Bitmasks of the slices at which a push is in flight and at which it has been applied."""
 
     in_flight: int = 0
     applied: int = 0
@@ -47,7 +47,7 @@ UNSEEN = PushState()
 @dataclass(slots=True)
 class _Window:
     acknowledged_below: int = 0
-    highest: int = NEVER  # of those applied
+    highest: int = NEVER  # highest applied sequence number
     seen: dict[int, PushState] = field(default_factory=dict)
 
     @property
@@ -56,10 +56,10 @@ class _Window:
 
 
 class DedupLog:
-    """The windows of the workers that pushed to one table; a slice is the bit of its index."""
+    """Per-worker windows of the recent pushes to one table. In bitmasks, bit ``i`` is slice ``i``."""
 
     def __init__(self) -> None:
-        self._windows: dict[PeerId, _Window] = {}  # the last to push is the last one
+        self._windows: dict[PeerId, _Window] = {}  # most recently active last
         self._expired_watermark = NEVER
         self._evicted: dict[PeerId, None] = {}
         self._evicted_watermark = NEVER
@@ -68,35 +68,39 @@ class DedupLog:
         return f"<DedupLog of {len(self._windows)} workers, {len(self._evicted)} evicted>"
 
     def is_evicted(self, worker: PeerId) -> bool:
-        """Return True if this incarnation is remembered as dropped."""
+        """Return True if this worker incarnation is recorded as evicted."""
         return worker in self._evicted
 
     def raise_if_evicted(self, worker: PeerId) -> None:
-        """Raise Evicted if this incarnation is remembered as dropped."""
+        """Raise `Evicted` if this worker incarnation is recorded as evicted."""
         if worker in self._evicted:
-            raise Evicted(f"{worker} was dropped from the run: its pushes are refused")
+            raise Evicted(f"{worker} was evicted from the run: its pushes are rejected")
 
     def check(
         self, worker: PeerId, sequence: int, acknowledged_below: int, *, first: bool = False
     ) -> PushState:
-        """Return where a push was seen, and change nothing; `begin` takes a new one.
+        """Validate a push and return its state, without recording it. `begin` records a new push.
 
-        ``first`` is True if the worker knows that it never sent the push before.
+        Args:
+            worker: The pushing worker.
+            sequence: The push's sequence number.
+            acknowledged_below: The worker has received replies to all pushes below this number.
+            first: True if the worker knows that this push cannot have been applied before.
 
         Raises:
-            Evicted: this incarnation was dropped.
-            StaleSequence: the number is below the worker's window, or beyond it; or the worker may be
-                a forgotten one, which ``detail`` says.
+            Evicted: The worker was evicted.
+            StaleSequence: The sequence number is outside the worker's window, or the worker may
+                have been expired, in which case ``detail["forgotten"]`` is set.
         """
         self.raise_if_evicted(worker)
         window = self._windows.get(worker)
         if window is None:
             if worker.incarnation <= self._evicted_watermark:
-                raise Evicted(f"{worker} may have been dropped from the run: start it again")
+                raise Evicted(f"{worker} may have been evicted from the run: restart it")
             if worker.incarnation <= self._expired_watermark and not first:
                 raise StaleSequence(
-                    f"push {sequence} of {worker} may have been applied before: the worker has not "
-                    "pushed for long, and was forgotten",
+                    f"push {sequence} of {worker} may be a duplicate: the worker was idle for too "
+                    "long, and its deduplication records expired",
                     forgotten=True,
                 )
             window = _Window()
@@ -104,22 +108,23 @@ class DedupLog:
         offset = sequence - below
         if offset < 0:
             raise StaleSequence(
-                f"push {sequence} of {worker} is repeated too late: all below {below} are acknowledged"
+                f"push {sequence} of {worker} is a stale retry: all pushes below {below} are "
+                "acknowledged"
             )
         if offset >= MAX_UNACKED:
             raise StaleSequence(
-                f"push {sequence} of {worker} is {offset} beyond the acknowledged ones: at most "
-                f"{MAX_UNACKED} may be open"
+                f"push {sequence} of {worker} is {offset} ahead of its acknowledged pushes: at "
+                f"most {MAX_UNACKED} may be unacknowledged"
             )
         return window.seen.get(sequence, UNSEEN)
 
     def in_flight(self, worker: PeerId, sequence: int) -> int:
-        """Return the slices at which a push is in work, as bits."""
+        """Return the bitmask of the slices at which a push is in flight."""
         window = self._windows.get(worker)
         return window.seen.get(sequence, UNSEEN).in_flight if window is not None else 0
 
     def begin(self, worker: PeerId, sequence: int, acknowledged_below: int, slices: int) -> None:
-        """Take a push that is new to ``slices``: there it is in work from now on."""
+        """Mark a push as in flight at the slices in the bitmask ``slices``."""
         window = self._windows.pop(worker, None) or _Window()
         self._windows[worker] = window
         if acknowledged_below > window.acknowledged_below:
@@ -133,7 +138,7 @@ class DedupLog:
             self._expire_oldest()
 
     def end(self, worker: PeerId, sequence: int, slices: int, applied: int) -> None:
-        """Note that a push is no longer in work at ``slices``, and that some of them ``applied`` it."""
+        """Mark a push as finished at ``slices`` and as applied at ``applied``; both are bitmasks."""
         window = self._windows[worker]
         seen = window.seen.pop(sequence)
         remaining = PushState(seen.in_flight & ~slices, seen.applied | applied)
@@ -142,12 +147,12 @@ class DedupLog:
         if applied:
             window.highest = max(window.highest, sequence)
         elif window.highest == NEVER and not window.seen:
-            del self._windows[worker]  # nothing came of its only push
+            del self._windows[worker]  # its only push failed
 
-    # Copies
+    # Replication
 
     def apply_entry(self, entry: DedupEntry, index: int) -> None:
-        """Note what another member's ledger has of slice ``index``."""
+        """Merge an entry from another replica's log for slice ``index``."""
         name, incarnation, sequence, acknowledged_below = entry
         worker, bit = PeerId(name, incarnation), 1 << index
         if sequence == EXPIRED_WATERMARK:
@@ -161,7 +166,7 @@ class DedupLog:
             self.end(worker, sequence, bit, bit)
 
     def entries(self, index: int) -> list[DedupEntry]:
-        """Return all that a copy of slice ``index`` needs to recognize repeats, for `apply_entry`."""
+        """Export the entries that another replica of slice ``index`` needs to recognize retries."""
         entries = [
             DedupEntry("", self._expired_watermark, EXPIRED_WATERMARK, 0),
             DedupEntry("", self._evicted_watermark, EVICTED_WATERMARK, 0),
@@ -169,7 +174,7 @@ class DedupLog:
         ]
         for worker, window in self._windows.items():
             below = window.acknowledged_below
-            if below:  # stands for all pushes before
+            if below:  # represents all earlier pushes
                 entries.append(DedupEntry(*worker, below - 1, below))
             entries += [
                 DedupEntry(*worker, sequence, below)
@@ -179,7 +184,7 @@ class DedupLog:
         return entries
 
     def _expire_oldest(self) -> None:
-        """Forget the worker that has not pushed for longest, of those without a push in work."""
+        """Expire the least recently active worker that has no push in flight."""
         for worker, window in self._windows.items():
             if not window.in_flight:
                 del self._windows[worker]
@@ -187,13 +192,13 @@ class DedupLog:
                 return
 
     def drop(self, index: int) -> None:
-        """Forget what slice ``index`` has applied: it is not held here any more."""
+        """Clear the applied flags of slice ``index``, which this shard no longer holds."""
         for window in self._windows.values():
             for sequence, seen in window.seen.items():
                 window.seen[sequence] = seen._replace(applied=seen.applied & ~(1 << index))
 
     def evict(self, worker: PeerId) -> int:
-        """Refuse this incarnation from now on; return the highest sequence taken of it, -1 if none."""
+        """Ban a worker incarnation; return its highest accepted sequence number, or -1."""
         self._evicted[worker] = None
         if len(self._evicted) > MAX_EVICTED:
             oldest = next(iter(self._evicted))

@@ -1,4 +1,4 @@
-"""Jobs: the numerical work of a shard, over arrays alone, so that any thread may do it."""
+"""A shard's numerical operations. They touch only arrays, so they can run on any thread."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from paramserver_kernels.errors import NotFinite
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
 Runners = Mapping[OptimizerSpec, OptimizerRunner]
-"""What applies each optimizer that a job needs."""
+"""The runner for each optimizer that a job needs."""
 
 CHUNK_SIZE = 16384
-"""Elements weighted at a time, which bounds the memory beside a weighted sum."""
+"""Elements processed at a time in float64 arithmetic, which bounds the scratch memory."""
 
 ELEMENTWISE_COST = (3.0, 0.0004)
-"""Microseconds that numpy takes to add, copy or divide an array, and for each float32 in it."""
+"""NumPy's cost of adding, copying or dividing an array, in microseconds: (per call, per float32)."""
 UPDATE_COST = ((7.0, 0.0009), (9.0, 0.002), (20.0, 0.0045))
-"""The same for an update, by optimizers with 0, 1 and 2 state arrays."""
+"""Cost of an update in microseconds, (per call, per float32), for 0, 1 and 2 state arrays."""
 
 
 @dataclass(slots=True)
 class Sum:
-    """Add microbatches to ``total`` in order, each with its examples; if ``first``, they overwrite it.
+    """Add (values, example count) microbatches to ``total`` in order; ``first`` overwrites it.
 
-    If ``total`` is of float64, microbatches are multiplied by their examples. The product of a float32 and
-    fewer than 2^29 examples is exact then, so only the sums of such products lose anything.
+    If ``total`` is float64, each microbatch is weighted by its example count. These products are
+    exact below 2^29 examples, so only the additions round.
     """
 
     total: Floats | Doubles
@@ -40,9 +40,9 @@ class Sum:
 
 @dataclass(slots=True)
 class Average:
-    """Write a weighted sum, divided by its examples and rounded to float32, to ``out``.
+    """Write ``total / examples``, rounded to float32, to ``out``.
 
-    The mean of finite microbatches is finite: it lies between the smallest and the largest.
+    A weighted mean of finite values cannot overflow.
     """
 
     total: Floats | Doubles
@@ -52,10 +52,13 @@ class Average:
 
 @dataclass(slots=True)
 class Updates:
-    """Apply one optimizer to ranges of slices: all of them, or none.
+    """Apply one optimizer to several slice ranges atomically.
 
-    Arrays in ``zeroed`` are set to zero before; an update that is repeated finds them so again. Unless
-    gradients are ``measured``, it is unknown whether they are bounded.
+    Attributes:
+        optimizer: The optimizer.
+        measured: True if the gradient norms were measured, so each update's ``bounded`` is final.
+        updates: One update per range.
+        zeroed: Optimizer state arrays to zero first, also when the operation is retried.
     """
 
     optimizer: OptimizerSpec
@@ -74,9 +77,9 @@ class Copy:
 
 @dataclass(slots=True)
 class Combine:
-    """Write a sum to ``out``, rounded once from float64.
+    """Write a linear combination to ``out``, accumulated in float64 and rounded once.
 
-    A term is an array times its coefficient, and times another array if there is one.
+    Each term is (coefficient, array, optional elementwise factor).
     """
 
     terms: Sequence[tuple[float, Floats, Floats | None]]
@@ -85,9 +88,9 @@ class Combine:
 
 @dataclass(slots=True)
 class Dot:
-    """Add the dot product of two arrays to ``results``.
+    """Append the dot product of two arrays to ``results``.
 
-    It is summed in float64, in an order that depends on the arrays' size alone.
+    It is accumulated in float64, in an order that depends only on the array size.
     """
 
     left: Floats
@@ -99,10 +102,12 @@ Op = Sum | Average | Updates | Copy | Combine | Dot
 
 
 class Job:
-    """Steps in their order. If one lacks memory, the job can be run again, and goes on with it.
+    """A sequence of operations. After an out-of-memory error, `run` resumes at the failed one.
 
-    ``cost`` is the microseconds that it takes in numpy on one core. ``bounded`` is True if all weights
-    that it has written are known to be bounded (`paramserver_kernels.engine.magnitude`).
+    Attributes:
+        cost: Estimated run time with NumPy on one core, in microseconds.
+        bounded: True if all weights written are known to be below the overflow-safe bound of
+            `paramserver_kernels.engine.magnitude`.
     """
 
     def __init__(self, ops: Sequence[Op]) -> None:
@@ -111,14 +116,14 @@ class Job:
         self.bounded = True
 
     def __repr__(self) -> str:
-        return f"<Job of {self.cost:.0f} us, {len(self._remaining)} steps left>"
+        return f"<Job of {self.cost:.0f} us, {len(self._remaining)} operations left>"
 
     def run(self, runners: Runners) -> None:
-        """Do what is left.
+        """Run the remaining operations.
 
         Raises:
-            OutOfMemory, HostOutOfMemory: there is no memory for the next step, which has changed nothing.
-            NotFinite: an update would write NaN or infinity.
+            OutOfMemory, HostOutOfMemory: An operation ran out of memory before changing anything.
+            NotFinite: An operation would produce NaN or infinity.
         """
         while self._remaining:
             match self._remaining[-1]:
@@ -127,7 +132,7 @@ class Job:
                 case Copy(source, target):
                     np.copyto(target, source)
                 case Sum() as op:
-                    with np.errstate(all="ignore"):  # the result is checked
+                    with np.errstate(all="ignore"):  # the result is checked later
                         _add(op)
                 case Average(total, examples, out):
                     with np.errstate(all="ignore"):
@@ -184,7 +189,7 @@ def _add_weighted(total: Floats | Doubles, microbatches: Sequence[tuple[Floats, 
 
 
 def _combine(terms: Sequence[tuple[float, Floats, Floats | None]], out: Floats) -> None:
-    """Raise NotFinite if the sum is beyond float32."""
+    """Compute a linear combination; raise `NotFinite` if it overflows float32."""
     size = min(CHUNK_SIZE, out.size)
     scratch = allocate(4 * size).view(np.float64).reshape(2, size)
     for start in range(0, out.size, CHUNK_SIZE):
@@ -200,11 +205,11 @@ def _combine(terms: Sequence[tuple[float, Floats, Floats | None]], out: Floats) 
                 np.add(total, scaled, out=total)
             np.copyto(piece, total, casting="same_kind")
     if not is_finite(out):
-        raise NotFinite("the sum of vectors holds NaN or infinity")
+        raise NotFinite("the linear combination contains NaN or infinity")
 
 
 def _dot(left: Floats, right: Floats) -> float:
-    """Return a dot product; BLAS would sum in an order that depends on the processor."""
+    """Return a reproducible dot product; the summation order of BLAS depends on the CPU."""
     total = 0.0
     for start in range(0, left.size, CHUNK_SIZE):
         chunk = slice(start, start + CHUNK_SIZE)
@@ -217,6 +222,6 @@ def _update(op: Updates, runners: Runners) -> bool:
         array.fill(0)
     if not op.measured:
         for update in op.updates:
-            # Without state, it takes as long to measure the result.
+            # For a stateless optimizer, checking the result costs no more than this check.
             update.bounded = update.bounded and bool(update.state) and is_bounded(update.gradient)
     return runners[op.optimizer].apply(op.updates)

@@ -1,4 +1,4 @@
-"""The memory of a shard's arrays: what is reserved, and what is spare."""
+"""Array allocation and buffer pooling for a shard."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from paramserver.errors import OutOfMemory
 
 
 def allocate(size: int) -> Floats:
-    """Return a new array of ``size`` elements, uninitialized.
+    """Return an uninitialized, aligned float32 array of ``size`` elements.
 
     Raises:
-        OutOfMemory
+        OutOfMemory: The allocation failed.
     """
     try:
         return aligned(size)
     except MemoryError as error:
         raise OutOfMemory(
-            f"this peer has no memory for {size * 4} more bytes: start another shard, so that each "
-            "holds less"
+            f"this peer cannot allocate {size * 4} more bytes: start another shard to spread the "
+            "slices"
         ) from error
 
 
 def copy_array(values: Floats) -> Floats:
-    """Return a copy of an array, in memory of its own.
+    """Return an aligned copy of an array.
 
     Raises:
-        OutOfMemory
+        OutOfMemory: The allocation failed.
     """
     copy = allocate(values.size)
     copy[:] = values
@@ -35,7 +35,7 @@ def copy_array(values: Floats) -> Floats:
 
 
 class BufferPool:
-    """Arrays of one table's slices that are not in use: ``capacity`` of each size."""
+    """A pool of one table's unused slice buffers, keeping up to ``capacity`` of each size."""
 
     def __init__(self) -> None:
         self.capacity = 0
@@ -48,10 +48,10 @@ class BufferPool:
         return sum(map(len, self._free.values()))
 
     def acquire(self, sizes: Iterable[int]) -> list[Floats]:
-        """Return arrays of so many elements, uninitialized; all or none.
+        """Return one uninitialized array per element count in ``sizes``.
 
         Raises:
-            OutOfMemory
+            OutOfMemory: An allocation failed; the pool is unchanged.
         """
         arrays: list[Floats] = []
         reused: list[Floats] = []
@@ -70,7 +70,7 @@ class BufferPool:
         return arrays
 
     def release(self, array: Floats) -> None:
-        """Take an array that is not read any more."""
+        """Return an array that is no longer read to the pool."""
         free = self._free.setdefault(array.size, [])
         if len(free) < self.capacity:
             free.append(array)

@@ -1,8 +1,8 @@
-"""Pushes: to which slices one is new, what is computed of it, and what is published.
+"""Push handling: deduplicate a push, plan its computation, and publish the result.
 
-A push has an identity, by which its repeats are known: (worker, sequence) in ssp and asp, (step, microbatch)
-in bsp. A push of ssp or asp changes the weights on its own. In bsp the microbatches of a step are summed, and
-the last one to arrive brings the change.
+In SSP and ASP a push is identified by (worker, sequence) and updates the weights on its own. In BSP
+it is identified by (step, microbatch); a step's microbatches are summed, and the last one to arrive
+triggers the update.
 """
 
 from __future__ import annotations
@@ -25,12 +25,14 @@ from paramserver_kernels.errors import NotFinite
 
 
 class PushWork(Work):
-    """A push to slices of a table: all that it is new to take it, or none.
+    """A push to several slices of a table, applied atomically to those that have not seen it.
 
-    ``new`` pairs each of these slices with what was pushed for it. ``duplicates`` counts the slices that
-    took the push before. ``joined`` has those that have it in work, as bits. ``due`` is True if there
-    is something to compute. ``staleness`` counts, for each new slice, the updates between the version
-    that was pulled and this push; bsp has none.
+    Attributes:
+        new: (slice, gradient range) for each slice to which the push is new.
+        duplicates: The number of slices that already have the push.
+        in_flight_mask: Bitmask of the slices still processing an earlier attempt of the push.
+        has_job: True if there is something to compute, so the work must be submitted.
+        staleness: For each new slice, the updates applied since the worker's pull. Empty in BSP.
     """
 
     def __init__(
@@ -41,18 +43,22 @@ class PushWork(Work):
         gradient: Floats,
         norm: float | None = None,
     ) -> None:
-        """Take a push to ``slices``, whose ranges ``gradient`` holds one after another.
+        """Validate and accept a push. A rejected push changes nothing.
 
-        ``norm`` is its Euclidean norm, which proves it finite; None if that was not measured.
-        Nothing is changed if it is refused.
+        Args:
+            table: The target table.
+            message: The request.
+            slices: The target slices.
+            gradient: The slices' concatenated gradient ranges.
+            norm: The gradient's Euclidean norm, which proves it finite; None if not measured.
 
         Raises:
-            BadMessage: there is no such microbatch, or no example in the whole step.
-            Evicted: the worker was dropped.
-            OutOfMemory: there is none for the microbatch.
-            Refused: the table takes no updates, or none of this kind; a slice has no weights, or has
-                not reached the step.
-            StaleSequence: see `paramserver.shard.dedup.DedupLog.check`.
+            BadMessage: The microbatch index is out of range, or a step to average has no examples.
+            Evicted: The worker was evicted.
+            OutOfMemory: The microbatch could not be stored.
+            Rejected: The table is stopped or uses another consistency model, or a slice is
+                uninitialized or has not reached the step.
+            StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
         """
         super().__init__(table, slices)
         self.worker = PeerId(message.worker, message.incarnation)
@@ -60,7 +66,7 @@ class PushWork(Work):
         self._norm = norm
         self.new: list[tuple[Slice, Floats]] = []
         self._new_mask = 0
-        self.duplicates = self.joined = start = 0
+        self.duplicates = self.in_flight_mask = start = 0
         self.staleness: list[int] = []
         self._changes: list[Change] = []
         self._snapshots: list[tuple[Slice, SliceSnapshot]] = []
@@ -70,31 +76,31 @@ class PushWork(Work):
             if seen.applied & bit:
                 self.duplicates += 1
             elif seen.in_flight & bit:
-                self.joined |= bit
+                self.in_flight_mask |= bit
             else:
                 self.new.append((slice_, gradient[start:stop]))
                 self._new_mask |= bit
             start = stop
-        self.due = bool(self.new) and self._accept()
-        table.duplicates += not self.new and not self.joined
+        self.has_job = bool(self.new) and self._accept()
+        table.duplicates += not self.new and not self.in_flight_mask
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.worker}, new to {len(self.new)} slices>"
 
     @abstractmethod
     def _check(self, slices: Sequence[Slice]) -> PushState:
-        """Return which slices have seen the push, or refuse it."""
+        """Validate the push and return which slices have already seen it."""
 
     @abstractmethod
     def _accept(self) -> bool:
-        """Note that the new slices have the push; return True if there is something to compute."""
+        """Record the push at the new slices; return True if there is something to compute."""
 
     @abstractmethod
     def _plan(self) -> tuple[list[Sum], list[Change]]:
-        """Return the sums to make, and the changes that follow."""
+        """Return the microbatch sums to compute and the weight changes that follow them."""
 
     def prepare(self) -> Job:
-        """Return the job that sums microbatches, and makes the next versions and the copies due with them."""
+        """Return the job that sums microbatches, updates the weights and takes requested snapshots."""
         sums, self._changes = self._plan()
         ops: list[Op] = [*sums, *update_ops(self.table, self._changes)]
         for change in self._changes:
@@ -106,7 +112,7 @@ class PushWork(Work):
         return Job(ops)
 
     def finish(self, job: Job) -> None:
-        """Publish the next version of all slices at once."""
+        """Publish the new weights of all slices atomically, and append the change for replication."""
         for change in self._changes:
             change.slice.publish(change.out, bounded=job.bounded)
         for slice_, snapshot in self._snapshots:
@@ -117,26 +123,25 @@ class PushWork(Work):
             )
 
     def _dedup_entry(self) -> DedupEntry | None:
-        """Return what other members' ledgers have to know of the push."""
+        """Return the entry by which backups recognize retries of this push, if they need one."""
         return None
 
 
 class SequencedPush(PushWork):
-    """A push of ssp or asp, named by (worker, sequence); the table's ledger knows its repeats."""
+    """An SSP or ASP push, deduplicated by (worker, sequence) in the table's `DedupLog`."""
 
     _message: Push
 
-    def has_ended(self) -> bool:
-        """Return True if the push is no longer in work at the slices that had it in work."""
+    def original_finished(self) -> bool:
+        """Return True once the earlier attempt that this retry duplicates is no longer in flight."""
         in_flight = self.table.dedup.in_flight(self.worker, self._message.sequence)
-        return not in_flight & self.joined
+        return not in_flight & self.in_flight_mask
 
     def _check(self, slices: Sequence[Slice]) -> PushState:
         push, table = self._message, self.table
         if table.has_steps:
             raise Rejected(
-                f"table {table.name!r} is updated in steps (bsp): push it a microbatch of one, by "
-                "push_microbatch()"
+                f"table {table.name!r} uses BSP: call push_microbatch() instead of push()"
             )
         return table.dedup.check(
             self.worker, push.sequence, push.acknowledged_below, first=push.first
@@ -148,14 +153,14 @@ class SequencedPush(PushWork):
         return True
 
     def _plan(self) -> tuple[list[Sum], list[Change]]:
-        outputs = self.table.pool.acquire([slice_.size for slice_, _ in self.new])
+        outputs = self.table.buffers.acquire([slice_.size for slice_, _ in self.new])
         return [], [
             Change(slice_, gradient, self._message.scale, self._norm, out)
             for (slice_, gradient), out in zip(self.new, outputs, strict=True)
         ]
 
     def finish(self, job: Job) -> None:
-        """Publish the next versions, and note which slices have applied the push."""
+        """Publish the new weights, and record the push as applied along with its staleness."""
         table = self.table
         pulled = {ref.slice: ref.n for ref in self._message.slices}
         self.staleness = [max(slice_.n - pulled[slice_.index], 0) for slice_, _ in self.new]
@@ -170,15 +175,15 @@ class SequencedPush(PushWork):
         return DedupEntry(*self.worker, push.sequence, push.acknowledged_below)
 
     def fail(self, error: Exception) -> ParamserverError:
-        """Take the push back: a retry is new again."""
+        """Roll the push back, so that a retry is treated as new."""
         for change in self._changes:
-            self.table.pool.release(change.out)
+            self.table.buffers.release(change.out)
         self.table.rejected += 1
         self._end(())
         if isinstance(error, Rejected):
             return super().fail(error)
         kind = NonFinite if isinstance(error, NotFinite) else OutOfMemory
-        return kind(f"the push of {self.worker} to table {self.table.name!r}: {error}")
+        return kind(f"push from {self.worker} to table {self.table.name!r} failed: {error}")
 
     def _end(self, applied: Iterable[Slice]) -> None:
         sequence = self._message.sequence
@@ -186,10 +191,10 @@ class SequencedPush(PushWork):
 
 
 class MicrobatchPush(PushWork):
-    """A microbatch of a step of bsp, named by (step, microbatch).
+    """A BSP microbatch, deduplicated by (step, microbatch).
 
-    The first copy of a microbatch counts. A microbatch of a step that is closed is a repeat. The worker is told
-    that the shard holds the microbatch, and does not bring it again, so the work is patient.
+    The first arrival counts; later ones, and microbatches of closed steps, are duplicates. The
+    worker does not resend an accepted microbatch, so the work is retried if memory runs out.
     """
 
     retry_on_oom = True
@@ -200,17 +205,19 @@ class MicrobatchPush(PushWork):
         table.dedup.raise_if_evicted(self.worker)
         if not table.has_steps:
             raise Rejected(
-                f"table {table.name!r} takes whole updates ({table.spec.consistency}), not microbatches of "
-                "a step: push them by push()"
+                f"table {table.name!r} uses {table.spec.consistency.upper()}: call push() instead "
+                "of push_microbatch()"
             )
         if push.microbatch >= table.spec.microbatches:
             raise BadMessage(
-                f"microbatch {push.microbatch} of a step that has {table.spec.microbatches}"
+                f"microbatch {push.microbatch} is out of range: a step has "
+                f"{table.spec.microbatches}"
             )
         for slice_ in slices:
             if push.step > slice_.step:
                 raise Rejected(
-                    f"a push for step {push.step} to slice {slice_.name} which is at {slice_.step}"
+                    f"cannot push step {push.step} to slice {slice_.name}, which is at step "
+                    f"{slice_.step}"
                 )
         return PushState(
             applied=_bitmask(
@@ -230,16 +237,14 @@ class MicrobatchPush(PushWork):
         if table.spec.combine == "mean" and not all(
             slice_.microbatches.examples + push.examples for slice_ in closing
         ):
-            raise BadMessage(
-                f"the microbatches of a step of table {table.name!r} have no example: no mean"
-            )
+            raise BadMessage(f"cannot average a step of table {table.name!r}: it has no examples")
         for slice_ in closing:
             slice_.free_previous()
         has_solver = table.spec.combine == "solver"
-        outputs = table.pool.acquire(slice_.size for slice_ in closing) if not has_solver else ()
-        # All memory is there: from here on nothing can fail.
+        outputs = table.buffers.acquire(slice_.size for slice_ in closing) if not has_solver else ()
+        # All allocations succeeded, so nothing below can fail.
         self._closing = [*zip(closing, outputs, strict=True)] if not has_solver else []
-        self._solved = closing if has_solver else []
+        self._solver_slices = closing if has_solver else []
         self._sums = [item for _, item in prepared if isinstance(item, Sum)]
         for slice_, item in prepared:
             slice_.microbatches.add(push.microbatch, item, push.examples, self._norm or 0.0)
@@ -263,25 +268,25 @@ class MicrobatchPush(PushWork):
         return self._sums, changes
 
     def finish(self, job: Job) -> None:
-        """Publish the next version; a solver makes it, from the gradient that it gets here."""
+        """Publish the new weights or, for a solver's table, store the step's summed gradient."""
         super().finish(job)
-        for slice_ in self._solved:
+        for slice_ in self._solver_slices:
             slice_.vectors.set_gradient(slice_.step, cast(Floats, slice_.microbatches.total))
             record_vectors(self.table, slice_)
-        self.wakes_waiters |= bool(self._solved)
+        self.wakes_waiters |= bool(self._solver_slices)
 
     def fail(self, error: Exception) -> ParamserverError:
-        """Stop the table if the step has overflowed: its microbatches cannot be taken back."""
+        """Stop the table if the step overflowed, because summed microbatches cannot be rolled back."""
         if isinstance(error, NotFinite):
             error = self.table.stopped = NonFinite(
-                f"step {self._message.step} of table {self.table.name!r} has overflowed, though each "
-                "of its microbatches was finite: lower the learning rate"
+                f"step {self._message.step} of table {self.table.name!r} overflowed although each "
+                "microbatch was finite: lower the learning rate"
             )
         return super().fail(error)
 
 
 def _bitmask(slices: Iterable[Slice]) -> int:
-    """Return slices as bits, as the ledger has them."""
+    """Return a bitmask in which the bit of each slice's index is set."""
     bits = 0
     for slice_ in slices:
         bits |= 1 << slice_.index

@@ -1,4 +1,4 @@
-"""The shard's service: answers pulls, pushes and captures of the slices that the map gives it."""
+"""The shard's request handlers: pulls, pushes, solver vectors, checkpoints and evictions."""
 
 from __future__ import annotations
 
@@ -53,14 +53,21 @@ from paramserver_kernels.engine.magnitude import euclidean_norm
 from paramserver_kernels.optimizer import state_count
 
 MAX_INLINE_NORM_SIZE = 1 << 20
-"""Elements at most that are measured on the event loop: some 0.2 ms."""
+"""Largest array, in elements, whose norm is computed on the event loop (about 0.2 ms)."""
 
 Responder = Callable[[bool], HandlerResult]
-"""Answers a request; it is told whether what the request waited for is there."""
+"""Builds a response, given whether the awaited condition was met before the long poll timed out."""
 
 
 class Shard:
-    """Serves the slices of one peer. ``wait`` is the seconds that a request may be kept waiting."""
+    """Serves the slices of which this peer is the primary.
+
+    Args:
+        me: This peer.
+        applier: Executes updates.
+        store: The tables and slices.
+        wait: Long-poll timeout in seconds: how long a request may wait for a condition.
+    """
 
     def __init__(self, me: PeerId, applier: Applier, store: SliceStore, *, wait: float) -> None:
         self._me = me
@@ -73,11 +80,11 @@ class Shard:
 
     @property
     def handlers(self) -> dict[type, Handler]:
-        """The handlers of this service, by message."""
+        """This service's request handlers by message type."""
         return collect_handlers(self)
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
-        """Hold the slices that a map gives this peer, and no others."""
+        """Hold exactly the slices whose primary is this peer in ``cluster_map``."""
         assigned = cluster_map.primary_slices(*self._me)
         for name, entry in cluster_map.tables.items():
             indices = assigned.get(name, [])
@@ -93,7 +100,7 @@ class Shard:
         self._applier.published.notify()
 
     def _table(self, request: Request[object], name: str) -> ShardTable:
-        """Return the table that a request means; another attempt's of the same name is none."""
+        """Return the table that a request addresses; raise `WrongAttempt` if its attempt differs."""
         table = self._store.table(name)
         if request.attempt != table.attempt:
             raise WrongAttempt(
@@ -111,16 +118,16 @@ class Shard:
     def _reply_when(
         self, table: ShardTable, ready: Callable[[], bool], reply: Responder
     ) -> HandlerResult:
-        """Answer once updates have brought what a request waits for: at once if that is there."""
+        """Reply synchronously if ``ready()`` is True, otherwise after a long poll."""
         return reply(True) if ready() else self._wait_and_reply(table, ready, reply)
 
     async def _wait_and_reply(
         self, table: ShardTable, ready: Callable[[], bool], reply: Responder
     ) -> Response:
-        """Wait as long as a request may, and answer, whether it is there or not.
+        """Wait for ``ready()`` up to the long-poll timeout, then reply either way.
 
         Raises:
-            Refused: it is not, and the table takes no more updates.
+            Rejected: The condition is not met and the table is stopped.
         """
         published = self._applier.published
         await published.until(lambda: ready() or table.stopped is not None, self._wait)
@@ -132,13 +139,13 @@ class Shard:
     def _reply_when_committed(
         self, table: ShardTable, slices: Sequence[Slice], reply: Callable[[], Response]
     ) -> HandlerResult:
-        """Answer once every copy of some slices holds what they hold now."""
+        """Reply once the slices' current changes are committed on all replicas."""
         if table.replication is None:
             return reply()
 
         def respond(committed: bool) -> Response:
             if not committed:
-                raise NotReady(f"other copies of table {table.name!r} do not answer: ask again")
+                raise NotReady(f"the backups of table {table.name!r} are not responding: retry")
             return reply()
 
         return self._reply_when(table, table.replication.commit_condition(slices), respond)
@@ -169,10 +176,7 @@ class Shard:
     async def _pull_with_lease(
         self, replication: TableReplication, slices: Sequence[Slice]
     ) -> Response:
-        """Answer a pull once no other peer can have served the slices for long.
-
-        An error that stopped the table does not matter: its weights can still be pulled.
-        """
+        """Reply to a pull once all slices hold a read lease. Stopped tables serve pulls too."""
         published = self._applier.published
         ready = await published.until(lambda: replication.has_read_lease(slices), self._wait)
         return _pull_reply(slices if ready else (), None, ready=ready)
@@ -182,26 +186,26 @@ class Shard:
     def _body(self, request: Request[object], slices: Sequence[Slice]) -> Floats:
         expected = sum([slice_.size for slice_ in slices]) * 4
         if len(request.body) != expected:
-            raise BadMessage(f"the body has {len(request.body)} bytes, the slices take {expected}")
+            raise BadMessage(f"the body has {len(request.body)} bytes, expected {expected}")
         return np.frombuffer(request.body, dtype=np.float32)
 
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
         table, slices = self._find(request, request.message.table, request.message.slices)
         push = SequencedPush(table, request.message, slices, self._body(request, slices))
-        if push.due:
+        if push.has_job:
             done = self._applier.submit(push, request.keep().release)
             if done.done():
                 return self._applied(push, slices, done)
             return self._applied_later(push, slices, done)
-        if not push.joined:
+        if not push.in_flight_mask:
             return self._reply_when_committed(
                 table, slices, lambda: _push_reply(push, committed=True)
             )
-        # The push is in work: once that has ended, this repeat finds it applied, or is new again.
+        # An earlier attempt is in flight. Once it ends, this retry is either a duplicate or new.
         return self._wait_and_reply(
             table,
-            push.has_ended,
+            push.original_finished,
             lambda ended: self._push(request) if ended else _push_reply(push, committed=False),
         )
 
@@ -218,7 +222,7 @@ class Shard:
         if isinstance(error := done.exception(), ParamserverError):
             raise self._rejection(str(error)) if isinstance(error, NonFinite) else error.copy()
         return self._reply_when_committed(
-            push.table, slices, lambda: _push_reply(push, committed=not push.joined)
+            push.table, slices, lambda: _push_reply(push, committed=not push.in_flight_mask)
         )
 
     @handles(PushMicrobatch)
@@ -232,31 +236,31 @@ class Shard:
     async def _push_large_microbatch(
         self, request: Request[PushMicrobatch], microbatch: Floats
     ) -> Response:
-        """Measure a microbatch beside the event loop, and take it."""
+        """Compute a microbatch's norm in an executor, then accept the microbatch."""
         norm = await asyncio.get_running_loop().run_in_executor(None, euclidean_norm, microbatch)
         return await await_response(self._accept_microbatch(request, microbatch, norm))
 
     def _accept_microbatch(
         self, request: Request[PushMicrobatch], microbatch: Floats, norm: float
     ) -> HandlerResult:
-        """Take a microbatch, say that it is held, and answer once its step has closed."""
+        """Accept a microbatch, send an interim acknowledgment, and reply when its step commits."""
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         if math.isnan(norm):
             table.rejected += 1
             raise self._rejection(
-                f"microbatch {message.microbatch} of step {message.step} for table {table.name!r}, pushed by "
-                f"{message.worker}, holds NaN or infinity"
+                f"microbatch {message.microbatch} of step {message.step} for table "
+                f"{table.name!r}, pushed by {message.worker}, contains NaN or infinity"
             )
         push = MicrobatchPush(table, message, slices, microbatch, norm)
         release = request.keep().release
         try:
             request.interim(MicrobatchAccepted(step=message.step, microbatch=message.microbatch))
         finally:
-            if push.due:
+            if push.has_job:
                 self._applier.submit(push, release)
             else:
-                release()  # a microbatch that waits holds no memory that an earlier one may need
+                release()  # it was copied; an earlier microbatch may need the receive buffer
         return self._reply_when(
             table,
             lambda: all(
@@ -272,7 +276,7 @@ class Shard:
         )
 
     def _rejection(self, reason: str) -> NonFinite:
-        return NonFinite(f"{reason}: {self._me.name} applied none of it")
+        return NonFinite(f"{reason}: {self._me.name} did not apply it")
 
     @handles(Initialize)
     def _initialize(self, request: Request[Initialize]) -> HandlerResult:
@@ -295,7 +299,9 @@ class Shard:
         await self._applier.submit(work, request.keep().release)
 
         def reply() -> Response:
-            return Response(ComputeReply(work.dots), [array.data.cast("B") for array in work.get])
+            return Response(
+                ComputeReply(work.dots), [array.data.cast("B") for array in work.output]
+            )
 
         return await await_response(self._reply_when_committed(table, slices, reply))
 
@@ -308,8 +314,8 @@ class Shard:
         work = snapshots.SnapshotWork(table, slices, message.step)
         pending = work.snapshots
         try:
-            if work.due:
-                self._applier.submit(work)  # it may wait long, behind a step that lacks memory
+            if work.has_job:
+                self._applier.submit(work)  # not awaited: it may queue behind a stalled step
             return await self._wait_and_reply(
                 table,
                 lambda: all(snapshot.done for snapshot in pending),
@@ -354,7 +360,7 @@ class Shard:
 
 
 def _pull_reply(slices: Sequence[Slice], step: int | None, *, ready: bool) -> Response:
-    """Answer with the current weights, in bsp those of ``step`` if they are still here."""
+    """Build a reply with the committed weights; in BSP, those of ``step`` if still retained."""
     versions, body, unpin = _pin(slices, step)
     return Response(PullReply(ready=ready, versions=versions), body, on_sent=unpin)
 
@@ -362,7 +368,7 @@ def _pull_reply(slices: Sequence[Slice], step: int | None, *, ready: bool) -> Re
 def _pin(
     slices: Sequence[Slice], step: int | None
 ) -> tuple[list[SliceVersion], list[memoryview], Callable[[], None]]:
-    """Return versions and weights of slices, unchanged until the function that comes last is called."""
+    """Pin the slices' weights; return their versions, their buffers and an unpin callback."""
     pinned = [(slice_, slice_.pin(step)) for slice_ in slices]
 
     def unpin() -> None:
@@ -378,9 +384,9 @@ def _pin(
 def _push_reply(
     push: PushWork, *, committed: bool, returned: Sequence[Slice] = (), step: int | None = None
 ) -> Response:
-    """Answer a push, with the weights of ``step`` of the slices for which they are ``returned``.
+    """Build a push reply that includes the weights of the ``returned`` slices at ``step``.
 
-    Staleness is that of the slices which have applied the push now.
+    The staleness covers only the slices to which the push was new.
     """
     versions, body, unpin = _pin(returned, step)
     reply = PushReply(committed, push.duplicates, sum(push.staleness), len(push.new), versions)
@@ -388,7 +394,7 @@ def _push_reply(
 
 
 def _capture_reply(snapshots: Sequence[SliceSnapshot], *, ready: bool) -> Response:
-    """Answer with copies: the weights of all slices, then each optimizer state."""
+    """Build a reply with the weights of all slices, followed by each optimizer state array."""
     arrays = zip(*(snapshot.arrays for snapshot in snapshots), strict=True)
     body = [array.data.cast("B") for group in arrays for array in group]
     return Response(

@@ -1,4 +1,4 @@
-"""A slice of the weights: its numbered versions, its optimizer state, and the step it is at."""
+"""A slice of a table: its weight versions, optimizer state and BSP step."""
 
 from __future__ import annotations
 
@@ -13,9 +13,14 @@ from paramserver.shard.vectors import Vectors
 
 
 class Weights:
-    """One published version of a slice: immutable, with ``n`` updates in it.
+    """One immutable version of a slice's weights.
 
-    In bsp it is as of the beginning of ``step``. Pulls pin it while they send it.
+    Attributes:
+        array: The weights.
+        n: The number of updates applied.
+        step: The BSP step that starts from these weights.
+        pins: The number of readers; the array is not reused while it is pinned.
+        retired: True if superseded; the array returns to the buffer pool once it is unpinned.
     """
 
     __slots__ = ("array", "n", "pins", "retired", "step")
@@ -33,9 +38,13 @@ class Weights:
 
 @dataclass(slots=True)
 class SliceSnapshot:
-    """A copy of a slice for a checkpoint, complete if ``done``: weights, then each optimizer state.
+    """A copy of a slice for a checkpoint.
 
-    In bsp it is as of the beginning of ``step``. ``n`` counts the updates that it holds.
+    Attributes:
+        step: The BSP step at whose start the snapshot is taken.
+        arrays: The weights, followed by the optimizer state.
+        n: The number of updates applied.
+        done: True once the arrays are filled.
     """
 
     step: int
@@ -45,11 +54,19 @@ class SliceSnapshot:
 
 
 class MicrobatchSum:
-    """The sum of the microbatches of a slice's step in bsp; there are ``count``, or 0 without steps.
+    """Accumulates one slice's microbatches of a BSP step in index order, for reproducibility.
 
-    ``summed`` counts the microbatches that are in the sum, or in a job that adds them. Others wait for an
-    earlier one. So a microbatch is known from one number and the few that wait. ``norm`` is no less than the
-    Euclidean norm of the sum. A sum that is ``owns_total`` has its memory for itself.
+    Microbatches that arrive out of order are buffered until their predecessors arrive.
+
+    Attributes:
+        size: The number of elements in the slice.
+        count: Microbatches per step; 0 in SSP and ASP.
+        weighted: True to weight microbatches by their example counts, in float64.
+        owns_total: True if each step's sum needs its own buffer, because a solver keeps it.
+        total: The running sum.
+        summed: The number of microbatches in the sum or in a queued job that adds them.
+        examples: The number of examples received in this step.
+        norm: An upper bound on the sum's Euclidean norm.
     """
 
     def __init__(self, size: int, count: int, *, weighted: bool, owns_total: bool = False) -> None:
@@ -64,24 +81,26 @@ class MicrobatchSum:
         self._pending: dict[int, tuple[Floats, int]] = {}
 
     def __repr__(self) -> str:
-        return f"<MicrobatchSum: {self.summed} of {self.count}, {len(self._pending)} wait>"
+        return f"<MicrobatchSum: {self.summed} of {self.count}, {len(self._pending)} pending>"
 
     def contains(self, microbatch: int) -> bool:
-        """Return True if a microbatch is here."""
+        """Return True if this microbatch of the current step has arrived."""
         return microbatch < self.summed or microbatch in self._pending
 
     @property
     def is_complete(self) -> bool:
-        """True if all microbatches are here."""
+        """True if all microbatches of the current step have arrived."""
         return 0 < self.count == self.summed
 
     def prepare(self, microbatch: int, values: Floats, examples: int) -> Sum | Floats:
-        """Return the sum that a microbatch makes possible, or else a copy of it; nothing is changed.
+        """Allocate what `add` needs for a microbatch, without changing any state.
 
-        A microbatch that must wait is copied, so that it never holds the memory that an earlier one needs.
+        Returns:
+            The `Sum` operation that the microbatch unblocks or, if it is out of order, a copy of
+            it. The copy frees the receive buffer, which an earlier microbatch may need.
 
         Raises:
-            OutOfMemory
+            OutOfMemory: An allocation failed.
         """
         if microbatch != self.summed:
             copy = allocate(self.size)
@@ -89,7 +108,7 @@ class MicrobatchSum:
             return copy
         microbatches = [(values, examples)]
         if self._aliases_request:
-            return Sum(values, microbatches, first=True)  # it is its own sum
+            return Sum(values, microbatches, first=True)  # no copy needed
         while (pending := self._pending.get(microbatch + len(microbatches))) is not None:
             microbatches.append(pending)
         total = self.total
@@ -101,15 +120,15 @@ class MicrobatchSum:
 
     @property
     def _aliases_request(self) -> bool:
-        """True if the only microbatch is the sum, in the memory of its request."""
+        """True if a step has one microbatch, whose request buffer serves as the sum."""
         return self.count == 1 and not self.weighted and not self.owns_total
 
     def completes(self, prepared: Sum | Floats) -> bool:
-        """Return True if a microbatch, as it was prepared, is the last one that was missing."""
+        """Return True if the microbatch that `prepare` returned completes the step."""
         return isinstance(prepared, Sum) and self.summed + len(prepared.microbatches) == self.count
 
     def add(self, microbatch: int, prepared: Sum | Floats, examples: int, norm: float) -> None:
-        """Take a microbatch as it was prepared."""
+        """Record a microbatch, given the result of `prepare`."""
         self.examples += examples
         self.norm += norm
         if not isinstance(prepared, Sum):
@@ -121,26 +140,32 @@ class MicrobatchSum:
             del self._pending[index]
 
     def reset(self) -> None:
-        """Begin the next step, with the memory of this one's sum."""
+        """Start the next step, reusing the sum's buffer where possible."""
         if self._aliases_request or self.owns_total:
-            self.total = None  # it was the request's, or it is a vector
+            self.total = None  # the buffer belongs to the request or to the solver
         self.summed = self.examples = 0
         self.norm = 0.0
 
 
 class Slice:
-    """One slice as its primary holds it, under chain version ``chain_version``.
+    """A contiguous range of a table, as stored on its primary.
 
-    Weights are never changed in place. An update reads the ``current`` version and writes the next into
-    another array; `publish` makes that the current one, with the next number ``n``. Readers keep the
-    version that they pinned. The optimizer's ``state`` belongs to the update in work, of which there is
-    one at most; `writable_state` returns it. ``bounded`` is True if weights and state are known to be
-    (`paramserver_kernels.engine.magnitude`).
+    Weights are copy-on-write: an update reads ``current`` and writes a new array, which `publish`
+    installs. Readers keep the version that they pinned. At most one update runs at a time, and it
+    modifies the optimizer state in place. In BSP, each update closes a step.
 
-    Readers get the version that is ``committed``: the current one. If the slice is ``replicated``, other peers
-    have copies of it, and `commit` tells what they hold.
-
-    In bsp, an update closes a step. ``microbatches`` are those of the present one.
+    Attributes:
+        chain_version: The version of the slice's chain.
+        microbatches: The microbatches of the current BSP step.
+        n: The number of updates applied.
+        step: The current BSP step.
+        current: The newest weights; None before initialization.
+        committed: The weights that readers see. They lag ``current`` until replicated.
+        replicated: True if the replication layer calls `commit`; otherwise `publish` does.
+        state: The optimizer state arrays.
+        vectors: The solver vectors.
+        bounded: True if the weights and state are known to be below the overflow-safe bound of
+            `paramserver_kernels.engine.magnitude`.
     """
 
     def __init__(
@@ -149,7 +174,7 @@ class Slice:
         index: int,
         size: int,
         chain_version: int,
-        pool: BufferPool,
+        buffers: BufferPool,
         microbatches: MicrobatchSum,
     ) -> None:
         self.name = name
@@ -168,20 +193,20 @@ class Slice:
         self._state_pins = 0
         self._previous: Weights | None = None
         self._snapshot_request: SliceSnapshot | None = None
-        self._spares = pool
+        self._buffers = buffers
 
     def __repr__(self) -> str:
         return f"<Slice {self.name} of {self.size}, chain_version {self.chain_version}, {self.current}>"
 
     @property
     def weights(self) -> Weights:
-        """The current version, of a slice that has weights."""
+        """The current weights. The slice must be initialized."""
         assert self.current is not None
         return self.current
 
     @property
     def closed_steps(self) -> int:
-        """The steps of which all microbatches are here, or the gradient that a solver gets of them."""
+        """The number of BSP steps whose microbatches have all arrived, even if not yet applied."""
         return max(self.step + self.microbatches.is_complete, self.vectors.closed_steps)
 
     # Versions
@@ -196,9 +221,15 @@ class Slice:
         previous: Floats | None = None,
         shared: bool = False,
     ) -> None:
-        """Set the first version, with ``n`` updates in it, and that of bsp's step before.
+        """Initialize the slice from initial weights, a checkpoint or a backup.
 
-        Arrays that are ``shared`` are never written to.
+        Args:
+            weights: The weights.
+            state: The optimizer state arrays.
+            n: The number of updates applied to ``weights``.
+            step: The BSP step that starts from ``weights``.
+            previous: The previous BSP step's weights, if available.
+            shared: True if the arrays must never be written to or reused.
         """
         assert self.current is None
         self.n, self.step, self.state = n, step, state
@@ -212,7 +243,7 @@ class Slice:
             self.committed = self.current
 
     def publish(self, array: Floats, *, bounded: bool) -> None:
-        """Make ``array`` the current version: the next number, and in bsp the next step."""
+        """Install ``array`` as the current weights, advancing the update count and the BSP step."""
         old = self.weights
         self.n += 1
         self.step += self.microbatches.count > 0
@@ -227,25 +258,24 @@ class Slice:
             self.commit(self.current)
 
     def commit(self, version: Weights) -> None:
-        """Give readers this version from now on."""
+        """Make ``version`` the weights that readers see."""
         old, self.committed = self.committed, version
         version.retired = False
         if old is not None and old is not version and not self.microbatches.count:
             self._retire(old)
 
     def free_previous(self) -> None:
-        """Free the previous step's weights, once all microbatches of the present step are there.
+        """Free the previous step's weights, once all microbatches of the current step have arrived.
 
-        The microbatches prove that every slice has finished the previous step. Until then its weights are
-        kept: a worker may die after its microbatch has reached this slice and before it has reached another.
-        The worker that computes the microbatch again needs the same weights.
+        Their arrival proves that every slice finished the previous step. Until then, a worker may
+        have died after pushing to only some slices, and its replacement needs the same weights.
         """
         old, self._previous = self._previous, None
-        if old is not None and old is not self.committed:  # other members may lack the newer one
+        if old is not None and old is not self.committed:  # readers need it until the next commit
             self._retire(old)
 
     def pin(self, step: int | None = None) -> Weights:
-        """Pin the version that is shown, or the previous one if that is as of bsp's ``step``."""
+        """Pin and return the committed weights, or the previous version if that is for ``step``."""
         version, previous = self.committed, self._previous
         assert version is not None
         if previous is not None and previous.step == step:
@@ -254,7 +284,7 @@ class Slice:
         return version
 
     def pin_newest(self, *, with_previous: bool) -> list[Weights]:
-        """Pin the current version, shown or not, and perhaps that of bsp's step before."""
+        """Pin and return the current weights, committed or not, and optionally the previous step's."""
         pinned = [self.weights]
         if with_previous and self._previous is not None:
             pinned.append(self._previous)
@@ -263,27 +293,27 @@ class Slice:
         return pinned
 
     def unpin(self, version: Weights) -> None:
-        """Let a pinned version go; the array of a retired one becomes a spare."""
+        """Unpin a version. A retired version's array returns to the buffer pool with the last pin."""
         version.pins -= 1
         if version.retired:
             self._retire(version)
 
-    # The optimizer's state
+    # Optimizer state
 
     def pin_state(self) -> tuple[Floats, ...]:
-        """Return the state for a reader, unchanged until `unpin_state` is called with it."""
+        """Return the optimizer state, which stays unchanged until `unpin_state` is called."""
         self._state_pins += 1
         return self.state
 
     def unpin_state(self, state: tuple[Floats, ...]) -> None:
-        """Let a lent state go."""
+        """Release optimizer state that `pin_state` returned."""
         self._state_pins -= state is self.state
 
     def writable_state(self) -> tuple[Floats, ...]:
-        """Return the state for an update, which changes it in place: a copy, if it is lent.
+        """Return the optimizer state for an in-place update, copying it first if it is pinned.
 
         Raises:
-            OutOfMemory
+            OutOfMemory: The copy could not be allocated.
         """
         if self._state_pins:
             self.state, self._state_pins = tuple(map(copy_array, self.state)), 0
@@ -292,25 +322,25 @@ class Slice:
     def _retire(self, version: Weights) -> None:
         version.retired = True
         if not version.pins:
-            self._spares.release(version.array)
+            self._buffers.release(version.array)
 
-    # Copies
+    # Snapshots
 
     def request_snapshot(self, snapshot: SliceSnapshot) -> None:
-        """Have the update that begins the copy's step make it; a later request replaces it."""
+        """Request a snapshot from the update that starts its step, replacing any earlier request."""
         self._snapshot_request = snapshot
 
     def cancel_snapshot(self, snapshot: SliceSnapshot) -> None:
-        """Do not make a copy that nothing waits for any more."""
+        """Cancel the request for ``snapshot`` if it is still pending."""
         if self._snapshot_request is snapshot:
             self._snapshot_request = None
 
     def requested_snapshot(self) -> SliceSnapshot | None:
-        """Return the copy to make as of the next step, if one was asked for."""
+        """Return the snapshot requested for the start of the next step, if any."""
         snapshot = self._snapshot_request
         return snapshot if snapshot is not None and snapshot.step == self.step + 1 else None
 
     def snapshot_ops(self, snapshot: SliceSnapshot, weights: Floats | None = None) -> list[Copy]:
-        """Return the steps that copy ``weights``, by default the current ones, and the state."""
+        """Return operations that copy ``weights`` (default: current) and the state to a snapshot."""
         source = self.weights.array if weights is None else weights
         return [*map(Copy, (source, *self.state), snapshot.arrays)]

@@ -1,4 +1,4 @@
-"""Copies of slices: taken for checkpoints, restored from them, and first weights."""
+"""Takes and restores checkpoint snapshots of slices, and sets initial weights."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from paramserver_kernels.optimizer import state_count
 
 
 class SnapshotWork(Work):
-    """Copies slices with their optimizer state: as of the beginning of ``step`` in bsp, else now.
+    """Snapshots the weights and optimizer state of slices: at the start of a BSP step, or now.
 
-    Slices that have yet to reach the step make their copies then. The others are ``due`` at once.
+    Slices that have not reached the step are snapshotted by the update that starts it.
     """
 
     def __init__(self, table: ShardTable, slices: Sequence[Slice], step: int | None) -> None:
-        """Reserve the memory, and ask the slices.
+        """Allocate the snapshots, and register them with the slices that are not at ``step`` yet.
 
         Raises:
-            OutOfMemory
-            Refused: the step has passed, or the table has none; there are no weights.
+            OutOfMemory: An allocation failed.
+            Rejected: The step has passed, the table is not BSP, or a slice is uninitialized.
         """
         super().__init__(table, slices)
         if step is not None:
@@ -35,7 +35,7 @@ class SnapshotWork(Work):
         for slice_ in slices:
             if step is not None and slice_.closed_steps > step:
                 raise Rejected(
-                    f"slice {slice_.name} is at step {slice_.closed_steps}, beyond {step}"
+                    f"slice {slice_.name} is at step {slice_.closed_steps}, past step {step}"
                 )
         self.snapshots = [
             SliceSnapshot(
@@ -53,24 +53,24 @@ class SnapshotWork(Work):
                 slice_.request_snapshot(snapshot)
 
     @property
-    def due(self) -> bool:
-        """True if there is something to copy before the step begins."""
+    def has_job(self) -> bool:
+        """True if some slices are already at the step, so the work must be submitted."""
         return bool(self._immediate)
 
     def cancel(self) -> None:
-        """Make no more copies, and free their memory: nothing waits for them any more."""
+        """Cancel the pending snapshots and release their memory."""
         for slice_, snapshot in zip(self._slices, self.snapshots, strict=True):
             slice_.cancel_snapshot(snapshot)
         self.snapshots, self._immediate = [], []
 
     def prepare(self) -> Job:
-        """Return the job that copies the slices which are at the step."""
+        """Return the job that copies the slices that are already at the step."""
         return Job(
             [op for slice_, snapshot in self._immediate for op in slice_.snapshot_ops(snapshot)]
         )
 
     def finish(self, job: Job) -> None:
-        """Note that these copies are complete."""
+        """Mark the copied snapshots as done."""
         for slice_, snapshot in self._immediate:
             snapshot.n, snapshot.done = slice_.n, True
 
@@ -78,24 +78,33 @@ class SnapshotWork(Work):
 def restore(
     table: ShardTable, slices: Sequence[Slice], values: Floats, versions: Sequence[tuple[int, int]]
 ) -> int:
-    """Set slices to copies; return how many took theirs (the others had weights, which stay).
+    """Load a checkpoint into the uninitialized slices. On error, no slice changes.
 
-    ``values`` [1 + states, elements] holds the weights of all slices and each optimizer state, which is
-    zero where it is missing. ``versions`` has the updates and the step of each slice.
+    Args:
+        table: The table.
+        slices: The slices to load; those that already have weights are skipped.
+        values: Shape (1 + states, elements): the concatenated weights, then each optimizer state
+            array. Missing state rows are treated as zero.
+        versions: (update count, BSP step) of each slice.
+
+    Returns:
+        The number of slices loaded.
 
     Raises:
-        BadMessage: the slices are of several steps.
-        NonFinite: the copies hold NaN or infinity; none was taken.
-        OutOfMemory: none was taken.
-        Refused: the table takes no updates.
+        BadMessage: The slices are from different steps.
+        NonFinite: ``values`` contains NaN or infinity.
+        OutOfMemory: An allocation failed.
+        Rejected: The table is stopped.
     """
     table.raise_if_stopped()
     if len({step for _, step in versions}) > 1:
-        raise BadMessage(f"slices of table {table.name!r} to restore are of several steps")
+        raise BadMessage(
+            f"cannot restore table {table.name!r}: the slices are from different steps"
+        )
     if not all(map(is_finite, values)):
         raise NonFinite(
-            f"the weights or optimizer state for table {table.name!r} hold NaN or infinity: none was "
-            "taken"
+            f"cannot load table {table.name!r}: the weights or optimizer state contain NaN or "
+            "infinity"
         )
     restored: list[tuple[Slice, list[Floats], int, int]] = []
     start = 0
@@ -114,5 +123,5 @@ def restore(
 
 
 def initialize(table: ShardTable, slices: Sequence[Slice], weights: Floats) -> int:
-    """Set the first weights of slices; return how many took them. Raises as `restore`."""
+    """Set the initial weights of uninitialized slices. Returns and raises like `restore`."""
     return restore(table, slices, weights[np.newaxis], [(0, 0)] * len(slices))

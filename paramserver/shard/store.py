@@ -1,4 +1,4 @@
-"""The tables and slices that one shard holds: which ones, under which chain version."""
+"""The index of the tables and slices that one shard serves."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from paramserver.wire.messages.shard import PushedSlice, SliceRef
 
 
 class SliceStore:
-    """All tables of one shard."""
+    """One shard's tables, by name in ``tables``."""
 
     def __init__(self) -> None:
         self.tables: dict[str, ShardTable] = {}
@@ -23,13 +23,13 @@ class SliceStore:
     def assign(
         self, name: str, spec: TableSpec, attempt: int, slices: Sequence[SliceRef]
     ) -> ShardTable:
-        """Hold these slices of a table, and let its other slices go."""
+        """Hold exactly these slices of a table, recreating it if its spec or attempt changed."""
         table = self.tables.get(name)
         if table is None or table.spec != spec or table.attempt != attempt:
             self.drop(name)
             table = self.tables[name] = ShardTable(name, spec, attempt)
         requested = dict(slices)
-        table.pool.capacity = len(requested)
+        table.buffers.capacity = len(requested)
         for index in set(table.slices) - set(requested):
             table.remove_slice(index)
         for index, chain_version in requested.items():
@@ -37,28 +37,28 @@ class SliceStore:
         return table
 
     def drop(self, name: str) -> None:
-        """Let a table go. Work that waits for memory ends too: it holds the table's."""
+        """Remove a table and stop it, which also fails its work that is waiting for memory."""
         table = self.tables.pop(name, None)
         if table is not None:
-            table.stopped = UnknownTable(f"table {name!r} is not held here any more")
+            table.stopped = UnknownTable(f"table {name!r} is no longer on this shard")
 
     def table(self, name: str) -> ShardTable:
-        """Return a table held here.
+        """Return a table by name.
 
         Raises:
-            UnknownTable: no slice of it is held here.
+            UnknownTable: This shard holds no slice of the table.
         """
         table = self.tables.get(name)
         if table is None:
-            raise UnknownTable(f"no slice of table {name!r} is held here")
+            raise UnknownTable(f"this shard has no slice of table {name!r}")
         return table
 
     def find(self, table: ShardTable, requested: Sequence[SliceRef | PushedSlice]) -> list[Slice]:
-        """Return the slices that a message names, each by its index and the chain version that it knows.
+        """Return the slices that a request lists, checking their chain versions.
 
         Raises:
-            BadMessage: it names no slice, or one twice.
-            Moved: a slice is not here, or here under another chain version.
+            BadMessage: The list is empty or contains a slice twice.
+            Moved: A slice is not on this shard or has a different chain version.
         """
         slices: dict[int, Slice] = {}
         for entry in requested:
@@ -66,12 +66,13 @@ class SliceStore:
             slice_ = table.slices.get(index)
             if slice_ is None or slice_.chain_version != chain_version:
                 state = (
-                    "not here"
+                    "not on this shard"
                     if slice_ is None
-                    else f"here under chain version {slice_.chain_version}"
+                    else f"at chain version {slice_.chain_version}"
                 )
                 raise Moved(
-                    f"slice {table.name}/{index} is {state}, asked for under {chain_version}",
+                    f"slice {table.name}/{index} is {state}; the request has version "
+                    f"{chain_version}",
                     table=table.name,
                     index=index,
                     chain_version=slice_.chain_version if slice_ is not None else -1,
@@ -79,5 +80,5 @@ class SliceStore:
             slices[index] = slice_
         if not slices or len(slices) < len(requested):
             problem = "a slice twice" if slices else "no slice"
-            raise BadMessage(f"a message names {problem} of table {table.name!r}")
+            raise BadMessage(f"the request lists {problem} of table {table.name!r}")
         return [*slices.values()]

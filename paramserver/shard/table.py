@@ -1,4 +1,4 @@
-"""A shard's microbatch of a table: its slices, the pushes that they have seen, and work on them."""
+"""One shard's portion of a table, and the interface of work that is executed on it."""
 
 from __future__ import annotations
 
@@ -18,27 +18,37 @@ from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry
 from paramserver_kernels.optimizer import OptimizerSpec
 
 SUBTRACT = OptimizerSpec("sgd")
-"""What is applied to elements that are no weights, with learning rate 1."""
+"""Plain SGD, used at learning rate 1 to subtract pushed values from non-trainable state."""
 
 
 class TableReplication(Protocol):
-    """Copies the slices of a table to other peers, and knows what these hold."""
+    """The interface through which a shard replicates a table's slices."""
 
     def record(self, slices: Iterable[Slice], entry: DedupEntry | None) -> None:
-        """Note a change of some slices: the push that made it, or None in bsp."""
+        """Append a change to the slices' replication logs; ``entry`` is None for a BSP step."""
 
     def commit_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
-        """Return what is true once all members hold what these slices hold now.
+        """Return a predicate that is True once the slices' current changes are committed.
 
-        It raises Moved if another peer serves one of them by then.
+        The predicate raises `Moved` if this peer is no longer a slice's primary.
         """
 
     def has_read_lease(self, slices: Sequence[Slice]) -> bool:
-        """Return True if no other peer can have served one of these slices for long."""
+        """Return True if all slices hold a read lease, so this primary may serve pulls."""
 
 
 class ShardTable:
-    """The microbatch of a table that this shard holds."""
+    """The slices of one table of which this shard is the primary.
+
+    Attributes:
+        has_steps: True for a BSP table.
+        bounds: Element offsets of all slices; slice ``i`` is ``bounds[i]:bounds[i + 1]``.
+        slices: This shard's slices by index.
+        staleness: Histogram of push staleness, in updates.
+        applied: The number of pushes applied.
+        duplicates: The number of pushes ignored as duplicates.
+        rejected: The number of pushes that were non-finite or failed while being applied.
+    """
 
     def __init__(self, name: str, spec: TableSpec, attempt: int) -> None:
         self.name = name
@@ -48,31 +58,31 @@ class ShardTable:
         self.bounds = slice_bounds(spec.size)
         self.optimizer = optimizer_spec(spec.optimizer)
         self.optimizers: tuple[OptimizerSpec, ...] = ()
-        """All that a job may need; a mean needs none."""
+        """The optimizers that this table's jobs use; none if updates are averaged."""
         if spec.combine == "update":
             self.optimizers = (self.optimizer, SUBTRACT) if spec.state else (self.optimizer,)
         self.slices: dict[int, Slice] = {}
-        self.pool = BufferPool()
+        self.buffers = BufferPool()
         self.dedup = DedupLog()
         self.replication: TableReplication | None = None
-        """What copies its slices to other peers; None: there is one copy."""
+        """Replicates the slices to backups; None if the table is not replicated."""
         self.staleness = Histogram()
         self.applied = 0
         self.duplicates = 0
         self.rejected = 0
         self.stopped: Rejected | None = None
-        """Why the table takes no more updates; its weights can still be pulled."""
+        """The error that made the table read-only, if any."""
 
     def __repr__(self) -> str:
         return f"<ShardTable {self.name}: {len(self.slices)} of {len(self.bounds) - 1} slices>"
 
     @property
     def step(self) -> int:
-        """The smallest step of the slices held here."""
+        """The lowest BSP step among this shard's slices."""
         return min((slice_.step for slice_ in self.slices.values()), default=0)
 
     def add_slice(self, index: int, chain_version: int) -> None:
-        """Hold a slice under a chain version; it has no weights if it is new here."""
+        """Add an uninitialized slice, or update the chain version of an existing one."""
         slice_ = self.slices.get(index)
         if slice_ is not None:
             slice_.chain_version = chain_version
@@ -84,35 +94,36 @@ class ShardTable:
             size, count, weighted=combine == "mean", owns_total=combine == "solver"
         )
         self.slices[index] = Slice(
-            f"{self.name}/{index}", index, size, chain_version, self.pool, microbatches
+            f"{self.name}/{index}", index, size, chain_version, self.buffers, microbatches
         )
 
     def remove_slice(self, index: int) -> None:
-        """Hold a slice no longer."""
+        """Remove a slice and its deduplication records."""
         del self.slices[index]
         self.dedup.drop(index)
 
     def trainable_size(self, slice_: Slice) -> int:
-        """Return how many elements of a slice are weights; they come before the others."""
+        """Return the number of trainable weights in a slice; they precede non-trainable state."""
         return min(
             max(self.spec.size - self.spec.state - self.bounds[slice_.index], 0), slice_.size
         )
 
     def raise_if_stopped(self) -> None:
-        """Raise the error for which the table takes no more updates, if there is one."""
+        """Raise the error that stopped the table, if it is stopped."""
         if self.stopped is not None:
             raise self.stopped.copy()
 
     def require_steps(self) -> None:
-        """Raise Refused if the table has no steps."""
+        """Raise `Rejected` unless this is a BSP table."""
         if not self.has_steps:
             raise Rejected(
-                f"table {self.name!r} has no steps ({self.spec.consistency}): ask for it without one"
+                f"table {self.name!r} uses {self.spec.consistency.upper()} and has no steps: omit "
+                "the step"
             )
 
 
 def record_vectors(table: ShardTable, slice_: Slice) -> None:
-    """Tell other members that the vectors of a slice have changed."""
+    """Append a change of a slice's solver vectors to its replication log."""
     if table.replication is not None:
         table.replication.record(
             [slice_], DedupEntry("", 0, VECTORS_CHANGED, slice_.vectors.revision)
@@ -120,37 +131,41 @@ def record_vectors(table: ShardTable, slice_: Slice) -> None:
 
 
 class Work(ABC):
-    """Work on slices of a table, done in the order in which it was accepted.
+    """A unit of work on a table's slices, executed in submission order.
 
-    The event loop calls `prepare`, has the job run on any thread, and calls `finish` or `fail`. Work that
-    is ``retry_on_oom`` waits if its job lacks memory, and with it the later work of its table. ``wakes_waiters``
-    is False if nothing can have waited for the result.
+    The event loop calls `prepare`, the returned job runs on any thread, and the event loop then
+    calls `finish` or `fail`.
+
+    Attributes:
+        retry_on_oom: True if the job is retried when memory runs out, blocking later work on its
+            table.
+        wakes_waiters: False if no request can be waiting for the result.
     """
 
     retry_on_oom: ClassVar[bool] = False
 
     def __init__(self, table: ShardTable, slices: Iterable[Slice]) -> None:
-        """Raise Refused if the table takes no more work, or a slice has no weights yet."""
+        """Raise `Rejected` if the table is stopped or a slice is uninitialized."""
         table.raise_if_stopped()
         for slice_ in slices:
             if slice_.current is None:
-                raise Rejected(f"slice {slice_.name} has no weights yet")
+                raise Rejected(f"slice {slice_.name} is not initialized yet")
         self.table = table
         self.wakes_waiters = True
 
     @abstractmethod
     def prepare(self) -> Job:
-        """Return what is to be computed from the slices as they are now.
+        """Return the job to run, based on the slices' current state.
 
         Raises:
-            OutOfMemory: nothing has changed.
+            OutOfMemory: An allocation failed; nothing was changed.
         """
 
     @abstractmethod
     def finish(self, job: Job) -> None:
-        """Publish what the job has computed."""
+        """Publish the job's results."""
 
     def fail(self, error: Exception) -> ParamserverError:
-        """Take back what was noted of the work, and return what is told of its failure."""
+        """Roll the work back, and return the error to report to the client."""
         assert isinstance(error, Rejected)
         return error.copy()

@@ -1,4 +1,4 @@
-"""The steps to the next weights of slices: by an optimizer and its schedule, or as a mean."""
+"""Plans the operations that compute new weights: a scheduled optimizer step, or a weighted mean."""
 
 from __future__ import annotations
 
@@ -15,9 +15,14 @@ from paramserver_kernels.optimizer import Update
 
 @dataclass(slots=True)
 class Change:
-    """A change of a slice: its gradient, the gradient's factor, and where the next weights go.
+    """A planned update of one slice.
 
-    ``norm`` is no less than the Euclidean norm of the gradient; None if that is unknown.
+    Attributes:
+        slice: The slice.
+        gradient: The pushed gradient, or the sum of a BSP step's microbatches.
+        scale: Multiplier for the gradient.
+        norm: An upper bound on the gradient's Euclidean norm, or None if unknown.
+        out: The buffer for the new weights.
     """
 
     slice: Slice
@@ -28,9 +33,9 @@ class Change:
 
 
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
-    """Return the steps that compute the next weights of slices, all or none.
+    """Return the operations that compute the new weights of all changed slices.
 
-    Where the schedule begins anew, the optimizer's state is set to zero first.
+    The optimizer state is zeroed first wherever the schedule restarts.
     """
     if table.spec.combine == "mean":
         return [
@@ -81,7 +86,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
                     updated.append(_subrange(update, first, last))
         elif weights:
             updated.append(update)
-    # What changes no state comes first: nothing has to be taken back if it fails.
+    # The stateless operation goes first, so that its failure needs no rollback.
     if subtracted:
         ops.append(Updates(SUBTRACT, measured, subtracted))
     if updated:
@@ -90,7 +95,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
 
 
 def _subrange(update: Update, start: int, stop: int) -> Update:
-    """Return the update of some of its elements alone."""
+    """Return ``update`` restricted to the elements ``start:stop``."""
     return replace(
         update,
         weights=update.weights[start:stop],

@@ -1,4 +1,4 @@
-"""Computing with vectors: what one request does to the slices of a table."""
+"""Executes `Compute` requests: linear combinations and dot products of solver vectors."""
 
 from __future__ import annotations
 
@@ -28,56 +28,57 @@ from paramserver_kernels.errors import NotFinite
 
 
 class ComputeWork(Work):
-    """Makes vectors of all slices of a request, or of none, and computes dot products.
+    """Executes one `Compute` request atomically on its slices. A retry creates no vectors again.
 
-    A request that is repeated makes nothing again. ``dots`` has each slice's part of each product, and
-    ``wanted`` each slice's range of the vector that was asked for.
+    Attributes:
+        dots: Each slice's partial result of each dot product.
+        output: Each slice's range of the requested vector.
     """
 
     def __init__(
         self, table: ShardTable, slices: Sequence[Slice], message: Compute, body: Floats
     ) -> None:
-        """Take a request; ``body`` has the ranges of the vector in its body, one after another.
+        """Validate a request; ``body`` holds the slices' concatenated ranges of the uploaded vector.
 
         Raises:
-            BadMessage: it has too many terms, or weights come or go by it as vectors do.
-            Refused: the table takes no more work; or its weights are to be changed, which its optimizer
-                alone does.
+            BadMessage: The request has too many terms, or uploads or downloads the weights.
+            Rejected: The table is stopped, or the request overwrites the weights of a BSP table
+                without a solver.
         """
         super().__init__(table, slices)
         if sum(len(combination.terms) for combination in message.combinations) > MAX_TERMS:
-            raise BadMessage(f"a request makes vectors of {MAX_TERMS} terms at most")
+            raise BadMessage(f"a request may have at most {MAX_TERMS} terms")
         if WEIGHTS in (message.put, message.get):
-            raise BadMessage("weights are pushed and pulled, not put and got as vectors")
+            raise BadMessage("use push and pull for the weights, not the vector put and get")
         has_solver = table.spec.combine == "solver"
         if (
             table.has_steps
             and not has_solver
             and any(combination.vector == WEIGHTS for combination in message.combinations)
         ):
-            raise Rejected(f"the weights of table {table.name!r} change with its steps alone (bsp)")
+            raise Rejected(f"the weights of BSP table {table.name!r} can change only by steps")
         self._message = message
         self._slices = slices
         self._body = body
         self._created: list[tuple[Slice, dict[int, Floats]]] = []
         self.dots: list[list[float]] = []
-        self.get: list[Floats] = []
+        self.output: list[Floats] = []
 
     def __repr__(self) -> str:
         message = self._message
-        return f"<ComputeWork {message.request} of {message.owner}: {len(message.combinations)} vectors>"
+        return f"<ComputeWork {message.request} of {message.owner}>"
 
     def prepare(self) -> Job:
-        """Return the job that makes the vectors that are new, and the dot products.
+        """Return the job that computes the new vectors and the dot products.
 
         Raises:
-            NotReady: a step that the request needs has not closed.
-            OutOfMemory
-            Refused: another program has the vectors; one does not exist, or there are too many.
-            StaleSequence: the program has made later requests.
+            NotReady: The request needs the gradient of a step that is still open.
+            OutOfMemory: An allocation failed.
+            Rejected: A newer client owns the vectors, a vector does not exist, or there are too many.
+            StaleSequence: The client has already sent later requests.
         """
         ops: list[Op] = []
-        self._created, self.dots, self.get = [], [], []
+        self._created, self.dots, self.output = [], [], []
         start = 0
         for slice_ in self._slices:
             created: dict[int, Floats] = {}
@@ -97,12 +98,12 @@ class ComputeWork(Work):
             ]
             self.dots.append(results)
             if self._message.get is not None:
-                self.get.append(self._lookup(slice_, created, self._message.get))
+                self.output.append(self._lookup(slice_, created, self._message.get))
         self.wakes_waiters = bool(self._created)
         return Job(ops)
 
     def _lookup(self, slice_: Slice, created: dict[int, Floats], number: int) -> Floats:
-        """Return a vector's range, or the weights, as the request has them by now."""
+        """Return a slice's range of a vector or of the weights, including vectors created just now."""
         if number in created:
             return created[number]
         if number == GRADIENT:
@@ -110,24 +111,24 @@ class ComputeWork(Work):
         return slice_.weights.array if number == WEIGHTS else slice_.vectors[number]
 
     def _require_gradient(self, slice_: Slice) -> None:
-        """Raise NotReady while the step at which a slice is has no gradient, Refused if none will."""
+        """Raise `NotReady` if the slice's step is still open, `Rejected` if the table has no solver."""
         if self.table.spec.combine != "solver":
             raise Rejected(
-                f"table {self.table.name!r} has no gradient: only a run with a solver has"
+                f"table {self.table.name!r} stores no gradient: only runs with a solver do"
             )
         if slice_.vectors.closed_steps <= slice_.step:
-            raise NotReady(f"step {slice_.step} of slice {slice_.name} has yet to close: ask again")
+            raise NotReady(f"step {slice_.step} of slice {slice_.name} is still open: retry")
 
     def _create(self, slice_: Slice, body: Floats, ops: list[Op]) -> dict[int, Floats]:
-        """Return the arrays of the vectors to make; ``ops`` are to fill them."""
+        """Allocate a slice's new vectors, and append the operations that fill them to ``ops``."""
         message, created = self._message, dict[int, Floats]()
 
         def add(number: int, terms: Sequence[tuple[float, Floats, Floats | None]]) -> None:
             if number != WEIGHTS and (
                 number in created or number in slice_.vectors or number == GRADIENT
             ):
-                raise Rejected(f"vector {number} was made before: a vector never changes")
-            (out,) = self.table.pool.acquire([slice_.size])
+                raise Rejected(f"vector {number} already exists, and vectors are immutable")
+            (out,) = self.table.buffers.acquire([slice_.size])
             ops.append(Combine(terms, out))
             created[number] = out
 
@@ -148,11 +149,11 @@ class ComputeWork(Work):
         kept = len(slice_.vectors) - sum(number in slice_.vectors for number in message.drop)
         limit = min(MAX_VECTORS, MAX_SLICE_BYTES // (4 * slice_.size) - RESERVED_ARRAYS)
         if kept + len(created) > limit:
-            raise Rejected(f"table {self.table.name!r} has {limit} vectors at most: drop some")
+            raise Rejected(f"table {self.table.name!r} allows at most {limit} vectors: drop some")
         return created
 
     def finish(self, job: Job) -> None:
-        """Keep the vectors, and publish the weights if they were made."""
+        """Store the new vectors, and publish the weights if the request replaced them."""
         for slice_, created in self._created:
             weights = created.pop(WEIGHTS, None)
             slice_.vectors.apply(self._message.request, self._message.drop, created)
@@ -163,8 +164,8 @@ class ComputeWork(Work):
                     self.table.replication.record([slice_], None)
 
     def fail(self, error: Exception) -> ParamserverError:
-        """Return what is told of a failure, which has changed nothing."""
+        """Return the error to report. A failed request has changed nothing."""
         if isinstance(error, Rejected | NotReady):
             return error.copy()
         kind = NonFinite if isinstance(error, NotFinite) else OutOfMemory
-        return kind(f"vectors of table {self.table.name!r}: {error}")
+        return kind(f"vector operation on table {self.table.name!r} failed: {error}")

@@ -1,7 +1,7 @@
-"""The vectors of one slice: arrays beside its weights, for optimizers that work on the shards.
+"""Per-slice storage of the auxiliary vectors of sharded solvers such as L-BFGS.
 
-A vector has a number, is written once, and never changes. So a request that is repeated finds what it
-made, and copies on other members need no comparison: they have a vector or lack it.
+Each vector has an integer ID and is immutable. A retried request therefore finds its earlier
+results, and replication only has to check whether a backup has a vector.
 """
 
 from __future__ import annotations
@@ -15,26 +15,31 @@ from paramserver.wire.frames import Limits
 from paramserver.wire.messages.replication import VectorInfo, VectorsState
 
 WEIGHTS, GRADIENT = 0, 1
-"""The numbers that stand for the slice's weights, and for the gradient of its last step."""
+"""Reserved vector IDs: the slice's weights, and the summed gradient of its last closed step."""
 MAX_VECTORS = 64
-"""Vectors of a slice."""
+"""Maximum number of solver vectors per slice."""
 MAX_SLICE_BYTES, RESERVED_ARRAYS = Limits().body - (32 << 20), 4
-"""Bytes of a slice with all that it has, which another member gets in one frame, perhaps behind 32 MiB
-of others; and the arrays of that size which are no vectors."""
+"""Maximum bytes of a slice with all its arrays, and how many of those arrays are not vectors.
+
+A replica receives a whole slice in one frame, possibly after 32 MiB of other slices.
+"""
 
 
 class Vector(NamedTuple):
-    """The range of a vector that lies on a slice, and the number of the change that made it."""
+    """One slice's range of a solver vector, and the revision that created it."""
 
     array: Floats
     revision: int
 
 
 class Vectors:
-    """The vectors of one slice by number, of the program that opened them last: its ``owner``.
+    """One slice's solver vectors, by ID.
 
-    Its requests are counted from 1, and ``last_request`` up to now. ``closed_steps`` counts the steps of bsp whose
-    gradient has come. ``revision`` counts all changes.
+    Attributes:
+        owner: Incarnation of the client that opened the vectors last.
+        last_request: Number of the owner's last applied request; requests start at 1.
+        closed_steps: The number of BSP steps whose gradient has been stored.
+        revision: Incremented on every change.
     """
 
     def __init__(self) -> None:
@@ -53,23 +58,23 @@ class Vectors:
         return number in self._vectors
 
     def __getitem__(self, number: int) -> Floats:
-        """Return a vector's range.
+        """Return this slice's range of a vector.
 
         Raises:
-            Refused: there is no such vector.
+            Rejected: The vector does not exist.
         """
         if number not in self._vectors:
-            raise Rejected(f"there is no vector {number}: it was dropped, or never made")
+            raise Rejected(f"vector {number} does not exist: it was dropped or never created")
         return self._vectors[number].array
 
     def open(self, owner: int) -> None:
-        """Give the vectors to a program. If it is a later one, those of the one before go.
+        """Give ownership to a client. A newer client discards all vectors except the gradient.
 
         Raises:
-            Refused: it is an earlier one.
+            Rejected: The client is older than the current owner.
         """
         if owner < self.owner:
-            raise Rejected("another program has opened the vectors of this table: one can use them")
+            raise Rejected("a newer client has opened this table's vectors; only one may use them")
         if owner > self.owner:
             self.owner, self.last_request = owner, 0
             self._vectors = {
@@ -77,29 +82,33 @@ class Vectors:
             }
 
     def is_new(self, request: int) -> bool:
-        """Return True for the owner's next request, False for its last one.
+        """Return True for the owner's next request, and False for a retry of its last request.
 
         Raises:
-            Refused: earlier requests have not come here.
-            StaleSequence: the owner has made later requests.
+            Rejected: An earlier request is missing.
+            StaleSequence: The owner has already sent later requests.
         """
         if request < self.last_request:
             raise StaleSequence(
-                f"request {request} for vectors comes again after request {self.last_request}"
+                f"vector request {request} is a stale retry: the last request was "
+                f"{self.last_request}"
             )
         if request > self.last_request + 1:
-            raise Rejected(f"request {request} for vectors came after request {self.last_request}")
+            raise Rejected(
+                f"vector request {request} is out of order: the last request was "
+                f"{self.last_request}"
+            )
         return request > self.last_request
 
     def apply(self, request: int, drop: Iterable[int], created: Mapping[int, Floats]) -> None:
-        """Note a request that was done."""
+        """Record a completed request: delete the vectors in ``drop`` and store those ``created``."""
         for number in drop:
             self._vectors.pop(number, None)
         self.last_request = request
         self._add(created)
 
     def set_gradient(self, step: int, gradient: Floats) -> None:
-        """Note the gradient of a step."""
+        """Store the summed gradient of a BSP step."""
         self.closed_steps = step + 1
         self._add({GRADIENT: gradient})
 
@@ -107,10 +116,10 @@ class Vectors:
         self.revision += 1
         self._vectors |= {number: Vector(array, self.revision) for number, array in created.items()}
 
-    # Copies
+    # Replication
 
     def export(self, since: int) -> tuple[VectorsState, list[Floats]]:
-        """Return all vectors, with the ranges of those made by change ``since`` or a later one."""
+        """Return the metadata of all vectors, and the data of those from revision ``since`` on."""
         infos = [
             VectorInfo(number, vector.revision, included=vector.revision >= since)
             for number, vector in self._vectors.items()
@@ -121,17 +130,17 @@ class Vectors:
         ), ranges
 
     def check(self, state: VectorsState) -> None:
-        """Raise Refused if a copy has vectors that neither are here nor come with it."""
+        """Raise `Rejected` if ``state`` lists a vector that is neither included nor stored here."""
         missing = [
             vector.vector
             for vector in state.vectors
             if not vector.included and vector.vector not in self
         ]
         if missing:
-            raise Rejected(f"a copy lacks the vectors {missing}, which are not here")
+            raise Rejected(f"vectors {missing} are neither in the batch nor on this replica")
 
     def load(self, state: VectorsState, ranges: Sequence[Floats]) -> None:
-        """Hold the vectors of a copy, and no others; the ``ranges`` of new ones came with it."""
+        """Replace the vectors with those in ``state``; ``ranges`` holds the included ones' data."""
         previous, received = self._vectors, iter(ranges)
         self._vectors = {
             number: Vector(next(received) if included else previous[number].array, revision)

@@ -27,7 +27,7 @@ async def test_without_a_run_it_ends_after_its_patience() -> None:
         await until(lambda: spare.coordinator.state == "connected")
     try:
         with pytest.raises(
-            TryAgain, match=f"{host.address} was gone for 0.5 s, and no run is"
+            TryAgain, match=f"{host.address} was unreachable for 0.5 s and no run is"
         ) as got:
             await asyncio.wait_for(watching, 5.0)
         assert got.value.exit_code == 75

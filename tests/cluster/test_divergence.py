@@ -24,7 +24,7 @@ async def test_a_step_whose_sum_overflows_ends_the_run_as_diverged(
     assert result.status == "failed"
     assert "training diverged" in str(result.error)
     assert "step 0 of table" in str(result.error)
-    assert "has overflowed" in str(result.error)
+    assert "overflowed" in str(result.error)
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "asp"])

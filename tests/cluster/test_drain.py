@@ -52,7 +52,7 @@ async def test_a_peer_with_slices_does_not_wait_for_a_coordinator_that_is_gone(
         async with asyncio.timeout(copies * SOON):
             await leaving.drain()
         result: Result = (await task)[0]
-    assert "the coordinator is out of reach" in caplog.text
+    assert "the coordinator is unreachable" in caplog.text
     assert result.status == "stopped"
     assert result.checkpoint is not None
 
@@ -166,7 +166,7 @@ async def test_a_peer_with_slices_does_not_wait_for_a_driver_that_is_gone(
             assert await view.changes.until(lambda: view.map.run is not None, 5.0)
         async with asyncio.timeout(SOON):
             await running.peers[0].drain()
-    assert "its driver driver is out of reach" in caplog.text
+    assert "its driver driver is unreachable" in caplog.text
 
 
 async def test_a_worker_does_not_wait_for_a_scheduler_that_does_not_answer(

@@ -245,13 +245,13 @@ async def test_closed_client_fails_immediately(shard: str) -> None:
             with pytest.raises(ClientClosed):
                 pulled.result()
     for call in (table.pull, client.tables, lambda: table.push([1.0]), lambda: table.size):
-        with pytest.raises(ClientClosed, match="this client is closed: make its calls before"):
+        with pytest.raises(ClientClosed, match="this client is closed: use it inside"):
             call()
     async with paramserver.connect(shard) as other:
         same = await other.open_table("t")
     for late in (same.pull, other.tables, lambda: same.push([1.0]), lambda: other.open_table("t")):
         async with asyncio.timeout(1.0):
-            with pytest.raises(ClientClosed, match="this client is closed: make its calls before"):
+            with pytest.raises(ClientClosed, match="this client is closed: use it inside"):
                 await late()
 
 

@@ -28,7 +28,7 @@ async def test_a_run_of_a_newer_release_is_refused_at_once_in_one_line(tmp_path:
             with pytest.raises(UserError) as caught:
                 await running.train(plan, Newer(**spec.model_dump()), tmp_path, lambda _: None)
         assert str(caught.value).startswith(
-            f"run {plan.run} was refused: its configuration cannot be used: colour: unknown key"
+            f"run {plan.run} was rejected: invalid configuration: colour: unknown key"
         )
         result, _ = await running.train(plan, spec, tmp_path, lambda _: None)
         assert result.status == "done"

@@ -212,7 +212,7 @@ async def test_a_run_that_the_map_has_no_room_for_fails_and_says_so(
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         with pytest.raises(
-            ParamserverError, match="no room for the run .* `paramserver tables drop"
+            ParamserverError, match="does not fit in the cluster map .* `paramserver tables drop"
         ):
             await running.train(plan, spec, tmp_path, lambda _: None)
         for name in await client.tables():

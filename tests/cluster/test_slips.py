@@ -153,9 +153,9 @@ async def test_no_push_makes_weights_that_are_not_finite(bench: Bench) -> None:
         with pytest.raises(BadMessage, match=r"Push\.scale"):
             await bench.send(bench.push(scale=scale), ONE)
     huge = 1e30 * ONE
-    with pytest.raises(NonFinite, match="shard-0 applied none of it"):
+    with pytest.raises(NonFinite, match="shard-0 did not apply it"):
         await table.push(huge, scale=1e30)
-    with pytest.raises(NonFinite, match="applied none of it"):
+    with pytest.raises(NonFinite, match="did not apply it"):
         await bench.send(bench.push(), np.nan * ONE)
     assert (await table.pull() == 0).all()
     await table.push(huge)
@@ -219,7 +219,7 @@ async def test_a_shard_that_lacks_memory_for_a_while_is_asked_again(
     assert (left, result.duplicate, result.slices) == ([0], False, len(bench.slices()))
     assert (await table.pull() == -1).all()
     left[0], bench.client._timeout = -1, 0.3
-    with pytest.raises(OutOfMemory, match="no memory for .* more bytes: start another shard"):
+    with pytest.raises(OutOfMemory, match="cannot allocate .* more bytes: start another shard"):
         await bench.client.create_table("more", ONE)
 
 
@@ -251,7 +251,7 @@ async def test_a_late_retry_of_a_forgotten_client_is_refused_and_a_slow_client_i
     await bench.send(bench.push(), ONE)
     for _ in range(5):
         await (await bench.client.open_table("t")).push(ONE)
-    with pytest.raises(StaleSequence, match="forgotten"):
+    with pytest.raises(StaleSequence, match="records expired"):
         await bench.send(bench.push(), ONE)
     assert (await slow.pull() == -7).all()
     await slow.push(ONE)  # both are forgotten, or were never known
@@ -280,7 +280,7 @@ async def test_a_push_that_is_recovery_timeout_its_client_was_forgotten_is_not_r
         return await real(address, message, *body, **how)
 
     monkeypatch.setattr(pool, "request", request)
-    with pytest.raises(StaleSequence, match="may have been applied before"):
+    with pytest.raises(StaleSequence, match="may be a duplicate"):
         await table.push(ONE)
     monkeypatch.undo()
     await table.push(ONE)

@@ -188,7 +188,7 @@ async def test_training_goes_on_while_strange_documents_are_written(
             while (outcome := await value_of(store, "outcomes/config-2")) is None:
                 await asyncio.sleep(0.01)
         assert outcome["error"] == (
-            "run config-2 was refused: its configuration cannot be used: it is no JSON object"
+            "run config-2 was rejected: invalid configuration: it is no JSON object"
         )
         await training.goes_on()
         await training.stop()
@@ -208,8 +208,8 @@ async def test_peers_start_among_strange_documents(meeting: str | None, tmp_path
         stranger(running.host) as store,
     ):
         for peer in running.peers:
-            await until(lambda peer=peer: "No run begins" in faults(peer).get("map", ""))  # type: ignore[misc]
-            assert "/local/1/map: the map cannot be read" in peer._status.ready()[1]
+            await until(lambda peer=peer: "No run can start" in faults(peer).get("map", ""))  # type: ignore[misc]
+            assert "/local/1/map: invalid cluster map" in peer._status.ready()[1]
         training = Training(running, tmp_path)
         await store.delete(f"{BASE}/map", ANY)
         await training.goes_on()

@@ -79,7 +79,7 @@ async def test_last_client_to_open_vectors_owns_them() -> None:
             await first.compute({"a": {"weights": 1.0}})
             await last.compute({"a": {"weights": 2.0}})
             assert await last.compute(dots=[("a", "a")]) == [4.0 * SIZE]
-            with pytest.raises(Rejected, match="another program has opened"):
+            with pytest.raises(Rejected, match="a newer client has opened"):
                 await first.compute(dots=[("a", "a")])
 
 

@@ -1,4 +1,4 @@
-"""A shard's table of three slices without peers, threads or a loop."""
+"""A synchronous test shard with one three-slice table, without peers, threads or an event loop."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
 
 SIZE = 2100
 ADD = Optimizer(name="sgd", learning_rate=((0, 1.0),))
-"""With learning rate 1, an update takes the gradient from the weights: sums of integers stay exact."""
+"""SGD at learning rate 1 subtracts the gradient exactly, so integer sums stay exact."""
 A, B = PeerId("a", 1), PeerId("b", 1)
 
 
@@ -34,8 +34,8 @@ def runner_of(optimizer: OptimizerSpec) -> OptimizerRunner:
     return OptimizerRunner(open_optimizer_device("numpy"), optimizer)
 
 
-class Memory:
-    """Gives arrays as `paramserver.base.arrays.aligned` until none is ``left``; None: for ever."""
+class LimitedAllocator:
+    """An allocator that fails once ``left`` allocations are used up; None means no limit."""
 
     def __init__(self) -> None:
         self.left: int | None = None
@@ -51,12 +51,12 @@ class Memory:
         return array
 
     def in_use(self) -> list[Floats]:
-        """Return the arrays that something still holds."""
+        """Return the allocated arrays that are still referenced."""
         return [array for one in self._given if (array := one()) is not None]
 
 
 class FakeShard:
-    """A store with one table of three slices; `finish` does the applier's work at once."""
+    """A store with one table of three slices; `finish` runs the applier's work synchronously."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class FakeShard:
         combine: Any = "update",
         state: int = 0,
     ) -> None:
-        """Make a table of bsp with so many microbatches a step, or one of asp if there are none."""
+        """Create a BSP table with ``steps`` microbatches per step, or an ASP table if that is 0."""
         self.store = SliceStore()
         spec = TableSpec(
             size=SIZE,
@@ -81,7 +81,7 @@ class FakeShard:
         self.runners = {optimizer: runner_of(optimizer) for optimizer in self.table.optimizers}
 
     def load_table(self, spec: TableSpec, attempt: int = 1) -> None:
-        """Hold an attempt of the table, whose slices are empty if it is a new one."""
+        """Assign an attempt of the table; a new attempt starts with uninitialized slices."""
         entries = [SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)]
         self.table: ShardTable = self.store.assign("t", spec, attempt, entries)
         self.slices: list[Slice] = self.store.find(self.table, entries)
@@ -129,11 +129,11 @@ class FakeShard:
         return MicrobatchPush(self.table, message, to, gradient, euclidean_norm(gradient))
 
     def finish(self, *pushes: PushWork) -> None:
-        """Do the work of pushes, where there is some."""
-        self.run(*(push for push in pushes if push.due))
+        """Run the pushes that have something to compute."""
+        self.run(*(push for push in pushes if push.has_job))
 
     def run(self, *works: Work) -> list[ParamserverError | None]:
-        """Do work; return how each piece failed."""
+        """Run work items and return each one's error, or None."""
         return [self._run(work) for work in works]
 
     def _run(self, work: Work) -> ParamserverError | None:

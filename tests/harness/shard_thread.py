@@ -1,4 +1,4 @@
-"""A shard on a thread and an event loop of its own, for programs that wait for it."""
+"""A shard on its own thread and event loop, for tests of the blocking client."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from paramserver_kernels.factory import open_optimizer_device
 
 @contextlib.contextmanager
 def shard_thread() -> Iterator[Peer]:
-    """Run a peer that hosts the coordinator, leads, and holds slices; anyone here may join it."""
+    """Run a shard that also hosts the coordinator and leads; joining it needs no secret."""
     started: Future[tuple[Peer, asyncio.AbstractEventLoop, asyncio.Event]] = Future()
 
     async def serve() -> None:

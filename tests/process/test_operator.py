@@ -45,8 +45,8 @@ def test_a_peer_tells_what_happens_and_ends_with_its_cluster(tmp_path: Path) -> 
     assert told[-3:] == [
         "worker b disconnected (2 peers)",
         f"the coordinator at {address} is unreachable: waiting for it",
-        f"node: the coordinator at {address} was gone for 3 s, and no run is under way: start its peer "
-        "again, and then this one",
+        f"node: the coordinator at {address} was unreachable for 3 s and no run is active: "
+        "restart the peer that hosts it, then this peer",
     ]
     assert len(told) <= 5, "nothing is told twice, and no internals"
     assert name in worker.said

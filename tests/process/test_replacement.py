@@ -74,7 +74,7 @@ def test_a_run_whose_peers_all_die_goes_on_from_its_checkpoint(
         code, result = running.finish()
         said = running.said
     assert (code, result["status"]) == (0, "done"), said
-    assert "no other peer holds a copy; resuming from out/checkpoints/" in said
+    assert "no other replica exists; resuming from out/checkpoints/" in said
     assert (result["restarts"], result["replaced_peers"]) == (1, 2)
     assert result["history"]["epoch"] == [*range(1, EPOCHS + 1)]
     assert (result["examples"], result["repeated_examples"]) == (EPOCHS * 1438, 0)

@@ -49,7 +49,7 @@ class RunSaver:
         self._resume, self._weights = plan.resume, plan.weights
         self._loop = asyncio.get_running_loop()
         self._client = CaptureClient(
-            peer.bulk_links, peer.maps, spec.table_name, spec.attempt, peer.me, timeout=spec.timeout
+            peer.bulk_pool, peer.maps, spec.table_name, spec.attempt, peer.me, timeout=spec.timeout
         )
         self._checkpointer = Checkpointer(
             spec,

@@ -1,4 +1,4 @@
-"""Messages that every peer serves: cluster map, tables and probes. Kinds 128 to 159."""
+"""Messages that any peer serves: cluster map, table management and probes. Kinds 128 to 159."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from paramserver.wire.registry import RequestMessage, message
 
 @message(129)
 class GetMapReply:
-    """Reply to `GetMap`: a serialized `paramserver.cluster.map.ClusterMap`, or None if not newer."""
+    """Reply to `GetMap`: a serialized `ClusterMap`, or None if there is no newer map."""
 
     document: dict[str, object] | None
 
 
 @message(128)
 class GetMap(RequestMessage[GetMapReply]):
-    """Long poll, for at most ``wait`` seconds, for a cluster map with a serial above ``after``."""
+    """Long-poll for a cluster map with a serial above ``after``, for up to ``wait`` seconds."""
 
     after: int
     wait: float
@@ -26,17 +26,20 @@ class GetMap(RequestMessage[GetMapReply]):
 
 @message(131)
 class TablesChanged:
-    """Reply to `CreateTable` and `DropTable`: the change is in the cluster map ``serial``."""
+    """Reply to `CreateTable` and `DropTable`: the serial of a map that includes the change."""
 
     serial: int
 
 
 @message(130)
 class CreateTable(RequestMessage[TablesChanged]):
-    """Ask the leader to create a table; any peer forwards the request to the leader.
+    """Create a table. Any peer forwards this request to the leader.
 
-    With ``exist_ok``, an existing table with the same name and spec is accepted. ``creation`` is a
-    random idempotency token, by which the leader recognizes a retry.
+    Attributes:
+        name: The table name.
+        spec: A serialized `TableSpec`.
+        exist_ok: Accept an existing table with the same spec.
+        creation: A random idempotency token, by which the leader recognizes retries.
     """
 
     name: str
@@ -47,7 +50,7 @@ class CreateTable(RequestMessage[TablesChanged]):
 
 @message(133)
 class ProbeReply:
-    """Reply to `Probe`: the identity of the responding peer."""
+    """Reply to `Probe`: the responding peer's identity."""
 
     name: str
     incarnation: int
@@ -55,15 +58,14 @@ class ProbeReply:
 
 @message(132)
 class Probe(RequestMessage[ProbeReply]):
-    """Check whether a peer is alive."""
+    """Check that a peer is alive."""
 
 
 @message(134)
 class DropTable(RequestMessage[TablesChanged]):
-    """Ask the leader to drop a table; any peer forwards the request to the leader.
+    """Drop a table. Any peer forwards this request to the leader.
 
-    ``attempt`` comes from the table's entry in the cluster map, so a retry never drops a newer
-    table of the same name.
+    ``attempt`` must match the table's map entry, so a retry never drops a recreated table.
     """
 
     name: str

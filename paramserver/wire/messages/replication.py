@@ -1,7 +1,4 @@
-"""Messages between the members of a chain. Kinds 192 to 207.
-
-`docs/replication.md` has the protocol.
-"""
+"""Chain replication messages, described in `docs/replication.md`. Kinds 192 to 207."""
 
 from __future__ import annotations
 
@@ -13,17 +10,21 @@ from paramserver.wire.messages.shard import Count, Name
 from paramserver.wire.registry import RequestMessage, message
 
 EVICTED = -1
-"""The sequence of an entry that says that a worker was evicted."""
+"""Special `DedupEntry.sequence`: the worker was evicted."""
 EXPIRED_WATERMARK, EVICTED_WATERMARK = -2, -3
-"""Those of entries that have the highest incarnation which was forgotten, or evicted and forgotten."""
+"""Special `DedupEntry.sequence` values: the highest expired active or evicted incarnation."""
 VECTORS_CHANGED = -4
-"""That of an entry for a change of vectors, whose number stands in the last field."""
+"""Special `DedupEntry.sequence`: solver vectors changed; the last field is their revision."""
 
 
 class DedupEntry(NamedTuple):
-    """A push that a slice has applied, by its name, and the number below which all are acknowledged.
+    """Identifies a push that a slice has applied, so that backups recognize its retries.
 
-    A negative ``sequence`` says something else of the worker.
+    Attributes:
+        worker: The worker's name.
+        incarnation: The worker's incarnation.
+        sequence: The push's sequence number, or one of the negative markers in this module.
+        acknowledged_below: The worker has received replies to all pushes below this number.
     """
 
     worker: Name
@@ -33,7 +34,7 @@ class DedupEntry(NamedTuple):
 
 
 class VectorInfo(NamedTuple):
-    """A vector that a slice has, the change that made it, and whether the body has its range."""
+    """A solver vector's ID, the revision that created it, and whether the body includes its data."""
 
     vector: Count
     revision: Count
@@ -41,7 +42,7 @@ class VectorInfo(NamedTuple):
 
 
 class VectorsState(NamedTuple):
-    """All vectors of a slice, and whose they are: see `paramserver.shard.vectors.Vectors`."""
+    """The metadata of a slice's solver vectors; see `paramserver.shard.vectors.Vectors`."""
 
     owner: int
     last_request: Count
@@ -51,12 +52,22 @@ class VectorsState(NamedTuple):
 
 
 class SliceBatch(NamedTuple):
-    """A batch of changes to one slice: see `paramserver.cluster.chain.Batch`.
+    """A `paramserver.cluster.chain.Batch` for one slice, in wire format.
 
-    A change of asp or ssp is a push, and has its entry in the ledger. An image brings all of the ledger
-    in ``dedup``. The body has ``arrays`` arrays of the slice: the weights after ``n`` updates, at the
-    beginning of ``step``; each optimizer state; and in bsp perhaps the weights of the step before.
-    Then follow vectors; if ``vectors`` is None they are as before.
+    The payload is the weights, each optimizer state array, optionally the previous BSP step's
+    weights, and then the included solver vectors.
+
+    Attributes:
+        slice: The slice index.
+        chain_version: The sender's chain version.
+        prev_index: Log index before the first change; None for a snapshot.
+        last_index: Log index of the last change.
+        changes: One item per change: a `DedupEntry`, or None for a BSP step or other weight change.
+        dedup: The full deduplication log in a snapshot, otherwise empty.
+        arrays: The number of payload arrays before the vectors.
+        n: The number of updates applied to the weights.
+        step: The BSP step that the weights are for.
+        vectors: The solver vectors' metadata, or None if they are unchanged.
     """
 
     slice: int
@@ -73,14 +84,14 @@ class SliceBatch(NamedTuple):
 
 @message(193)
 class ReplicateSlicesReply:
-    """Answer to `ReplicateSlices`: the slices whose batches every member behind holds; others were refused."""
+    """Reply to `ReplicateSlices`: the slices whose batches all downstream replicas acknowledged."""
 
     slices: list[int]
 
 
 @message(192)
 class ReplicateSlices(RequestMessage[ReplicateSlicesReply]):
-    """Pass changes on to the next member of a chain. Body: the arrays of each batch."""
+    """Send slice changes to the successor in a chain. Body: the arrays of each batch."""
 
     table: str
     batches: list[SliceBatch]
@@ -88,14 +99,15 @@ class ReplicateSlices(RequestMessage[ReplicateSlicesReply]):
 
 @message(197)
 class ReplicateCommandsReply:
-    """Answer to `ReplicateCommands`: every member behind holds them."""
+    """Reply to `ReplicateCommands`: all downstream replicas have the commands."""
 
 
 @message(196)
 class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
-    """Pass commands of a run on to the next member of its chain.
+    """Send scheduler commands to the successor in the run's chain.
 
-    See `paramserver.cluster.chain.Batch`. Body: the commands, or an image if ``prev_index`` is None.
+    See `paramserver.cluster.chain.Batch`. Body: the commands, or a snapshot if ``prev_index`` is
+    None.
     """
 
     run: str
@@ -106,15 +118,18 @@ class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
 
 @message(199)
 class ReportUnreachableReply:
-    """Answer to `ReportUnreachable`: the chains have lost the member, or they have changed since."""
+    """Reply to `ReportUnreachable`: the leader has processed the report."""
 
 
 @message(198)
 class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
-    """Tell the leader that the ``successor`` member of some chains takes nothing, though it may live.
+    """Report to the leader that ``sender`` cannot replicate to ``successor``, which may be alive.
 
-    These are the chains of ``tables``, or that of the run for None, in the map of ``serial``. If it
-    takes no ``snapshots`` alone, they are those in which it is a newcomer.
+    Attributes:
+        serial: Serial of the sender's cluster map.
+        tables: The affected tables; None stands for the scheduler's chain.
+        snapshots: True if only snapshots fail, which affects only chains that ``successor`` is
+            joining.
     """
 
     sender: Name
@@ -128,14 +143,16 @@ class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
 
 @message(195)
 class ReportCaughtUpReply:
-    """Answer to `ReportCaughtUp`: the newcomer is in the chains, or they have changed since."""
+    """Reply to `ReportCaughtUp`: the replica was promoted, or its chains have changed since."""
 
 
 @message(194)
 class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
-    """Tell the leader that a newcomer was filled in all chains of ``chain_version`` whose last member asks.
+    """Report to the leader that the ``joining`` replica has caught up with ``tail``.
 
-    They are those of ``tables``, and that of the run for None.
+    Attributes:
+        chain_version: The version of the chains in which it caught up.
+        tables: The tables that it caught up on; None stands for the scheduler's chain.
     """
 
     tail: Name

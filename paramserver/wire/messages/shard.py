@@ -1,8 +1,7 @@
-"""Messages between workers and shards: weights out, updates in. Kinds 64 to 95.
+"""Messages between clients and shards: pulls, pushes and checkpoints. Kinds 64 to 95.
 
-Every message names each slice it touches, and the chain version of its chain; bodies are the slices'
-float32 ranges one after another, in the order of ``slices``. What is out of range is refused when the
-message is read.
+A request lists each slice that it touches with that slice's chain version. A body concatenates the
+slices' float32 data in the order of ``slices``. Out-of-range values are rejected during decoding.
 """
 
 from __future__ import annotations
@@ -18,20 +17,20 @@ from paramserver.wire.registry import RequestMessage, message
 FLOAT32_MAX = 3.4028234663852886e38
 
 Count = Annotated[int, Field(ge=0, le=1 << 53)]
-"""A number of updates, steps or examples: float64 counts no further exactly."""
+"""A count of updates, steps or examples, limited to what float64 represents exactly."""
 Name = Annotated[str, Field(max_length=MAX_NAME)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 
 
 class SliceRef(NamedTuple):
-    """A slice, and the chain version of its chain that the sender knows."""
+    """A slice index and the chain version that the sender knows for it."""
 
     slice: int
     chain_version: int
 
 
 class SliceVersion(NamedTuple):
-    """The version of a slice's weights: after ``n`` updates, in bsp at the beginning of ``step``."""
+    """The version of a slice's weights: after ``n`` updates and, in BSP, at the start of ``step``."""
 
     chain_version: int
     n: int
@@ -39,7 +38,7 @@ class SliceVersion(NamedTuple):
 
 
 class PushedSlice(NamedTuple):
-    """A slice that an update is for; ``n`` is that of the version it was computed from."""
+    """A slice that a push targets; ``n`` is the update count of the weights behind the gradient."""
 
     slice: int
     chain_version: int
@@ -47,7 +46,7 @@ class PushedSlice(NamedTuple):
 
 
 class CapturedVersion(NamedTuple):
-    """The version of a slice in a checkpoint."""
+    """A slice's update count ``n`` and BSP ``step`` in a checkpoint."""
 
     n: Count
     step: Count
@@ -55,14 +54,14 @@ class CapturedVersion(NamedTuple):
 
 @message(65)
 class InitializeReply:
-    """Answer to `Initialize`: how many slices took the weights (others had some)."""
+    """Reply to `Initialize` and `Restore`: how many slices were set; the rest already had weights."""
 
     initialized: int
 
 
 @message(64)
 class Initialize(RequestMessage[InitializeReply]):
-    """Set the first weights of slices. Body: weights."""
+    """Set the initial weights of slices that have none. Body: the weights."""
 
     table: str
     slices: list[SliceRef]
@@ -70,9 +69,9 @@ class Initialize(RequestMessage[InitializeReply]):
 
 @message(67)
 class PullReply:
-    """Answer to `Pull`: the version of each slice. Body: weights; empty if not ready.
+    """Reply to `Pull`: the version of each slice. Body: the weights.
 
-    ``ready`` is False if the weights did not exist within the time that a request may wait: ask again.
+    If the long poll timed out, ``ready`` is False, the body is empty, and the client should retry.
     """
 
     ready: bool
@@ -81,7 +80,7 @@ class PullReply:
 
 @message(66)
 class Pull(RequestMessage[PullReply]):
-    """Ask for the weights of slices; in bsp as at the beginning of ``step``."""
+    """Request the weights of slices; in BSP, as of the start of ``step``."""
 
     table: str
     slices: list[SliceRef]
@@ -90,14 +89,15 @@ class Pull(RequestMessage[PullReply]):
 
 @message(71)
 class PushReply:
-    """Answer to a push: it was applied, in bsp with its whole step.
+    """Reply to `Push` and `PushMicrobatch`. Body: the next step's weights, if requested.
 
-    ``committed`` is False if that had not happened within the time that a request may wait.
-    ``duplicates`` counts slices that had it already; ``staleness`` is the sum over slices of the
-    updates applied since the version pulled, ``slices`` their count.
-
-    A microbatch that asked for weights gets those of the next step. ``versions`` are theirs then, and the
-    body has them.
+    Attributes:
+        committed: True if the push (in BSP, its whole step) is committed. False if the long poll
+            timed out first.
+        duplicates: The number of slices that had already applied the push.
+        staleness: Updates applied since the pulled version, summed over slices.
+        slices: The number of slices to which the push was new.
+        versions: The versions of the weights in the body.
     """
 
     committed: bool
@@ -109,13 +109,14 @@ class PushReply:
 
 @message(68)
 class Push(RequestMessage[PushReply]):
-    """Push an update of ssp or asp: the id is (worker, incarnation, sequence). Body: gradient.
+    """Push an SSP or ASP update, identified by (worker, incarnation, sequence). Body: the gradient.
 
-    Pushes of this worker are answered below ``acknowledged_below``. The shard multiplies the gradient
-    by ``scale``.
-
-    A shard forgets workers that have not pushed for long, and refuses what may be a late repeat of
-    theirs. ``first`` says that it is none: the worker never sent this push before but for that refusal.
+    Attributes:
+        acknowledged_below: The worker has received replies to all its pushes below this number.
+        scale: Multiplier that the shard applies to the gradient.
+        first: True if this push cannot have been applied before. A shard expires long-idle workers
+            and rejects their pushes as possible retries; if that happens to a first attempt, the
+            worker resends it with this flag.
     """
 
     table: str
@@ -130,7 +131,7 @@ class Push(RequestMessage[PushReply]):
 
 @message(70)
 class MicrobatchAccepted:
-    """Interim answer to `PushMicrobatch`: this primary holds the microbatch, and its step will close."""
+    """Interim reply to `PushMicrobatch`: the primary has the microbatch; the step is still open."""
 
     step: int
     microbatch: int
@@ -138,9 +139,9 @@ class MicrobatchAccepted:
 
 @message(69, interim=(MicrobatchAccepted,))
 class PushMicrobatch(RequestMessage[PushReply]):
-    """Push a microbatch of a bsp step: the id is (step, microbatch). Body: the sum over its examples.
+    """Push a BSP microbatch, identified by (step, microbatch). Body: the sum over its examples.
 
-    ``return_weights`` asks for the next step's weights: a pull with the push.
+    With ``return_weights``, the reply carries the next step's weights, which saves a pull.
     """
 
     table: str
@@ -155,14 +156,14 @@ class PushMicrobatch(RequestMessage[PushReply]):
 
 @message(73)
 class EvictReply:
-    """Answer to `Evict`: the highest push sequence taken from it, -1 if none."""
+    """Reply to `Evict`: the highest push sequence number accepted from the worker, or -1."""
 
     highest: int
 
 
 @message(72)
 class Evict(RequestMessage[EvictReply]):
-    """Refuse a worker's incarnation for good, on one table. Sent by the scheduler."""
+    """Permanently reject a worker incarnation's pushes to one table. Sent by the scheduler."""
 
     table: str
     worker: Name
@@ -171,9 +172,9 @@ class Evict(RequestMessage[EvictReply]):
 
 @message(75)
 class CaptureReply:
-    """Answer to `Capture`: each slice's version. Body: the weights of all slices, then each state.
+    """Reply to `Capture`: each slice's version. Body: all weights, then each optimizer state array.
 
-    ``ready`` is False if the step had not begun within the time that a request may wait: ask again.
+    If the long poll timed out, ``ready`` is False and the client should retry.
     """
 
     ready: bool
@@ -182,9 +183,9 @@ class CaptureReply:
 
 @message(74)
 class Capture(RequestMessage[CaptureReply]):
-    """Ask for weights and optimizer state of slices, as of one moment.
+    """Request a consistent snapshot of the weights and optimizer state of slices.
 
-    In bsp that is the beginning of ``step``, which must not have passed; else it is now.
+    In BSP it is taken at the start of ``step``, which must not have passed; otherwise immediately.
     """
 
     table: str
@@ -194,7 +195,7 @@ class Capture(RequestMessage[CaptureReply]):
 
 @message(76)
 class Restore(RequestMessage[InitializeReply]):
-    """Set slices that have no weights yet to those of an earlier `CaptureReply`. Body as there."""
+    """Load a checkpoint into slices that have no weights yet. Body: as in `CaptureReply`."""
 
     table: str
     slices: list[SliceRef]

@@ -1,7 +1,7 @@
-"""Messages for vectors beside the weights of a table. Kinds 80 to 83, of those of the shard.
+"""Messages for solver vectors, which are sharded like a table's weights. Kinds 80 to 83.
 
-A vector has a number, and 0 stands for the weights. Bodies are the slices' float32 ranges one after
-another, in the order of ``slices``.
+Vectors have integer IDs, and ID 0 is the weights. A body concatenates the slices' float32 data in
+the order of ``slices``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from paramserver.wire.messages.shard import Count, SliceRef
 from paramserver.wire.registry import RequestMessage, message
 
 MAX_TERMS = 1024
-"""Terms of all vectors that one request makes."""
+"""Maximum total number of terms in the linear combinations of one request."""
 MAX_DOTS = 4096
 
 VectorId = Annotated[int, Field(ge=0, le=1 << 53)]
@@ -22,7 +22,7 @@ Coefficient = Annotated[float, Field(allow_inf_nan=False)]
 
 
 class Term(NamedTuple):
-    """A vector times a number, and times another vector element by element if there is one."""
+    """``coefficient * vector``, multiplied elementwise by the vector ``factor`` if that is set."""
 
     coefficient: Coefficient
     vector: VectorId
@@ -30,14 +30,14 @@ class Term(NamedTuple):
 
 
 class LinearCombination(NamedTuple):
-    """A vector to make: the sum of its terms, zero without any."""
+    """Defines a new ``vector`` as the sum of ``terms``; zero if there are none."""
 
     vector: VectorId
     terms: Annotated[list[Term], Field(max_length=MAX_TERMS)]
 
 
 class DotPair(NamedTuple):
-    """Two vectors whose dot product is asked for."""
+    """The IDs of two vectors whose dot product is requested."""
 
     left: VectorId
     right: VectorId
@@ -45,18 +45,25 @@ class DotPair(NamedTuple):
 
 @message(81)
 class ComputeReply:
-    """Answer to `Compute`: of each slice, its part of each dot product. Body: the vector ``get``."""
+    """Reply to `Compute`: each slice's partial dot products. Body: the requested vector, if any."""
 
     dots: list[list[float]]
 
 
 @message(80)
 class Compute(RequestMessage[ComputeReply]):
-    """Drop vectors, take the one in the body, make others in their order, and return dot products.
+    """Create and delete solver vectors and compute dot products on the shards.
 
-    The id is (owner, request): the incarnation of a program, and the number of its request from 1 on.
-    Each request goes to all slices, and the next one after all have answered. ``put`` is the number
-    of the vector in the body, ``get`` that of the vector to return.
+    A client sends each request to all slices, and sends the next only after all have replied.
+
+    Attributes:
+        owner: The client's incarnation. With ``request`` it identifies retries.
+        request: The client's request counter, starting at 1.
+        drop: The vectors to delete.
+        put: ID under which to store the vector in the body, if any.
+        combinations: The vectors to compute, in order.
+        dots: The dot products to return.
+        get: ID of the vector to return, if any.
     """
 
     table: str

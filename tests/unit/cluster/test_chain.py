@@ -1,4 +1,4 @@
-"""A member's part of a chain, step by step."""
+"""The chain replication state machine, step by step."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def sent(replica: Replica[str], now: float = 0.0) -> Batch[str]:
     return batch
 
 
-def test_changes_that_come_while_a_batch_is_under_way_leave_together() -> None:
+def test_changes_are_batched_while_a_batch_is_in_flight() -> None:
     first, second = primary(), backup()
     assert first.append("x") == 1
     one = sent(first)
@@ -38,10 +38,10 @@ def test_changes_that_come_while_a_batch_is_under_way_leave_together() -> None:
     first.on_ack(one)
     assert first.commit_index == 1
     assert second.receive(sent(first)) == ("y", "z")
-    assert "backup before none under chain version 1, 3 of 3 changes settled" in repr(second)
+    assert "backup, successor None, chain version 1, 3 of 3 changes committed" in repr(second)
 
 
-def test_a_change_is_settled_once_the_last_member_holds_it() -> None:
+def test_change_commits_once_the_tail_has_it() -> None:
     first, second, third = primary(), backup(successor=C), backup()
     first.append("x")
     one = sent(first)
@@ -57,63 +57,63 @@ def test_a_change_is_settled_once_the_last_member_holds_it() -> None:
     assert first.commit_index == second.commit_index == third.commit_index == 1
 
 
-def test_the_chain_chain_version_can_be_confirmed_without_the_changes_that_wait() -> None:
+def test_heartbeat_renews_the_lease_without_pending_changes() -> None:
     first, second = primary(), backup()
     first.append("x")
-    assert first.next_heartbeat(0.0) is None, "nothing was asked"
+    assert first.next_heartbeat(0.0) is None, "no ack was requested"
     first.request_ack()
-    question = first.next_heartbeat(5.0)
-    assert question == Batch(1, 1, 0, 0, ())
-    assert first.next_heartbeat(5.0) is None, "one is under way"
-    assert second.receive(question) is None
-    first.on_ack(question)
+    heartbeat = first.next_heartbeat(5.0)
+    assert heartbeat == Batch(1, 1, 0, 0, ())
+    assert first.next_heartbeat(5.0) is None, "a batch is in flight"
+    assert second.receive(heartbeat) is None
+    first.on_ack(heartbeat)
     assert first.has_read_lease(5.0)
     assert (first.commit_index, second.receive(sent(first))) == (0, ("x",))
 
 
-def test_the_next_member_goes_on_with_what_is_not_settled() -> None:
+def test_new_primary_resends_uncommitted_changes() -> None:
     second, third = backup(successor=C), backup()
     second.receive(Batch(1, 1, 0, 2, ("x", "y")))
     with pytest.raises(Moved, match="is not the primary"):
         second.append("z")
     second.reconfigure(Position(2, ReplicaRole.PRIMARY, C))
     assert (second.commit_index, second.append("z")) == (0, 3)
-    with pytest.raises(NotReady, match="has yet to learn of chain version 2"):
+    with pytest.raises(NotReady, match="has not seen chain version 2 yet"):
         third.receive(batch := sent(second))
     third.reconfigure(Position(2, ReplicaRole.BACKUP))
     assert third.receive(batch) == ("x", "y", "z")
-    with pytest.raises(Moved, match="a batch of chain version 1 came to") as caught:
+    with pytest.raises(Moved, match="a batch of outdated chain version 1") as caught:
         third.receive(Batch(1, 2, 2, 3, ("lost",)))
     assert caught.value.detail["chain_version"] == 2
 
 
-def test_a_repeat_brings_nothing_and_a_gap_is_refused() -> None:
+def test_duplicate_batch_is_ignored_and_gap_is_rejected() -> None:
     second = backup()
     second.receive(Batch(1, 1, 0, 2, ("x", "y")))
     assert second.receive(Batch(1, 1, 0, 1, ("x",))) is None
     assert second.receive(Batch(1, 2, 1, 3, ("y", "z"))) == ("z",)
-    with pytest.raises(Rejected, match="lacks changes before a batch that begins after 4"):
+    with pytest.raises(Rejected, match="is missing changes up to index 4"):
         second.receive(Batch(1, 3, 4, 5, ("v",)))
-    with pytest.raises(Rejected, match="which takes none"):
+    with pytest.raises(Rejected, match="does not accept batches"):
         primary().receive(Batch(1, 1, 0, 1, ("x",)))
 
 
-def test_a_newcomer_is_waited_for_from_its_image_on_and_joins_once_it_lacks_nothing() -> None:
+def test_joining_replica_catches_up_from_a_snapshot() -> None:
     first, joining = primary(successor=None), Replica[str](Position(2, ReplicaRole.JOINING))
     first.append("x")
     assert first.commit_index == 1
     first.reconfigure(Position(2, ReplicaRole.PRIMARY, B, successor_joining=True))
-    image = sent(first)
-    assert (image.prev_index, image.last_index, image.changes) == (None, 1, ())
+    snapshot = sent(first)
+    assert (snapshot.prev_index, snapshot.last_index, snapshot.changes) == (None, 1, ())
     first.append("y")
-    assert first.commit_index == 2, "the newcomer is not waited for yet"
-    with pytest.raises(Rejected, match="is not filled, so it cannot be the primary"):
+    assert first.commit_index == 2, "commits do not wait for the joining replica yet"
+    with pytest.raises(Rejected, match="has no snapshot and cannot become a primary"):
         joining.reconfigure(Position(3, ReplicaRole.PRIMARY))
-    with pytest.raises(Rejected, match="lacks changes"):
+    with pytest.raises(Rejected, match="is missing changes"):
         joining.receive(Batch(2, 1, 0, 1, ("x",)))
-    assert joining.receive(image) == ()
-    first.on_ack(image)
-    assert not first.successor_caught_up, "it lacks a change that is settled"
+    assert joining.receive(snapshot) == ()
+    first.on_ack(snapshot)
+    assert not first.successor_caught_up, "it lacks a committed change"
     first.append("z")
     assert first.commit_index == 2
     rest = sent(first)
@@ -123,20 +123,20 @@ def test_a_newcomer_is_waited_for_from_its_image_on_and_joins_once_it_lacks_noth
     assert first.commit_index == joining.last_index == 3
 
 
-def test_the_answer_of_an_earlier_newcomer_says_nothing_of_the_next() -> None:
+def test_ack_from_a_replaced_joining_replica_is_ignored() -> None:
     first = primary(successor_joining=True)
-    image = sent(first)
+    snapshot = sent(first)
     first.reconfigure(Position(2, ReplicaRole.PRIMARY, C, successor_joining=True))
     again = sent(first)
-    first.on_ack(image)
+    first.on_ack(snapshot)
     assert not first.successor_caught_up
     first.on_ack(again)
     assert first.successor_caught_up
 
 
-def test_a_primary_shows_nothing_once_its_chain_is_silent() -> None:
+def test_read_lease_expires_without_acks() -> None:
     first = primary()
-    assert not first.has_read_lease(0.0), "its chain has yet to confirm the chain version"
+    assert not first.has_read_lease(0.0), "no batch was acknowledged yet"
     first.request_ack()
     first.on_failure(sent(first, 0.0))
     batch = sent(first, 1.0)
@@ -144,6 +144,6 @@ def test_a_primary_shows_nothing_once_its_chain_is_silent() -> None:
     first.on_ack(batch)
     assert first.has_read_lease(1.0 + READ_LEASE_DURATION)
     assert not first.has_read_lease(1.1 + READ_LEASE_DURATION)
-    assert first.next_batch(9.0) is None, "nobody asks"
+    assert first.next_batch(9.0) is None, "no ack was requested"
     assert not backup().has_read_lease(0.0)
-    assert primary(successor=None).has_read_lease(9.0), "there is no other copy to serve"
+    assert primary(successor=None).has_read_lease(9.0), "a sole replica needs no lease"

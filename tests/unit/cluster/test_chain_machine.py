@@ -1,4 +1,4 @@
-"""Chains under lost, repeated and late messages, members that die, and maps that arrive late."""
+"""Chain replication under lost, duplicated and delayed messages, crashes and stale maps."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import READ_LEASE_DURATION, Batch, Position, Replica, ReplicaRole
 from paramserver.errors import Moved, NotReady
 
-PICK, ODD = st.integers(0, 999), st.booleans()
+PICK, FAULT = st.integers(0, 999), st.booleans()
 
 
 @dataclass(frozen=True)
 class Map:
-    """The chain under one chain version, and the newcomer that is being filled."""
+    """One version of the chain, and its joining replica."""
 
     chain_version: int
     chain: tuple[PeerId, ...]
@@ -33,28 +33,28 @@ class Map:
     def position(self, who: PeerId) -> Position:
         members = self.members
         at = members.index(who)
-        following = members[at + 1] if at + 1 < len(members) else None
+        successor = members[at + 1] if at + 1 < len(members) else None
         if who == self.joining:
             return Position(self.chain_version, ReplicaRole.JOINING)
         role = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
-        successor_joining = following is not None and following == self.joining
-        return Position(self.chain_version, role, following, successor_joining)
+        successor_joining = successor is not None and successor == self.joining
+        return Position(self.chain_version, role, successor, successor_joining)
 
 
 @dataclass(eq=False)
 class Member:
-    """A member that lives, and what it holds; it may know an old map."""
+    """A live replica and its log; it may have a stale map."""
 
     replica: Replica[int]
     log: list[int] = field(default_factory=list)
-    owed: list[tuple[Member, Batch[int], int]] = field(default_factory=list)
-    """The batches that it took and has not answered: their sender, and the turn that it waits for."""
+    pending_acks: list[tuple[Member, Batch[int], int]] = field(default_factory=list)
+    """Received batches that it has not acknowledged: (sender, batch, awaited batch_seq)."""
 
 
 class Chains(RuleBasedStateMachine):
-    """A leader changes the chain as it likes, and each member learns of it some day.
+    """The leader reconfigures the chain arbitrarily, and each replica learns of it eventually.
 
-    ``promised`` has the changes that clients and readers were told of, each with the first time.
+    ``promised`` maps each change that clients have seen to the time when they first saw it.
     """
 
     def __init__(self) -> None:
@@ -74,15 +74,15 @@ class Chains(RuleBasedStateMachine):
     def map(self) -> Map:
         return self.maps[-1]
 
-    def some(self, pick: int) -> Member:
+    def pick_member(self, pick: int) -> Member:
         return list(self.members.values())[pick % len(self.members)]
 
     # Clients
 
-    @rule(pick=PICK, odd=ODD)
-    def push(self, pick: int, odd: bool) -> None:
-        """Push to whoever takes it: a deposed primary, too."""
-        member = self.some(pick)
+    @rule(pick=PICK, fault=FAULT)
+    def push(self, pick: int, fault: bool) -> None:
+        """Push to any replica that accepts it, including a deposed primary."""
+        member = self.pick_member(pick)
         try:
             number = member.replica.append(self.changes)
         except Moved:
@@ -91,44 +91,44 @@ class Chains(RuleBasedStateMachine):
         assert number == len(member.log)
         self.changes += 1
 
-    @rule(pick=PICK, odd=ODD)
-    def read(self, pick: int, odd: bool) -> None:
-        self.some(pick).replica.request_ack()
+    @rule(pick=PICK, fault=FAULT)
+    def read(self, pick: int, fault: bool) -> None:
+        self.pick_member(pick).replica.request_ack()
 
     @invariant()
-    def answer_clients(self) -> None:
-        """Tell clients and readers all that a primary may tell them."""
+    def expose_committed(self) -> None:
+        """Expose to clients everything that a primary is allowed to expose."""
         for member in self.members.values():
             replica = member.replica
             if replica.position.role is not ReplicaRole.PRIMARY:
                 continue
-            settled = member.log[: replica.commit_index]
+            committed = member.log[: replica.commit_index]
             if replica.has_read_lease(self.now):
                 old = {
                     one for one, at in self.promised.items() if at < self.now - READ_LEASE_DURATION
                 }
-                assert old <= {*settled}, "a reader misses what was settled long ago"
-            for change in settled:
+                assert old <= {*committed}, "a read misses a change committed more than a lease ago"
+            for change in committed:
                 self.promised.setdefault(change, self.now)
 
     # Batches
 
-    @rule(pick=PICK, odd=ODD)
-    def send(self, pick: int, odd: bool) -> None:
-        member = self.some(pick)
+    @rule(pick=PICK, fault=FAULT)
+    def send(self, pick: int, fault: bool) -> None:
+        member = self.pick_member(pick)
         batch = member.replica.next_batch(self.now)
         if batch is not None:
             successor = member.replica.position.successor
             assert successor is not None
             self.wire.append((member, successor, batch, member.log[:]))
 
-    @rule(pick=PICK, odd=ODD)
-    def arrive(self, pick: int, odd: bool) -> None:
-        """Have a batch arrive, in any order; an odd one may arrive again."""
+    @rule(pick=PICK, fault=FAULT)
+    def deliver(self, pick: int, fault: bool) -> None:
+        """Deliver any in-flight batch; with ``fault`` it stays in flight as a duplicate."""
         if not self.wire:
             return
         at = pick % len(self.wire)
-        sender, to, batch, log = self.wire[at] if odd else self.wire.pop(at)
+        sender, to, batch, log = self.wire[at] if fault else self.wire.pop(at)
         member = self.members.get(to)
         if member is None:
             return
@@ -143,30 +143,30 @@ class Chains(RuleBasedStateMachine):
         elif new is not None:
             member.log += new
         assert len(member.log) == member.replica.last_index >= before
-        member.owed.append((sender, batch, member.replica.request_ack()))
+        member.pending_acks.append((sender, batch, member.replica.request_ack()))
 
-    @rule(pick=PICK, odd=ODD)
-    def answer(self, pick: int, odd: bool) -> None:
-        """Have a member answer what it can; odd answers are lost."""
-        member = self.some(pick)
-        for one in member.owed[:]:
+    @rule(pick=PICK, fault=FAULT)
+    def acknowledge(self, pick: int, fault: bool) -> None:
+        """Send a replica's pending acks; with ``fault`` they are lost."""
+        member = self.pick_member(pick)
+        for one in member.pending_acks[:]:
             sender, batch, batch_seq = one
             if batch.chain_version != member.replica.position.chain_version:
-                member.owed.remove(one)
+                member.pending_acks.remove(one)
                 sender.replica.on_failure(batch)
             elif member.replica.is_acked(batch_seq):
-                member.owed.remove(one)
-                (sender.replica.on_failure if odd else sender.replica.on_ack)(batch)
+                member.pending_acks.remove(one)
+                (sender.replica.on_failure if fault else sender.replica.on_ack)(batch)
 
-    @rule(pick=PICK, odd=ODD)
-    def give_up(self, pick: int, odd: bool) -> None:
-        """End a link: the sender does not know whether its batch arrived."""
+    @rule(pick=PICK, fault=FAULT)
+    def time_out(self, pick: int, fault: bool) -> None:
+        """Time a batch out: the sender does not know whether it arrived."""
         if self.wire:
             sender, _, batch, _ = self.wire[pick % len(self.wire)]
             sender.replica.on_failure(batch)
 
-    @rule(pick=PICK, odd=ODD)
-    def wait(self, pick: int, odd: bool) -> None:
+    @rule(pick=PICK, fault=FAULT)
+    def wait(self, pick: int, fault: bool) -> None:
         self.now += pick / 1000 * READ_LEASE_DURATION
 
     # The leader
@@ -174,53 +174,53 @@ class Chains(RuleBasedStateMachine):
     def write(self, chain: tuple[PeerId, ...], joining: PeerId | None) -> None:
         self.maps.append(Map(self.map.chain_version + 1, chain, joining))
 
-    @rule(pick=PICK, odd=ODD)
-    def remove(self, pick: int, odd: bool) -> None:
-        """Take a member out, whether it lives or not; the last one of the chain stays."""
+    @rule(pick=PICK, fault=FAULT)
+    def remove(self, pick: int, fault: bool) -> None:
+        """Remove any replica but the last one from the chain; with ``fault`` it also dies."""
         who = self.map.members[pick % len(self.map.members)]
         if self.map.chain == (who,):
             return
         chain = tuple(one for one in self.map.chain if one != who)
         self.write(chain, self.map.joining if who != self.map.joining else None)
-        if odd:
+        if fault:
             self.members.pop(who, None)
 
-    @rule(pick=PICK, odd=ODD)
-    def fill(self, pick: int, odd: bool) -> None:
-        """Have a newcomer filled, or an odd member that was taken out and lives."""
+    @rule(pick=PICK, fault=FAULT)
+    def add_joining(self, pick: int, fault: bool) -> None:
+        """Add a joining replica: a new peer or, with ``fault``, a removed one that is alive."""
         if self.map.joining is not None or len(self.map.chain) > 2:
             return
         outside = [who for who in self.members if who not in self.map.members]
-        if odd and outside:
+        if fault and outside:
             joining = outside[pick % len(outside)]
         else:
             joining = PeerId(f"peer-{self.peers}", 1)
             self.peers += 1
         self.write(self.map.chain, joining)
 
-    @rule(pick=PICK, odd=ODD)
-    def join(self, pick: int, odd: bool) -> None:
-        """Take a report that a newcomer is filled."""
-        replica, joining = self.some(pick).replica, self.map.joining
+    @rule(pick=PICK, fault=FAULT)
+    def promote(self, pick: int, fault: bool) -> None:
+        """Promote the joining replica if its predecessor reports that it has caught up."""
+        replica, joining = self.pick_member(pick).replica, self.map.joining
         if replica.successor_caught_up and replica.position.chain_version == self.map.chain_version:
             assert joining == replica.position.successor is not None
             self.write((*self.map.chain, joining), None)
 
-    @rule(pick=PICK, odd=ODD)
-    def learn(self, pick: int, odd: bool) -> None:
-        """Give a peer the newest map; an odd one gets the map before."""
+    @rule(pick=PICK, fault=FAULT)
+    def learn(self, pick: int, fault: bool) -> None:
+        """Give a peer the newest map or, with ``fault``, the previous one."""
         peers = [*dict.fromkeys((*self.members, *self.map.members))]
-        self.tell(peers[pick % len(peers)], self.maps[-2:][0] if odd else self.map)
+        self.apply_map(peers[pick % len(peers)], self.maps[-2:][0] if fault else self.map)
 
-    def tell(self, who: PeerId, cluster_map: Map) -> None:
+    def apply_map(self, who: PeerId, cluster_map: Map) -> None:
         member = self.members.get(who)
         if who not in cluster_map.members:
             if (
                 member is not None
                 and cluster_map.chain_version > member.replica.position.chain_version
             ):
-                member.log, member.owed = [], []
-                del self.members[who]  # what it held is gone, as is the member
+                member.log, member.pending_acks = [], []
+                del self.members[who]  # the replica and its data are gone
             return
         position = cluster_map.position(who)
         if member is None:
@@ -232,28 +232,28 @@ class Chains(RuleBasedStateMachine):
             if position.role is ReplicaRole.JOINING:
                 member.log = []
 
-    # What must hold
+    # Invariants
 
     @rule(random=st.randoms(use_true_random=True), steps=st.integers(1, 300))
-    def live(self, random: Random, steps: int) -> None:
-        """Have anything happen, many times: some faults show late."""
+    def random_walk(self, random: Random, steps: int) -> None:
+        """Run many random events, since some bugs need long histories."""
         for _ in range(steps):
             happen = random.choice(EVENTS)
             happen(self, random.randrange(1000), random.random() < 0.2)
-            self.answer_clients()
-            self.no_member_of_the_chain_lacks_what_was_promised()
+            self.expose_committed()
+            self.every_member_has_all_exposed_changes()
 
     @invariant()
-    def no_member_of_the_chain_lacks_what_was_promised(self) -> None:
+    def every_member_has_all_exposed_changes(self) -> None:
         logs = [self.members[who].log for who in self.map.chain if who in self.members]
         for log in logs:
             assert self.promised.keys() <= {*log}
-            assert len({*log}) == len(log), "a change was taken twice"
+            assert len({*log}) == len(log), "a change was applied twice"
         for earlier, later in pairwise(logs):
             assert earlier[: len(later)] == later
 
     def teardown(self) -> None:
-        """Have every message arrive from now on: what is pushed is settled, and a newcomer joins."""
+        """Check liveness: without further faults, pushes commit and the joining replica is promoted."""
         if all(who not in self.members for who in self.map.chain):
             return
         alive = tuple(who for who in self.map.chain if who in self.members)
@@ -263,40 +263,42 @@ class Chains(RuleBasedStateMachine):
             for _ in range(12):
                 self.exchange()
             for pick in range(len(self.members)):
-                self.join(pick, odd=False)
-        assert self.map.joining is None, "a newcomer joins"
+                self.promote(pick, fault=False)
+        assert self.map.joining is None, "the joining replica was not promoted"
         first = self.members[self.map.chain[0]]
-        assert first.log[first.replica.commit_index - 1] >= pushed, "the chain settles what comes"
+        assert first.log[first.replica.commit_index - 1] >= pushed, "new changes were not committed"
 
     def exchange(self) -> None:
-        """Have every peer learn the map, push, and send and answer a batch."""
+        """Let every peer learn the map, push, and send and acknowledge a batch."""
         for who in [*self.members, *self.map.members]:
-            self.tell(who, self.map)
+            self.apply_map(who, self.map)
         for pick in range(len(self.members)):
-            self.send(pick, odd=False)
-            self.push(pick, odd=False)
+            self.send(pick, fault=False)
+            self.push(pick, fault=False)
         while self.wire:
-            self.arrive(0, odd=False)
+            self.deliver(0, fault=False)
         for pick in range(len(self.members)):
-            self.answer(pick, odd=False)
-        owed = [batch for member in self.members.values() for _, batch, _ in member.owed]
+            self.acknowledge(pick, fault=False)
+        pending_acks = [
+            batch for member in self.members.values() for _, batch, _ in member.pending_acks
+        ]
         for member in self.members.values():
             sent = member.replica._in_flight
-            if sent is not None and sent[0] not in owed:
+            if sent is not None and sent[0] not in pending_acks:
                 member.replica.on_failure(sent[0])
 
 
 EVENTS: list[Callable[[Chains, int, bool], None]] = [
-    *[Chains.send, Chains.arrive, Chains.answer] * 6,
-    *[Chains.push, Chains.learn, Chains.join] * 3,
-    *[Chains.read, Chains.wait, Chains.give_up, Chains.remove, Chains.fill],
+    *[Chains.send, Chains.deliver, Chains.acknowledge] * 6,
+    *[Chains.push, Chains.learn, Chains.promote] * 3,
+    *[Chains.read, Chains.wait, Chains.time_out, Chains.remove, Chains.add_joining],
 ]
-"""What happens in a chain, as often as it is drawn."""
+"""The possible events, repeated in proportion to their probability."""
 
 TestChains = Chains.TestCase
 TestChains.settings = settings(
     max_examples=100,
     stateful_step_count=20,
     deadline=None,
-    phases=[Phase.generate, Phase.shrink],  # to explain a failure takes longer than a test may
+    phases=[Phase.generate, Phase.shrink],  # the explain phase would exceed the test timeout
 )

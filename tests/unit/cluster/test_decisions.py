@@ -1,4 +1,4 @@
-"""What a leader decides, from what it sees."""
+"""The leader's decision logic."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def present(**roles: str) -> dict[str, Registration]:
 RUN = RunSpec(name="r", table=TableSpec(size=100_000), examples=10, min_workers=2, min_shards=1)
 
 
-def test_a_run_begins_once_enough_members_are_there() -> None:
+def test_run_starts_once_enough_members_are_registered() -> None:
     runs = {"r": RUN}
     few = LeaderView(present(a="shard worker"), ClusterMap(), runs)
     assert decide(few).map is None
@@ -37,7 +37,7 @@ def test_a_run_begins_once_enough_members_are_there() -> None:
     assert decide(LeaderView(enough.present, cluster_map, runs)).map is None
 
 
-def test_runs_wait_for_their_turn_and_ended_ones_are_not_begun_again() -> None:
+def test_runs_start_in_order_and_ended_runs_do_not_restart() -> None:
     here = present(a="shard worker", b="worker")
     runs = {"r": RUN, "s": RUN.model_copy(update={"name": "s"})}
     first = decide(LeaderView(here, ClusterMap(), runs)).map
@@ -50,7 +50,7 @@ def test_runs_wait_for_their_turn_and_ended_ones_are_not_begun_again() -> None:
     assert second.run.name == "s"
 
 
-def test_a_finished_run_makes_way_only_when_another_waits() -> None:
+def test_finished_run_is_preempted_only_by_a_queued_run() -> None:
     here = present(a="shard worker", b="worker")
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
     assert decide(LeaderView(here, cluster_map, {"r": RUN}, finished=True)).map is None
@@ -70,7 +70,7 @@ def test_a_finished_run_makes_way_only_when_another_waits() -> None:
     assert begun.run.name == "s"
 
 
-def test_a_silent_copy_is_given_up_only_once_another_one_has_answered() -> None:
+def test_silent_replica_is_removed_only_after_another_responds() -> None:
     cluster_map = ClusterMap().with_run(RUN, [member("a"), member("b")], replicas=2)
     here = present(a="shard worker", b="shard worker")
     silent, unconfirmed = frozenset({member("a").id}), frozenset({member("b").id})
@@ -83,17 +83,17 @@ def test_a_silent_copy_is_given_up_only_once_another_one_has_answered() -> None:
         unconfirmed=silent | unconfirmed,
     )
     assert decide(view).map is None, "b may be dead, and a may come back"
-    mended = decide(replace(view, unconfirmed=silent)).map
-    assert mended is not None
-    assert {one.name for chain in mended.chains for one in chain.members} == {"b"}
+    repaired = decide(replace(view, unconfirmed=silent)).map
+    assert repaired is not None
+    assert {one.name for chain in repaired.chains for one in chain.members} == {"b"}
 
 
-def test_outcomes_of_runs_that_were_withdrawn_are_forgotten() -> None:
+def test_outcomes_of_withdrawn_runs_are_deleted() -> None:
     decision = decide(LeaderView({}, ClusterMap(), {}, frozenset({"old"})))
     assert decision.expired_outcomes == ["old"]
 
 
-def test_a_run_whose_table_is_another_now_begins_anew() -> None:
+def test_run_restarts_when_its_table_spec_changes() -> None:
     here = present(a="shard worker", b="worker")
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
     larger = {"r": RUN.model_copy(update={"table": TableSpec(size=200_000)})}
@@ -105,7 +105,7 @@ def test_a_run_whose_table_is_another_now_begins_anew() -> None:
     assert again.tables["r/model"].spec.size == 200_000
 
 
-def test_a_withdrawn_run_leaves_the_map() -> None:
+def test_withdrawn_run_is_removed_from_the_map() -> None:
     here = present(a="shard worker", b="worker")
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
     after = decide(LeaderView(here, cluster_map, {})).map
@@ -114,7 +114,7 @@ def test_a_withdrawn_run_leaves_the_map() -> None:
     assert after.tables == {}
 
 
-def test_a_lost_worker_changes_nothing_and_a_lost_shard_ends_the_run_by_name() -> None:
+def test_lost_shard_fails_the_run_and_is_named_in_the_error() -> None:
     cluster_map = ClusterMap().with_run(RUN, [member("a"), member("b")])
     runs = {"r": RUN}
     whole = present(a="shard worker", b="shard worker")
@@ -134,14 +134,14 @@ def test_a_lost_worker_changes_nothing_and_a_lost_shard_ends_the_run_by_name() -
     assert "lost b at b:7000 (8 of 17 slices)" in outcome["error"]
 
 
-def test_another_incarnation_is_a_lost_member_even_if_it_is_there() -> None:
+def test_restarted_peer_counts_as_lost() -> None:
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
     reborn = {"a": Registration(member("a", 2), ("shard", "worker"))}
     decision = decide(LeaderView(reborn, cluster_map, {"r": RUN}))
     assert "the scheduler" in decision.outcomes["r"]["error"]
 
 
-def test_a_run_whose_configuration_cannot_be_used_is_refused_once_and_others_go_on() -> None:
+def test_invalid_run_is_rejected_once_and_others_continue() -> None:
     here = present(a="shard worker", b="worker")
     view = LeaderView(here, ClusterMap(), {"r": RUN}, invalid_runs={"s": "colour: unknown key"})
     decision = decide(view)
@@ -150,11 +150,13 @@ def test_a_run_whose_configuration_cannot_be_used_is_refused_once_and_others_go_
     assert decision.map.run.name == "r"
     assert decision.outcomes["s"] == {
         "status": "failed",
-        "error": "run s was refused: its configuration cannot be used: colour: unknown key",
+        "error": "run s was rejected: invalid configuration: colour: unknown key",
         "exit_code": 2,
     }
-    told = decide(replace(view, outcomes=frozenset({"s"})))
-    assert (told.outcomes, told.expired_outcomes) == ({}, []), "its driver has yet to read why"
+    reported = decide(replace(view, outcomes=frozenset({"s"})))
+    assert (reported.outcomes, reported.expired_outcomes) == ({}, []), (
+        "its driver has not read the outcome yet"
+    )
     begun = LeaderView(here, decision.map, {}, invalid_runs={"r": "spoilt"})
     after = decide(begun)
     assert after.map is not None
@@ -162,7 +164,7 @@ def test_a_run_whose_configuration_cannot_be_used_is_refused_once_and_others_go_
     assert "spoilt" in after.outcomes["r"]["error"]
 
 
-def test_a_map_that_the_coordinator_lost_is_written_again() -> None:
+def test_lost_map_is_restored() -> None:
     here = present(a="shard worker", b="worker")
     tables = ClusterMap().with_table("mine", TableSpec(size=10), [member("a")])
     cluster_map = tables.with_run(RUN, [member("a")])
@@ -171,14 +173,14 @@ def test_a_map_that_the_coordinator_lost_is_written_again() -> None:
     wiped = LeaderView(here, cluster_map, {}, map_lost=True)
     wiped = replace(wiped, runs={"s": RUN.model_copy(update={"name": "s"})})
     assert wiped.run_config_lost
-    assert decide(wiped).map is None, "its driver will ask for the run again: the other one waits"
+    assert decide(wiped).map is None, "the queued run waits for the active run to be resubmitted"
     without = decide(replace(wiped, run_abandoned=True)).map
     assert without == tables.model_copy(
         update={"serial": cluster_map.serial + 1, "members": cluster_map.members}
     )
 
 
-def test_an_outcome_of_an_earlier_attempt_is_forgotten_and_ends_nothing() -> None:
+def test_outcome_of_an_earlier_attempt_is_deleted_and_ignored() -> None:
     here = present(a="shard worker", b="worker")
     decision = decide(LeaderView(here, ClusterMap(), {"r": RUN}, stale_outcomes=frozenset({"r"})))
     assert decision.expired_outcomes == ["r"]
@@ -186,33 +188,33 @@ def test_an_outcome_of_an_earlier_attempt_is_forgotten_and_ends_nothing() -> Non
     assert decision.map.run is not None
 
 
-ROOM = 100_000
+MAX_BYTES = 100_000
 
 
-def test_a_table_is_added_once_and_another_one_of_its_name_is_refused() -> None:
+def test_add_table_is_idempotent_and_rejects_conflicts() -> None:
     here, spec = present(a="shard", b="shard worker"), TableSpec(size=3)
-    cluster_map = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, ROOM)
+    cluster_map = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, MAX_BYTES)
     assert [one.name for one in cluster_map.members] == ["a", "b"]
     view = LeaderView(here, cluster_map, {})
-    assert add_table(view, "t", spec, ROOM) is cluster_map
+    assert add_table(view, "t", spec, MAX_BYTES) is cluster_map
     other = TableSpec(size=4, optimizer=Optimizer(name="adam"))
     with pytest.raises(
         TableExists,
         match=r"^table 't' exists with shape \[3\], not \[4\]; optimizer.name sgd, not adam: choose",
     ):
-        add_table(view, "t", other, ROOM)
+        add_table(view, "t", other, MAX_BYTES)
     with pytest.raises(TableExists, match="^table 't' exists: create it with exist_ok=True to use"):
-        add_table(view, "t", spec, ROOM, creation=5, exist_ok=False)
+        add_table(view, "t", spec, MAX_BYTES, creation=5, exist_ok=False)
     made = add_table(
-        LeaderView(here, ClusterMap(), {}), "t", spec, ROOM, creation=5, exist_ok=False
+        LeaderView(here, ClusterMap(), {}), "t", spec, MAX_BYTES, creation=5, exist_ok=False
     )
-    again = add_table(LeaderView(here, made, {}), "t", spec, ROOM, creation=5, exist_ok=False)
-    assert again is made, "a repeat of the request that made it"
-    with pytest.raises(NotReady, match="no shard to hold a table"):
-        add_table(LeaderView(present(b="worker"), ClusterMap(), {}), "t", spec, ROOM)
+    again = add_table(LeaderView(here, made, {}), "t", spec, MAX_BYTES, creation=5, exist_ok=False)
+    assert again is made, "a retry of the creating request"
+    with pytest.raises(NotReady, match="no shard to store a table"):
+        add_table(LeaderView(present(b="worker"), ClusterMap(), {}), "t", spec, MAX_BYTES)
 
 
-def test_a_table_that_the_map_has_no_room_for_is_refused_with_the_limit() -> None:
+def test_table_beyond_the_map_size_limit_is_rejected() -> None:
     here, spec = present(a="shard"), TableSpec(size=3)
     one = add_table(LeaderView(here, ClusterMap(), {}), "t", spec, 210)
     with pytest.raises(
@@ -221,7 +223,7 @@ def test_a_table_that_the_map_has_no_room_for_is_refused_with_the_limit() -> Non
         add_table(LeaderView(here, one, {}), "u", spec, 210)
 
 
-def test_only_the_very_table_is_dropped_and_never_that_of_the_run_under_way() -> None:
+def test_drop_table_checks_the_attempt_and_protects_the_active_run() -> None:
     here = present(a="shard worker", b="worker")
     cluster_map = (
         ClusterMap().with_table("t", TableSpec(size=3), [member("a")]).with_run(RUN, [member("a")])
@@ -231,5 +233,5 @@ def test_only_the_very_table_is_dropped_and_never_that_of_the_run_under_way() ->
     assert drop_table(view, "t", attempt + 1) is cluster_map, "a later table of that name stays"
     assert drop_table(view, "u", attempt) is cluster_map
     assert list(drop_table(view, "t", attempt).tables) == ["r/model"]
-    with pytest.raises(Rejected, match="table 'r/model' is the model of run r, which needs it"):
+    with pytest.raises(Rejected, match="'r/model': it is the model of active run r"):
         drop_table(view, "r/model", RUN.attempt)

@@ -1,4 +1,4 @@
-"""Which members are cut off from this one."""
+"""Detection of successors that replication cannot reach."""
 
 import pytest
 
@@ -11,7 +11,7 @@ COMMANDS, CHANGES = (ReplicationLink(PeerId("a", 1), table) for table in (None, 
 SNAPSHOTS = CHANGES._replace(snapshots=True)
 
 
-def test_a_member_is_cut_off_if_it_is_never_reached_for_a_while() -> None:
+def test_link_is_unreachable_after_sustained_failures() -> None:
     now = [0.0]
     monitor = LinkMonitor(lambda: now[0])
     for at in (0.0, REPORT_UNREACHABLE_AFTER - 0.1):
@@ -22,7 +22,7 @@ def test_a_member_is_cut_off_if_it_is_never_reached_for_a_while() -> None:
     for at in (REPORT_UNREACHABLE_AFTER, 2 * REPORT_UNREACHABLE_AFTER - 0.1):
         now[0] = at
         monitor.record_failure(COMMANDS, Unreachable("refused"))
-    assert not monitor.unreachable, "it has answered meanwhile"
+    assert not monitor.unreachable, "a reply reset the timer"
     now[0] = 2 * REPORT_UNREACHABLE_AFTER
     monitor.record_failure(COMMANDS, Unreachable("refused"))
     assert monitor.unreachable == (COMMANDS,)
@@ -31,7 +31,7 @@ def test_a_member_is_cut_off_if_it_is_never_reached_for_a_while() -> None:
 
 
 @pytest.mark.parametrize("link", [CHANGES, SNAPSHOTS])
-def test_a_member_that_lacks_memory_is_cut_off_though_it_takes_something_else(
+def test_out_of_memory_is_tracked_per_link(
     link: ReplicationLink,
 ) -> None:
     now = [0.0]

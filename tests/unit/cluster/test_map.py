@@ -1,4 +1,4 @@
-"""The map: which peers hold which slices."""
+"""The cluster map: serialization, validation and updates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from paramserver.spec.table import Optimizer, TableSpec
 PEERS = tuple(Member(name=f"peer-{i}", incarnation=i, address=f"h:{i}") for i in range(3))
 
 
-def test_the_map_survives_json_and_names_primaries() -> None:
+def test_map_round_trips_through_json_and_lists_primaries() -> None:
     spec = RunSpec(name="r", table=TableSpec(size=100_000), examples=10)
     cluster_map = ClusterMap().with_run(spec, PEERS)
     again = parse_map(cluster_map.dump())
@@ -35,7 +35,7 @@ def test_the_map_survives_json_and_names_primaries() -> None:
     assert again.without_run("r/model").serial > again.serial
 
 
-def test_a_member_has_departed_if_tables_go_on_without_it() -> None:
+def test_removed_members_considers_only_surviving_tables() -> None:
     cluster_map = ClusterMap().with_table("t", TableSpec(size=100_000), PEERS, replicas=2)
     gone, *others = PEERS
 
@@ -44,22 +44,22 @@ def test_a_member_has_departed_if_tables_go_on_without_it() -> None:
 
     assert removed_members(cluster_map, cluster_map.with_chains(without)) == {gone}
     assert removed_members(cluster_map, cluster_map.without_table("t")) == set()
-    anew = cluster_map.without_table("t").with_table("t", TableSpec(size=100_000), others)
-    assert removed_members(cluster_map, anew) == set()
+    recreated = cluster_map.without_table("t").with_table("t", TableSpec(size=100_000), others)
+    assert removed_members(cluster_map, recreated) == set()
 
 
 RUN = RunSpec(name="r", table=TableSpec(size=100_000), examples=10)
-WHOLE = ClusterMap().with_run(RUN, PEERS).dump()
+VALID = ClusterMap().with_run(RUN, PEERS).dump()
 TABLE = "r/model"
 
 
-def changed(*place: Any, to: Any) -> dict[str, Any]:
-    """Return the map with another value at a place."""
-    document = copy.deepcopy(WHOLE)
+def changed(*path: Any, to: Any) -> dict[str, Any]:
+    """Return the serialized map with the value at a key path replaced."""
+    document = copy.deepcopy(VALID)
     inner: Any = document
-    for key in place[:-1]:
+    for key in path[:-1]:
         inner = inner[key]
-    inner[place[-1]] = to
+    inner[path[-1]] = to
     return document
 
 
@@ -67,38 +67,48 @@ def changed(*place: Any, to: Any) -> dict[str, Any]:
     ("document", "fault"),
     [
         (None, "must be a table of keys, not None"),
-        ([WHOLE], "must be a table of keys"),
+        ([VALID], "must be a table of keys"),
         ({}, "serial: missing"),
-        ({key: value for key, value in WHOLE.items() if key != "run"}, "run: missing"),
+        ({key: value for key, value in VALID.items() if key != "run"}, "run: missing"),
         (changed("serial", to=-1), "serial: must not be negative"),
         (changed("serial", to=1 << 70), "serial: must be at most"),
-        (changed("serial", to=1 << 53), "serial: there is none after it"),
+        (changed("serial", to=1 << 53), "serial: has reached its maximum"),
         (changed("tables", to={"t": None}), "tables.t: must be a table of keys, not None"),
-        (changed("tables", TABLE, "blocks", 1, 1, to=[7]), "has a chain (7,) of 3 members"),
-        (changed("tables", TABLE, "blocks", 1, 1, to=[-1]), "has a chain (-1,) of 3 members"),
-        (changed("tables", TABLE, "blocks", 1, 1, to=[]), "has a chain () of 3 members"),
-        (changed("tables", TABLE, "blocks", 1, 1, to=[1, 1]), "has a chain (1, 1) of 3 members"),
-        (changed("tables", TABLE, "blocks", to=[[1, [0], 1]]), "of 17 slices has blocks of 1"),
-        (changed("tables", TABLE, "blocks", to=[]), "of 17 slices has blocks of 0"),
-        (changed("tables", TABLE, "blocks", 0, 0, to=1 << 60), "of 17 slices has blocks of 11529"),
+        (
+            changed("tables", TABLE, "blocks", 1, 1, to=[7]),
+            "has an invalid chain (7,) for 3 members",
+        ),
+        (
+            changed("tables", TABLE, "blocks", 1, 1, to=[-1]),
+            "has an invalid chain (-1,) for 3 members",
+        ),
+        (changed("tables", TABLE, "blocks", 1, 1, to=[]), "has an invalid chain () for 3 members"),
+        (
+            changed("tables", TABLE, "blocks", 1, 1, to=[1, 1]),
+            "has an invalid chain (1, 1) for 3 members",
+        ),
+        (changed("tables", TABLE, "blocks", to=[[1, [0], 1]]), "17 slices, but its blocks cover 1"),
+        (changed("tables", TABLE, "blocks", to=[]), "17 slices, but its blocks cover 0"),
+        (changed("tables", TABLE, "blocks", 0, 0, to=1 << 60), "its blocks cover 11529"),
         (changed("tables", TABLE, "blocks", 0, 0, to=0), "must be positive"),
         (changed("tables", TABLE, "blocks", 0, 2, to=-1), "must not be negative"),
         (changed("tables", TABLE, "spec", "size", to=1 << 60), "spec.size: must be at most"),
         (changed("tables", TABLE, "attempt", to=1 << 32), "attempt: must be less than"),
-        (changed("members", 1, to=WHOLE["members"][0]), "a member is listed twice"),
-        (changed("members", to=[]), "of 0 members"),
-        (changed("run", "chain", to=[3]), "the run has a chain (3,) of 3 members"),
-        (changed("run", "name", to="another"), "run 'another' has no table of its attempt"),
-        (changed("run", "attempt", to=2), "run 'r' has no table of its attempt"),
+        (changed("members", 1, to=VALID["members"][0]), "a member is listed twice"),
+        (changed("members", to=[]), "for 0 members"),
+        (changed("run", "chain", to=[3]), "the run has an invalid chain (3,) for 3 members"),
+        (
+            changed("run", "name", to="another"),
+            "run 'another' has no table with a matching attempt",
+        ),
+        (changed("run", "attempt", to=2), "run 'r' has no table with a matching attempt"),
     ],
 )
-def test_a_map_whose_parts_do_not_fit_is_refused_by_its_first_fault(
-    document: object, fault: str
-) -> None:
+def test_inconsistent_map_is_rejected_with_its_first_error(document: object, fault: str) -> None:
     with pytest.raises(InvalidDocument) as caught:
         read_map(document)
     assert fault in str(caught.value)
-    with pytest.raises(VersionMismatch, match="use the release that its peers run"):
+    with pytest.raises(VersionMismatch, match="use the same release as the cluster"):
         parse_map(document)
 
 
@@ -111,30 +121,30 @@ JUNK = st.recursive(
 )
 
 
-def places(value: Any, here: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
-    """Return the place of every value in a document."""
+def key_paths(value: Any, here: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
+    """Return the key path of every value in a document."""
     if isinstance(value, list):
         value = dict(enumerate(value))
     inner = value if isinstance(value, dict) else {}
-    return [here, *(place for key, one in inner.items() for place in places(one, (*here, key)))]
+    return [here, *(path for key, one in inner.items() for path in key_paths(one, (*here, key)))]
 
 
-def spoilt(document: dict[str, Any]) -> st.SearchStrategy[object]:
-    """Put anything anywhere into a document."""
+def corrupted(document: dict[str, Any]) -> st.SearchStrategy[object]:
+    """Generate documents with an arbitrary value at an arbitrary path."""
     return st.builds(
-        lambda place, junk: changed(*place, to=junk) if place else junk,
-        st.sampled_from(places(document)),
+        lambda path, junk: changed(*path, to=junk) if path else junk,
+        st.sampled_from(key_paths(document)),
         JUNK,
     )
 
 
-@given(spoilt(WHOLE))
-def test_whatever_stands_in_a_map_it_is_read_or_unreadable(document: object) -> None:
+@given(corrupted(VALID))
+def test_corrupt_map_is_either_usable_or_rejected(document: object) -> None:
     try:
         cluster_map, _ = read_map(document)
     except InvalidDocument:
         return
-    # What was read can be used without a check.
+    # A map that parses can be used without further checks.
     cluster_map.scheduler()
     for peer in PEERS:
         cluster_map.primary_slices(peer.name, peer.incarnation)
@@ -142,7 +152,7 @@ def test_whatever_stands_in_a_map_it_is_read_or_unreadable(document: object) -> 
     assert parse_map(cluster_map.without_run(TABLE).dump())
 
 
-def test_a_map_has_room_for_a_thousand_large_tables() -> None:
+def test_map_fits_a_thousand_large_tables() -> None:
     shards = [
         Member(name=f"shard-{i}", incarnation=1 << 60, address=f"h{i}:7000") for i in range(10)
     ]
@@ -157,7 +167,7 @@ def test_a_map_has_room_for_a_thousand_large_tables() -> None:
     assert parse_map(json.loads(json.dumps(document))) == cluster_map
 
 
-def test_a_table_made_anew_is_another_and_members_that_are_gone_make_room() -> None:
+def test_recreated_table_gets_a_new_attempt_and_member_slots_are_reused() -> None:
     spec, cluster_map = (
         TableSpec(size=3),
         ClusterMap().with_table("stays", TableSpec(size=3), PEERS[:1]),

@@ -1,4 +1,4 @@
-"""The map as other peers know it: whichever peer answers, and however old its map is."""
+"""`RemoteMap`: fetching the cluster map from failing, slow and stale peers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ async def say_nothing(raw: Raw) -> None:
 
 
 @both_loops
-async def test_the_next_peer_is_asked_if_one_refuses_connections_or_is_silent() -> None:
+async def test_next_peer_is_tried_if_one_refuses_connections_or_is_silent() -> None:
     async with handmade(1) as (peer,), raw_server(say_nothing) as silent:
         peer.map = ClusterMap(serial=7)
         for other in ("127.0.0.1:1", silent):
@@ -27,7 +27,7 @@ async def test_the_next_peer_is_asked_if_one_refuses_connections_or_is_silent() 
 
 
 @both_loops
-async def test_members_of_the_last_map_are_asked_once_the_first_peer_has_gone() -> None:
+async def test_map_members_are_tried_once_the_seed_peer_is_gone() -> None:
     async with handmade(2) as (first, member), asking(first.address) as (_, maps):
         first.map = ClusterMap(serial=1, members=(member.member,))
         await maps.refresh(2.0)
@@ -38,7 +38,7 @@ async def test_members_of_the_last_map_are_asked_once_the_first_peer_has_gone() 
 
 
 @both_loops
-async def test_a_peer_whose_map_is_behind_is_passed_over_for_a_newer_one() -> None:
+async def test_peer_with_a_stale_map_is_skipped() -> None:
     async with handmade(2) as (behind, ahead), asking(behind.address, ahead.address) as (_, maps):
         behind.map = ClusterMap(serial=3)
         await maps.refresh(2.0)
@@ -51,7 +51,7 @@ async def test_a_peer_whose_map_is_behind_is_passed_over_for_a_newer_one() -> No
 
 
 @both_loops
-async def test_waits_end_in_time_and_name_who_was_asked() -> None:
+async def test_waits_time_out_and_name_the_peer() -> None:
     async with raw_server(say_nothing) as silent, asking(silent) as (_, maps):
         started = time.monotonic()
         assert not await maps.wait_for_newer(0, 0.2)

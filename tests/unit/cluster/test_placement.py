@@ -1,4 +1,4 @@
-"""Which shards hold the slices of a new table."""
+"""Initial placement of slices on shards."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.cluster.placement import BACKUP_FANOUT, assign, place
 
 
 @given(st.integers(1, 500), st.integers(1, 40))
-def test_slices_are_given_out_evenly_in_contiguous_blocks(count: int, members: int) -> None:
+def test_slices_are_assigned_evenly_in_contiguous_blocks(count: int, members: int) -> None:
     owners = assign(count, members)
     assert len(owners) == count
     assert list(owners) == sorted(owners)
@@ -25,7 +25,7 @@ def test_slices_are_given_out_evenly_in_contiguous_blocks(count: int, members: i
     st.lists(st.sampled_from("xyz"), min_size=1, max_size=12),
     st.integers(1, 4),
 )
-def test_each_slice_has_its_copies_on_as_many_hosts_as_there_are(
+def test_replicas_span_as_many_hosts_as_possible(
     slices: int, hosts: list[str], replicas: int
 ) -> None:
     chains = place(slices, hosts, replicas)
@@ -36,7 +36,7 @@ def test_each_slice_has_its_copies_on_as_many_hosts_as_there_are(
         assert len({hosts[one] for one in chain}) == min(replicas, len({*hosts}))
 
 
-def test_several_shards_take_over_the_slices_of_a_primary() -> None:
+def test_backups_of_a_primary_are_spread_over_several_shards() -> None:
     shares = Counter[int]()
     for count, (primary, backup) in place(1200, ["x"] * 10, 2):
         shares[backup] += count if primary == 0 else 0

@@ -1,4 +1,4 @@
-"""The runs asked for, parsed once in each version."""
+"""The cache of parsed run configurations."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def parsed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return names
 
 
-def test_a_configuration_is_parsed_once_until_it_is_written_again(parsed: list[str]) -> None:
+def test_configuration_is_parsed_once_per_version(parsed: list[str]) -> None:
     specs = RunSpecs()
     first = {"a": document("a", 0, "x"), "b": document("b", 0, "y")}
     found = specs.parse(first)
@@ -49,30 +49,30 @@ def test_a_configuration_is_parsed_once_until_it_is_written_again(parsed: list[s
     assert parsed == ["a", "b", "b"]
 
 
-def test_a_run_that_is_asked_for_anew_under_its_name_is_parsed_again(parsed: list[str]) -> None:
+def test_resubmitted_run_is_parsed_again(parsed: list[str]) -> None:
     specs = RunSpecs()
     specs.parse({"a": document("a", 0, "x")})
     assert specs.parse({"a": document("a", 0, "another", epochs=9)})["a"].epochs == 9
     assert parsed == ["a", "a"]
 
 
-def test_runs_that_were_withdrawn_are_forgotten(parsed: list[str]) -> None:
+def test_withdrawn_runs_are_evicted_from_the_cache(parsed: list[str]) -> None:
     specs = RunSpecs()
     asked = {"a": document("a", 0, "x")}
     specs.parse(asked)
     assert specs.parse({}) == {}
     specs.parse(asked)
-    assert parsed == ["a", "a"], "what is kept is bounded by what is asked for"
+    assert parsed == ["a", "a"], "the cache holds only submitted runs"
 
 
-def test_a_configuration_that_cannot_be_used_is_refused_with_a_reason(parsed: list[str]) -> None:
+def test_invalid_configuration_is_rejected_with_a_reason(parsed: list[str]) -> None:
     specs = RunSpecs()
     asked = {
         "a": document("a", 0, "x", examples=-1),
         "b": document("b", 0, "y"),
         "c": document("c", 0, "z", colour="red"),
         "d": document("b", 0, "z"),
-        "e": Document(InvalidDocument("it is no JSON"), 0, "", 0),
+        "e": Document(InvalidDocument("not valid JSON"), 0, "", 0),
         "f": document("f", 0, "z", recovery_timeout=math.inf),
         "g": document("g", 0, "z", attempt=1 << 32),
     }
@@ -83,8 +83,8 @@ def test_a_configuration_that_cannot_be_used_is_refused_with_a_reason(parsed: li
     assert invalid_runs.pop("c").startswith("colour: unknown key")
     assert invalid_runs == {
         "a": "examples: must be positive, not -1",
-        "d": "name: must be that of its node, not b",
-        "e": "it is no JSON",
+        "d": "name: must match the name of its coordinator node, not b",
+        "e": "not valid JSON",
         "f": "recovery_timeout: must be a finite number, not inf",
         "g": "attempt: must be at most 1073741824, not 4294967296",
     }

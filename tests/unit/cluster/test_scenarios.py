@@ -1,9 +1,9 @@
-"""Scenarios as text: what happens to the members of a cluster, and the chains that its leader writes.
+"""Failover scenarios as text files: membership events, and the chains that the leader writes.
 
-A scenario begins with the shards and their hosts, the copies that each slice is to have, and the number
-of slices of the run's model. An indented line is a chain that was changed, the others are events. When
-``a has filled d``, d has all slices that a was to send it. To write a scenario, write its events: the
-test says what follows them.
+A scenario starts with the shards (``name@host``), the replication factor and the number of slices.
+Indented lines are the chains that changed; all others are events. ``d catches up with a`` means
+that d has every slice that a had to send it. To add a scenario, write its events: the failing test
+prints the resulting chains.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from paramserver.spec.table import TableSpec
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 SLICE = 1024
-"""The elements of a small table's slice."""
+"""The number of elements in a slice of a small table."""
 
 
 def member(name: str, host: str, incarnation: int = 1) -> Member:
@@ -35,7 +35,7 @@ def registered(*members: Member) -> dict[str, Registration]:
 
 
 def play(text: str) -> str:
-    """Return a scenario with the maps that its events lead to."""
+    """Replay a scenario's events, and return its text with the resulting chains."""
     lines: list[str] = []
     view = LeaderView({}, ClusterMap(), {})
     for line in text.splitlines():
@@ -49,23 +49,23 @@ def play(text: str) -> str:
         while (decision := decide(view)).map is not None:
             lines += [f"    the run ends: {one['error']}" for one in decision.outcomes.values()]
             view = replace(view, map=decision.map, outcomes=view.outcomes | {*decision.outcomes})
-        told = [*describe(before)]
-        lines += [f"    {chain}" for chain in describe(view.map) if chain not in told]
+        previous = [*describe(before)]
+        lines += [f"    {chain}" for chain in describe(view.map) if chain not in previous]
     return "\n".join(lines) + "\n"
 
 
 def after(view: LeaderView, words: list[str]) -> LeaderView:
-    """Return what the leader sees after an event."""
+    """Return the leader's view after an event."""
     here = dict(view.present)
     match words:
-        case ["shards", *shards, "copies", copies, "slices", slices]:
+        case ["shards", *shards, "replicas", replicas, "slices", slices]:
             members = [member(*one.split("@")) for one in shards]
             spec = RunSpec(name="r", table=TableSpec(size=SLICE * int(slices)), examples=10)
             runs = {"r": spec.model_copy(update={"min_shards": len(shards)})}
-            return LeaderView(registered(*members), ClusterMap(), runs, replicas=int(copies))
+            return LeaderView(registered(*members), ClusterMap(), runs, replicas=int(replicas))
         case [shard, "joins"]:
             here |= registered(member(*shard.split("@")))
-        case [name, "starts", "again"]:
+        case [name, "restarts"]:
             old = here[name].member
             here |= registered(old.model_copy(update={"incarnation": old.incarnation + 1}))
         case [name, "dies"]:
@@ -79,28 +79,28 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
             return replace(view, present=here | registered(back), awaited=view.awaited - {back.id})
         case [name, "is", "leaving"]:
             here[name] = replace(here[name], leaving=True)
-        case [name, "does", "not", "answer"]:
+        case [name, "is", "unreachable"]:
             silent = here[name].member.id
             return replace(
                 view, unreachable=view.unreachable | {silent}, awaited=view.awaited | {silent}
             )
-        case [name, "answers", "again"]:
+        case [name, "is", "reachable"]:
             back = here[name].member
             return replace(
                 view, unreachable=view.unreachable - {back.id}, awaited=view.awaited - {back.id}
             )
-        case [name, "is", "given", "up"]:
+        case [name, "times", "out"]:
             return replace(view, awaited=view.awaited - {here[name].member.id})
-        case ["the", "coordinator", "forgets", "all", "members"]:
+        case ["the", "coordinator", "loses", "all", "members"]:
             return replace(view, present={}, quiesced=False)
-        case ["the", "members", "are", "settled"]:
+        case ["the", "members", "are", "quiesced"]:
             return replace(view, quiesced=True)
         case [name, "cannot", "reach", other]:
             one, successor = here[name].member.id, here[other].member.id
             tables = {chain.table for chain in view.map.chains}
             cluster_map = remove_unreachable(view, one, successor, view.map.serial, tables)
             return replace(view, map=cluster_map)
-        case [last, "has", "filled", joining]:
+        case [joining, "catches", "up", "with", last]:
             cluster_map = view.map
             for chain in view.map.chains:
                 if chain.joining is not None and chain.joining.name == joining:
@@ -110,12 +110,12 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
                     )
             return replace(view, map=cluster_map)
         case _:
-            raise ValueError(f"no event: {' '.join(words)}")
+            raise ValueError(f"unknown event: {' '.join(words)}")
     return replace(view, present=here)
 
 
 def describe(cluster_map: ClusterMap) -> Iterator[str]:
-    """Yield the members of each chain: primary, backups, and the newcomer that is filled."""
+    """Yield one line per chain: the primary, the backups and the joining replica."""
     if cluster_map.run is None:
         yield "no run"
         return
@@ -131,18 +131,18 @@ def describe(cluster_map: ClusterMap) -> Iterator[str]:
 
 def _members(chain: Chain) -> str:
     names = " ".join(one.name for one in chain.members)
-    return f"{names}, filling {chain.joining.name}" if chain.joining is not None else names
+    return f"{names}, joining {chain.joining.name}" if chain.joining is not None else names
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_events_lead_to_the_chains_that_a_scenario_says(path: Path) -> None:
+def test_scenario(path: Path) -> None:
     text = path.read_text()
     assert play(text) == text
 
 
-def test_a_newcomer_without_memory_stays_if_there_is_no_other_and_a_backup_does_anyway() -> None:
+def test_rejected_snapshots_replace_a_joining_replica_only_if_another_shard_exists() -> None:
     view = after(
-        LeaderView({}, ClusterMap(), {}), ["shards", "a@x", "b@x", "copies", "2", "slices", "1"]
+        LeaderView({}, ClusterMap(), {}), ["shards", "a@x", "b@x", "replicas", "2", "slices", "1"]
     )
     while (cluster_map := decide(view).map) is not None:
         view = replace(view, map=cluster_map)
@@ -153,13 +153,13 @@ def test_a_newcomer_without_memory_stays_if_there_is_no_other_and_a_backup_does_
     run, table = joining.chains
     assert run.joining is not None
     assert run.joining.id == b
-    assert len(table.members) == 2, "what the member lacks memory for is another matter"
+    assert len(table.members) == 2, "the table's chain is not affected"
     view = replace(view, map=joining)
     tables = {chain.table for chain in joining.chains}
     rejected = {(b, table) for table in tables}
     assert remove_unreachable(view, a, b, joining.serial, tables, rejected=rejected) is joining
     cluster_map = remove_unreachable(view, a, b, joining.serial, tables)
-    assert {one.joining for one in cluster_map.chains} == {None}, "it is filled anew"
+    assert {one.joining for one in cluster_map.chains} == {None}, "it has to catch up again"
     view = after(view, ["c@x", "joins"])
     run, table = remove_unreachable(view, a, b, joining.serial, tables, rejected=rejected).chains
     assert run.joining is not None

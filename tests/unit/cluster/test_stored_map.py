@@ -1,4 +1,4 @@
-"""The coordinator's map beside the one known: which is in force, and what is written."""
+"""Reconciling the coordinator's map with the cached one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RUN = RunSpec(name="r", table=TableSpec(size=5000, optimizer=DECAYING), examples
 FIRST = ClusterMap().with_run(RUN, SHARDS)
 
 
-def test_the_last_good_map_stays_in_force_and_its_faults_are_reported() -> None:
+def test_last_valid_map_remains_in_effect_and_problems_are_reported() -> None:
     async def scenario(cluster: Cluster) -> None:
         peer = await cluster.peer("a")
         assert await peer.leads()
@@ -25,7 +25,7 @@ def test_the_last_good_map_stays_in_force_and_its_faults_are_reported() -> None:
         stored = StoredMap(records, view)
 
         async def after(value: Any) -> str:
-            """Write a value, take the map if it is newer, and return the fault."""
+            """Store a value, adopt it if it is a newer map, and return the reported problem."""
             await peer.coordinator.documents.put("/test/1/map", value)
             cluster_map = stored.read_if_newer(await records.map_document())
             if cluster_map is not None:
@@ -35,17 +35,17 @@ def test_the_last_good_map_stays_in_force_and_its_faults_are_reported() -> None:
         assert stored.read_if_newer(None) is None
         assert peer.coordinator.faults == {}
         fault = await after({"serial": 9})
-        assert "members: missing. No run begins." in fault
+        assert "members: missing. No run can start." in fault
         assert await after(FIRST.dump()) == ""
         assert view.map == FIRST
         for junk in (None, [], "text", 7, {**FIRST.dump(), "serial": 1 << 70}):
             fault = await after(junk)
-            assert fault.startswith("the map cannot be read: ")
-            assert "Map 1 stays in force" in fault
-            assert "delete it: the leader then writes the last map" in fault
+            assert fault.startswith("invalid cluster map:")
+            assert "Map 1 remains in effect" in fault
+            assert "delete it: the leader will then restore the last valid map" in fault
         second = FIRST.without_run("r/model")
         assert await after(second.dump()) == ""
-        assert "went back to map 1: map 2 stays in force" in await after(FIRST.dump())
+        assert "rolled back to map 1: map 2 remains in effect" in await after(FIRST.dump())
         assert stored.read_if_newer(None) is None
         assert "was it wiped?" in peer.coordinator.faults["/test/1/map"]
         assert view.map == second
@@ -53,7 +53,7 @@ def test_the_last_good_map_stays_in_force_and_its_faults_are_reported() -> None:
     play_embedded(scenario)
 
 
-def test_an_older_release_keeps_what_a_newer_one_wrote() -> None:
+def test_unknown_keys_of_a_newer_release_are_preserved() -> None:
     async def scenario(cluster: Cluster) -> None:
         peer = await cluster.peer("a")
         records = peer.coordinator.records

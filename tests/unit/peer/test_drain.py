@@ -1,4 +1,4 @@
-"""What a peer that is leaving gives to others."""
+"""Which slices a draining peer hands off."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -15,7 +15,7 @@ ME, OTHER = (Member(name=name, incarnation=1, address=f"{name}:1") for name in (
 
 
 @pytest.mark.parametrize(("copies", "gives"), [([1], False), ([2], True), ([1, 2], True)])
-def test_slices_that_may_have_a_second_copy_are_given_away(copies: list[int], gives: bool) -> None:
+def test_only_replicated_slices_are_handed_off(copies: list[int], gives: bool) -> None:
     cluster_map, view, no = ClusterMap(), MapView(), None
     for replicas in copies:
         cluster_map = cluster_map.with_table(

@@ -1,4 +1,4 @@
-"""The address that a peer announces to others."""
+"""The address that a peer advertises."""
 
 import socket
 
@@ -18,7 +18,5 @@ from paramserver.peer.joining import announced_address
         ("[::]:7000", "::", None, f"{socket.gethostname()}:7000"),
     ],
 )
-def test_others_can_connect_to_it(
-    bound: str, host: str, advertise: str | None, announced: str
-) -> None:
+def test_announced_address(bound: str, host: str, advertise: str | None, announced: str) -> None:
     assert announced_address(bound, host, advertise) == announced

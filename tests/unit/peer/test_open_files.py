@@ -1,4 +1,4 @@
-"""A peer may open as many files as the system allows, up to what it can use."""
+"""Raising the file descriptor limit."""
 
 import resource
 

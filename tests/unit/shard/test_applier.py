@@ -1,4 +1,4 @@
-"""The applier: what one job does wrong is its own table's matter."""
+"""The applier: ordering, inline execution, and isolation of failures between tables."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.harness.shard import SIZE, A, FakeShard
 
 
 @contextlib.asynccontextmanager
-async def working() -> AsyncIterator[Applier]:
+async def running_applier() -> AsyncIterator[Applier]:
     applier = Applier(lambda: open_optimizer_device("numpy"))
     await applier.prepare()
     task = asyncio.create_task(applier.run())
@@ -44,8 +44,8 @@ async def working() -> AsyncIterator[Applier]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-def failing(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
-    """Have updates with a learning rate of 7 fail."""
+def fail_updates(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+    """Make updates with a learning rate of 7 raise ``error``."""
     real = OptimizerRunner.apply
 
     def apply(runner: OptimizerRunner, updates: list[Update]) -> bool:
@@ -56,13 +56,13 @@ def failing(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     monkeypatch.setattr(OptimizerRunner, "apply", apply)
 
 
-async def test_an_unforeseen_exception_quarantines_its_table_alone(
+async def test_unexpected_exception_quarantines_only_its_table(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    failing(monkeypatch, ZeroDivisionError("float division by zero"))
+    fail_updates(monkeypatch, ZeroDivisionError("float division by zero"))
     bad, good = FakeShard(optimizer=Optimizer(learning_rate=7)), FakeShard()
     released: list[str] = []
-    async with working() as applier:
+    async with running_applier() as applier:
         pushes = [bad.push(A, 0, 1.0), good.push(A, 0, 1.0), bad.push(A, 1, 1.0)]
         first, other, next_one = (
             applier.submit(push, lambda name=name: released.append(name))  # type: ignore[misc]
@@ -71,7 +71,7 @@ async def test_an_unforeseen_exception_quarantines_its_table_alone(
         await other
         for failed in (first, next_one):
             with pytest.raises(
-                Quarantined, match="'t' is quarantined, .* ZeroDivisionError: float"
+                Quarantined, match="'t' is quarantined because .* ZeroDivisionError: float"
             ):
                 await failed
         with pytest.raises(Quarantined, match="can still be pulled"):
@@ -86,24 +86,24 @@ async def test_an_unforeseen_exception_quarantines_its_table_alone(
     assert "ZeroDivisionError" in caplog.text
 
 
-async def test_an_error_of_the_device_ends_the_applier_and_who_waits_for_it(
+async def test_device_error_stops_the_applier_and_fails_its_waiters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    failing(monkeypatch, DeviceError("device 0 failed"))
-    bench = FakeShard(optimizer=Optimizer(learning_rate=7))
+    fail_updates(monkeypatch, DeviceError("device 0 failed"))
+    shard = FakeShard(optimizer=Optimizer(learning_rate=7))
     applier = Applier(lambda: open_optimizer_device("numpy"))
     await applier.prepare()
     released: list[bool] = []
-    waiting = applier.submit(bench.push(A, 0, 1.0), lambda: released.append(True))
+    waiting = applier.submit(shard.push(A, 0, 1.0), lambda: released.append(True))
     with pytest.raises(DeviceError):
         await applier.run()
-    with pytest.raises(ConnectionLost, match="this shard is leaving"):
+    with pytest.raises(ConnectionLost, match="this shard is shutting down"):
         await waiting
     assert released == [True]
 
 
-def with_shortages(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
-    """Have what a step needs while it is summed and closed not be there if the list holds True."""
+def inject_oom(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
+    """Make a step's allocations fail while the returned list holds True."""
     short = [False]
 
     def instead(real: Callable[..., Any], error: Exception) -> Callable[..., Any]:
@@ -121,17 +121,17 @@ def with_shortages(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
 
 @pytest.mark.parametrize("combine", ["update", "mean"])
-async def test_a_step_waits_for_memory_and_other_tables_do_not(
+async def test_step_waits_for_memory_without_blocking_other_tables(
     combine: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    short = with_shortages(monkeypatch)
+    short = inject_oom(monkeypatch)
     kind = Optimizer(name="adam" if combine == "update" else "sgd")
     starved, fed = (FakeShard(steps=2, optimizer=kind, combine=combine) for _ in range(2))
     other = FakeShard()
-    async with working() as applier:
+    async with running_applier() as applier:
         for number in range(4):
             step, microbatch = divmod(number, 2)
-            value = np.full(SIZE, 1e12 * (number + 1), np.float32)  # so large that state is copied
+            value = np.full(SIZE, 1e12 * (number + 1), np.float32)  # forces a state backup
             fed.finish(fed.push_microbatch(step, microbatch, value))
             push = starved.push_microbatch(step, microbatch, value)
             short[0] = microbatch == 1
@@ -150,64 +150,64 @@ async def test_a_step_waits_for_memory_and_other_tables_do_not(
     assert starved.table.stopped is None
     assert starved.slices[0].step == 2
     assert (starved.weights() == fed.weights()).all()
-    assert caplog.text.count("table 't' waits for memory") == 2
+    assert caplog.text.count("table 't' is waiting for memory") == 2
 
 
-async def test_a_table_that_is_dropped_waits_for_memory_no_more(
+async def test_dropped_table_stops_waiting_for_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its jobs hold its arrays, which may be the very memory that is lacking."""
-    with_shortages(monkeypatch)[0] = True
+    """Its queued jobs hold its arrays, which may be what exhausts the memory."""
+    inject_oom(monkeypatch)[0] = True
     for drop in (
-        lambda bench: bench.store.drop("t"),
-        lambda bench: bench.load_table(bench.table.spec, attempt=2),
+        lambda shard: shard.store.drop("t"),
+        lambda shard: shard.load_table(shard.table.spec, attempt=2),
     ):
-        bench = FakeShard(steps=1, optimizer=Optimizer(name="adam"))
+        shard = FakeShard(steps=1, optimizer=Optimizer(name="adam"))
         released = asyncio.Event()
-        async with working() as applier:
-            push = bench.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32))
+        async with running_applier() as applier:
+            push = shard.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32))
             closing = applier.submit(push, released.set)
             async with asyncio.timeout(10.0):
-                while bench.table not in applier._out_of_memory:
+                while shard.table not in applier._out_of_memory:
                     await asyncio.sleep(0)
             assert not closing.done()
-            drop(bench)
-            with pytest.raises(UnknownTable, match="'t' is not held here any more"):
+            drop(shard)
+            with pytest.raises(UnknownTable, match="'t' is no longer on this shard"):
                 await closing
             assert released.is_set()
 
 
-async def test_a_capture_behind_a_step_that_lacks_memory_ends_in_time(
+async def test_capture_behind_a_stalled_step_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    short = with_shortages(monkeypatch)
+    short = inject_oom(monkeypatch)
     short[0] = True
-    bench = FakeShard(steps=1, optimizer=Optimizer(name="adam"))
-    async with working() as applier:
-        closing = applier.submit(bench.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32)))
-        shard = Shard(A, applier, bench.store, wait=0.05)
+    shard = FakeShard(steps=1, optimizer=Optimizer(name="adam"))
+    async with running_applier() as applier:
+        closing = applier.submit(shard.push_microbatch(0, 0, np.full(SIZE, 1e12, np.float32)))
+        service = Shard(A, applier, shard.store, wait=0.05)
         message = Capture(
             table="t", slices=[SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)], step=None
         )
         request: Any = SimpleNamespace(message=message, attempt=1)
         async with asyncio.timeout(10.0):
-            answer = await shard._capture(request)
+            answer = await service._capture(request)
         assert not answer.message.ready
         waiting = [one.work for one in applier._queue if isinstance(one.work, SnapshotWork)]
-        assert [work.snapshots for work in waiting] == [[]], "repeats would pile up copies"
+        assert [work.snapshots for work in waiting] == [[]], "retries would pile up snapshots"
         short[0] = False
         await closing
-        answer = await shard._capture(request)
+        answer = await service._capture(request)
         assert answer.message.ready
 
 
-async def test_small_work_is_done_at_once_unless_other_work_of_its_table_is_under_way() -> None:
+async def test_small_work_runs_inline_unless_its_table_is_busy() -> None:
     first, second = FakeShard(), FakeShard(optimizer=Optimizer(name="adam"))
-    async with working() as applier:
+    async with running_applier() as applier:
         for sequence, at_once in (
             (0, False),
             (1, True),
-        ):  # an optimizer is prepared at its first use
+        ):  # an optimizer is compiled on first use
             done = applier.submit(first.push(A, sequence, 1.0))
             assert done.done() == at_once
             await done
@@ -221,32 +221,32 @@ async def test_small_work_is_done_at_once_unless_other_work_of_its_table_is_unde
     assert (first.weights() == -3).all()
 
 
-async def test_large_work_is_done_on_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = FakeShard()
-    async with working() as applier:
-        await applier.submit(bench.push(A, 0, 1.0))
+async def test_large_work_runs_on_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    shard = FakeShard()
+    async with running_applier() as applier:
+        await applier.submit(shard.push(A, 0, 1.0))
         monkeypatch.setattr(appliers, "MAX_INLINE_COST", 0.0)
-        done = applier.submit(bench.push(A, 1, 1.0))
+        done = applier.submit(shard.push(A, 1, 1.0))
         assert not done.done()
         await done
-    assert (bench.weights() == -2).all()
+    assert (shard.weights() == -2).all()
 
 
-async def test_memory_is_released_though_nothing_waits_for_the_work() -> None:
-    bench = FakeShard()
+async def test_buffer_is_released_even_without_a_waiter() -> None:
+    shard = FakeShard()
     released = asyncio.Event()
-    async with working() as applier:
-        applier.submit(bench.push(A, 0, np.inf), released.set).cancel()
+    async with running_applier() as applier:
+        applier.submit(shard.push(A, 0, np.inf), released.set).cancel()
         await released.wait()
-        await applier.submit(bench.push(A, 1, 1.0))
-    assert bench.table.rejected == 1
-    assert (bench.weights() == -1).all()
+        await applier.submit(shard.push(A, 1, 1.0))
+    assert shard.table.rejected == 1
+    assert (shard.weights() == -1).all()
 
 
-async def test_optimizers_of_the_past_are_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_optimizer_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(appliers, "MAX_RUNNERS", 3)
-    async with working() as applier:
+    async with running_applier() as applier:
         for number in range(10):
-            bench = FakeShard(optimizer=Optimizer(name="momentum", momentum=number / 10))
-            await applier.submit(bench.push(A, 0, 1.0))
+            shard = FakeShard(optimizer=Optimizer(name="momentum", momentum=number / 10))
+            await applier.submit(shard.push(A, 0, 1.0))
         assert len(applier._optimizers) == 3

@@ -1,4 +1,4 @@
-"""The ledger: a push is applied once, however often it is sent, and whoever is forgotten meanwhile."""
+"""The deduplication log: pushes are applied exactly once, despite retries and expired workers."""
 
 from __future__ import annotations
 
@@ -21,20 +21,18 @@ def apply(dedup: DedupLog, worker: PeerId, sequence: int, acknowledged_below: in
     dedup.end(worker, sequence, BOTH, BOTH)
 
 
-def test_a_retry_joins_the_push_in_work_and_is_answered_once_it_is_applied() -> None:
+def test_retry_sees_the_push_in_flight_and_then_applied() -> None:
     dedup = DedupLog()
     assert dedup.check(WORKER, 0, 0) == PushState()
-    assert dedup.check(WORKER, 0, 0) == PushState(), "judging changes nothing"
+    assert dedup.check(WORKER, 0, 0) == PushState(), "check() records nothing"
     dedup.begin(WORKER, 0, 0, 0b11)
     assert dedup.check(WORKER, 0, 0) == PushState(in_flight=0b11)
     dedup.end(WORKER, 0, 0b11, 0b01)
-    assert dedup.check(WORKER, 0, 0) == PushState(applied=0b01), (
-        "each slice knows what it has applied"
-    )
+    assert dedup.check(WORKER, 0, 0) == PushState(applied=0b01), "tracked per slice"
     assert dedup.in_flight(WORKER, 0) == 0
 
 
-def test_a_push_of_which_nothing_came_leaves_nothing() -> None:
+def test_failed_push_leaves_no_record() -> None:
     dedup = DedupLog()
     before = repr(dedup)
     dedup.begin(WORKER, 3, 2, BOTH)
@@ -43,7 +41,7 @@ def test_a_push_of_which_nothing_came_leaves_nothing() -> None:
     assert dedup.check(WORKER, 3, 2) == PushState()
 
 
-def test_an_acknowledged_push_is_forgotten_and_refused() -> None:
+def test_retry_of_an_acknowledged_push_is_rejected() -> None:
     dedup = DedupLog()
     for sequence in range(3):
         apply(dedup, WORKER, sequence)
@@ -61,11 +59,11 @@ def test_the_window_is_bounded() -> None:
         DedupLog().check(WORKER, MAX_UNACKED, 0)
 
 
-def test_an_evicted_incarnation_is_refused_for_good_and_a_later_one_is_not() -> None:
+def test_eviction_is_permanent_and_per_incarnation() -> None:
     dedup = DedupLog()
     apply(dedup, WORKER, 0)
     dedup.begin(WORKER, 1, 1, BOTH)
-    assert dedup.evict(WORKER) == 1, "the push in work counts"
+    assert dedup.evict(WORKER) == 1, "the in-flight push counts"
     with pytest.raises(Evicted, match="worker-0"):
         dedup.check(WORKER, 2, 1)
     later = PeerId("worker-0", 8)
@@ -73,23 +71,23 @@ def test_an_evicted_incarnation_is_refused_for_good_and_a_later_one_is_not() -> 
     assert dedup.evict(PeerId("other", 1)) == -1
 
 
-def test_workers_that_come_and_go_take_no_memory_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_workers_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledgers, "MAX_WORKERS", 10)
     dedup = DedupLog()
     for incarnation in range(1000):
         apply(dedup, PeerId("w", incarnation), 0)
     assert repr(dedup) == "<DedupLog of 10 workers, 0 evicted>"
     for forgotten in (0, 989):
-        with pytest.raises(StaleSequence, match="forgotten") as caught:
+        with pytest.raises(StaleSequence, match="records expired") as caught:
             dedup.check(PeerId("w", forgotten), 0, 0)
         assert caught.value.detail == {"forgotten": True}
         assert dedup.check(PeerId("w", forgotten), 1, 1, first=True) == PushState()
     assert dedup.check(PeerId("w", 990), 0, 0) == PushState(applied=BOTH), (
-        "the last ones are remembered"
+        "recent workers are still tracked"
     )
 
 
-def test_evicted_workers_stay_out_though_their_names_are_forgotten(
+def test_evicted_workers_stay_rejected_after_their_records_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ledgers, "MAX_EVICTED", 5)
@@ -101,13 +99,11 @@ def test_evicted_workers_stay_out_though_their_names_are_forgotten(
     for evicted in (0, 994, 995, 999):
         with pytest.raises(Evicted):
             dedup.check(PeerId("w", evicted), 0, 0, first=True)
-    assert dedup.check(PeerId("old", 3), 1, 1) == PushState(), (
-        "who is at work is not taken for them"
-    )
+    assert dedup.check(PeerId("old", 3), 1, 1) == PushState(), "an active worker is unaffected"
     assert dedup.check(PeerId("new", 1000), 0, 0) == PushState()
 
 
-def test_a_worker_that_pushes_is_not_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_active_worker_does_not_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledgers, "MAX_WORKERS", 3)
     dedup = DedupLog()
     dedup.begin(PeerId("slow", 1), 0, 0, BOTH)
@@ -119,11 +115,11 @@ def test_a_worker_that_pushes_is_not_forgotten(monkeypatch: pytest.MonkeyPatch) 
 
 
 class Pushes(RuleBasedStateMachine):
-    """Workers push and retry, and their frames arrive late, while a tiny ledger forgets most of them.
+    """Workers push and retry with delayed frames, while a tiny log expires most of them.
 
-    They behave as `paramserver.client.table` does: only a push that was refused as a forgotten
-    worker's, the first time that it was sent, is sent again as the first. Such a frame arrives once at
-    most; the others may arrive as often as they like.
+    They behave like `paramserver.client.table`: a push is resent with ``first`` only if its first
+    attempt was rejected as an expired worker's. That frame arrives at most once; all others may
+    arrive any number of times.
     """
 
     def __init__(self) -> None:
@@ -139,8 +135,8 @@ class Pushes(RuleBasedStateMachine):
     def teardown(self) -> None:
         ledgers.MAX_WORKERS = self.capacity
 
-    def arrive(self, worker: PeerId, sequence: int, *, first: bool = False) -> bool:
-        """Take a frame; return True if it was refused because its worker may be a forgotten one."""
+    def deliver(self, worker: PeerId, sequence: int, *, first: bool = False) -> bool:
+        """Deliver a frame; return True if it was rejected because its worker may have expired."""
         try:
             seen = self.dedup.check(worker, sequence, sequence, first=first)
         except StaleSequence as error:
@@ -152,7 +148,7 @@ class Pushes(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from("abcdef"), step=st.integers(-3, 3))
     def join(self, name: str, step: int) -> None:
-        """Start a worker, on a machine whose step is wrong."""
+        """Start a worker on a machine with clock skew."""
         older = [worker.incarnation for worker in self.workers if worker.name == name]
         incarnation = max([10 + step + len(self.workers), *(one + 1 for one in older)])
         self.workers[PeerId(name, incarnation)] = 0
@@ -167,25 +163,25 @@ class Pushes(RuleBasedStateMachine):
         self.late.append((worker, sequence))
         if lost:
             return
-        if self.arrive(worker, sequence):
-            if again:  # the answer is late, so the worker retries
+        if self.deliver(worker, sequence):
+            if again:  # the reply is delayed, so the worker retries
                 self.late_first.append((worker, sequence))
-                assert self.arrive(worker, sequence), "nobody can tell whether it was applied"
+                assert self.deliver(worker, sequence), "it is unknown whether it was applied"
                 return
-            self.arrive(worker, sequence, first=True)
+            self.deliver(worker, sequence, first=True)
         if again:
-            self.arrive(worker, sequence)
-        assert self.applied[worker, sequence] == 1, "what arrives in time is applied"
+            self.deliver(worker, sequence)
+        assert self.applied[worker, sequence] == 1, "a timely push is applied"
 
     @rule(pick=st.integers(0, 999))
     def arrive_late(self, pick: int) -> None:
         if self.late:
-            self.arrive(*self.late[pick % len(self.late)])
+            self.deliver(*self.late[pick % len(self.late)])
 
     @rule(pick=st.integers(0, 999))
     def arrive_late_as_the_first(self, pick: int) -> None:
         if self.late_first:
-            self.arrive(*self.late_first.pop(pick % len(self.late_first)), first=True)
+            self.deliver(*self.late_first.pop(pick % len(self.late_first)), first=True)
 
     @invariant()
     def nothing_is_applied_twice(self) -> None:

@@ -1,4 +1,4 @@
-"""Memory that is not there: whatever allocation fails, the shard is as it was, and goes on."""
+"""Out-of-memory handling: whichever allocation fails, the shard's state is unchanged."""
 
 from __future__ import annotations
 
@@ -15,105 +15,105 @@ from paramserver.shard import snapshots
 from paramserver.shard.pushes import PushWork
 from paramserver.shard.snapshots import SnapshotWork
 from paramserver.spec.table import Optimizer
-from tests.harness.shard import SIZE, A, FakeShard, Memory
+from tests.harness.shard import SIZE, A, FakeShard, LimitedAllocator
 
 ADAM = Optimizer(name="adam")
 ONE = np.ones(SIZE, np.float32)
 
 
 @pytest.fixture
-def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
-    given = Memory()
+def memory(monkeypatch: pytest.MonkeyPatch) -> LimitedAllocator:
+    given = LimitedAllocator()
     monkeypatch.setattr(memories, "aligned", given)
     return given
 
 
-def state_of(bench: FakeShard) -> Any:
-    """Return all that a failed request might have changed."""
-    table = bench.table
+def state_of(shard: FakeShard) -> Any:
+    """Return all state that a failed request might have changed."""
+    table = shard.table
     return (
         repr(table.dedup),
         table.dedup.in_flight(A, 0),
-        len(table.pool),
+        len(table.buffers),
         (table.applied, table.duplicates, table.stopped),
         [
             repr((slice_, slice_.microbatches, slice_.closed_steps, slice_._snapshot_request))
-            for slice_ in bench.slices
+            for slice_ in shard.slices
         ],
-        [slice_.current.array.tobytes() for slice_ in bench.slices if slice_.current is not None],
+        [slice_.current.array.tobytes() for slice_ in shard.slices if slice_.current is not None],
     )
 
 
-def apply(bench: FakeShard, accept: Callable[[], PushWork]) -> None:
-    """Accept a push and do its work; raise the error of the work."""
+def apply(shard: FakeShard, accept: Callable[[], PushWork]) -> None:
+    """Accept a push and run its work, raising the work's error."""
     push = accept()
-    for error in bench.run(push) if push.due else ():
+    for error in shard.run(push) if push.has_job else ():
         if error is not None:
             raise error
 
 
-def fail_at_each(bench: FakeShard, memory: Memory, attempt: Callable[[], object]) -> int:
-    """Attempt something with memory for ever more arrays; return how many it takes."""
-    before = state_of(bench)
+def fail_at_each(shard: FakeShard, memory: LimitedAllocator, attempt: Callable[[], object]) -> int:
+    """Retry with one more allocation allowed each time; return how many were needed."""
+    before = state_of(shard)
     for left in range(100):
         memory.left = left
         with contextlib.suppress(OutOfMemory):
             attempt()
             memory.left = None
             return left
-        assert state_of(bench) == before
+        assert state_of(shard) == before
     raise AssertionError("it never succeeds")
 
 
-def test_a_push(memory: Memory) -> None:
-    bench = FakeShard(optimizer=ADAM)
-    assert fail_at_each(bench, memory, lambda: apply(bench, lambda: bench.push(A, 0, 1.0))) == 3
-    assert bench.table.applied == 1
-    assert [slice_.weights.n for slice_ in bench.slices] == [1, 1, 1]
+def test_push(memory: LimitedAllocator) -> None:
+    shard = FakeShard(optimizer=ADAM)
+    assert fail_at_each(shard, memory, lambda: apply(shard, lambda: shard.push(A, 0, 1.0))) == 3
+    assert shard.table.applied == 1
+    assert [slice_.weights.n for slice_ in shard.slices] == [1, 1, 1]
 
 
-def test_the_microbatches_of_a_step(memory: Memory) -> None:
-    bench = FakeShard(steps=3, optimizer=ADAM)
-    for microbatch, arrays in ((2, 3), (0, 3), (1, 3)):  # copies that wait, sums, new weights
+def test_step_with_several_microbatches(memory: LimitedAllocator) -> None:
+    shard = FakeShard(steps=3, optimizer=ADAM)
+    for microbatch, arrays in ((2, 3), (0, 3), (1, 3)):  # buffered, summed, new weights
         taken = fail_at_each(
-            bench,
+            shard,
             memory,
             lambda microbatch=microbatch: apply(
-                bench, lambda: bench.push_microbatch(0, microbatch, ONE)
+                shard, lambda: shard.push_microbatch(0, microbatch, ONE)
             ),
         )
         assert taken == arrays
-    assert [slice_.step for slice_ in bench.slices] == [1, 1, 1]
+    assert [slice_.step for slice_ in shard.slices] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("combine", ["update", "mean"])
-def test_a_step_of_one_microbatch(memory: Memory, combine: Any) -> None:
-    bench = FakeShard(steps=1, combine=combine)
-    fail_at_each(bench, memory, lambda: apply(bench, lambda: bench.push_microbatch(0, 0, ONE)))
-    assert [slice_.step for slice_ in bench.slices] == [1, 1, 1]
+def test_step_with_one_microbatch(memory: LimitedAllocator, combine: Any) -> None:
+    shard = FakeShard(steps=1, combine=combine)
+    fail_at_each(shard, memory, lambda: apply(shard, lambda: shard.push_microbatch(0, 0, ONE)))
+    assert [slice_.step for slice_ in shard.slices] == [1, 1, 1]
 
 
-def test_a_capture(memory: Memory) -> None:
-    bench = FakeShard(steps=1, optimizer=ADAM)
+def test_capture(memory: LimitedAllocator) -> None:
+    shard = FakeShard(steps=1, optimizer=ADAM)
     for step in (0, 1):
         taken = fail_at_each(
-            bench,
+            shard,
             memory,
-            lambda step=step: SnapshotWork(bench.table, bench.slices, step),
+            lambda step=step: SnapshotWork(shard.table, shard.slices, step),
         )
         assert taken == 9
 
 
-def test_first_weights_and_restored_ones(memory: Memory) -> None:
+def test_initialize_and_restore(memory: LimitedAllocator) -> None:
     for restored in (False, True):
-        bench = FakeShard(optimizer=ADAM)
-        bench.load_table(bench.table.spec, attempt=2)
+        shard = FakeShard(optimizer=ADAM)
+        shard.load_table(shard.table.spec, attempt=2)
 
-        def give(bench: FakeShard = bench, restored: bool = restored) -> int:
+        def give(shard: FakeShard = shard, restored: bool = restored) -> int:
             if not restored:
-                return snapshots.initialize(bench.table, bench.slices, ONE)
+                return snapshots.initialize(shard.table, shard.slices, ONE)
             values = np.stack([ONE] * 3)
-            return snapshots.restore(bench.table, bench.slices, values, [(5, 0)] * 3)
+            return snapshots.restore(shard.table, shard.slices, values, [(5, 0)] * 3)
 
-        assert fail_at_each(bench, memory, give) == 9
-        assert (bench.weights() == 1).all()
+        assert fail_at_each(shard, memory, give) == 9
+        assert (shard.weights() == 1).all()

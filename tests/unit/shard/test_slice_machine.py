@@ -1,4 +1,4 @@
-"""Slices and ledger under pushes in any order, repeated, refused and starved, while others read."""
+"""Slices under reordered, duplicated, rejected and out-of-memory pushes, with concurrent pulls."""
 
 from __future__ import annotations
 
@@ -20,47 +20,47 @@ from paramserver.shard.slice import Slice, Weights
 from paramserver.shard.snapshots import SnapshotWork
 from paramserver.shard.table import Work
 from paramserver.spec.table import Optimizer
-from tests.harness.shard import FakeShard, Memory
+from tests.harness.shard import FakeShard, LimitedAllocator
 
 PLAIN = Optimizer(name="momentum", momentum=0.0, learning_rate=1.0)
-"""It takes each gradient from the weights, and has state."""
+"""A stateful optimizer that simply subtracts each gradient from the weights."""
 MICROBATCHES = 4
 SOME = st.sets(st.integers(0, 2), min_size=1).map(sorted)
-"""Slices by their indices."""
+"""A nonempty set of slice indices."""
 
 
 class Slices(RuleBasedStateMachine):
-    """Reads, copies, shortages of memory, and the work that pushes bring, done in its order.
+    """Interleaves pulls, snapshots, allocation failures and queued pushes.
 
-    ``sums`` has what each slice must have taken from its weights, ``updates`` in how many updates.
+    ``sums`` is the expected total subtracted from each slice, and ``updates`` its update count.
     """
 
     microbatches = 0
 
     def __init__(self) -> None:
         super().__init__()
-        self.memory = Memory()
+        self.memory = LimitedAllocator()
         self.real = memory.aligned
         memory.aligned = self.memory
-        self.bench = FakeShard(self.microbatches, PLAIN)
+        self.shard = FakeShard(self.microbatches, PLAIN)
         self.queue: list[Work] = []
         self.sums, self.updates = [0.0] * 3, [0] * 3
         self.pins: list[tuple[Slice, Weights, bytes]] = []
         self.saved: tuple[Floats, list[tuple[int, int]], list[float]] | None = None
 
     def some(self, indices: list[int]) -> list[Slice]:
-        return [self.bench.slices[index] for index in indices]
+        return [self.shard.slices[index] for index in indices]
 
     def applied(self, push: Any, error: Exception | None) -> None:
-        """Note what work has changed."""
+        """Update the expected state after a push's work ran."""
         raise NotImplementedError
 
     @precondition(lambda self: self.queue)
-    @rule(starved=st.booleans())
-    def work(self, starved: bool) -> None:
+    @rule(out_of_memory=st.booleans())
+    def work(self, out_of_memory: bool) -> None:
         work = self.queue.pop(0)
-        self.memory.left = 0 if starved else None
-        (error,) = self.bench.run(work)
+        self.memory.left = 0 if out_of_memory else None
+        (error,) = self.shard.run(work)
         self.memory.left = None
         if isinstance(work, PushWork):
             self.applied(work, error)
@@ -81,11 +81,11 @@ class Slices(RuleBasedStateMachine):
 
     @rule()
     def copy(self) -> None:
-        """Copy the slices as the work accepted until now leaves them."""
-        work = SnapshotWork(self.bench.table, self.bench.slices, None)
+        """Snapshot the slices after all queued work."""
+        work = SnapshotWork(self.shard.table, self.shard.slices, None)
         self.queue.append(work)
         while self.queue:
-            self.work(starved=False)
+            self.work(out_of_memory=False)
         values = [np.concatenate([one.arrays[i] for one in work.snapshots]) for i in (0, 1)]
         self.saved = (np.stack(values), [(one.n, one.step) for one in work.snapshots], self.sums[:])
         assert [one.n for one in work.snapshots] == self.updates
@@ -93,23 +93,23 @@ class Slices(RuleBasedStateMachine):
     @precondition(lambda self: self.saved is not None and not self.queue)
     @rule()
     def restore(self) -> None:
-        """Begin another attempt of the table from the last copies."""
+        """Start a new attempt of the table from the last snapshot."""
         assert self.saved is not None
         values, versions, sums = self.saved
         if len({step for _, step in versions}) > 1:
             return
-        attempt = self.bench.table.attempt + 1
-        self.bench.load_table(self.bench.table.spec, attempt)
-        assert snapshots.restore(self.bench.table, self.bench.slices, values, versions) == 3
+        attempt = self.shard.table.attempt + 1
+        self.shard.load_table(self.shard.table.spec, attempt)
+        assert snapshots.restore(self.shard.table, self.shard.slices, values, versions) == 3
         self.sums, self.updates = sums[:], [n for n, _ in versions]
-        self.forget()
+        self.reset_pushes()
 
-    def forget(self) -> None:
-        """Forget which pushes the table has seen: they were another attempt's."""
+    def reset_pushes(self) -> None:
+        """Reset the recorded pushes, which belong to the previous attempt."""
 
     @invariant()
     def every_push_counts_once_and_versions_have_no_gaps(self) -> None:
-        for slice_, total, n in zip(self.bench.slices, self.sums, self.updates, strict=True):
+        for slice_, total, n in zip(self.shard.slices, self.sums, self.updates, strict=True):
             assert (slice_.weights.array == -total).all()
             assert slice_.weights.n == slice_.n == n
 
@@ -125,41 +125,41 @@ class Slices(RuleBasedStateMachine):
             memory.aligned = self.real
 
     def end(self) -> None:
-        """Do all work, end all reads, and look for what is left."""
+        """Finish all work and pulls, and check for leaked arrays."""
         while self.queue:
-            self.work(starved=False)
+            self.work(out_of_memory=False)
         while self.pins:
             self.sent(0)
         self.saved = None
-        table, known = self.bench.table, set[int]()
-        for slice_ in self.bench.slices:
+        table, known = self.shard.table, set[int]()
+        for slice_ in self.shard.slices:
             kept = (slice_.current, slice_._previous)
             assert not any(version.pins for version in kept if version is not None)
             arrays = [version.array for version in kept if version is not None]
             known |= {*map(id, (*arrays, *slice_.state, slice_.microbatches.total))}
             known |= {id(array) for array, _ in slice_.microbatches._pending.values()}
-        known |= {id(array) for free in table.pool._free.values() for array in free}
+        known |= {id(array) for free in table.buffers._free.values() for array in free}
         if not {*map(id, self.memory.in_use())} <= known:
-            gc.collect()  # an error that was raised may hold some
-        assert {*map(id, self.memory.in_use())} <= known, "an array is left"
-        assert len(table.pool) <= 2 * len(self.bench.slices)
+            gc.collect()  # a raised exception may still reference some
+        assert {*map(id, self.memory.in_use())} <= known, "an array leaked"
+        assert len(table.buffers) <= 2 * len(self.shard.slices)
 
 
 class Sequenced(Slices):
-    """Workers of asp push, and their frames arrive again, however late."""
+    """ASP workers push, and their frames may be redelivered arbitrarily late."""
 
     def __init__(self) -> None:
         super().__init__()
         self.workers = [PeerId(name, 1) for name in "ab"]
         self.evicted: set[PeerId] = set()
-        self.forget()
+        self.reset_pushes()
 
-    def forget(self) -> None:
+    def reset_pushes(self) -> None:
         self.sent_pushes: list[tuple[PeerId, int, float, int, list[int]]] = []
         self.open: dict[PeerId, set[int]] = {}
         self.next: dict[PeerId, int] = {}
         self.done: set[tuple[PeerId, int, int]] = set()
-        self.under_way: dict[int, tuple[PeerId, int, float]] = {}
+        self.in_flight_pushes: dict[int, tuple[PeerId, int, float]] = {}
         self.evicted = set()
 
     @rule(pick=st.integers(0, 1), value=st.integers(0, 9), bad=st.booleans(), indices=SOME)
@@ -171,32 +171,32 @@ class Sequenced(Slices):
         still_open.add(sequence)
         number = math.inf if bad and value == 0 else float(value)
         self.sent_pushes.append((worker, sequence, number, min(still_open), indices))
-        self.arrive(len(self.sent_pushes) - 1)
+        self.deliver(len(self.sent_pushes) - 1)
 
     @precondition(lambda self: self.sent_pushes)
     @rule(pick=st.integers(0, 999))
-    def arrive(self, pick: int) -> None:
-        """Have a frame arrive, perhaps again."""
+    def deliver(self, pick: int) -> None:
+        """Deliver a frame, possibly again."""
         number = pick % len(self.sent_pushes)
         worker, sequence, value, below, indices = self.sent_pushes[number]
         try:
-            push = self.bench.push(worker, sequence, value, below, slices=self.some(indices))
+            push = self.shard.push(worker, sequence, value, below, slices=self.some(indices))
         except StaleSequence:
-            assert sequence not in self.open[worker], "the worker still waits for the answer"
+            assert sequence not in self.open[worker], "the worker still awaits the reply"
             return
         except Evicted:
             assert worker in self.evicted
             return
         assert worker not in self.evicted
         applied = {index for index in indices if (worker, sequence, index) in self.done}
-        assert push.duplicates == len(applied), "what is answered as a repeat was applied"
+        assert push.duplicates == len(applied), "only applied pushes count as duplicates"
         assert applied.isdisjoint(slice_.index for slice_, _ in push.new)
-        if push.due:
-            self.under_way[id(push)] = (worker, sequence, value)
+        if push.has_job:
+            self.in_flight_pushes[id(push)] = (worker, sequence, value)
             self.queue.append(push)
 
     def applied(self, push: Any, error: Exception | None) -> None:
-        worker, sequence, value = self.under_way.pop(id(push))
+        worker, sequence, value = self.in_flight_pushes.pop(id(push))
         if error is not None:
             assert isinstance(error, OutOfMemory) or math.isinf(value)
             return
@@ -208,33 +208,35 @@ class Sequenced(Slices):
 
     @rule(pick=st.integers(0, 1))
     def acknowledge(self, pick: int) -> None:
-        """Have the answers to a worker's pushes arrive, or have it give them up."""
+        """Acknowledge all of a worker's pushes that are not in flight."""
         worker = self.workers[pick]
-        in_flight = {sequence for one, sequence, _ in self.under_way.values() if one == worker}
+        in_flight = {
+            sequence for one, sequence, _ in self.in_flight_pushes.values() if one == worker
+        }
         self.open[worker] = self.open.get(worker, set()) & in_flight
 
     @rule(pick=st.integers(0, 1))
     def evict(self, pick: int) -> None:
         worker = self.workers[pick]
-        self.bench.table.dedup.evict(worker)
+        self.shard.table.dedup.evict(worker)
         self.evicted.add(worker)
         self.workers[pick] = PeerId(worker.name, worker.incarnation + 1)
 
     def end(self) -> None:
         while self.queue:
-            self.work(starved=False)
+            self.work(out_of_memory=False)
         for pick, worker in enumerate(self.workers):
             self.acknowledge(pick)
             self.push(pick, 1, bad=False, indices=[0])
-            self.work(starved=False)
-            kept = self.bench.table.dedup._windows[worker].seen
-            assert len(kept) == 1, "only the last push can be repeated"
-        assert not any(window.in_flight for window in self.bench.table.dedup._windows.values())
+            self.work(out_of_memory=False)
+            kept = self.shard.table.dedup._windows[worker].seen
+            assert len(kept) == 1, "only the last push can be retried"
+        assert not any(window.in_flight for window in self.shard.table.dedup._windows.values())
         super().end()
 
 
 class Microbatches(Slices):
-    """Microbatches of bsp's steps arrive in any order, at some of the slices, and again."""
+    """BSP microbatches arrive in any order, at subsets of the slices, and repeatedly."""
 
     microbatches = MICROBATCHES
 
@@ -243,25 +245,25 @@ class Microbatches(Slices):
         self.seen: set[tuple[int, int, int]] = set()
         self.bodies: dict[int, Floats] = {}
 
-    def forget(self) -> None:
-        step = self.bench.table.step
+    def reset_pushes(self) -> None:
+        step = self.shard.table.step
         self.seen = {one for one in self.seen if one[0] < step}
 
     @rule(
         microbatch=st.integers(0, MICROBATCHES - 1),
         ago=st.integers(0, 3),
         indices=SOME,
-        starved=st.booleans(),
+        out_of_memory=st.booleans(),
     )
-    def push(self, microbatch: int, ago: int, indices: list[int], starved: bool) -> None:
+    def push(self, microbatch: int, ago: int, indices: list[int], out_of_memory: bool) -> None:
         """Push a microbatch of the step that every slice has reached, or of an earlier one."""
-        step = max(self.bench.table.step - max(ago - 1, 0), 0)
+        step = max(self.shard.table.step - max(ago - 1, 0), 0)
         some = self.some(indices)
         value = float(MICROBATCHES * (step + microbatch))
         gradient = np.full(sum(slice_.size for slice_ in some), value, np.float32)
-        self.memory.left = 0 if starved else None
+        self.memory.left = 0 if out_of_memory else None
         try:
-            push = self.bench.push_microbatch(step, microbatch, gradient, slices=some)
+            push = self.shard.push_microbatch(step, microbatch, gradient, slices=some)
         except OutOfMemory:
             return
         finally:
@@ -270,14 +272,14 @@ class Microbatches(Slices):
         assert push.duplicates == len(known)
         assert {slice_.index for slice_, _ in push.new} == {*indices} - known
         self.seen |= {(step, microbatch, index) for index in indices}
-        if push.due:
+        if push.has_job:
             self.bodies[id(push)] = gradient
             self.queue.append(push)
         else:
-            gradient.fill(np.nan)  # other requests use its memory by now
+            gradient.fill(np.nan)  # the receive buffer is reused
 
     def applied(self, push: Any, error: Exception | None) -> None:
-        assert error is None, "the worker was told that the shard holds the microbatch"
+        assert error is None, "an accepted microbatch must not fail"
         self.bodies.pop(id(push)).fill(np.nan)
         for slice_, _ in push.new:
             if slice_.step > self.updates[slice_.index]:
@@ -295,7 +297,7 @@ class Microbatches(Slices):
     def a_step_closes_with_its_last_microbatch(self) -> None:
         if self.queue:
             return
-        for slice_ in self.bench.slices:
+        for slice_ in self.shard.slices:
             here = sum(
                 (slice_.step, microbatch, slice_.index) in self.seen
                 for microbatch in range(MICROBATCHES)
@@ -309,5 +311,5 @@ TestSequenced.settings = TestMicrobatches.settings = settings(
     max_examples=50,
     stateful_step_count=30,
     deadline=None,
-    phases=[Phase.generate, Phase.shrink],  # to explain a failure takes longer than a test may
+    phases=[Phase.generate, Phase.shrink],  # the explain phase would exceed the test timeout
 )

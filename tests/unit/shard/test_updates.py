@@ -1,4 +1,4 @@
-"""Pushes of ssp and asp: applied once and wholly, or not at all."""
+"""SSP and ASP pushes are applied atomically and exactly once."""
 
 from __future__ import annotations
 
@@ -18,67 +18,63 @@ from paramserver_kernels.optimizer import OPTIMIZERS
 from tests.harness.shard import SIZE, A, B, FakeShard
 
 
-def test_a_push_is_applied_once_however_often_it_is_sent() -> None:
-    bench = FakeShard()
-    first = bench.push(A, 0, 1.0)
-    again = bench.push(A, 0, 1.0)
-    assert (again.due, again.joined) == (False, 0b111)
-    bench.finish(first)
-    assert (bench.weights() == -1).all()
-    late = bench.push(A, 0, 1.0)
-    assert (late.due, late.duplicates, late.joined) == (False, 3, 0)
-    assert (bench.table.applied, bench.table.duplicates) == (1, 1)
+def test_retried_push_is_applied_once() -> None:
+    shard = FakeShard()
+    first = shard.push(A, 0, 1.0)
+    again = shard.push(A, 0, 1.0)
+    assert (again.has_job, again.in_flight_mask) == (False, 0b111)
+    shard.finish(first)
+    assert (shard.weights() == -1).all()
+    late = shard.push(A, 0, 1.0)
+    assert (late.has_job, late.duplicates, late.in_flight_mask) == (False, 3, 0)
+    assert (shard.table.applied, shard.table.duplicates) == (1, 1)
 
 
-def test_staleness_counts_the_updates_since_the_version_pulled() -> None:
-    bench = FakeShard()
-    first, second = bench.push(A, 0, 1.0), bench.push(B, 0, 1.0)
-    bench.finish(first, second)
+def test_staleness_counts_the_updates_since_the_pull() -> None:
+    shard = FakeShard()
+    first, second = shard.push(A, 0, 1.0), shard.push(B, 0, 1.0)
+    shard.finish(first, second)
     assert (first.staleness, second.staleness) == ([0, 0, 0], [1, 1, 1])
-    assert bench.table.staleness.max == 1
+    assert shard.table.staleness.max == 1
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_push_that_overflows_one_slice_changes_none(name: str) -> None:
-    """Neither weights nor optimizer state, and later pushes go on as if it had never been."""
-    benches = [FakeShard(optimizer=Optimizer(name=name)) for _ in range(2)]
-    for bench in benches:
-        bench.finish(bench.push(A, 0, 1.0))
-    bench, spared = benches
-    before = bench.weights()
+    """Weights and optimizer state are unchanged, and later pushes are unaffected."""
+    shards = [FakeShard(optimizer=Optimizer(name=name)) for _ in range(2)]
+    for shard in shards:
+        shard.finish(shard.push(A, 0, 1.0))
+    shard, spared = shards
+    before = shard.weights()
     for sequence, (value, scale) in enumerate(
         [(math.nan, 1.0), (math.inf, 1.0), (3e38, 3e38), (1.0, math.inf)], start=1
     ):
         gradient = np.ones(SIZE, np.float32)
         gradient[-7] = value
-        (error,) = bench.run(bench.push(A, sequence, gradient, sequence, scale=scale))
+        (error,) = shard.run(shard.push(A, sequence, gradient, sequence, scale=scale))
         assert isinstance(error, NonFinite)
         assert "a#0001 to table 't'" in str(error)
-        np.testing.assert_array_equal(bench.weights(), before)
-    assert (bench.table.rejected, bench.table.applied, bench.table.stopped) == (4, 1, None)
-    for one in benches:
+        np.testing.assert_array_equal(shard.weights(), before)
+    assert (shard.table.rejected, shard.table.applied, shard.table.stopped) == (4, 1, None)
+    for one in shards:
         one.finish(one.push(A, 9, 2.0, 9), one.push(B, 0, 3.0))
-    np.testing.assert_array_equal(bench.weights(), spared.weights())
-    assert [slice_.weights.n for slice_ in bench.slices] == [3, 3, 3]
+    np.testing.assert_array_equal(shard.weights(), spared.weights())
+    assert [slice_.weights.n for slice_ in shard.slices] == [3, 3, 3]
 
 
-def test_a_push_of_steps_is_told_which_call_fits() -> None:
-    with pytest.raises(
-        Rejected, match=r"in steps \(bsp\): push it a microbatch of one, by push_microbatch"
-    ):
+def test_wrong_push_method_names_the_right_one() -> None:
+    with pytest.raises(Rejected, match=r"uses BSP: call push_microbatch\(\) instead"):
         FakeShard(steps=1).push(A, 0, 1.0)
-    with pytest.raises(
-        Rejected, match=r"whole updates \(asp\), not microbatches of a step: .* by push\(\)"
-    ):
+    with pytest.raises(Rejected, match=r"uses ASP: call push\(\) instead"):
         FakeShard().push_microbatch(0, 0, np.ones(SIZE, np.float32))
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.integers(0, 10**6))
-def test_integer_pushes_sum_exactly_under_repeats_and_any_batching(seed: int) -> None:
-    """Pushes of several workers, repeated at random, some refused, in batches of random size."""
+def test_integer_pushes_sum_exactly_under_retries_and_any_batching(seed: int) -> None:
+    """Several workers push, with random retries, rejections and batch sizes."""
     chance = random.Random(seed)
-    bench = FakeShard()
+    shard = FakeShard()
     waiting: list[SequencedPush] = []
     total = 0
     sent: dict[PeerId, int] = {A: 0, B: 0}
@@ -86,20 +82,20 @@ def test_integer_pushes_sum_exactly_under_repeats_and_any_batching(seed: int) ->
     for _ in range(60):
         worker = chance.choice([A, B])
         if sent[worker] and worker not in refused and chance.random() < 0.3:
-            repeat = bench.push(worker, sent[worker] - 1, 1000.0)
-            assert not repeat.due
+            repeat = shard.push(worker, sent[worker] - 1, 1000.0)
+            assert not repeat.has_job
         elif chance.random() < 0.1:
-            waiting.append(bench.push(worker, sent[worker], math.inf))
+            waiting.append(shard.push(worker, sent[worker], math.inf))
             sent[worker] += 1
             refused.add(worker)
         else:
             value = chance.randrange(10)
             total += value
             refused.discard(worker)
-            waiting.append(bench.push(worker, sent[worker], float(value)))
+            waiting.append(shard.push(worker, sent[worker], float(value)))
             sent[worker] += 1
         if chance.random() < 0.4:
-            bench.finish(*waiting)
+            shard.finish(*waiting)
             waiting.clear()
-    bench.finish(*waiting)
-    assert (bench.weights() == -total).all()
+    shard.finish(*waiting)
+    assert (shard.weights() == -total).all()

@@ -1,4 +1,4 @@
-"""Vectors of a shard's slices: each request counts once, and one that fails changes nothing."""
+"""Solver vector requests are applied atomically and exactly once."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from paramserver.shard.vector_ops import ComputeWork
 from paramserver.shard.vectors import MAX_VECTORS
 from paramserver.wire.messages.shard import SliceRef
 from paramserver.wire.messages.vectors import Compute, DotPair, LinearCombination, Term
-from tests.harness.shard import SIZE, FakeShard, Memory
+from tests.harness.shard import SIZE, FakeShard, LimitedAllocator
 
 ONES = np.ones(SIZE, np.float32)
 
 
-def ask(
-    bench: FakeShard,
+def compute_work(
+    shard: FakeShard,
     request: int,
     *combinations: tuple[int, dict[int, float]],
     dots: Sequence[tuple[int, int]] = (),
@@ -32,7 +32,7 @@ def ask(
         table="t",
         owner=owner,
         request=request,
-        slices=[SliceRef(slice_.index, 7) for slice_ in bench.slices],
+        slices=[SliceRef(slice_.index, 7) for slice_ in shard.slices],
         drop=[*drop],
         put=put,
         combinations=[
@@ -42,145 +42,145 @@ def ask(
         dots=[DotPair(*pair) for pair in dots],
         get=None,
     )
-    return ComputeWork(bench.table, bench.slices, message, ONES)
+    return ComputeWork(shard.table, shard.slices, message, ONES)
 
 
-def do(bench: FakeShard, work: ComputeWork) -> list[float]:
-    """Do the work; return the dot products."""
-    (error,) = bench.run(work)
+def run(shard: FakeShard, work: ComputeWork) -> list[float]:
+    """Run the work and return the dot products."""
+    (error,) = shard.run(work)
     assert error is None
     return [sum(of_slices) for of_slices in zip(*work.dots, strict=True)]
 
 
-def vector(bench: FakeShard, number: int) -> Floats:
-    return np.concatenate([slice_.vectors[number] for slice_ in bench.slices])
+def vector(shard: FakeShard, number: int) -> Floats:
+    return np.concatenate([slice_.vectors[number] for slice_ in shard.slices])
 
 
-def test_a_repeated_request_makes_nothing_again_and_gets_the_same_answer() -> None:
-    bench = FakeShard()
-    first = ask(bench, 1, (2, {9: 2.0}), (3, {9: 1.0, 2: 1.0}), dots=[(2, 3)], put=9)
-    again = ask(bench, 1, (2, {9: 2.0}), (3, {9: 1.0, 2: 1.0}), dots=[(2, 3)], put=9)
-    assert do(bench, first) == do(bench, again) == [6.0 * SIZE]
-    assert (vector(bench, 3) == 3).all()
+def test_retried_request_is_idempotent() -> None:
+    shard = FakeShard()
+    first = compute_work(shard, 1, (2, {9: 2.0}), (3, {9: 1.0, 2: 1.0}), dots=[(2, 3)], put=9)
+    again = compute_work(shard, 1, (2, {9: 2.0}), (3, {9: 1.0, 2: 1.0}), dots=[(2, 3)], put=9)
+    assert run(shard, first) == run(shard, again) == [6.0 * SIZE]
+    assert (vector(shard, 3) == 3).all()
 
     step = {0: 1.0, 3: 0.5}
     for _ in range(3):
-        do(bench, ask(bench, 2, (0, step)))
-    assert (bench.weights() == 1.5).all()
+        run(shard, compute_work(shard, 2, (0, step)))
+    assert (shard.weights() == 1.5).all()
     with pytest.raises(StaleSequence):
-        ask(bench, 1, (4, {})).prepare()
-    with pytest.raises(Rejected, match="request 4 for vectors came after request 2"):
-        ask(bench, 4).prepare()
+        compute_work(shard, 1, (4, {})).prepare()
+    with pytest.raises(Rejected, match="request 4 is out of order: the last request was 2"):
+        compute_work(shard, 4).prepare()
 
 
-def test_vectors_are_dropped_before_others_are_made() -> None:
-    bench = FakeShard()
-    do(bench, ask(bench, 1, *((number, {}) for number in range(2, MAX_VECTORS + 2))))
-    with pytest.raises(Rejected, match=f"{MAX_VECTORS} vectors at most"):
-        ask(bench, 2, (MAX_VECTORS + 2, {})).prepare()
-    do(bench, ask(bench, 2, (MAX_VECTORS + 2, {}), drop=[2]))
-    with pytest.raises(Rejected, match="no vector 2"):
-        ask(bench, 3, dots=[(2, 3)]).prepare()
-    with pytest.raises(Rejected, match="never changes"):
-        ask(bench, 3, (3, {})).prepare()
+def test_dropped_vectors_free_capacity_in_the_same_request() -> None:
+    shard = FakeShard()
+    run(shard, compute_work(shard, 1, *((number, {}) for number in range(2, MAX_VECTORS + 2))))
+    with pytest.raises(Rejected, match=f"at most {MAX_VECTORS} vectors"):
+        compute_work(shard, 2, (MAX_VECTORS + 2, {})).prepare()
+    run(shard, compute_work(shard, 2, (MAX_VECTORS + 2, {}), drop=[2]))
+    with pytest.raises(Rejected, match="vector 2 does not exist"):
+        compute_work(shard, 3, dots=[(2, 3)]).prepare()
+    with pytest.raises(Rejected, match="are immutable"):
+        compute_work(shard, 3, (3, {})).prepare()
 
 
-def test_a_later_program_begins_without_vectors_and_keeps_the_earlier_out() -> None:
-    bench = FakeShard()
-    do(bench, ask(bench, 1, put=9))
-    with pytest.raises(Rejected, match="no vector 2"):
-        ask(bench, 1, dots=[(2, 2)], owner=6).prepare()
-    do(bench, ask(bench, 1, (2, {}), owner=6))
-    with pytest.raises(Rejected, match="another program"):
-        ask(bench, 2).prepare()
+def test_newer_client_discards_the_vectors_and_fences_the_older_one() -> None:
+    shard = FakeShard()
+    run(shard, compute_work(shard, 1, put=9))
+    with pytest.raises(Rejected, match="vector 2 does not exist"):
+        compute_work(shard, 1, dots=[(2, 2)], owner=6).prepare()
+    run(shard, compute_work(shard, 1, (2, {}), owner=6))
+    with pytest.raises(Rejected, match="a newer client"):
+        compute_work(shard, 2).prepare()
 
 
 def test_a_request_that_overflows_changes_nothing() -> None:
-    bench = FakeShard()
-    do(bench, ask(bench, 1, put=9))
-    work = ask(bench, 2, (2, {9: 1.0}), (0, {9: 1e39}))
-    (error,) = bench.run(work)
+    shard = FakeShard()
+    run(shard, compute_work(shard, 1, put=9))
+    work = compute_work(shard, 2, (2, {9: 1.0}), (0, {9: 1e39}))
+    (error,) = shard.run(work)
     assert isinstance(error, NonFinite)
-    assert (bench.weights() == 0).all()
-    assert all(2 not in slice_.vectors for slice_ in bench.slices)
-    do(bench, ask(bench, 2, (2, {9: 1.0})))
+    assert (shard.weights() == 0).all()
+    assert all(2 not in slice_.vectors for slice_ in shard.slices)
+    run(shard, compute_work(shard, 2, (2, {9: 1.0})))
 
 
-def test_a_request_without_memory_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    memory = Memory()
+def test_out_of_memory_request_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    memory = LimitedAllocator()
     monkeypatch.setattr(shard_memory, "aligned", memory)
-    bench = FakeShard()
-    do(bench, ask(bench, 1, put=9))
+    shard = FakeShard()
+    run(shard, compute_work(shard, 1, put=9))
     for left in range(100):
         memory.left = left
-        work = ask(bench, 2, (2, {9: 2.0}), (0, {9: 1.0}), dots=[(9, 2)])
+        work = compute_work(shard, 2, (2, {9: 2.0}), (0, {9: 1.0}), dots=[(9, 2)])
         try:
-            (error,) = bench.run(work)
+            (error,) = shard.run(work)
         except OutOfMemory as shortage:
             error = shortage
         if error is None:
             break
         assert isinstance(error, OutOfMemory)
-        assert (bench.weights() == 0).all()
-        assert all(2 not in slice_.vectors for slice_ in bench.slices)
+        assert (shard.weights() == 0).all()
+        assert all(2 not in slice_.vectors for slice_ in shard.slices)
     assert left > 3
-    assert (bench.weights() == 1).all()
+    assert (shard.weights() == 1).all()
 
 
-def test_a_dot_product_depends_on_the_vectors_alone(rng: np.random.Generator) -> None:
-    bench, other = FakeShard(), FakeShard()
+def test_dot_product_is_reproducible(rng: np.random.Generator) -> None:
+    shard, other = FakeShard(), FakeShard()
     a, b = (rng.normal(size=SIZE).astype(np.float32) for _ in range(2))
     found = []
-    for one in (bench, other):
+    for one in (shard, other):
         for request, values in enumerate((a, b), 1):
-            work = ask(one, request, put=request + 1)
+            work = compute_work(one, request, put=request + 1)
             work._body = values
-            do(one, work)
-        found.append(ask(one, 3, dots=[(2, 3)]))
-        do(one, found[-1])
+            run(one, work)
+        found.append(compute_work(one, 3, dots=[(2, 3)]))
+        run(one, found[-1])
     assert found[0].dots == found[1].dots
     assert sum(dots[0] for dots in found[0].dots) == pytest.approx(a.astype(float) @ b, rel=1e-12)
 
 
-def test_microbatches_that_come_again_after_a_failover_do_not_count_for_the_next_step() -> None:
+def test_microbatches_resent_after_failover_do_not_count_for_the_next_step() -> None:
     first, second = FakeShard(steps=2, combine="solver"), FakeShard(steps=2, combine="solver")
     first.finish(*(first.push_microbatch(0, microbatch, ONES) for microbatch in range(2)))
     for old, new in zip(first.slices, second.slices, strict=True):
-        new.vectors = old.vectors  # as of a backup that takes over
+        new.vectors = old.vectors  # like a promoted backup
     second.finish(second.push_microbatch(0, 1, 100 * ONES))
-    do(second, ask(second, 1, (0, {1: 1.0})))
+    run(second, compute_work(second, 1, (0, {1: 1.0})))
     assert (second.weights() == 2).all()
     second.finish(*(second.push_microbatch(1, microbatch, ONES) for microbatch in range(2)))
     assert (vector(second, 1) == 2).all()
 
 
-def test_a_request_that_no_client_of_ours_sends_is_refused() -> None:
-    bench = FakeShard()
-    with pytest.raises(BadMessage, match="weights are pushed"):
-        ask(bench, 1, put=0)
-    with pytest.raises(BadMessage, match="1024 terms at most"):
-        ask(bench, 1, *((number, {0: 1.0}) for number in range(2, 1027)))
-    with pytest.raises(Rejected, match="never changes"):
-        ask(bench, 1, put=1).prepare()
-    with pytest.raises(Rejected, match="has no gradient"):
-        ask(bench, 1, dots=[(1, 1)]).prepare()
+def test_malformed_requests_are_rejected() -> None:
+    shard = FakeShard()
+    with pytest.raises(BadMessage, match="use push and pull for the weights"):
+        compute_work(shard, 1, put=0)
+    with pytest.raises(BadMessage, match="at most 1024 terms"):
+        compute_work(shard, 1, *((number, {0: 1.0}) for number in range(2, 1027)))
+    with pytest.raises(Rejected, match="are immutable"):
+        compute_work(shard, 1, put=1).prepare()
+    with pytest.raises(Rejected, match="stores no gradient"):
+        compute_work(shard, 1, dots=[(1, 1)]).prepare()
     for value in (np.nan, 10.0):
-        work = ask(bench, 1, (3, {2: 1e308}), put=2)
+        work = compute_work(shard, 1, (3, {2: 1e308}), put=2)
         work._body = value * ONES
-        (error,) = bench.run(work)
+        (error,) = shard.run(work)
         assert isinstance(error, NonFinite)
 
 
-def test_a_solver_gets_the_gradient_of_a_step_once_it_has_closed_and_makes_the_next() -> None:
-    bench = FakeShard(steps=2, combine="solver")
+def test_solver_reads_the_gradient_of_a_closed_step_and_starts_the_next() -> None:
+    shard = FakeShard(steps=2, combine="solver")
     for step in range(2):
         combinations = 2 + step
         update = (combinations, {1: -0.5, 0: 1.0}), (0, {combinations: 1.0})
-        bench.finish(bench.push_microbatch(step, 0, ONES))
-        with pytest.raises(NotReady, match=f"step {step} of slice t/0 has yet to close"):
-            ask(bench, 1 + step, *update).prepare()
-        bench.finish(bench.push_microbatch(step, 1, 3 * ONES))
-        assert bench.push_microbatch(step, 1, ONES).duplicates == 3
-        do(bench, ask(bench, 1 + step, *update))
-        assert (bench.weights() == -2 * (step + 1)).all()
-        assert [slice_.step for slice_ in bench.slices] == [step + 1] * 3
+        shard.finish(shard.push_microbatch(step, 0, ONES))
+        with pytest.raises(NotReady, match=f"step {step} of slice t/0 is still open"):
+            compute_work(shard, 1 + step, *update).prepare()
+        shard.finish(shard.push_microbatch(step, 1, 3 * ONES))
+        assert shard.push_microbatch(step, 1, ONES).duplicates == 3
+        run(shard, compute_work(shard, 1 + step, *update))
+        assert (shard.weights() == -2 * (step + 1)).all()
+        assert [slice_.step for slice_ in shard.slices] == [step + 1] * 3

@@ -1,4 +1,4 @@
-"""Versions of weights: never changed, pinned while they are sent, then used again."""
+"""Weight versions are immutable, pinned while being sent, and then recycled."""
 
 from __future__ import annotations
 
@@ -18,65 +18,65 @@ def unpin(slices: list[Slice], pinned: list[Weights]) -> None:
         slice_.unpin(version)
 
 
-def test_a_version_being_sent_is_not_written_to_and_then_used_again() -> None:
-    bench = FakeShard()
-    pinned = pin(bench.slices)
+def test_pinned_version_is_unchanged_and_recycled_after_unpinning() -> None:
+    shard = FakeShard()
+    pinned = pin(shard.slices)
     before = [version.array for version in pinned]
     for sequence in range(3):
-        bench.finish(bench.push(A, sequence, 1.0, sequence))
+        shard.finish(shard.push(A, sequence, 1.0, sequence))
     assert all((array == 0).all() for array in before)
-    assert (bench.weights() == -3).all()
-    unpin(bench.slices, pinned)
-    (taken,) = bench.table.pool.acquire([before[0].size])
+    assert (shard.weights() == -3).all()
+    unpin(shard.slices, pinned)
+    (taken,) = shard.table.buffers.acquire([before[0].size])
     assert any(taken is array for array in before)
 
 
-def test_an_optimizer_state_that_is_lent_does_not_change() -> None:
-    bench = FakeShard(optimizer=Optimizer(name="momentum", learning_rate=1.0))
-    bench.finish(bench.push(A, 0, 1.0, 0))
-    (slice_, *_) = bench.slices
+def test_pinned_optimizer_state_does_not_change() -> None:
+    shard = FakeShard(optimizer=Optimizer(name="momentum", learning_rate=1.0))
+    shard.finish(shard.push(A, 0, 1.0, 0))
+    (slice_, *_) = shard.slices
     (lent,) = slice_.pin_state()
     before = lent.copy()
-    bench.finish(bench.push(A, 1, 1.0, 1))
+    shard.finish(shard.push(A, 1, 1.0, 1))
     (own,) = slice_.state
     assert (lent == before).all()
     assert (own != before).all()
     slice_.unpin_state((lent,))
-    bench.finish(bench.push(A, 2, 1.0, 2))
-    assert slice_.state[0] is own, "it is changed in place"
+    shard.finish(shard.push(A, 2, 1.0, 2))
+    assert slice_.state[0] is own, "unpinned state is updated in place"
 
 
-def test_spare_arrays_do_not_add_up() -> None:
-    bench = FakeShard()
+def test_buffer_pool_is_bounded() -> None:
+    shard = FakeShard()
     pinned = []
     for sequence in range(20):
-        pinned.append(pin(bench.slices))
-        bench.finish(bench.push(A, sequence, 1.0, sequence))
+        pinned.append(pin(shard.slices))
+        shard.finish(shard.push(A, sequence, 1.0, sequence))
     for one in pinned:
-        unpin(bench.slices, one)
-    assert len(bench.table.pool) <= 2 * len(bench.slices)
+        unpin(shard.slices, one)
+    assert len(shard.table.buffers) <= 2 * len(shard.slices)
 
 
-def test_a_step_that_closed_on_some_slices_only_can_be_computed_again() -> None:
-    """A worker died with its microbatch at one slice: its repeat needs that slice as it was."""
-    bench = FakeShard(steps=2)
+def test_partially_closed_step_can_be_recomputed() -> None:
+    """A worker died after pushing to one slice, so its replacement needs that slice's old weights."""
+    shard = FakeShard(steps=2)
     one = np.ones(SIZE, np.float32)
 
     def pinned(step: int) -> list[tuple[int, float]]:
-        found = pin(bench.slices, step)
+        found = pin(shard.slices, step)
         seen = [(version.step, float(version.array[0])) for version in found]
-        unpin(bench.slices, found)
+        unpin(shard.slices, found)
         return seen
 
     for step in range(5):
         before = -float(step)
-        bench.finish(bench.push_microbatch(step, 0, one))
-        some = bench.slices[:1]
-        bench.finish(bench.push_microbatch(step, 1, one[: some[0].size], slices=some))
-        assert [slice_.step for slice_ in bench.slices] == [step + 1, step, step]
+        shard.finish(shard.push_microbatch(step, 0, one))
+        some = shard.slices[:1]
+        shard.finish(shard.push_microbatch(step, 1, one[: some[0].size], slices=some))
+        assert [slice_.step for slice_ in shard.slices] == [step + 1, step, step]
         assert pinned(step) == [(step, before)] * 3
-        again = bench.push_microbatch(step, 1, one)
+        again = shard.push_microbatch(step, 1, one)
         assert again.duplicates == 1
-        bench.finish(again)
+        shard.finish(again)
         assert pinned(step + 1) == [(step + 1, before - 1)] * 3
-    assert len(bench.table.pool) == 0, "two versions of a slice and no more"
+    assert len(shard.table.buffers) == 0, "a slice keeps only two versions"
