@@ -28,7 +28,11 @@ T = TypeVar("T")
 MAX_EVENTS = 64
 """Events retained in each of the journal's three queues."""
 
-WORKER_MESSAGES = {"evicted": "was evicted", "straggling": "is straggling"}
+WORKER_MESSAGES = {
+    "preparing": "is preparing",
+    "evicted": "was evicted",
+    "straggling": "is straggling",
+}
 
 
 def _bounded(events: Iterable[T] = ()) -> deque[T]:

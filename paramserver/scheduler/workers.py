@@ -25,6 +25,21 @@ GRACEFUL_EXIT = "graceful shutdown"
 """The eviction reason recorded for a worker that left voluntarily."""
 
 
+MAX_ACTIVITY_CHARS = 200
+PREPARING_NOTICE_AFTER = 3.0
+"""Seconds of preparation until the first journal event about it; the interval then doubles."""
+
+
+@dataclass(slots=True)
+class Preparation:
+    """What a worker that has yet to join is doing, and the times of its heartbeats, in seconds."""
+
+    activity: str
+    first_seen: float
+    last_seen: float
+    notice_after: float = PREPARING_NOTICE_AFTER
+
+
 @dataclass
 class Workers:
     """The active and evicted workers of a run, keyed by incarnation.
@@ -34,6 +49,7 @@ class Workers:
         journal: User-visible log of joins, evictions and other events of the run.
         empty_since: Time at which the run started or last lost its only worker.
         active: Active workers, in join order.
+        preparing: Workers that are compiling kernels or loading data, by name.
         by_name: The active incarnation of each worker name.
         evicted: Eviction reasons, oldest first.
         banned: Evicted workers that were at fault and must not rejoin automatically.
@@ -46,6 +62,7 @@ class Workers:
     journal: Journal
     empty_since: float
     active: dict[Peer, Worker] = field(default_factory=dict)
+    preparing: dict[str, Preparation] = field(default_factory=dict)
     by_name: dict[str, Peer] = field(default_factory=dict)
     evicted: dict[Peer, str] = field(default_factory=dict)
     banned: set[Peer] = field(default_factory=set)
@@ -78,6 +95,20 @@ class Workers:
     def record_preparing(self, peer: PeerId, activity: str, now: float) -> None:
         """Record a heartbeat of a worker that has yet to join; the run keeps waiting for it."""
         self.empty_since = now
+        self.preparing = self._live_preparations(now)
+        state = self.preparing.setdefault(peer.name, Preparation(activity, now, now))
+        state.activity, state.last_seen = activity[:MAX_ACTIVITY_CHARS], now
+        if (elapsed := now - state.first_seen) >= state.notice_after:
+            state.notice_after = 2 * elapsed
+            reason = f"{state.activity} ({elapsed:.0f} s so far)"
+            self.journal.record_worker("preparing", peer.name, now, reason)
+
+    def _live_preparations(self, now: float) -> dict[str, Preparation]:
+        return {
+            name: state
+            for name, state in self.preparing.items()
+            if now - state.last_seen <= self.heartbeat_timeout
+        }
 
     def previous_incarnation(self, peer: PeerId) -> PeerId | None:
         """Return the active incarnation that a joining worker replaces, if any.
@@ -95,6 +126,7 @@ class Workers:
         self.active[worker.id] = worker
         self.by_name[worker.id.name] = worker.id
         name = worker.id.name
+        self.preparing.pop(name, None)
         rejoined = any(other.name == name for other in self.evicted)
         self.journal.record_worker("recovered" if rejoined else "joined", name, worker.joined_at)
 
@@ -159,6 +191,8 @@ class Workers:
         """Return the "waiting for" status text of a run without workers, else None."""
         if self.active:
             return None
+        for name, state in self._live_preparations(now).items():
+            return f"a worker: {name} is {state.activity}"
         left = max(self.spec.recovery_timeout - (now - self.empty_since), 0.0)
         return f"a worker: the run fails if none joins within {left:.0f} s"
 

@@ -154,9 +154,14 @@ def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_p
         started = loop.time()
         while run.state is None or not run.state["workers"]:
             assert not driving.done(), driving.exception()
+            waits_for.add(run.state["waits_for"] if run.state else None)
             await asyncio.sleep(1)
+        notices = [event for event in run.state["events"] if event["kind"] == "preparing"]
+        assert 2 < len(notices) < 10, "the interval between notices doubles"
         return loop.time() - started
 
     # Opening the device and building the model each take up to `work` seconds.
+    waits_for: set[str | None] = set()
     waited = play(tmp_path, first_worker, TableSpec(size=SIZE), work=5 * RECOVERY_TIMEOUT)
     assert waited > 2 * RECOVERY_TIMEOUT
+    assert "a worker: peer-0 is compiling kernels" in waits_for

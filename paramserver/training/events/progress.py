@@ -64,7 +64,7 @@ class EventLines:
                 pending.append(event)
             case "validation":
                 pending[-1:] = [with_validation(epoch, event) for epoch in pending[-1:]]
-            case "left" | "evicted" | "straggling" | "recovered":
+            case "preparing" | "left" | "evicted" | "straggling" | "recovered":
                 self._write(event["message"])
             case "progress" if pending:
                 validating = event["run"]["phase"] == "validate"

@@ -157,7 +157,7 @@ class WorkerRole:
         """Prepare for a run while heartbeats report the progress; None if this worker cannot train."""
         loop = asyncio.get_running_loop()
         reporter = self._reporter(peer.me, peer, spec, "")
-        reporter.activity = "preparing" if self._opening.done() else "compiling kernels"
+        reporter.activity = "starting" if self._opening.done() else "compiling kernels"
         heartbeats = asyncio.create_task(reporter.send_heartbeats())
         try:
             await asyncio.shield(self._opening)

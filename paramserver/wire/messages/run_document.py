@@ -62,7 +62,7 @@ class ValidationEnd(JournalEntry):
     best: bool
 
 
-WorkerEventKind = Literal["joined", "left", "evicted", "straggling", "recovered"]
+WorkerEventKind = Literal["preparing", "joined", "left", "evicted", "straggling", "recovered"]
 
 
 class WorkerEvent(JournalEntry):

@@ -58,7 +58,7 @@ from tests.harness.runs import report, results_for, spec
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "a01708baf121220b3c2df5ee84656858de97eb42a06b7ef7be1ae35ab48a30d5"
+STATES = 9, "493098aa8dc6decc76615c4f0a757de7898c6eaa540420c591ba56b74c8c82f7"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
