@@ -106,7 +106,7 @@ def predict(
     x = read_features(data, *data_layout(trained, label, header))
     with open_forward(device, trained) as (forward, _):
         echo(f"predicting {pluralize(len(x), 'row')} of {data} with {trained!r}")
-        found = trained.finish(trained.outputs(x, forward))
+        found = trained.postprocess(trained.compute_outputs(x, forward))
     files = list_images(data)
     if output is None:
         at_terminal = sys.stdout is not None and sys.stdout.isatty()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from nodes.data.config import column_of
+from nodes.data.config import parse_column
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import load_recipe, recipe_name
 from nodes.reports.metrics_text import format_test_summary
@@ -118,7 +118,7 @@ def train(
                 "cluster.zookeeper.address": zookeeper,
                 "cluster.secret_file": str(secret_file) if secret_file is not None else None,
                 "data.path": str(data) if data is not None else None,
-                "data.label": column_of(label) if label is not None else None,
+                "data.label": parse_column(label) if label is not None else None,
             }
             if join is not None and zookeeper is not None:
                 raise UserError("give either --join or --zookeeper, not both")

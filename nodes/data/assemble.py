@@ -19,7 +19,7 @@ from nodes.errors import DataError
 
 
 @dataclass(frozen=True, eq=False)
-class Rows:
+class Examples:
     """Features [rows, features] of any real dtype, and int32 labels or float32 targets."""
 
     x: RawFeatures
@@ -34,19 +34,19 @@ def fits_float32(values: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
 
 
 def split(
-    rows: Rows, task: Task, fraction: float, use: int = SPLIT, *, seed: int
-) -> tuple[Rows, Rows]:
+    rows: Examples, task: Task, fraction: float, use: int = SPLIT, *, seed: int
+) -> tuple[Examples, Examples]:
     """Hold out a fixed share of the rows, stratified by class in a classification."""
     labels = rows.y if task == "classification" else None
     kept, held = hold_out(labels, len(rows.x), fraction, use, seed)  # type: ignore[arg-type]
-    return Rows(rows.x[kept], rows.y[kept]), Rows(rows.x[held], rows.y[held])
+    return Examples(rows.x[kept], rows.y[kept]), Examples(rows.x[held], rows.y[held])
 
 
 def assemble(
     name: str,
     task: Task,
-    train: Rows,
-    test: Rows,
+    train: Examples,
+    test: Examples,
     *,
     outputs: int,
     shape: tuple[int, ...],
@@ -54,7 +54,7 @@ def assemble(
     standardize: Standardize,
     fill: bool = False,
     class_names: tuple[str, ...] = (),
-    validation: Rows | float = 0.0,
+    validation: Examples | float = 0.0,
     split_seed: int = 0,
     scale: float = PIXEL,
 ) -> Dataset:
@@ -66,7 +66,7 @@ def assemble(
     and ``fill`` puts that mean in place of NaN. What is only multiplied stays 8-bit if all of it is;
     else features become float32. Raises DataError if no row is left to train on, or none is held out.
     """
-    if isinstance(validation, Rows):
+    if isinstance(validation, Examples):
         held = validation
     elif validation:
         train, held = split(train, task, validation, VALIDATION, seed=split_seed)
@@ -75,7 +75,7 @@ def assemble(
                 f"{name}: data.validation = {validation:g} holds out no row: it is too small"
             )
     else:
-        held = Rows(train.x[:0], train.y[:0])
+        held = Examples(train.x[:0], train.y[:0])
     if not len(train.x):
         raise DataError(
             f"{name}: no training row is left: it has too few rows, or data.test is big"

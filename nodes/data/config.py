@@ -19,9 +19,9 @@ Source = Literal[
 ]
 Task = Literal["classification", "regression"]
 
-Missing = Literal["refuse", "mean", "drop"]
+Missing = Literal["error", "mean", "drop"]
 Standardize = bool | Literal["min_max"]
-Shifts = Literal["training", "all"]
+Shifts = Literal["train", "all"]
 
 SUFFIXES: dict[str, Source] = {
     **dict.fromkeys((".csv", ".tsv", ".tab", ".txt", ".data"), "csv"),
@@ -35,14 +35,14 @@ FILES = frozenset((*SUFFIXES.values(), "text"))
 """The sources that are a person's own files."""
 TEXT_VALIDATION = 0.1
 """The share of a text that validation uses unless it is given."""
-OTHERS = {
+UNSUPPORTED_SUFFIXES = {
     **dict.fromkeys((".xlsx", ".xlsm", ".xls"), "an Excel workbook: save it as CSV"),
     ".ods": "a spreadsheet: save it as CSV",
     ".zip": "a zip archive: unpack it",
 }
 """What files are that hold data and cannot be read, and what to do, by suffix."""
 PACKED = (".gz", ".bz2", ".xz")
-PLACES = ("path", "root", "test_path", "validation_path")
+PATH_KEYS = ("path", "root", "test_path", "validation_path")
 """The keys that say where the data lie."""
 
 
@@ -67,7 +67,7 @@ def _standardize(value: object) -> object:
 def _columns(value: object) -> object:
     """Take one column for a list of them, and a text with commas for several."""
     if isinstance(value, str):
-        value = [column_of(name.strip()) for name in value.split(",")]
+        value = [parse_column(name.strip()) for name in value.split(",")]
     return tuple(map(_label, value if isinstance(value, list | tuple) else [value]))
 
 
@@ -88,7 +88,7 @@ def _delimiter(value: object) -> object:
     return value
 
 
-def source_of(path: Path) -> Source | None:
+def infer_source(path: Path) -> Source | None:
     """Return the source that a file's name stands for, None if it stands for none.
 
     Text may be packed: rows.csv.gz is CSV.
@@ -99,12 +99,12 @@ def source_of(path: Path) -> Source | None:
     return SUFFIXES.get(path.suffix.lower())
 
 
-def column_of(text: str) -> str | int:
+def parse_column(text: str) -> str | int:
     """Return the column that a text of the command line names: by its index, or by name."""
     return int(text) if text.removeprefix("-").isdecimal() else text
 
 
-def leave_out(columns: Iterable[str | int]) -> str:
+def drop_columns_option(columns: Iterable[str | int]) -> str:
     """Return the option that leaves columns out, as a person types it in a shell."""
     wanted = tuple(dict.fromkeys(columns))
     text = ",".join(map(str, wanted))
@@ -117,7 +117,7 @@ def leave_out(columns: Iterable[str | int]) -> str:
     return f"--set {shlex.quote(f'data.drop={text}')}"
 
 
-def name_of(path: Path) -> str:
+def dataset_name(path: Path) -> str:
     """Return what a data set is called by its file: "rows" for rows.csv.gz."""
     return Path(path.stem).stem if path.suffix.lower() in PACKED else path.stem
 
@@ -159,12 +159,12 @@ class DataConfig(Section):
     are in the target's own units all the same. ``pixels`` are divided by 255 instead; unless given,
     these are images whose numbers are whole, from 0 to 255, and not all below 128. ``image_size`` is
     the height and width to which all images of a folder are brought. ``shifts`` adds each image moved
-    by one pixel up, down, left and right: "training" those to train on, "all" those of validation and
+    by one pixel up, down, left and right: "train" those to train on, "all" those of validation and
     test too. With ``reproduce`` a model learns the features themselves instead of the labels, as
     autoencoders do.
 
     For tables: ``columns`` are the features, all but the label unless given, and ``drop`` columns to
-    leave out, both by name or index. ``missing`` says what an empty cell is: an error ("refuse"), its
+    leave out, both by name or index. ``missing`` says what an empty cell is: an error ("error"), its
     column's "mean" (in a column of texts, no category), or a reason to leave out ("drop") its row. A
     CSV's ``delimiter`` and the ``decimal`` mark of its numbers, a point or a comma, are found, and its
     ``encoding`` is UTF-8 or what its byte order mark says, unless they are given.
@@ -187,19 +187,19 @@ class DataConfig(Section):
     validation_path: FilePath | None = None
     split_seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     standardize: Annotated[Standardize, BeforeValidator(_standardize)] = True
-    pixels: bool | None = None
+    rescale_pixels: bool | None = None
     image_size: Size | None = None
-    shifts: Shifts | None = None
-    reproduce: bool = False
+    shift_augmentation: Shifts | None = None
+    reconstruct: bool = False
     columns: Names | None = None
     drop: Names = ()
-    missing: Missing = "refuse"
+    missing: Missing = "error"
     delimiter: Annotated[str, BeforeValidator(_delimiter)] | None = None
     decimal: Literal[".", ","] | None = None
     encoding: Annotated[str, BeforeValidator(_encoding)] | None = None
     standardize_target: bool = True
-    context: Annotated[int, Field(gt=0, le=1 << 16)] | None = None
-    windows: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)] | None = None
+    context_length: Annotated[int, Field(gt=0, le=1 << 16)] | None = None
+    windows_per_epoch: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)] | None = None
     task: Task = "classification"
 
     @model_validator(mode="after")
@@ -228,11 +228,11 @@ class DataConfig(Section):
                 raise field_error("task", f"{self.kind} is for classification")
             if self.classes is not None:
                 raise field_error("classes", "must be left out where data.task is regression")
-        if self.kind == "images" and self.pixels is False:
-            raise field_error("pixels", "must be left out where the data are images")
+        if self.kind == "images" and self.rescale_pixels is False:
+            raise field_error("rescale_pixels", "must be left out where the data are images")
         if self.kind != "images" and self.image_size is not None:
             raise field_error("image_size", f"is for a folder of images, not for {self.kind}")
-        for key in ("context", "windows"):
+        for key in ("context_length", "windows_per_epoch"):
             if self.kind != "text" and getattr(self, key) is not None:
                 raise field_error(key, f'is for data.source = "text", not for {self.kind}')
         return self
@@ -248,9 +248,9 @@ class DataConfig(Section):
                 raise field_error(
                     "path", f'missing: data.source "{self.source}" reads a file or folder'
                 )
-        elif self.source is None and (other := OTHERS.get(self.path.suffix.lower())):
+        elif self.source is None and (other := UNSUPPORTED_SUFFIXES.get(self.path.suffix.lower())):
             raise field_error("path", f"{self.path.name} is {other}")
-        elif self.source is None and source_of(self.path) is None:
+        elif self.source is None and infer_source(self.path) is None:
             raise field_error(
                 "path",
                 f"{self.path.name} has none of the suffixes {', '.join(filter(None, SUFFIXES))}: give "
@@ -268,6 +268,6 @@ class DataConfig(Section):
         """The source, by the path's suffix unless it is given."""
         if self.source is not None:
             return self.source
-        found = source_of(self.path) if self.path is not None else None
+        found = infer_source(self.path) if self.path is not None else None
         assert found is not None  # the validator has seen to it
         return found

@@ -87,10 +87,10 @@ class Dataset:
         return len(self.train_x)
 
     @property
-    def test_answers(self) -> Labels | Doubles:
+    def test_targets(self) -> Labels | Doubles:
         """The labels of the test rows, or their targets in their own units."""
         target = self.schema.target
-        return self.test_y if target is None else target.undo(self.test_y)
+        return self.test_y if target is None else target.inverse(self.test_y)
 
     @property
     def scale(self) -> float:

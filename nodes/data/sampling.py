@@ -14,12 +14,12 @@ from paramserver_kernels.engine.philox import counters, philox4x32
 # Upper halves of the 128-bit counter, so that no two uses of one seed share words.
 EPOCHS = 1
 SPLIT = 2
-WEIGHTS = 3
+WEIGHTS_STREAM = 3
 VALIDATION = 4
 _MASK = 0xFFFFFFFF
 
 
-def words(seed: int, use: int, index: int, count: int) -> npt.NDArray[np.uint32]:
+def random_words(seed: int, use: int, index: int, count: int) -> npt.NDArray[np.uint32]:
     """Return ``count`` random 32-bit words of one use and index of a seed.
 
     Streams are 2³² blocks of four words apart: the counter is (block, index, use), low word first.
@@ -47,7 +47,7 @@ def _shuffle(seed: int, use: int, index: int, n: int) -> npt.NDArray[np.int64]:
 
 
 def _keys(seed: int, use: int, index: int, n: int) -> npt.NDArray[np.uint64]:
-    pairs = words(seed, use, index, 2 * n).astype(np.uint64)
+    pairs = random_words(seed, use, index, 2 * n).astype(np.uint64)
     return (pairs[0::2] << np.uint64(32)) | pairs[1::2]
 
 

@@ -31,10 +31,10 @@ class InputColumn:
 class TableLayout:
     """Where a model's columns stood in the table that it was trained on, its label's not counted.
 
-    ``places`` has the index of each column, and ``width`` is how many the table had.
+    ``indices`` has the index of each column, and ``width`` is how many the table had.
     """
 
-    places: tuple[int, ...]
+    indices: tuple[int, ...]
     width: int
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import numpy as np
 
-from nodes.data.assemble import Rows, assemble, split
-from nodes.data.config import PLACES, DataConfig
+from nodes.data.assemble import Examples, assemble, split
+from nodes.data.config import PATH_KEYS, DataConfig
 from nodes.data.dataset import PIXEL, Dataset
 from nodes.data.readers.images import load_images
 from nodes.data.readers.mnist import load_mnist
@@ -33,25 +33,25 @@ def load_dataset(config: DataConfig) -> Dataset:
 
     Raises DataError, one line that names the file, and the line or row if there is one.
     """
-    config = find_in_root(config)
+    config = resolve_paths(config)
     dataset = _SOURCES[config.kind](config)
-    if config.shifts is not None:
-        dataset = add_shifts(dataset, config.shifts)
-    if config.reproduce:
+    if config.shift_augmentation is not None:
+        dataset = add_shifts(dataset, config.shift_augmentation)
+    if config.reconstruct:
         return reproducing(dataset)
     if config.task == "regression" and config.standardize_target:
         return _standardize_target(dataset)
     return dataset
 
 
-def find_in_root(config: DataConfig) -> DataConfig:
+def resolve_paths(config: DataConfig) -> DataConfig:
     """Look in ``root`` for files that are not in the current folder.
 
     Raises:
         DataError: a file is in neither, and not even its folder.
     """
     found = {}
-    for key in PLACES:
+    for key in PATH_KEYS:
         path = getattr(config, key)
         if path is None or key == "root" or path.exists():
             continue
@@ -94,7 +94,7 @@ def _load_digits(config: DataConfig) -> Dataset:
     """Read the 1,797 images of 8 by 8 handwritten digits (UCI, Alpaydin and Kaynak 1998)."""
     text = gzip.decompress(_bundled("digits.csv.gz").read_bytes()).decode("ascii")
     values = np.loadtxt(io.StringIO(text), delimiter=",", dtype=np.uint8)
-    rows = Rows(values[:, :-1], values[:, -1].astype(np.int32))
+    rows = Examples(values[:, :-1], values[:, -1].astype(np.int32))
     return _classification("digits", rows, config, shape=(8, 8), pixels=True, scale=LEVEL)
 
 
@@ -103,13 +103,13 @@ def _load_iris(config: DataConfig) -> Dataset:
     with _bundled("iris.csv").open(encoding="ascii") as file:
         names = tuple(file.readline().strip().split(",")[2:])
         values = np.loadtxt(file, delimiter=",", dtype=np.float64)
-    rows = Rows(values[:, :-1], values[:, -1].astype(np.int32))
+    rows = Examples(values[:, :-1], values[:, -1].astype(np.int32))
     return _classification("iris", rows, config, shape=(4,), names=names)
 
 
 def _classification(
     name: str,
-    rows: Rows,
+    rows: Examples,
     config: DataConfig,
     *,
     shape: tuple[int, ...],
@@ -125,7 +125,7 @@ def _classification(
         test,
         outputs=int(rows.y.max()) + 1,
         shape=shape,
-        pixels=config.pixels if config.pixels is not None else pixels,
+        pixels=config.rescale_pixels if config.rescale_pixels is not None else pixels,
         standardize=config.standardize,
         split_seed=config.split_seed,
         class_names=names,

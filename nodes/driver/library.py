@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.data.dataset import Dataset
-from nodes.data.readers.arrays import ARRAYS_FILE, InMemory, write_arrays
+from nodes.data.readers.arrays import ARRAYS_FILE, InMemoryData, write_arrays
 from nodes.data.schema import Schema
 from nodes.driver.resume import TOPOLOGY
 from nodes.driver.session import TrainingSession, recording
@@ -63,9 +63,9 @@ class Trained(Result):
 
 
 def train(
-    recipe: str | Path | Mapping[str, object] | Recipe | InMemory | None = None,
+    recipe: str | Path | Mapping[str, object] | Recipe | InMemoryData | None = None,
     *,
-    data: InMemory | None = None,
+    data: InMemoryData | None = None,
     model: ModelConfig | None = None,
     output: str | Path | None = None,
     progress: bool = True,
@@ -191,7 +191,7 @@ def _key(given: str) -> str:
 def _prepare(
     session: TrainingSession,
     recipe: str | Path | Mapping[str, object] | Recipe | None,
-    data: InMemory | None,
+    data: InMemoryData | None,
     model: ModelConfig | None,
     flags: Mapping[str, object],
 ) -> None:

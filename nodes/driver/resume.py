@@ -12,7 +12,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from nodes.data.config import PLACES
+from nodes.data.config import PATH_KEYS
 from nodes.driver.task import RecipeTask
 from nodes.models.file import read_model
 from nodes.recipe.config import Recipe
@@ -41,7 +41,7 @@ DERIVED_FIELDS = (
     *("examples", "test_examples", "validation_examples"),
 )
 """The parts of a run's specification that its recipe and its data decide."""
-PLACE = re.compile(rf"(cluster|device|status)\.|data\.({'|'.join(PLACES)})$")
+PLACE = re.compile(rf"(cluster|device|status)\.|data\.({'|'.join(PATH_KEYS)})$")
 MAY_CHANGE = re.compile(
     r"(checkpoint|early_stopping)\.|staleness$"
     r"|pretrain\.(learning_rate|momentum)$"

@@ -9,7 +9,7 @@ import numpy as np
 
 from nodes.data import Dataset
 from nodes.errors import DataError
-from nodes.inference.tally import cross_entropy
+from nodes.inference.metric_state import cross_entropy
 from nodes.models import Model
 from nodes.models.forward import HostForward
 from nodes.pretraining.config import PretrainConfig
@@ -137,7 +137,7 @@ def _only_answer(dataset: Dataset) -> str | None:
     labels, target = dataset.train_y, dataset.schema.target
     if (labels.min(axis=0) < labels.max(axis=0)).any():
         return None
-    own = labels[0] if target is None else target.undo(labels[0])
+    own = labels[0] if target is None else target.inverse(labels[0])
     return ", ".join(f"{value:g}" for value in own)
 
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from nodes.data import Dataset
 from nodes.driver.sanity_checks import MAX_PROBED_PARAMETERS, sample_loss, untrained_loss
 from nodes.errors import DataError, ModelError
-from nodes.inference.metrics import figures
-from nodes.inference.tally import merge, unpack
+from nodes.inference.metric_state import deserialize_state, merge_states
+from nodes.inference.metrics import compute_metrics
 from nodes.models.file import read_model, write_model
 from nodes.models.layers import BatchNorm
 from nodes.pretraining.plan import Pretraining
@@ -165,10 +165,10 @@ class RecipeTask:
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
         """Return the metrics of `nodes.inference.metrics` on the test set; see `Task.test_report`."""
         schema, examples = self.dataset.schema, len(self.dataset.test_x)
-        state = merge([unpack(payload, schema) for payload in payloads])
+        state = merge_states([deserialize_state(payload, schema) for payload in payloads])
         if state.rows != examples * schema.positions:
             raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")
-        return without_long_tables(figures(schema, state))
+        return without_long_tables(compute_metrics(schema, state))
 
     def solver(self, spec: RunSpec, peer: Peer, checkpoint: Checkpoint | None) -> RunSolver | None:
         """Return the batch optimizer that ``train.solver`` names, if any."""

@@ -6,7 +6,7 @@ import numpy as np
 
 from paramserver.base.arrays import Doubles
 
-PLACES = 1126
+FRACTION_BITS = 1126
 """Binary places of an exact sum: a sum is a whole number of 2**-PLACES, and every float64 is one."""
 _DIGITS = 53
 _HALF = 2.0**27 + 1.0
@@ -21,7 +21,7 @@ def exact_sum(values: Doubles) -> int:
         some = whole[exponents == exponent]
         # By halves: 2**31 whole ones would not fit into 64 bits.
         part = (int((some >> 32).sum()) << 32) + int((some & 0xFFFFFFFF).sum())
-        total += part << (exponent + PLACES - _DIGITS)
+        total += part << (exponent + FRACTION_BITS - _DIGITS)
     return total
 
 
@@ -40,4 +40,4 @@ def exact_squares(values: Doubles) -> int:
 
 def mean(total: int, count: int) -> float:
     """Return an exact sum over ``count`` numbers as their mean, rounded once."""
-    return total / (count << PLACES)
+    return total / (count << FRACTION_BITS)

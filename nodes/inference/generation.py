@@ -48,7 +48,7 @@ def generate(
         x = np.zeros((1, context), np.float32)
         x[0, : len(window)] = window
         # What follows the window's end has no influence: the model sees no later characters.
-        scores = trained.run(x, forward).reshape(context, -1)[len(window) - 1]
+        scores = trained.run_preprocessed(x, forward).reshape(context, -1)[len(window) - 1]
         seen.append(_draw(scores, temperature, rng))
         yield schema.class_names[seen[-1]]
 

@@ -1,31 +1,23 @@
-"""Metrics of predictions, from their `Tally`: as scikit-learn defines them, with zero_division=0."""
+"""Metrics of predictions, from their `MetricState`: as scikit-learn defines them, with zero_division=0."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from nodes.data.schema import Schema
-from nodes.inference.exact_sums import PLACES, mean
-from nodes.inference.tally import TOP, Tally, count
+from nodes.inference.exact_sums import FRACTION_BITS, mean
+from nodes.inference.metric_state import TOP, MetricState
 from paramserver.base.arrays import Doubles, Floats
 
 LARGEST_MATRIX = 1000
 """The most classes for which a confusion matrix is made."""
 
 
-def measure(
-    schema: Schema, outputs: npt.NDArray[Any], answers: npt.NDArray[Any]
-) -> dict[str, object]:
-    """Return the `figures` of a model's outputs; `nodes.inference.tally.count` says what they are."""
-    return figures(schema, count(schema, outputs, answers))
-
-
-def figures(schema: Schema, tally: Tally) -> dict[str, object]:
+def compute_metrics(schema: Schema, state: MetricState) -> dict[str, object]:
     """Return the metrics of one row at least.
 
     In a classification:
@@ -39,7 +31,7 @@ def figures(schema: Schema, tally: Tally) -> dict[str, object]:
     - ``mcc``: Matthews' correlation coefficient, 0 if all rows have one class or are taken for one;
     - ``roc_auc``: the area under the ROC curve, with more than two classes the mean over each class
       against the rest. Classes without rows are left out, where scikit-learn has no result. None if
-      only one class has rows, or for more outputs than `nodes.inference.tally.MAX_SCORES`;
+      only one class has rows, or for more outputs than `nodes.inference.metric_state.MAX_SCORES`;
     - ``majority``: the ``name`` of the most frequent class of these rows, and the ``accuracy`` of
       always answering it;
     - ``classes``: for each its ``name``, the ``rows`` of it, ``precision``, ``recall`` and ``f1``;
@@ -50,17 +42,17 @@ def figures(schema: Schema, tally: Tally) -> dict[str, object]:
     ``targets`` with the three of each, and ``loss``, the mean squared error on the scale that the
     model was trained on.
     """
-    return _regression(schema, tally) if schema.task == "regression" else _classes(schema, tally)
+    return _regression(schema, state) if schema.task == "regression" else _classes(schema, state)
 
 
-def _classes(schema: Schema, tally: Tally) -> dict[str, object]:
-    classes, rows = schema.outputs, tally.rows
-    labels, chosen = np.divmod(tally.pairs, classes)
+def _classes(schema: Schema, state: MetricState) -> dict[str, object]:
+    classes, rows = schema.outputs, state.rows
+    labels, chosen = np.divmod(state.pairs, classes)
     true, guessed, right = (np.zeros(classes, np.int64) for _ in range(3))
-    np.add.at(true, labels, tally.counts)
-    np.add.at(guessed, chosen, tally.counts)
+    np.add.at(true, labels, state.counts)
+    np.add.at(guessed, chosen, state.counts)
     hits = labels == chosen
-    right[labels[hits]] = tally.counts[hits]
+    right[labels[hits]] = state.counts[hits]
     precision, recall = _ratio(right, guessed), _ratio(right, true)
     f1 = _ratio(2 * right, true + guessed)
     accuracy = int(right.sum()) / rows
@@ -68,19 +60,19 @@ def _classes(schema: Schema, tally: Tally) -> dict[str, object]:
     confusion = None
     if classes <= LARGEST_MATRIX:
         matrix = np.zeros((classes, classes), np.int64)
-        matrix[labels, chosen] = tally.counts
+        matrix[labels, chosen] = state.counts
         confusion = matrix.tolist()
     return {
-        "loss": mean(tally.sums[0], rows),
+        "loss": mean(state.sums[0], rows),
         "accuracy": accuracy,
-        "top_5": tally.sums[1] / rows if classes > TOP else None,
+        "top_5": state.sums[1] / rows if classes > TOP else None,
         "macro": {
             name: float(values[there].mean())
             for name, values in (("precision", precision), ("recall", recall), ("f1", f1))
         },
         "micro": dict.fromkeys(("precision", "recall", "f1"), accuracy),
         "mcc": _matthews(true.tolist(), guessed.tolist(), int(right.sum())),
-        "roc_auc": _roc_auc(tally.scores, tally.labels),
+        "roc_auc": _roc_auc(state.scores, state.labels),
         "majority": {
             "name": schema.labels[int(true.argmax())],
             "accuracy": int(true.max()) / rows,
@@ -131,18 +123,18 @@ def _area(scores: Doubles, positive: npt.NDArray[np.bool_]) -> float | None:
     return int((ups * (2 * below + downs)).sum()) / (2 * pairs) if pairs else None
 
 
-def _regression(schema: Schema, tally: Tally) -> dict[str, object]:
-    rows = tally.rows
-    scale = schema.target.deviation if schema.target is not None else (1.0,) * schema.outputs
+def _regression(schema: Schema, state: MetricState) -> dict[str, object]:
+    rows = state.rows
+    scale = schema.target.std if schema.target is not None else (1.0,) * schema.outputs
     mse, mae, known = [], [], []
     r2: list[float | None] = []
-    for first in range(0, len(tally.sums), 4):
-        total, squares, errors, distances = tally.sums[first : first + 4]
+    for first in range(0, len(state.sums), 4):
+        total, squares, errors, distances = state.sums[first : first + 4]
         mse.append(mean(errors, rows))
         mae.append(mean(distances, rows))
-        spread = (rows * squares << PLACES) - total**2
+        spread = (rows * squares << FRACTION_BITS) - total**2
         if spread > 0:
-            known.append((spread - (rows * errors << PLACES)) / spread)
+            known.append((spread - (rows * errors << FRACTION_BITS)) / spread)
         r2.append(known[-1] if spread > 0 else None)
     return {
         "loss": _mean([one / wide**2 for one, wide in zip(mse, scale, strict=True)]),

@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.data.assemble import fits_float32
-from nodes.data.class_codes import key_of
-from nodes.data.config import source_of
+from nodes.data.config import infer_source
+from nodes.data.label_encoding import key_of
 from nodes.data.readers.arrays import unboxed
 from nodes.data.readers.npz import as_trained
 from nodes.data.schema import Schema
@@ -53,7 +53,7 @@ def load(path: str | Path) -> TrainedModel:
                 "checkpoint, or a .safetensors file"
             )
         place = place / MODEL_FILE
-    elif place.suffix and source_of(place) is not None and place.is_file():
+    elif place.suffix and infer_source(place) is not None and place.is_file():
         raise ModelError(
             f"{place}: data, not a model: give the folder of a run, or its .safetensors file"
         )
@@ -110,9 +110,9 @@ class TrainedModel:
         Raises:
             DataError: ``x`` has another width, or holds what is no finite number.
         """
-        return self.finish(self.outputs(x))
+        return self.postprocess(self.compute_outputs(x))
 
-    def classes(self, x: Inputs) -> npt.NDArray[Any]:
+    def predict_classes(self, x: Inputs) -> npt.NDArray[Any]:
         """Return each row's most probable class by its name.
 
         If all names are whole numbers, so are the classes, unless the labels were an array of texts.
@@ -126,11 +126,11 @@ class TrainedModel:
         keys = [key_of(name) for name in self.class_names]
         whole = not self.schema.text_labels and all(isinstance(key, int) for key in keys)
         chosen: npt.NDArray[Any] = np.array(keys if whole else self.class_names)[
-            self.outputs(x).argmax(axis=1)
+            self.compute_outputs(x).argmax(axis=1)
         ]
         return chosen
 
-    def outputs(self, x: Inputs, forward: Forward | None = None) -> Doubles:
+    def compute_outputs(self, x: Inputs, forward: Forward | None = None) -> Doubles:
         """Compute the last layer's outputs for raw features, before softmax: [rows, outputs].
 
         An example with several positions has the outputs of one after those of the other.
@@ -139,12 +139,12 @@ class TrainedModel:
         raw = self._raw(x)
         found = np.empty((len(raw), self.schema.outputs * self.schema.positions))
         start = 0
-        for part in self.parts(raw, forward):
+        for part in self.iter_outputs(raw, forward):
             found[start : start + len(part)] = part
             start += len(part)
         return found
 
-    def parts(self, x: Inputs, forward: Forward | None = None) -> Iterator[Doubles]:
+    def iter_outputs(self, x: Inputs, forward: Forward | None = None) -> Iterator[Doubles]:
         """Yield what `outputs` returns, `MAX_BATCH_ROWS` rows at a time."""
         raw, transform = self._raw(x), self.schema.transform
         if isinstance(raw, TableFeatures):
@@ -159,9 +159,11 @@ class TrainedModel:
                     f"row {start + row}, feature {column}: {part[row, column]!s} is not a finite "
                     "float32"
                 )
-            yield self.run(prepared, forward, start)
+            yield self.run_preprocessed(prepared, forward, start)
 
-    def run(self, prepared: Floats, forward: Forward | None = None, first: int = 0) -> Doubles:
+    def run_preprocessed(
+        self, prepared: Floats, forward: Forward | None = None, first: int = 0
+    ) -> Doubles:
         """Compute the outputs of prepared rows; ``first`` is the first row's number in errors.
 
         A regression's are in the target's own units.
@@ -173,14 +175,14 @@ class TrainedModel:
             found = (forward if forward is not None else self._forward)(prepared)
             found = self.model.predictions(found)
             if self.schema.target is not None:
-                found = self.schema.target.undo(found)
+                found = self.schema.target.inverse(found)
         fits = fits_float32(found)
         if not fits.all():
             row = int(np.argwhere(~fits)[0][0])
             raise ModelError(f"row {first + row}: the model's output for it is no finite float32")
         return found
 
-    def finish(self, outputs: Doubles) -> Floats:
+    def postprocess(self, outputs: Doubles) -> Floats:
         """Return `outputs` as `predict` does: as probabilities, or as they are in a regression."""
         if self.schema.task == "classification":
             outputs = np.exp(outputs - outputs.max(axis=1, keepdims=True))

@@ -93,7 +93,7 @@ def check_data(vertices: Sequence[Vertex], heads: Sequence[Head], dataset: Datas
             raise ModelError(f"{where} attends to the tokens it must predict: set causal = true")
         if isinstance(layer, Lstm | Attention) and len(vertex.sources) > 1:
             mask = feature_indices(vertices, vertex.sources[1])
-            if mask is not None and not schema.transform.keeps(mask):
+            if mask is not None and not schema.transform.is_unscaled(mask):
                 raise ModelError(
                     f"{where} expects a mask of 0 and 1, but the mask is standardized: set "
                     "data.standardize = false, and scale the other features yourself"

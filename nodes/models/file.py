@@ -18,7 +18,7 @@ Tensors. `<i>` is the layer's name or, if it has none, its index. A dense layer 
     input.fill          float64 [features], only if missing values were imputed
 
 The first layer's input is `(raw - input.mean) * input.factor`, or `raw * scale` without those
-tensors. In a regression, the prediction is the last layer's output, or `output * deviation + mean`
+tensors. In a regression, the prediction is the last layer's output, or `output * std + mean`
 if the metadata has a `target`. In a classification, apply softmax to get probabilities.
 
 Metadata (all values are strings):
@@ -38,7 +38,7 @@ Metadata (all values are strings):
         positions    targets per example: 1, or the sequence length
         extras       name, shape and state flag of the tensors that belong to no layer
         network      the recipe's model section, with defaults resolved
-        target       mean and deviation of each target; null if targets were not standardized
+        target       mean and std of each target; null if targets were not standardized
         text_labels  true if the labels were an array of strings
     recipe      JSON: the recipe keys that determine the weights; result.json has the full recipe
     validation  JSON, only in a run's best model: epoch, steps and metrics of its validation
@@ -106,7 +106,7 @@ class _Column(Section):
 class _Layout(Section):
     """The positions of the feature columns in the training table."""
 
-    places: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
+    indices: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)]
     width: PositiveInt
 
 
@@ -114,7 +114,7 @@ class _TargetScale(Section):
     """The mean and standard deviation of each regression target."""
 
     mean: tuple[float, ...]
-    deviation: tuple[Annotated[float, Field(gt=0)], ...]
+    std: tuple[Annotated[float, Field(gt=0)], ...]
 
 
 class _ExtraTensor(Section):
@@ -153,16 +153,16 @@ class _ModelInfo(Section):
             raise field_error(
                 "columns", f"expand to {sum(widths)} features, but the shape is {self.shape}"
             )
-        places = self.layout.places if self.layout else ()
-        if self.layout and (len(places) != len(self.columns) or max(places) >= self.layout.width):
+        indices = self.layout.indices if self.layout else ()
+        if self.layout and (len(indices) != len(self.columns) or max(indices) >= self.layout.width):
             raise field_error("layout", f"needs an index below {self.layout.width} per column")
         for output in self.network.output_configs:
             loss = output.loss or self.network.loss or "cross_entropy"
             if (self.task == "classification") != (loss in CLASSIFICATION_LOSSES):
                 raise field_error("task", f"{self.task} cannot use the loss {loss}")
         target = self.target
-        if target and not len(target.mean) == len(target.deviation) == self.outputs:
-            raise field_error("target", f"mean and deviation must each have {self.outputs} values")
+        if target and not len(target.mean) == len(target.std) == self.outputs:
+            raise field_error("target", f"mean and std must each have {self.outputs} values")
         return self
 
 

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.sampling import WEIGHTS, words
+from nodes.data.sampling import WEIGHTS_STREAM, random_words
 from nodes.models.config import Init
 from nodes.models.layers import Weight
 from paramserver.base.arrays import Doubles, Floats
@@ -45,7 +45,8 @@ def initialize(weight: Weight, init: Init, scale: float | None, seed: int, index
     if "normal" in init:
         values = math.sqrt(bound_squared / 3) * _normal(seed, index, weight.size)
     else:
-        values = math.sqrt(bound_squared) * _uniform(words(seed, WEIGHTS, index, weight.size))
+        words = random_words(seed, WEIGHTS_STREAM, index, weight.size)
+        values = math.sqrt(bound_squared) * _uniform(words)
     return values.astype(np.float32).reshape(weight.shape)
 
 
@@ -57,6 +58,6 @@ def _uniform(bits: npt.NDArray[np.uint32]) -> Doubles:
 
 def _normal(seed: int, index: int, count: int) -> Doubles:
     """Return `count` standard normal samples (Box and Muller 1958)."""
-    uniforms = (_uniform(words(seed, WEIGHTS, index, count + count % 2)) + 1) / 2
+    uniforms = (_uniform(random_words(seed, WEIGHTS_STREAM, index, count + count % 2)) + 1) / 2
     radius, angle = np.sqrt(-2 * np.log(uniforms[::2])), 2 * np.pi * uniforms[1::2]
     return np.stack((radius * np.cos(angle), radius * np.sin(angle)), axis=1).reshape(-1)[:count]

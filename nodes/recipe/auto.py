@@ -16,23 +16,23 @@ import numpy as np
 
 from nodes.data import load_dataset
 from nodes.data.config import DataConfig
-from nodes.data.readers.csv.form import CsvFormat
+from nodes.data.readers.csv.dialect import CsvOptions
 from nodes.data.readers.images import list_images
-from nodes.data.readers.npz import TRAINING, read_pair
-from nodes.data.readers.tables import TABLES, open_table
-from nodes.data.sources import find_in_root
-from nodes.data.tables.choosing import choose_features, find_column
-from nodes.data.tables.features import kind_of, read_numbers
-from nodes.data.tables.labels import clean_labels
-from nodes.data.tables.load import counts_rows
-from nodes.data.tables.table import NAMELESS, Column, Numbers, Table, Texts
+from nodes.data.readers.npz import TRAIN, read_xy
+from nodes.data.readers.tables import TABLE_SOURCES, open_table
+from nodes.data.sources import resolve_paths
+from nodes.data.tables.features import classify_strings, read_numbers
+from nodes.data.tables.labels import mark_missing_labels
+from nodes.data.tables.load import is_row_index
+from nodes.data.tables.selection import choose_features, find_column
+from nodes.data.tables.table import UNNAMED_PREFIX, Column, NumericColumn, StringColumn, Table
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize, suppress_echo
 
 MAX_INTEGER_CLASSES = 20
 """An integer label with more distinct values than this is treated as a regression target."""
 INDEX_COLUMN_NAME = re.compile(
-    rf"{NAMELESS}\d+|.*(?:id|idx|index|row|nr|no|number|#)", re.IGNORECASE
+    rf"{UNNAMED_PREFIX}\d+|.*(?:id|idx|index|row|nr|no|number|#)", re.IGNORECASE
 )
 """Matches the names of columns that are dropped if their values are just row numbers."""
 DATES = "dates"
@@ -57,10 +57,10 @@ def infer_recipe(config: DataConfig, given: Collection[str]) -> dict[str, Any]:
     Raises:
         DataError: The file is unreadable or plain text, or its label column is ambiguous.
     """
-    config = find_in_root(config)
+    config = resolve_paths(config)
     if config.kind == "text":
         raise DataError(f"{config.path}: plain text needs a language model: {_text_hint(config)}")
-    if config.kind in TABLES:
+    if config.kind in TABLE_SOURCES:
         try:
             with suppress_echo():  # the file's warnings are printed when it is loaded for training
                 table, label = _read(config)
@@ -109,10 +109,10 @@ def _text_hint(config: DataConfig) -> str:
 def _read(config: DataConfig) -> tuple[Table, str]:
     """Return the file's candidate feature columns and label as a table, and the label's name."""
     assert config.path is not None
-    file = open_table(config.path, CsvFormat.of(config), (), config.kind)
+    file = open_table(config.path, CsvOptions.for_training(config), (), config.kind)
     label = find_column(file, config.label, "data.label")
     names = choose_features(file, label, config)
-    return clean_labels(file.read([*names, label]), label), label
+    return mark_missing_labels(file.read([*names, label]), label), label
 
 
 def _infer_data_keys(
@@ -139,8 +139,8 @@ def _infer_data_keys(
         else "(--set data.task=regression predicts numbers)"
     )
     echo(
-        f"{table.path}: {inferred['task']} of {table.call(label)}{last}, which has "
-        f"{_describe_distinct(column)}{'' if isinstance(column, Texts) else f' {other}'}"
+        f"{table.path}: {inferred['task']} of {table.describe_column(label)}{last}, which has "
+        f"{_describe_distinct(column)}{'' if isinstance(column, StringColumn) else f' {other}'}"
     )
     features = [name for name in table.columns if name != label]
     reasons = {
@@ -157,7 +157,7 @@ def _infer_data_keys(
             f"{table.path}: dropped {listed}{dates}; --set data.columns=NAME,NAME selects the "
             "features"
         )
-    if any(table.columns[name].empty.any() for name in features if name not in reasons):
+    if any(table.columns[name].missing.any() for name in features if name not in reasons):
         inferred["missing"] = "mean"
     if table.decimal == ",":
         inferred["decimal"] = ","  # a later file may be too short for detection
@@ -167,7 +167,8 @@ def _infer_data_keys(
 def _reject_malformed_numbers(table: Table, label: str) -> None:
     """Raise DataError if a text label is really numeric, with symbols or a few invalid values."""
     column = table.columns[label]
-    if isinstance(column, Texts) and kind_of(column) in ("stray texts", "numbers with signs"):
+    kind = classify_strings(column) if isinstance(column, StringColumn) else None
+    if kind in ("mostly numbers", "formatted numbers"):
         try:
             read_numbers(table, label)
         except DataError as error:
@@ -180,10 +181,10 @@ def _infer_npz_task(config: DataConfig) -> dict[str, object]:
     """Return `data.task` for an .npz file, and print it, if the labels are continuous."""
     assert config.path is not None
     with suppress_echo():
-        (_, x), (source, y) = read_pair(config.path, [TRAINING])
+        (_, x), (source, y) = read_xy(config.path, [TRAIN])
     if y.dtype.kind not in "buif":
         return {}
-    column = Numbers(y.reshape(-1).astype(np.float64))
+    column = NumericColumn(y.reshape(-1).astype(np.float64))
     image_labels = x.ndim > 2 and y.dtype.kind != "f"  # image datasets can have many classes
     if image_labels or not _is_continuous(column):
         return {}
@@ -196,25 +197,25 @@ def _infer_npz_task(config: DataConfig) -> dict[str, object]:
 
 def _is_continuous(column: Column) -> bool:
     """Return True if a label column looks like a regression target rather than class ids."""
-    if isinstance(column, Texts):
+    if isinstance(column, StringColumn):
         return False
-    distinct = np.unique(column.values[~column.empty])
+    distinct = np.unique(column.values[~column.missing])
     return len(distinct) > MAX_INTEGER_CLASSES or bool((distinct != np.floor(distinct)).any())
 
 
 def _describe_distinct(column: Column) -> str:
-    if isinstance(column, Texts):
-        return pluralize(len(column.texts), "distinct string")
-    return pluralize(len(np.unique(column.values[~column.empty])), "distinct number")
+    if isinstance(column, StringColumn):
+        return pluralize(len(column.strings), "distinct string")
+    return pluralize(len(np.unique(column.values[~column.missing])), "distinct number")
 
 
 def _drop_reason(name: str, column: Column) -> str:
     """Return the reason why a column is clearly uninformative, or "" to keep it."""
-    if column.empty.all():
+    if column.missing.all():
         return "empty"
-    if counts_rows(column) and INDEX_COLUMN_NAME.fullmatch(name):
+    if is_row_index(column) and INDEX_COLUMN_NAME.fullmatch(name):
         return "row index"
-    kind = kind_of(column) if isinstance(column, Texts) else None
+    kind = classify_strings(column) if isinstance(column, StringColumn) else None
     if kind == "dates":
         return DATES
-    return _describe_distinct(column) if kind == "names" else ""
+    return _describe_distinct(column) if kind == "identifiers" else ""

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from nodes.data.config import PLACES, DataConfig
+from nodes.data.config import PATH_KEYS, DataConfig
 from nodes.models.config import ModelConfig
 from nodes.pretraining.config import PretrainConfig
 from paramserver.base.identity import Consistency
@@ -302,6 +302,6 @@ class Recipe(Section):
         The run's result has the full recipe.
         """
         values = self.model_dump(mode="json", exclude=OPERATIONAL_KEYS)
-        data = {key: value for key, value in values["data"].items() if key not in PLACES}
+        data = {key: value for key, value in values["data"].items() if key not in PATH_KEYS}
         model = {key: value for key, value in values["model"].items() if key != "weights"}
         return {**values, "data": {**data, "source": self.data.kind}, "model": model}

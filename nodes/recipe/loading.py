@@ -9,7 +9,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from nodes.data.config import OTHERS, PLACES, name_of, source_of
+from nodes.data.config import PATH_KEYS, UNSUPPORTED_SUFFIXES, dataset_name, infer_source
 from nodes.models.config import ModelConfig
 from nodes.recipe.config import Recipe
 from paramserver.base.wording import did_you_mean
@@ -165,9 +165,10 @@ def _resolve(recipe: str, *, is_data: bool = False) -> tuple[str, dict[str, Any]
         if (path / RECIPE_FILE).is_file():
             _reject_run_directory(path)
         source = {"source": "images"} if path.is_dir() else {}
-        return str(path), {"data": {"path": str(path), **source}}, _sanitize_name(name_of(path))
-    if path.suffix.lower() in OTHERS and path.is_file():
-        raise ConfigurationError(f"{path}: {OTHERS[path.suffix.lower()]}")
+        name = _sanitize_name(dataset_name(path))
+        return str(path), {"data": {"path": str(path), **source}}, name
+    if path.suffix.lower() in UNSUPPORTED_SUFFIXES and path.is_file():
+        raise ConfigurationError(f"{path}: {UNSUPPORTED_SUFFIXES[path.suffix.lower()]}")
     if path.suffix.lower() in SUFFIXES or "/" in recipe or path.exists():
         return str(path), _read(path, is_data=is_data), _sanitize_name(path.stem)
     names = bundled_recipes()
@@ -210,7 +211,7 @@ def recipe_name(recipe: str | Path) -> str:
     except ConfigurationError:  # `load_recipe` reports it
         return str(recipe)
     if _is_data(path):
-        return name_of(path)
+        return dataset_name(path)
     if path.suffix.lower() not in SUFFIXES:
         return str(recipe)
     with suppress(ConfigurationError):
@@ -235,7 +236,7 @@ def _is_data(path: Path) -> bool:
     if path.is_dir():
         return str(path) not in bundled_recipes()
     suffix = path.suffix.lower()
-    return bool(suffix) and suffix not in SUFFIXES and source_of(path) is not None
+    return bool(suffix) and suffix not in SUFFIXES and infer_source(path) is not None
 
 
 def _sanitize_name(name: str) -> str:
@@ -256,7 +257,9 @@ def with_absolute_paths(recipe: Recipe) -> Recipe:
 
     data, zookeeper = recipe.data, recipe.cluster.zookeeper
     path_keys = [
-        key for key in PLACES if key == "root" or not _is_under_root(data.root, getattr(data, key))
+        key
+        for key in PATH_KEYS
+        if key == "root" or not _is_under_root(data.root, getattr(data, key))
     ]
     files = resolved(zookeeper, ("auth_file", "ca_file", "cert_file", "key_file"))
     cluster = recipe.cluster.model_copy(

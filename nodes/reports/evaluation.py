@@ -14,15 +14,15 @@ from typing import Any
 from pydantic import ValidationError
 
 from nodes.data import DataConfig, Dataset, Schema, load_dataset
-from nodes.data.assemble import Rows
-from nodes.data.config import PLACES, column_of
+from nodes.data.assemble import Examples
+from nodes.data.config import PATH_KEYS, parse_column
 from nodes.data.readers.arrays import ARRAYS_FILE, write_arrays
-from nodes.data.readers.rows import read_labelled
-from nodes.data.readers.tables import TABLES
+from nodes.data.readers.rows import read_labeled
+from nodes.data.readers.tables import TABLE_SOURCES
 from nodes.data.types import Labels
 from nodes.errors import DataError
-from nodes.inference.metrics import figures
-from nodes.inference.tally import Tally, count, merge
+from nodes.inference.metric_state import MetricState, compute_state, merge_states
+from nodes.inference.metrics import compute_metrics
 from nodes.inference.trained import TrainedModel
 from nodes.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
 from nodes.recipe.loading import parse_path
@@ -61,7 +61,7 @@ def evaluate_model(
 
     Returns:
         ``model``, ``data``, ``device``, ``task``, ``rows``, and the metrics of
-        `nodes.inference.metrics.figures`. Each position of a sequence counts as a row.
+        `nodes.inference.metrics.compute_metrics`. Each position of a sequence counts as a row.
 
     Raises:
         DataError: The data is invalid or does not match the model.
@@ -75,30 +75,30 @@ def evaluate_model(
         targets, description = rows.y, str(data) if isinstance(data, str | Path) else "arrays"
     else:
         dataset = _load_recipe_dataset(trained, data_root)
-        targets, description = dataset.test_answers, f"the test split of {dataset.name}"
+        targets, description = dataset.test_targets, f"the test split of {dataset.name}"
     with open_forward(device, trained) as (forward, name):
         echo(f"evaluating {trained!r} on {pluralize(len(targets), 'row')}: {description}")
         if rows is not None:
-            parts = trained.parts(rows.x, forward)
+            parts = trained.iter_outputs(rows.x, forward)
         else:
             assert dataset is not None
             parts = _test_outputs(trained, dataset, forward)
-        tallies: list[Tally] = []
+        states: list[MetricState] = []
         progress = RowProgress(len(targets), time.monotonic())
         for outputs in parts:
-            start = sum(tally.rows for tally in tallies) // schema.positions
+            start = sum(state.rows for state in states) // schema.positions
             batch_targets = targets[start : start + len(outputs)]
-            tallies.append(count(schema, outputs, batch_targets, len(targets)))
+            states.append(compute_state(schema, outputs, batch_targets, len(targets)))
             if line := progress.update(start + len(batch_targets), time.monotonic()):
                 echo(line)
-    tally = merge(tallies)
+    state = merge_states(states)
     return {
         "model": str(trained.path),
         "data": str(data) if isinstance(data, str | Path) else None,
         "device": name,
         "task": schema.task,
-        "rows": tally.rows,
-        **figures(schema, tally),
+        "rows": state.rows,
+        **compute_metrics(schema, state),
     }
 
 
@@ -110,20 +110,20 @@ def _test_outputs(
         stop = min(start + MAX_BATCH_ROWS, len(data.test_x))
         x, y = data.buffers(stop - start)
         data.test_batch(start, stop, x, y)
-        yield trained.run(x, forward, start)
+        yield trained.run_preprocessed(x, forward, start)
 
 
-def _read_rows(data: LabeledData, schema: Schema, config: DataConfig) -> Rows:
+def _read_rows(data: LabeledData, schema: Schema, config: DataConfig) -> Examples:
     """Read labeled rows. Arrays go through a temporary file, so they get the same validation."""
     if isinstance(data, str | Path):
-        return read_labelled(parse_path(data), schema, config)
+        return read_labeled(parse_path(data), schema, config)
     if not isinstance(data, list | tuple) or len(data) != 2:
         raise DataError(f"data: expected a file or arrays (x, y), not {type(data).__name__}")
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / ARRAYS_FILE
         write_arrays(data, path)
         try:
-            return read_labelled(path, schema, config)
+            return read_labeled(path, schema, config)
         except DataError as error:
             raise DataError(str(error).replace(str(path), "data")) from None
 
@@ -165,10 +165,10 @@ def data_layout(
     keys = ("label", "header", "missing", "delimiter", "decimal", "encoding")
     layout = {key: stored[key] for key in keys if key in stored}
     source = stored.get("source")  # only table formats need the source
-    layout |= {"source": source, "path": "."} if source in TABLES else {"source": "digits"}
+    layout |= {"source": source, "path": "."} if source in TABLE_SOURCES else {"source": "digits"}
     schema = trained.schema
     if label is not None:
-        layout["label"] = column_of(label)
+        layout["label"] = parse_column(label)
         schema = replace(schema, label="")
     if header is not None:
         layout["header"] = header
@@ -227,7 +227,7 @@ def _data_paths(model: Path) -> dict[str, object]:
                 document = json.loads(file.read(MAX_DOCUMENT_BYTES))
             for key in (*keys, "data"):
                 document = document[key]
-            return {key: document[key] for key in PLACES if document.get(key) is not None}
+            return {key: document[key] for key in PATH_KEYS if document.get(key) is not None}
         except (OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError):
             continue
     return {}

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.data import Dataset
-from nodes.inference.tally import Tally, count, merge, pack
+from nodes.inference.metric_state import MetricState, compute_state, merge_states, serialize_state
 from nodes.models import Model
 from nodes.pretraining.plan import Pretraining
 from nodes.worker.learner import Learner
@@ -176,7 +176,7 @@ class ModelCompute:
         """Compute the metrics over examples ``[start, stop)`` of a split."""
         batch = self._dataset.test_batch if split == "test" else self._dataset.validation_batch
         total = StepResult(0, {"loss": 0.0})
-        tallies = []
+        states = []
         for first in range(start, stop, self._rows):
             last = min(first + self._rows, stop)
             rows = last - first
@@ -185,15 +185,15 @@ class ModelCompute:
             total += self._learner.evaluate(weights, self._x[:rows], self._y[:rows], outputs)
             weights = None
             if outputs is not None and np.isfinite(outputs).all():
-                tallies.append(self._count(outputs, self._y[:rows]))
-        return replace(total, measured=pack(merge(tallies))) if tallies else total
+                states.append(self._count(outputs, self._y[:rows]))
+        return replace(total, measured=serialize_state(merge_states(states))) if states else total
 
-    def _count(self, outputs: npt.NDArray[Any], answers: npt.NDArray[Any]) -> Tally:
+    def _count(self, outputs: npt.NDArray[Any], answers: npt.NDArray[Any]) -> MetricState:
         """Count the outputs for some test examples, in a regression in the targets' own units."""
         schema, outputs = self._dataset.schema, self._model.predictions(outputs)
         if schema.target is not None:
-            outputs, answers = schema.target.undo(outputs), schema.target.undo(answers)
-        return count(schema, outputs, answers, len(self._dataset.test_x))
+            outputs, answers = schema.target.inverse(outputs), schema.target.inverse(answers)
+        return compute_state(schema, outputs, answers, len(self._dataset.test_x))
 
     def _order(self, epoch: int) -> npt.NDArray[np.int64]:
         order = self._orders.get(epoch)

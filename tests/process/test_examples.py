@@ -81,7 +81,8 @@ def test_notebook_runs(tmp_path: Path) -> None:
             columns = re.findall(r'history\["(\w+)"\]', cell)
             cells[cells.index(cell)] = f"assert {set(columns)} <= set(result.history)"
     cells.append(
-        "assert result.accuracy > 0.9\nassert own.model.classes([[2, 2], [2, -2]]).tolist() == [1, 0]"
+        "assert result.accuracy > 0.9\n"
+        "assert own.model.predict_classes([[2, 2], [2, -2]]).tolist() == [1, 0]"
     )
     (tmp_path / "cells.py").write_text("\n\n".join(cells))
     result = run("cells", cwd=tmp_path, MPLBACKEND="agg")

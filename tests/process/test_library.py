@@ -52,7 +52,7 @@ async def main():
         "shown": repr(runs[0]),
         "results": [one.dump() for one in runs],
         "names": runs[2].model.class_names,
-        "own": float((runs[1].model.classes(x) == y).mean()),
+        "own": float((runs[1].model.predict_classes(x) == y).mean()),
         "iris": float((runs[2].model.predict(raw).argmax(axis=1) == iris.train_y).mean()),
         "faults": faults,
     }

@@ -55,7 +55,7 @@ def test_the_command_and_the_library_predict_the_same(
     found = np.array([row[1:] for row in rows], np.float32)
     np.testing.assert_allclose(found, wanted, rtol=1e-5, atol=0)
     classes = [int(row[0]) for row in rows]
-    assert classes == model.classes(images).tolist()
+    assert classes == model.predict_classes(images).tolist()
     assert np.mean(classes == labels) > 0.9
 
     np.save(tmp_path / "images.npy", images.astype(np.uint8).reshape(-1, 8, 8))

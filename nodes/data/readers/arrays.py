@@ -18,11 +18,11 @@ from paramserver.errors import NotReady, UserError
 ARRAYS_FILE = "data.npz"
 NAMES = ("x", "y", "x_test", "y_test")
 
-InMemory = Dataset | Sequence[Any]
+InMemoryData = Dataset | Sequence[Any]
 """A data set, or arrays: (x, y) or (x, y, x_test, y_test), as an .npz file would hold them."""
 
 
-def write_arrays(data: InMemory, path: Path) -> dict[str, object]:
+def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
     """Write ``data`` as the .npz file ``path``; return the recipe's values for it, by dotted key.
 
     A data set's rows are written as a network takes them, so that no reader prepares them again.
@@ -38,7 +38,7 @@ def write_arrays(data: InMemory, path: Path) -> dict[str, object]:
             raise DataError("data: a text is read from its file: give data.path, not the Dataset")
         arrays = _of_dataset(data)
         keys["data.task"], keys["data.standardize"] = data.task, False
-        keys["data.pixels"] = arrays["x"].dtype == np.uint8
+        keys["data.rescale_pixels"] = arrays["x"].dtype == np.uint8
         keys["data.standardize_target"] = False
         if data.task == "classification":
             keys["data.classes"] = data.outputs

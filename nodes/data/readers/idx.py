@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.readers.unpacking import most_unpacked
+from nodes.data.readers.decompression import most_unpacked
 from nodes.errors import DataError
 from paramserver.base.files import open_file, regular_file_size
 

@@ -11,12 +11,12 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.assemble import Rows, assemble, split
-from nodes.data.class_codes import ClassCodes, key_of, number_classes
+from nodes.data.assemble import Examples, assemble, split
 from nodes.data.config import DataConfig
 from nodes.data.dataset import PIXEL, Dataset
+from nodes.data.label_encoding import LabelEncoder, key_of, number_classes
 from nodes.data.readers.extras import need
-from nodes.data.readers.npz import MAX_LISTED, PARTS, TEST, TRAINING, VALIDATION
+from nodes.data.readers.npz import MAX_LISTED, PARTS, TEST, TRAIN, VALIDATION
 from nodes.data.schema import Schema
 from nodes.errors import DataError
 from paramserver.base.files import open_file
@@ -50,24 +50,24 @@ def load_images(config: DataConfig) -> Dataset:
         if path is not None:
             folders[part] = find_parts(path).get(part, path)
     found = {part: images_by_class(folder) for part, folder in folders.items()}
-    classes = {name: key_of(name) for name, _ in found[TRAINING]}
+    classes = {name: key_of(name) for name, _ in found[TRAIN]}
     if len(classes) < 2:
         raise DataError(
-            f"{folders[TRAINING]}: images of one class only, {next(iter(classes))!r}: each class has a "
+            f"{folders[TRAIN]}: images of one class only, {next(iter(classes))!r}: each class has a "
             "folder of its own"
         )
-    codes = number_classes(list(classes.values()), str(folders[TRAINING]), config.classes)
+    codes = number_classes(list(classes.values()), str(folders[TRAIN]), config.classes)
     size: Size | None = config.image_size
     mode: Mode | None = None
     rows = {}
     for part in sorted(found):  # the training rows first
         files = [file for _, file in found[part]]
         x = read_images(files, size, mode, resize=config.image_size is not None)
-        rows[part] = Rows(x.reshape(len(x), -1), class_numbers(found[part], codes))
-        if part == TRAINING:
+        rows[part] = Examples(x.reshape(len(x), -1), class_numbers(found[part], codes))
+        if part == TRAIN:
             shape = x.shape[1:]
             size, mode = shape[-2:], "L" if len(shape) == 2 else "RGB"
-    train = rows[TRAINING]
+    train = rows[TRAIN]
     if TEST not in rows:
         train, rows[TEST] = split(train, "classification", config.test, seed=config.split_seed)
     return assemble(
@@ -98,8 +98,8 @@ def find_parts(folder: Path) -> dict[str, Path]:
     except OSError as error:
         raise DataError(f"{folder}: cannot be read: {error.strerror}") from None
     parts = {PARTS.get(one.name.lower(), one.name): one for one in inside}
-    if TRAINING not in parts or not set(parts) <= set(PARTS.values()):
-        return {TRAINING: folder}
+    if TRAIN not in parts or not set(parts) <= set(PARTS.values()):
+        return {TRAIN: folder}
     if len(parts) < len(inside):
         names = ", ".join(sorted(one.name for one in inside))
         raise DataError(f"{folder}: two of its folders mean the same part of the data: {names}")
@@ -175,7 +175,7 @@ def read_as_trained(files: Sequence[Path], schema: Schema) -> npt.NDArray[Any]:
     return x
 
 
-def class_numbers(images: Sequence[tuple[str, Path]], codes: ClassCodes) -> npt.NDArray[np.int32]:
+def class_numbers(images: Sequence[tuple[str, Path]], codes: LabelEncoder) -> npt.NDArray[np.int32]:
     """Return the class of each image by its number.
 
     Raises:

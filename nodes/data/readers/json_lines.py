@@ -38,13 +38,13 @@ class JsonLinesFile:
     def __repr__(self) -> str:
         return f"<JsonLinesFile {self.path}: {len(self.names)} columns>"
 
-    def read(self, columns: Collection[str], texts: Collection[str] = ()) -> Table:
-        """Read some of the columns; ``texts`` are those whose values stay texts if they are numbers.
+    def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
+        """Read some of the columns; ``strings`` are those whose values stay texts if they are numbers.
 
         Raises:
             DataError: a value is a list or an object.
         """
-        readers = {name: ColumnReader(text=name in texts, decimal=".") for name in columns}
+        readers = {name: ColumnReader(text=name in strings, decimal=".") for name in columns}
         lines = array("q")
         rows = self._rows()
         while block := list(islice(rows, AT_ONCE)):
@@ -55,7 +55,7 @@ class JsonLinesFile:
                     raise self._unreadable(columns)
                 reader.take(["" if cell is None else str(cell) for cell in cells])
         if mixed := {name for name, reader in readers.items() if reader.mixed}:
-            return self.read(columns, {*texts, *mixed})
+            return self.read(columns, {*strings, *mixed})
         return Table(
             self.path, {name: reader.finish() for name, reader in readers.items()}, lines=lines
         )

@@ -11,7 +11,7 @@ import numpy as np
 
 from nodes.data.readers.csv.file import Lines
 from nodes.data.readers.csv.text import open_text
-from nodes.data.tables.table import Numbers, Table
+from nodes.data.tables.table import NumericColumn, Table
 from nodes.errors import DataError
 
 LABEL = "label"
@@ -51,8 +51,8 @@ class LibsvmFile:
     def __repr__(self) -> str:
         return f"<LibsvmFile {self.path}: {len(self._lines):,} rows, {len(self.names)} columns>"
 
-    def read(self, columns: Collection[str], texts: Collection[str] = ()) -> Table:
-        """Read some of the columns; all are numbers, whatever ``texts`` names.
+    def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
+        """Read some of the columns; all are numbers, whatever ``strings`` names.
 
         Raises:
             DataError: they would not fit into memory.
@@ -71,8 +71,10 @@ class LibsvmFile:
         place, row = places[self._indices], np.repeat(np.arange(rows), self._widths)
         wanted = place >= 0
         dense[place[wanted], row[wanted]] = self._values[wanted]
-        found = {str(index): Numbers(values) for index, values in zip(features, dense, strict=True)}
-        labels = Numbers(np.array(self._labels))
+        found = {
+            str(index): NumericColumn(values) for index, values in zip(features, dense, strict=True)
+        }
+        labels = NumericColumn(np.array(self._labels))
         return Table(
             self.path,
             {name: labels if name == LABEL else found[name] for name in columns},

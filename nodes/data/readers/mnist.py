@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.assemble import Rows, assemble
+from nodes.data.assemble import Examples, assemble
 from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
 from nodes.data.readers.idx import images_at, labels_beside, read_idx
@@ -65,7 +65,7 @@ def load_mnist(config: DataConfig) -> Dataset:
         _flat(test),
         outputs=CLASSES,
         shape=shape,
-        pixels=config.pixels is not False,
+        pixels=config.rescale_pixels is not False,
         standardize=config.standardize,
         split_seed=config.split_seed,
         validation=_flat(validation) if validation is not None else config.validation,
@@ -83,13 +83,13 @@ def cache_folder() -> Path:
     return user_directory("cache", "mnist")
 
 
-def _pair(folder: Path, part: str) -> Rows:
+def _pair(folder: Path, part: str) -> Examples:
     return _read(
         _find(folder, f"{part}-images-idx3-ubyte"), _find(folder, f"{part}-labels-idx1-ubyte")
     )
 
 
-def _read(images_path: Path, labels_path: Path) -> Rows:
+def _read(images_path: Path, labels_path: Path) -> Examples:
     images, labels = read_idx(images_path, 3), read_idx(labels_path, 1)
     if len(images) != len(labels) or not images.size:
         raise DataError(f"{images_path}: {len(images)} images, but {len(labels)} labels beside it")
@@ -99,11 +99,11 @@ def _read(images_path: Path, labels_path: Path) -> Rows:
             f"{labels_path}: label {labels[beyond[0]]} of image {beyond[0]} is out of range: "
             f"there are {CLASSES} classes, from 0"
         )
-    return Rows(images, labels.astype(np.int32))
+    return Examples(images, labels.astype(np.int32))
 
 
-def _flat(rows: Rows) -> Rows:
-    return Rows(np.asarray(rows.x).reshape(len(rows.x), -1), rows.y)
+def _flat(rows: Examples) -> Examples:
+    return Examples(np.asarray(rows.x).reshape(len(rows.x), -1), rows.y)
 
 
 def _find(folder: Path, name: str) -> Path:

@@ -11,21 +11,19 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.assemble import Rows, assemble, fits_float32, split
-from nodes.data.class_codes import ClassCodes, Key, key_of, number_classes
+from nodes.data.assemble import Examples, assemble, fits_float32, split
 from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
+from nodes.data.label_encoding import Key, LabelEncoder, key_of, number_classes
 from nodes.data.readers.numpy_files import array_names, read_npz
 from nodes.errors import DataError
 from paramserver.base.wording import echo
 
-TRAINING, TEST, VALIDATION = "", "_test", "_validation"
+TRAIN, TEST, VALIDATION = "", "_test", "_validation"
 """The parts of a data set, by what follows x and y in the roles of their arrays."""
 MAX_LISTED = 10
 
-PARTS = {"train": TRAINING, "test": TEST} | dict.fromkeys(
-    ("val", "valid", "validation"), VALIDATION
-)
+PARTS = {"train": TRAIN, "test": TEST} | dict.fromkeys(("val", "valid", "validation"), VALIDATION)
 """What people call them."""
 
 _NAME = re.compile(rf"(?:({'|'.join(PARTS)})_?)?(\w+?)(?:_?({'|'.join(PARTS)}))?", re.IGNORECASE)
@@ -54,20 +52,20 @@ def load_npz(config: DataConfig) -> Dataset:
     """
     assert config.path is not None
     there = {role[1:] for role in find_arrays(config.path)}
-    given = {TRAINING: read_pair(config.path, [TRAINING])}
+    given = {TRAIN: read_xy(config.path, [TRAIN])}
     for part, path in ((TEST, config.test_path), (VALIDATION, config.validation_path)):
         if path is not None:
-            given[part] = read_pair(path, [part, TRAINING])
+            given[part] = read_xy(path, [part, TRAIN])
         elif part in there:
-            given[part] = read_pair(config.path, [part])
+            given[part] = read_xy(config.path, [part])
     given = {part: (Named(x.what, channels_first(x.values)), y) for part, (x, y) in given.items()}
     flat = {part: flat_rows(*x) for part, (x, _) in given.items()}
-    x, y = given[TRAINING]
+    x, y = given[TRAIN]
     codes = None
     if config.task == "classification":
         codes = number_classes(class_keys(*y)[0], y.what, config.classes)
     rows = {part: labelled(flat[part], y, codes) for part, (_, y) in given.items()}
-    train = rows[TRAINING]
+    train = rows[TRAIN]
     for part, other in rows.items():
         what, (_, *shape) = given[part][0].what, given[part][0].values.shape
         turned = len(shape) == x.values.ndim - 1 and tuple(shape) != x.values.shape[1:]
@@ -75,9 +73,9 @@ def load_npz(config: DataConfig) -> Dataset:
             raise DataError(f"{what}: its rows have another shape than {x.what}")
     if TEST not in rows:
         train, rows[TEST] = split(train, config.task, config.test, seed=config.split_seed)
-    pixels = config.pixels if config.pixels is not None else holds_pixels(x.values)
-    if pixels and config.pixels is None:
-        echo(f"{x.what} holds pixels: they are divided by 255, unless data.pixels = false")
+    pixels = config.rescale_pixels if config.rescale_pixels is not None else holds_pixels(x.values)
+    if pixels and config.rescale_pixels is None:
+        echo(f"{x.what} holds pixels: they are divided by 255, unless data.rescale_pixels = false")
     names = codes.names if codes is not None else ()
     data = assemble(
         config.path.stem,
@@ -123,7 +121,7 @@ def find_arrays(path: Path) -> dict[str, str]:
     return found
 
 
-def read_pair(path: Path, parts: Sequence[str]) -> tuple[Named, Named]:
+def read_xy(path: Path, parts: Sequence[str]) -> tuple[Named, Named]:
     """Read features and labels of the first of ``parts`` that a file has.
 
     Raises DataError, one line that names the arrays that are there, if one of the two is missing.
@@ -133,7 +131,7 @@ def read_pair(path: Path, parts: Sequence[str]) -> tuple[Named, Named]:
 
 
 def read_x(path: Path, parts: Sequence[str]) -> Named:
-    """Read features only; see `read_pair`."""
+    """Read features only; see `read_xy`."""
     return _read(path, parts, "x")[0]
 
 
@@ -148,7 +146,7 @@ def _read(path: Path, parts: Sequence[str], kinds: str) -> list[Named]:
                 f"{path}: no array {role!r} in it, but {listed or 'none'}: save features as x and "
                 "labels as y"
             )
-    if part != TRAINING and f"x{TRAINING}" in found and TRAINING in parts:
+    if part != TRAIN and f"x{TRAIN}" in found and TRAIN in parts:
         echo(f"{path}: array {found[f'x{part}']!r} is taken, not {found['x']!r}")
     names = [found[f"{kind}{part}"] for kind in kinds]
     arrays = read_npz(path, names)
@@ -179,7 +177,7 @@ def holds_pixels(x: npt.NDArray[Any]) -> bool:
     return x.dtype.kind != "f" or bool((x == np.floor(x)).all())
 
 
-def labelled(x: npt.NDArray[Any], y: Named, codes: ClassCodes | None) -> Rows:
+def labelled(x: npt.NDArray[Any], y: Named, codes: LabelEncoder | None) -> Examples:
     """Return checked features with labels as ``codes`` number them, or with targets if it is None.
 
     Raises DataError, one line with array and row, if a label does not fit.
@@ -189,7 +187,7 @@ def labelled(x: npt.NDArray[Any], y: Named, codes: ClassCodes | None) -> Rows:
             f"{y.what} is {list(y.values.shape)}, but there are {len(x)} rows of features"
         )
     if codes is None:
-        return Rows(x, flat_rows(*y).astype(np.float32))
+        return Examples(x, flat_rows(*y).astype(np.float32))
     keys, places = class_keys(*y)
     numbers = [codes.find(key) for key in keys]
     if None in numbers:
@@ -199,7 +197,7 @@ def labelled(x: npt.NDArray[Any], y: Named, codes: ClassCodes | None) -> Rows:
             f"{y.what}, row {row}: label {keys[unknown]} is none of the {len(codes.names)} classes "
             f"({codes.listed})"
         )
-    return Rows(x, np.array(numbers, np.int32)[places])
+    return Examples(x, np.array(numbers, np.int32)[places])
 
 
 def flat_rows(what: str, array: npt.NDArray[Any]) -> npt.NDArray[Any]:

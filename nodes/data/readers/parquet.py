@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from nodes.data.readers.decompression import most_unpacked
 from nodes.data.readers.extras import need
-from nodes.data.readers.unpacking import most_unpacked
 from nodes.data.tables.column_reader import ColumnReader
-from nodes.data.tables.table import Column, Numbers, Table, unreadable
+from nodes.data.tables.table import Column, NumericColumn, Table, unreadable
 from nodes.errors import DataError
 from paramserver.base.files import open_file, regular_file_size
 
@@ -49,8 +49,8 @@ class ParquetFile:
     def __repr__(self) -> str:
         return f"<ParquetFile {self.path}: {len(self.names)} columns>"
 
-    def read(self, columns: Collection[str], texts: Collection[str] = ()) -> Table:
-        """Read some of the columns; ``texts`` are those that must come as texts if they hold numbers.
+    def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
+        """Read some of the columns; ``strings`` are those that must come as texts if they hold numbers.
 
         Raises:
             DataError: a column holds neither numbers nor texts, or the file would grow too much.
@@ -71,7 +71,7 @@ class ParquetFile:
             found: dict[str, Column] = {}
             for name in table.column_names:
                 try:
-                    found[name] = _converted(arrow, table.column(name), name in texts)
+                    found[name] = _converted(arrow, table.column(name), name in strings)
                 except arrow.ArrowException:
                     others[name] = str(_held(arrow, kinds[name]))
             if others:
@@ -145,7 +145,7 @@ def _converted(arrow: Any, values: Any, text: bool) -> Column:
         not text and (types.is_integer(kind) or types.is_boolean(kind) or types.is_decimal(kind))
     ):
         numbers = values.cast(arrow.float64(), safe=False).to_numpy()
-        return Numbers(np.asarray(numbers, np.float64))
+        return NumericColumn(np.asarray(numbers, np.float64))
     reader = ColumnReader(text=text, decimal=".")
     reader.take(_cells(arrow, values))
     return reader.finish()

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy.typing as npt
 
-from nodes.data.assemble import Rows
-from nodes.data.class_codes import ClassCodes
-from nodes.data.config import DataConfig, source_of
-from nodes.data.readers.csv.form import CsvFormat
+from nodes.data.assemble import Examples
+from nodes.data.config import DataConfig, infer_source
+from nodes.data.label_encoding import LabelEncoder
+from nodes.data.readers.csv.dialect import CsvOptions
 from nodes.data.readers.idx import images_at, labels_beside, read_idx
 from nodes.data.readers.images import (
     class_numbers,
@@ -21,24 +21,24 @@ from nodes.data.readers.images import (
 )
 from nodes.data.readers.npz import (
     TEST,
-    TRAINING,
+    TRAIN,
     Named,
     as_trained,
     flat_rows,
     labelled,
-    read_pair,
     read_x,
+    read_xy,
 )
 from nodes.data.readers.numpy_files import read_npy
-from nodes.data.readers.tables import TABLES, kind_by_name, open_table
+from nodes.data.readers.tables import TABLE_SOURCES, kind_by_name, open_table
 from nodes.data.schema import InputColumn, Schema
-from nodes.data.tables.choosing import TableFile
-from nodes.data.tables.load import read_feature_table, read_labelled_table
+from nodes.data.tables.load import read_feature_table, read_labeled_table
+from nodes.data.tables.selection import TableFile
 from nodes.data.text.reader import read_windows
 from nodes.data.types import RawFeatures
 from nodes.errors import DataError
 
-TESTED = (TEST, TRAINING)
+TESTED = (TEST, TRAIN)
 """A file's test rows are taken if it has some, as of MNIST's own files."""
 
 
@@ -70,7 +70,7 @@ def read_features(path: Path, schema: Schema, config: DataConfig) -> RawFeatures
             return _features(str(images), read_idx(images, 3), schema)
 
 
-def read_labelled(path: Path, schema: Schema, config: DataConfig) -> Rows:
+def read_labeled(path: Path, schema: Schema, config: DataConfig) -> Examples:
     """Read raw features, and labels as the model numbers its classes, or targets.
 
     From a table with a label column, .npz with ``x`` and ``y``, images in folders by class, IDX images
@@ -79,19 +79,19 @@ def read_labelled(path: Path, schema: Schema, config: DataConfig) -> Rows:
     """
     codes = None
     if schema.task == "classification":
-        codes = ClassCodes(schema.labels, by_number=True)
+        codes = LabelEncoder(schema.labels, by_number=True)
     match _kind(path, schema):
         case "text":
-            return Rows(*read_windows(path, schema, config))
+            return Examples(*read_windows(path, schema, config))
         case "table":
             file = _open_table(path, schema, config)
             columns, label = _columns(schema), _label(file, schema, config)
-            rows = read_labelled_table(file, columns, label, codes, config.missing, schema.layout)
+            rows = read_labeled_table(file, columns, label, codes, config.missing, schema.layout)
             if rows.y.ndim > 1 and rows.y.shape[1] != schema.outputs:
                 raise DataError(f"{path}: has one target, but the model has {schema.outputs}")
             return rows
         case ".npz":
-            return _labelled(*read_pair(path, TESTED), schema, codes)
+            return _labelled(*read_xy(path, TESTED), schema, codes)
         case ".npy":
             raise DataError(
                 f"{path}: holds no labels: give a table, an .npz file or images by class"
@@ -100,9 +100,9 @@ def read_labelled(path: Path, schema: Schema, config: DataConfig) -> Rows:
             if codes is None or not path.is_dir():
                 raise DataError(f"{path}: has no labels: give a folder of images by class")
             parts = find_parts(path)
-            images = images_by_class(parts.get(TEST, parts[TRAINING]))
+            images = images_by_class(parts.get(TEST, parts[TRAIN]))
             pixels = read_as_trained([image for _, image in images], schema)
-            return Rows(pixels, class_numbers(images, codes))
+            return Examples(pixels, class_numbers(images, codes))
         case _:
             pictures = images_at(path)
             x = Named(str(pictures), read_idx(pictures, 3))
@@ -116,7 +116,7 @@ def _kind(path: Path, schema: Schema) -> str:
         return "text"
     if path.suffix.lower() in (".npz", ".npy"):
         return path.suffix.lower()
-    if source_of(path) in TABLES:
+    if infer_source(path) in TABLE_SOURCES:
         return "table"
     if list_images(path):
         return "images"
@@ -125,7 +125,9 @@ def _kind(path: Path, schema: Schema) -> str:
 
 def _open_table(path: Path, schema: Schema, config: DataConfig) -> TableFile:
     known = [column.name for column in schema.columns if column.name]
-    return open_table(path, CsvFormat.like(config), known, kind_by_name(path, config.kind))
+    return open_table(
+        path, CsvOptions.for_inference(config), known, kind_by_name(path, config.kind)
+    )
 
 
 def _columns(schema: Schema) -> tuple[InputColumn, ...]:
@@ -147,7 +149,7 @@ def _features(what: str, array: npt.NDArray[Any], schema: Schema) -> npt.NDArray
     return x
 
 
-def _labelled(x: Named, y: Named, schema: Schema, codes: ClassCodes | None) -> Rows:
+def _labelled(x: Named, y: Named, schema: Schema, codes: LabelEncoder | None) -> Examples:
     rows = labelled(_features(*x, schema), y, codes)
     if codes is None and rows.y.shape[1] != schema.outputs:
         raise DataError(

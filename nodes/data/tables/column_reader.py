@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from nodes.data.class_codes import key_of
-from nodes.data.tables.cells import EMPTY_WORDS, TRUTH, number_of
-from nodes.data.tables.table import EMPTY, Column, Numbers, Texts
+from nodes.data.label_encoding import key_of
+from nodes.data.tables.cell_parsing import EMPTY_WORDS, TRUTH, number_of
+from nodes.data.tables.table import EMPTY, Column, NumericColumn, StringColumn
 from paramserver.base.arrays import Doubles
 
 
@@ -53,7 +53,7 @@ class ColumnReader:
         """
         if not self.text:
             numbers, self._numbers = self._numbers, []
-            return Numbers(np.concatenate(numbers))
+            return NumericColumn(np.concatenate(numbers))
         places: dict[str, int] = {}
         codes = np.empty(len(self._places), np.int32)
         for code, cell in enumerate(self._places):
@@ -61,7 +61,7 @@ class ColumnReader:
                 cell = cell.replace(self._decimal, ".")
             text = str(key_of(cell))
             codes[code] = places.setdefault(text, len(places)) if text else EMPTY
-        return Texts(codes[np.frombuffer(self._codes, np.int32)], tuple(places))
+        return StringColumn(codes[np.frombuffer(self._codes, np.int32)], tuple(places))
 
     def _parse(self, cells: Sequence[str]) -> Doubles | None:
         """Return the cells as numbers, truth as 1 and 0; None if one is something else."""

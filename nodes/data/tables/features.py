@@ -10,10 +10,10 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.config import leave_out
+from nodes.data.config import drop_columns_option
 from nodes.data.schema import InputColumn
-from nodes.data.tables.cells import TRUTH, are_dates, is_empty, number_of
-from nodes.data.tables.table import EMPTY, Column, Table, Texts
+from nodes.data.tables.cell_parsing import TRUTH, are_dates, is_empty, number_of
+from nodes.data.tables.table import EMPTY, Column, StringColumn, Table
 from nodes.errors import DataError
 from paramserver.base.arrays import Doubles
 from paramserver.base.wording import echo, pluralize
@@ -25,19 +25,19 @@ FEW = 20
 STRAY = 0.1
 """If a smaller share of a column's texts are no numbers, these are errors, not categories."""
 
-TextKind = Literal["categories", "dates", "stray texts", "numbers with signs", "names"]
-"""What texts can be: "stray texts" are few among numbers, and "names" tell rows apart, not kinds."""
+TextKind = Literal["categories", "dates", "mostly numbers", "formatted numbers", "identifiers"]
+"""What texts can be: "mostly numbers" are few among numbers, and "identifiers" tell rows apart, not kinds."""
 
 _HELD = {
     "empty": "is empty in every row",
     "dates": "holds dates",
-    "numbers with signs": "holds numbers with signs",
-    "names": "holds {}",
+    "formatted numbers": "holds numbers with signs",
+    "identifiers": "holds {}",
 }
 """What is said of the columns from which nothing can be learned, by their kind."""
 _WAYS = {
     "dates": "make numbers of dates, such as the days since the first",
-    "numbers with signs": "write numbers without signs",
+    "formatted numbers": "write numbers without signs",
 }
 MAX_TOLD = 5
 
@@ -138,17 +138,17 @@ def read_numbers(table: Table, name: str) -> Doubles:
         DataError: a cell is no number, or beyond float32; one line that names the row.
     """
     column = table.columns[name]
-    if isinstance(column, Texts):
-        words = [text for text in column.texts if number_of(text) is None and not is_empty(text)]
-        word = (words or column.texts)[0]
+    if isinstance(column, StringColumn):
+        words = [text for text in column.strings if number_of(text) is None and not is_empty(text)]
+        word = (words or column.strings)[0]
         raise DataError(
-            f"{table.at(row_of(column, word))}: {table.call(name)} is {word!r}, not a number"
+            f"{table.at(row_of(column, word))}: {table.describe_column(name)} is {word!r}, not a number"
         )
     beyond = np.abs(column.values) > FLOAT32_MAX
     if beyond.any():
         row = int(beyond.argmax())
         raise DataError(
-            f"{table.at(row)}: {table.call(name)} is {column.values[row]!s}, not a finite float32"
+            f"{table.at(row)}: {table.describe_column(name)} is {column.values[row]!s}, not a finite float32"
         )
     return column.values
 
@@ -158,31 +158,33 @@ def _categories(table: Table, name: str, categories: Sequence[str]) -> _Categori
     known = {text: place for place, text in enumerate(categories)}
     truth = {text.capitalize(): place for text, place in known.items() if text.lower() in TRUTH}
     known = truth | known  # a program's True is a file's true
-    places = np.array([*(known.get(text, -1) for text in column.texts), -1])  # the last is EMPTY's
+    places = np.array(
+        [*(known.get(text, -1) for text in column.strings), -1]
+    )  # the last is EMPTY's
     codes = column.codes
     strange = (places[codes] < 0) & (codes != EMPTY)
     if strange.any():
-        example = column.texts[codes[strange.argmax()]]
+        example = column.strings[codes[strange.argmax()]]
         echo(
-            f"{table.path}: {table.call(name)} has {pluralize(int(strange.sum()), 'row')} of a category "
+            f"{table.path}: {table.describe_column(name)} has {pluralize(int(strange.sum()), 'row')} of a category "
             f"that the model does not know, such as {example!r}: they count as none"
         )
     return _Categories(codes, places, len(categories))
 
 
-def as_texts(column: Column) -> Texts:
+def as_texts(column: Column) -> StringColumn:
     """Return a column as texts; whole numbers have no fraction."""
-    if isinstance(column, Texts):
+    if isinstance(column, StringColumn):
         return column
     values, codes = np.unique(column.values, return_inverse=True)
-    texts = [str(int(one)) if one.is_integer() else repr(one) for one in values.tolist()]
-    places = np.where(column.empty, EMPTY, codes).astype(np.int32)
-    return Texts(places, texts[: len(texts) - bool(column.empty.any())])
+    strings = [str(int(one)) if one.is_integer() else repr(one) for one in values.tolist()]
+    places = np.where(column.missing, EMPTY, codes).astype(np.int32)
+    return StringColumn(places, strings[: len(strings) - bool(column.missing.any())])
 
 
-def row_of(column: Texts, text: str) -> int:
+def row_of(column: StringColumn, text: str) -> int:
     """Return the first row that has a text."""
-    return int((column.codes == column.texts.index(text)).argmax())
+    return int((column.codes == column.strings.index(text)).argmax())
 
 
 def know_columns(
@@ -200,34 +202,34 @@ def know_columns(
     found = []
     for name, kind in kinds.items():
         column, categories = table.columns[name], None
-        if kind == "stray texts":
+        if kind == "mostly numbers":
             read_numbers(table, name)
-        if isinstance(column, Texts):
-            categories = tuple(sorted(column.texts))
+        if isinstance(column, StringColumn):
+            categories = tuple(sorted(column.strings))
         found.append(InputColumn(name if table.named else "", categories))
     return tuple(found)
 
 
 def _kind(column: Column) -> str:
-    if column.empty.all():
+    if column.missing.all():
         return "empty"
-    return kind_of(column) if isinstance(column, Texts) else "numbers"
+    return classify_strings(column) if isinstance(column, StringColumn) else "numbers"
 
 
-def kind_of(column: Texts) -> TextKind:
+def classify_strings(column: StringColumn) -> TextKind:
     """Return what a column's texts are; only categories can be learned from."""
-    texts = column.texts
-    if are_dates(texts):
+    strings = column.strings
+    if are_dates(strings):
         return "dates"
-    words = [text for text in texts if number_of(text) is None and not is_empty(text)]
-    if len(texts) - len(words) > FEW and len(words) < STRAY * len(texts):
-        return "stray texts"
-    signed = sum(number_of(_SIGNS.sub("", text)) is not None for text in texts)
-    if signed > FEW and 2 * signed > len(texts):
-        return "numbers with signs"
-    filled = len(column) - int(column.empty.sum())
-    if len(texts) > MAX_CATEGORIES or (len(texts) > FEW and 2 * len(texts) > filled):
-        return "names"
+    words = [text for text in strings if number_of(text) is None and not is_empty(text)]
+    if len(strings) - len(words) > FEW and len(words) < STRAY * len(strings):
+        return "mostly numbers"
+    signed = sum(number_of(_SIGNS.sub("", text)) is not None for text in strings)
+    if signed > FEW and 2 * signed > len(strings):
+        return "formatted numbers"
+    filled = len(column) - int(column.missing.sum())
+    if len(strings) > MAX_CATEGORIES or (len(strings) > FEW and 2 * len(strings) > filled):
+        return "identifiers"
     return "categories"
 
 
@@ -239,16 +241,16 @@ def _refusal(
     for name, kind in list(useless.items())[:MAX_TOLD]:
         column = table.columns[name]
         says = _HELD[kind]
-        if isinstance(column, Texts) and kind != "empty":
-            texts = f"{len(column.texts):,} different texts in {len(column):,} rows"
-            says = f"{says.format(texts)}, such as {column.texts[-1]!r}"
-        held.append(f"{table.call(name)} {says}")
+        if isinstance(column, StringColumn) and kind != "empty":
+            strings = f"{len(column.strings):,} different texts in {len(column):,} rows"
+            says = f"{says.format(strings)}, such as {column.strings[-1]!r}"
+        held.append(f"{table.describe_column(name)} {says}")
     if len(useless) > MAX_TOLD:
         held.append(f"and {len(useless) - MAX_TOLD} more")
     ways = [way for kind, way in _WAYS.items() if kind in useless.values()]
     if alone:
         ways.append("add others, as there is none that can be learned from")
     else:
-        option = leave_out([*dropped, *map(table.key, useless)])
+        option = drop_columns_option([*dropped, *map(table.key, useless)])
         ways.append(f"leave {'it' if len(useless) == 1 else 'them'} out with {option}")
     return DataError(f"{table.path}: {'; '.join(held)}: {', or '.join(ways)}")

@@ -8,22 +8,22 @@ from pathlib import Path
 
 import numpy as np
 
-from nodes.data.assemble import Rows, assemble, split
-from nodes.data.class_codes import ClassCodes
-from nodes.data.config import DataConfig, Missing, leave_out, name_of
+from nodes.data.assemble import Examples, assemble, split
+from nodes.data.config import DataConfig, Missing, dataset_name, drop_columns_option
 from nodes.data.dataset import Dataset
+from nodes.data.label_encoding import LabelEncoder
 from nodes.data.schema import InputColumn, TableLayout
-from nodes.data.tables.choosing import (
+from nodes.data.tables.features import TableFeatures, know_columns, make_features
+from nodes.data.tables.labels import find_classes, mark_missing_labels, read_labels
+from nodes.data.tables.missing_values import treat_empty
+from nodes.data.tables.selection import (
     TableFile,
     choose_features,
     find_column,
     lay_out,
     match_features,
 )
-from nodes.data.tables.empty_cells import treat_empty
-from nodes.data.tables.features import TableFeatures, know_columns, make_features
-from nodes.data.tables.labels import clean_labels, find_classes, read_labels
-from nodes.data.tables.table import Column, Numbers, Table, Texts
+from nodes.data.tables.table import Column, NumericColumn, StringColumn, Table
 from nodes.errors import DataError
 from paramserver.base.wording import echo
 
@@ -44,18 +44,18 @@ def load_tables(config: DataConfig, opened: Opener) -> Dataset:
     label = find_column(file, config.label, "data.label")
     names = choose_features(file, label, config)
     layout = lay_out(file, names, label)
-    texts = {label} if config.task == "classification" else set()
-    table = clean_labels(file.read([*names, label], texts), label)
+    strings = {label} if config.task == "classification" else set()
+    table = mark_missing_labels(file.read([*names, label], strings), label)
     # Before `treat_empty`: columns that are left out may have empty cells.
     columns = know_columns(table, names, config.drop)
     table = treat_empty(table, names, label, config.missing)
-    codes = find_classes(table, label, config.classes) if texts else None
+    codes = find_classes(table, label, config.classes) if strings else None
     _tell(table, names, config.drop)
-    train = Rows(make_features(table, names, columns), read_labels(table, label, codes))
+    train = Examples(make_features(table, names, columns), read_labels(table, label, codes))
 
-    def other(path: Path) -> Rows:
+    def other(path: Path) -> Examples:
         place: str | int = label if file.named else config.label
-        return read_labelled_table(
+        return read_labeled_table(
             opened(path, names if file.named else ()), columns, place, codes, config.missing, layout
         )
 
@@ -65,13 +65,13 @@ def load_tables(config: DataConfig, opened: Opener) -> Dataset:
         train, test = split(train, config.task, config.test, seed=config.split_seed)
     held = config.validation
     data = assemble(
-        name_of(config.path),
+        dataset_name(config.path),
         config.task,
         train,
         test,
         outputs=len(codes.names) if codes is not None else 1,
         shape=(train.x.shape[1],),
-        pixels=config.pixels is True,
+        pixels=config.rescale_pixels is True,
         standardize=config.standardize,
         split_seed=config.split_seed,
         fill=config.missing == "mean",
@@ -82,14 +82,14 @@ def load_tables(config: DataConfig, opened: Opener) -> Dataset:
     return replace(data, schema=schema)
 
 
-def read_labelled_table(
+def read_labeled_table(
     file: TableFile,
     columns: Sequence[InputColumn],
     label: str | int,
-    codes: ClassCodes | None,
+    codes: LabelEncoder | None,
     missing: Missing,
     layout: TableLayout | None,
-) -> Rows:
+) -> Examples:
     """Read features as a model knows them, and classes as ``codes`` number them, or targets.
 
     Raises DataError as `load_tables`, also if a column is missing.
@@ -101,10 +101,10 @@ def read_labelled_table(
             + (f" {label!r}" if isinstance(label, str) else "")
             + ", but it takes labels to compare with"
         )
-    texts = _texts(names, columns) | ({place} if codes is not None else set())
-    table = clean_labels(file.read([*names, place], texts), place)
+    strings = _texts(names, columns) | ({place} if codes is not None else set())
+    table = mark_missing_labels(file.read([*names, place], strings), place)
     table = treat_empty(table, names, place, missing)
-    return Rows(make_features(table, names, columns), read_labels(table, place, codes))
+    return Examples(make_features(table, names, columns), read_labels(table, place, codes))
 
 
 def read_feature_table(
@@ -118,11 +118,11 @@ def read_feature_table(
     """Read features as a model knows them; the label's column is passed over if there is one.
 
     ``fill`` is True if the model takes its own value for an empty cell. Each row gets its answer, so
-    none is dropped. Raises DataError as `read_labelled_table`.
+    none is dropped. Raises DataError as `read_labeled_table`.
     """
     names, _ = match_features(file, columns, label, layout)
     table = file.read(names, _texts(names, columns))
-    treat_empty(table, names, None, "mean" if fill else "refuse")
+    treat_empty(table, names, None, "mean" if fill else "error")
     return make_features(table, names, columns)
 
 
@@ -132,22 +132,26 @@ def _texts(names: Sequence[str], columns: Sequence[InputColumn]) -> set[str]:
 
 def _tell(table: Table, names: Sequence[str], dropped: Sequence[str | int]) -> None:
     """Say what a person may not expect: columns of categories, and those that only count the rows."""
-    texts = {name: table.columns[name] for name in names}
-    told = [f"{name!r} ({len(one.texts)})" for name, one in texts.items() if isinstance(one, Texts)]
+    strings = {name: table.columns[name] for name in names}
+    told = [
+        f"{name!r} ({len(one.strings)})"
+        for name, one in strings.items()
+        if isinstance(one, StringColumn)
+    ]
     if told:
         more = f" and {len(told) - MAX_TOLD} more" if len(told) > MAX_TOLD else ""
         echo(f"{table.path}: texts are categories: {', '.join(told[:MAX_TOLD])}{more}")
-    counting = [name for name in names if counts_rows(table.columns[name])]
-    option = leave_out([*dropped, *map(table.key, counting)])
+    counting = [name for name in names if is_row_index(table.columns[name])]
+    option = drop_columns_option([*dropped, *map(table.key, counting)])
     for name in counting:
         echo(
-            f"{table.path}: {table.call(name)} only counts the rows, but is trained on: leave it out "
+            f"{table.path}: {table.describe_column(name)} only counts the rows, but is trained on: leave it out "
             f"with {option}"
         )
 
 
-def counts_rows(column: Column) -> bool:
+def is_row_index(column: Column) -> bool:
     """Return True if a column numbers the rows in their order, as the index of a table does."""
-    if not isinstance(column, Numbers) or len(column) < FEWEST_COUNTED:
+    if not isinstance(column, NumericColumn) or len(column) < FEWEST_COUNTED:
         return False
     return bool((np.diff(column.values) == 1).all())

@@ -9,9 +9,9 @@ from typing import Any, Protocol
 import numpy as np
 
 from nodes.data.schema import InputColumn
-from nodes.data.tables.choosing import list_names
 from nodes.data.tables.column_reader import ColumnReader
-from nodes.data.tables.table import Column, Numbers, Table
+from nodes.data.tables.selection import list_names
+from nodes.data.tables.table import Column, NumericColumn, Table
 from nodes.errors import DataError
 from paramserver.base.wording import pluralize
 
@@ -35,14 +35,14 @@ class TableInMemory:
         self._data = columns
         self.names = tuple(self._columns)
 
-    def read(self, columns: Collection[str], texts: Collection[str] = ()) -> Table:
+    def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
         """Return some of the columns.
 
         Raises:
             DataError: they are not equally long, or have more than one dimension.
         """
         found = {
-            name: _column(name, self._data[self._columns[name]], text=name in texts)
+            name: _column(name, self._data[self._columns[name]], text=name in strings)
             for name in columns
         }
         if len({len(column) for column in found.values()}) > 1:
@@ -84,7 +84,7 @@ def _column(name: str, values: Any, *, text: bool) -> Column:
     if cells.dtype.kind in "Mm":  # which would count as nanoseconds
         raise DataError(f"data: column {name!r} holds {cells.dtype}, neither numbers nor texts")
     if cells.dtype.kind in "buif" and not text:
-        return Numbers(cells.astype(np.float64))
+        return NumericColumn(cells.astype(np.float64))
     reader = ColumnReader(text=text, decimal=".")
     reader.take(["" if _is_missing(one) else str(one) for one in cells.tolist()])
     return reader.finish()

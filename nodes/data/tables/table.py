@@ -10,17 +10,17 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.config import leave_out
+from nodes.data.config import drop_columns_option
 from nodes.errors import DataError
 from paramserver.base.arrays import Doubles
 
-NAMELESS = "Unnamed: "
+UNNAMED_PREFIX = "Unnamed: "
 EMPTY = -1
 """The code of an empty cell in a column of texts."""
 
 
 @dataclass(frozen=True, eq=False)
-class Numbers:
+class NumericColumn:
     """A column of numbers: float64 [rows], NaN where a cell is empty."""
 
     values: Doubles
@@ -29,47 +29,47 @@ class Numbers:
         return len(self.values)
 
     @property
-    def empty(self) -> npt.NDArray[np.bool_]:
+    def missing(self) -> npt.NDArray[np.bool_]:
         """For each row True if its cell is empty."""
         return np.isnan(self.values)
 
-    def take(self, rows: npt.NDArray[np.int64]) -> Numbers:
+    def take(self, rows: npt.NDArray[np.int64]) -> NumericColumn:
         """Return the column of some of the rows."""
-        return Numbers(self.values[rows])
+        return NumericColumn(self.values[rows])
 
 
 @dataclass(frozen=True, eq=False)
-class Texts:
-    """A column of texts: ``codes`` has each row's place in ``texts``, `EMPTY` for an empty cell.
+class StringColumn:
+    """A column of texts: ``codes`` has each row's place in ``strings``, `EMPTY` for an empty cell.
 
-    ``texts`` are all different.
+    ``strings`` are all different.
     """
 
     codes: npt.NDArray[np.int32]
-    texts: Sequence[str]
+    strings: Sequence[str]
 
     def __len__(self) -> int:
         return len(self.codes)
 
     @property
-    def empty(self) -> npt.NDArray[np.bool_]:
+    def missing(self) -> npt.NDArray[np.bool_]:
         """For each row True if its cell is empty."""
-        empty: npt.NDArray[np.bool_] = self.codes == EMPTY
-        return empty
+        missing: npt.NDArray[np.bool_] = self.codes == EMPTY
+        return missing
 
-    def take(self, rows: npt.NDArray[np.int64]) -> Texts:
+    def take(self, rows: npt.NDArray[np.int64]) -> StringColumn:
         """Return the column of some of the rows; a text that none of them has stays known."""
-        return Texts(self.codes[rows], self.texts)
+        return StringColumn(self.codes[rows], self.strings)
 
 
-Column = Numbers | Texts
+Column = NumericColumn | StringColumn
 
 
 def unique_names(cells: Sequence[str]) -> tuple[str, ...]:
     """Return names for columns: a missing one and a second of one name are named as pandas does."""
     found: dict[str, int] = {}
     for place, cell in enumerate(cells):
-        name = stem = cell.strip() or f"{NAMELESS}{place}"
+        name = stem = cell.strip() or f"{UNNAMED_PREFIX}{place}"
         number = 0
         while name in found:
             number += 1
@@ -110,7 +110,7 @@ class Table:
         place = f"line {self.lines[row]}" if self.lines is not None else f"row {row}"
         return f"{self.path}: {place}"
 
-    def call(self, name: str) -> str:
+    def describe_column(self, name: str) -> str:
         """Name a column in an error."""
         return f"column {name!r}" if self.named else f"column {name}"
 
@@ -124,5 +124,5 @@ def unreadable(where: str, kinds: Mapping[str, str]) -> DataError:
     held = ", ".join(f"column {name!r} holds {kind}" for name, kind in kinds.items())
     return DataError(
         f"{where}: {held}, neither a number nor a text: leave {'it' if len(kinds) == 1 else 'them'} "
-        f"out with {leave_out(kinds)}"
+        f"out with {drop_columns_option(kinds)}"
     )

@@ -31,7 +31,7 @@ def load_text(config: DataConfig) -> TextDataset:
     encoding = config.encoding or "utf-8"
     path = config.path if config.path is not None else find_shakespeare(config.root)
     names, text = read_text(path, encoding)
-    context = config.context or CONTEXT
+    context = config.context_length or CONTEXT
     ends = (
         int(len(text) * (1 - config.validation - config.test)),
         int(len(text) * (1 - config.test)),
@@ -60,7 +60,7 @@ def load_text(config: DataConfig) -> TextDataset:
         validation_y=validation_y,
         test_x=test_x,
         test_y=test_y,
-        windows=config.windows or (len(train) - 1) // context,
+        windows=config.windows_per_epoch or (len(train) - 1) // context,
     )
 
 
@@ -78,7 +78,7 @@ def _check_length(text: Codes, context: int, what: str) -> None:
     if len(text) <= context:
         raise DataError(
             f"{what} has {len(text):,} characters, too few for a window of {context} and the character "
-            "after it: give more text, or train with a lower data.context"
+            "after it: give more text, or train with a lower data.context_length"
         )
 
 

@@ -17,7 +17,7 @@ def reproducing(dataset: Dataset) -> Dataset:
         DataError: an example is a text.
     """
     if dataset.schema.positions != 1:
-        raise DataError(f"{dataset.name}: data.reproduce is not for texts, which learn to go on")
+        raise DataError(f"{dataset.name}: data.reconstruct is not for texts, which learn to go on")
 
     def prepared(x: Features) -> Floats:
         return dataset.transform.apply(x) if x.dtype == "u1" else x  # type: ignore[return-value]

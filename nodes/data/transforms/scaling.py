@@ -60,14 +60,14 @@ class Transform:
         """
         if not standardize and not fill:
             return cls()
-        mean, deviation, low, high, constant = _moments(x)
+        mean, std, low, high, constant = _moments(x)
         filled = mean if fill else None
         if not standardize:
             return cls(fill=filled)
         if standardize == "min_max":
-            mean, deviation = np.where(constant, mean, low), high - low
+            mean, std = np.where(constant, mean, low), high - low
         plain = constant | (marks if marks is not None else False)
-        factor = 1.0 / np.where(plain, 1.0, deviation)
+        factor = 1.0 / np.where(plain, 1.0, std)
         return cls(mean=mean if marks is None else mean * ~marks, factor=factor, fill=filled)
 
     def filling(self) -> Transform:
@@ -77,7 +77,7 @@ class Transform:
         """
         return replace(self, fill=self.mean) if self.fill is None else self
 
-    def keeps(self, features: npt.NDArray[np.intp]) -> bool:
+    def is_unscaled(self, features: npt.NDArray[np.intp]) -> bool:
         """Return True if the features of these indices are not standardized."""
         if self.mean is None or self.factor is None:
             return True

@@ -19,7 +19,7 @@ WAYS = ((-1, 0), (1, 0), (0, -1), (0, 1))
 def add_shifts(dataset: Dataset, which: Shifts) -> Dataset:
     """Add each image moved by one pixel up, down, left and right, behind all others.
 
-    ``which`` is "training" for those to train on, or "all"; a copy stays on its image's side of the
+    ``which`` is "train" for those to train on, or "all"; a copy stays on its image's side of the
     split. The edge that is left free is 0.
 
     Raises:
@@ -27,7 +27,7 @@ def add_shifts(dataset: Dataset, which: Shifts) -> Dataset:
     """
     if len(dataset.shape) not in (2, 3):
         raise DataError(
-            f"{dataset.name}: data.shifts moves images, but an example is {list(dataset.shape)}"
+            f"{dataset.name}: data.shift_augmentation moves images, but an example is {list(dataset.shape)}"
         )
     parts = ("train", "validation", "test") if which == "all" else ("train",)
     changed: dict[str, Any] = {}

@@ -65,7 +65,7 @@ def prepare_data(directory: Path, *, quick: bool) -> tuple[dict[str, Any], str]:
         "source": "npz",
         "path": str(path),
         "classes": CLASSES,
-        "pixels": True,
+        "rescale_pixels": True,
     }, f"{rows:,} synthetic MNIST-shaped examples ({reason})"
 
 

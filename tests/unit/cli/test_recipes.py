@@ -44,7 +44,7 @@ def test_each_recipe_has_a_line_with_its_size(
         source = recipe.data.kind
         config = recipe.model.model_copy(update={"loss": "cross_entropy"})
         shape, outputs, positions = EXAMPLES[name if source == "libsvm" else source]
-        if recipe.data.reproduce:
+        if recipe.data.reconstruct:
             outputs = math.prod(shape)
         size = Model(config, shape, outputs, positions).size
         if recipe.pretrain.method is not None:  # it has parameters of its own

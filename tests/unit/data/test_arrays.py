@@ -148,11 +148,11 @@ def test_equal_numbers_are_treated_alike_in_every_type(
 
 def test_a_recipe_says_what_are_pixels(path: Path, x: np.ndarray, y: np.ndarray) -> None:
     numbers = x.astype(np.uint8)
-    assert load(path, {"x": numbers, "y": y}, pixels=True).transform.scale == 1 / 255
-    plain = load(path, {"x": numbers, "y": y}, pixels=False, standardize=False, test=0.0)
+    assert load(path, {"x": numbers, "y": y}, rescale_pixels=True).transform.scale == 1 / 255
+    plain = load(path, {"x": numbers, "y": y}, rescale_pixels=False, standardize=False, test=0.0)
     assert (plain.train_x.dtype, plain.scale) == (np.uint8, 1.0)
     images = np.full((ROWS, 2, 2), 200, np.uint8)
-    assert load(path, {"x": images, "y": y}, pixels=False).transform.mean is not None
+    assert load(path, {"x": images, "y": y}, rescale_pixels=False).transform.mean is not None
 
 
 def test_a_program_may_give_classes_by_name(path: Path, x: np.ndarray, y: np.ndarray) -> None:

@@ -12,7 +12,7 @@ import pytest
 from nodes.data import DataConfig, Dataset, Schema, Transform, load_dataset
 from nodes.data.dataset import PIXEL
 from nodes.data.readers.images import find_parts, images_by_class, list_images
-from nodes.data.readers.rows import read_features, read_labelled
+from nodes.data.readers.rows import read_features, read_labeled
 from nodes.errors import DataError
 from paramserver.errors import NotReady
 
@@ -199,13 +199,13 @@ def test_a_model_takes_images_as_it_was_trained(pillow: Any, photos: Path) -> No
     np.testing.assert_array_equal(
         read_features(photos / "cat" / "3.png", data.schema, ANY)[0].reshape(3, 4, 6)[:, 0, 0], 3
     )
-    rows = read_labelled(photos, data.schema, ANY)
+    rows = read_labeled(photos, data.schema, ANY)
     assert (rows.x.shape, rows.y.tolist()) == ((10, 72), [0] * 5 + [1] * 5)
     small = Schema("classification", (2, 3), 2, ("cat", "dog"), Transform(scale=1 / 16))
     x = read_features(photos, small, ANY)
     assert x.shape == (10, 6)
     assert x[-1, -1] == pytest.approx(100 * 16 / 255)
     with pytest.raises(DataError, match="has no labels: give a folder of images by class"):
-        read_labelled(photos / "cat" / "3.png", data.schema, ANY)
+        read_labeled(photos / "cat" / "3.png", data.schema, ANY)
     with pytest.raises(DataError, match="the model was not trained on images"):
         read_features(photos, Schema("classification", (4,), 2), ANY)

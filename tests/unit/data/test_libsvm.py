@@ -12,7 +12,7 @@ from sklearn.datasets import dump_svmlight_file, load_svmlight_file
 
 from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.data.readers import libsvm
-from nodes.data.readers.rows import read_features, read_labelled
+from nodes.data.readers.rows import read_features, read_labeled
 from nodes.errors import DataError
 
 ROWS = "+1 1:0.5 3:2 # one\n\n# nothing\n-1 qid:7 2:1\n-1\n+1 3:-4e1 1:1\n"
@@ -61,10 +61,10 @@ def test_other_files_have_the_features_of_training(
     )
     config = DataConfig(source="digits")
     assert np.asarray(read_features(more, data.schema, config)).tolist() == [[0, 0, 5, 0]]
-    assert read_labelled(more, data.schema, config).y.tolist() == [1]
+    assert read_labeled(more, data.schema, config).y.tolist() == [1]
     # As a model's recipe says.
     config = DataConfig.model_validate({"source": "libsvm", "path": "."})
-    assert np.asarray(read_labelled(fewer, data.schema, config).x).tolist() == [[0, 3, 0, 0]]
+    assert np.asarray(read_labeled(fewer, data.schema, config).x).tolist() == [[0, 3, 0, 0]]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from nodes.data import DataConfig, Dataset, Schema, load_dataset
-from nodes.data.readers import unpacking
+from nodes.data.readers import decompression
 from nodes.data.readers.arrays import write_arrays
 from nodes.data.readers.rows import read_features
 from nodes.errors import DataError
@@ -258,7 +258,7 @@ def test_an_array_takes_no_more_memory_than_its_file_can_hold(path: Path) -> Non
 def test_a_packed_array_may_shrink_as_real_data_do(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unpacking, "ALWAYS", 1 << 20)
+    monkeypatch.setattr(decompression, "ALWAYS", 1 << 20)
     np.savez_compressed(
         path, x=np.zeros((1 << 18, 1), np.uint8), y=np.arange(1 << 18, dtype=np.uint8) % 2
     )

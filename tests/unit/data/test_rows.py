@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from nodes.data import DataConfig, Schema
-from nodes.data.readers.rows import read_features, read_labelled
+from nodes.data.readers.rows import read_features, read_labeled
 from nodes.errors import DataError
 
 SCHEMA = Schema("classification", (2, 2), 3, ("red", "green", "blue"))
@@ -71,11 +71,11 @@ def test_a_label_is_a_class_s_name_or_its_number(
     path = tmp_path / "rows.csv"
     text = zip(X.tolist(), labels, strict=True)
     path.write_text(lines(*(",".join(map(str, [*row, label])) for row, label in text)))
-    rows = read_labelled(path, schema, LAST)
+    rows = read_labeled(path, schema, LAST)
     assert (rows.y.tolist(), rows.y.dtype) == ([2, 0, 1], np.int32)
     if not isinstance(labels[0], str):
         np.savez(tmp_path / "rows.npz", x=X, y=np.array(labels))
-        again = read_labelled(tmp_path / "rows.npz", schema, LAST)
+        again = read_labeled(tmp_path / "rows.npz", schema, LAST)
         assert again.y.tolist() == [2, 0, 1]
 
 
@@ -86,7 +86,7 @@ def test_idx_images_have_their_labels_beside_them(tmp_path: Path) -> None:
     labels = struct.pack(">HBBI", 0, 8, 1, 3) + bytes([10, 7, 8])
     (tmp_path / "t10k-labels-idx1-ubyte").write_bytes(labels)
     for place in (path, tmp_path):
-        rows = read_labelled(place, NUMBERED, LAST)
+        rows = read_labeled(place, NUMBERED, LAST)
         np.testing.assert_array_equal(rows.x, X)
         assert rows.y.tolist() == [2, 0, 1]
         np.testing.assert_array_equal(read_features(place, NUMBERED, LAST), X)
@@ -95,12 +95,12 @@ def test_idx_images_have_their_labels_beside_them(tmp_path: Path) -> None:
 def test_targets(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     path.write_text(lines("0,1,2,3,0.5", "4,5,6,7,-1"))
-    assert read_labelled(path, NUMBERS, LAST).y.tolist() == [[0.5], [-1.0]]
+    assert read_labeled(path, NUMBERS, LAST).y.tolist() == [[0.5], [-1.0]]
     np.savez(tmp_path / "rows.npz", x=X, y=np.ones((3, 2)))
     with pytest.raises(DataError, match="'y' has 2 targets, but the model has 1"):
-        read_labelled(tmp_path / "rows.npz", NUMBERS, LAST)
+        read_labeled(tmp_path / "rows.npz", NUMBERS, LAST)
     with pytest.raises(DataError, match="has one target, but the model has 2"):
-        read_labelled(path, Schema("regression", (4,), 2), LAST)
+        read_labeled(path, Schema("regression", (4,), 2), LAST)
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_each_fault_is_one_line(
     else:
         path.write_text(str(content))
     with pytest.raises(DataError) as caught:
-        read_labelled(path, schema, LAST)
+        read_labeled(path, schema, LAST)
     assert str(caught.value).startswith(str(path))
     assert says in str(caught.value)
     assert len(str(caught.value).splitlines()) == 1

@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.data.sampling import EPOCHS, SPLIT, hold_out, permutation, words
+from nodes.data.sampling import EPOCHS, SPLIT, hold_out, permutation, random_words
 
 
 @given(st.integers(0, 2**63 - 1), st.integers(0, 10_000), st.integers(0, 300))
@@ -30,7 +30,9 @@ def test_the_order_is_the_same_on_every_machine() -> None:
 
 
 def test_uses_and_indices_share_no_words() -> None:
-    streams = [words(5, use, index, 64) for use in (EPOCHS, SPLIT) for index in (0, 1, 2**33)]
+    streams = [
+        random_words(5, use, index, 64) for use in (EPOCHS, SPLIT) for index in (0, 1, 2**33)
+    ]
     assert len({word for stream in streams for word in stream.tolist()}) > 6 * 64 - 3
 
 

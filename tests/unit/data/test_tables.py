@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from nodes.data import DataConfig, Dataset, load_dataset
-from nodes.data.class_codes import number_classes
-from nodes.data.config import leave_out
+from nodes.data.config import drop_columns_option
+from nodes.data.label_encoding import number_classes
 from nodes.data.readers.csv import text
 from nodes.errors import DataError
 from nodes.recipe.loading import load_recipe
@@ -93,8 +93,8 @@ def test_all_columns_that_cannot_be_learned_from_are_named_at_once(tmp_path: Pat
 def test_the_advice_to_leave_columns_out_can_be_typed(
     columns: list[str | int], option: str
 ) -> None:
-    assert leave_out(columns) == f"--set {option}"
-    (_, typed) = shlex.split(leave_out(columns))
+    assert drop_columns_option(columns) == f"--set {option}"
+    (_, typed) = shlex.split(drop_columns_option(columns))
     data = load_recipe("iris", sets=[typed], environ={}).config.data
     assert data.drop == tuple(dict.fromkeys(columns))
 
@@ -141,7 +141,7 @@ def test_empty_cells(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
 
 def test_pixels_may_be_missing(tmp_path: Path) -> None:
     text = "a,b,label\n" + "255,0,x\n,51,y\n255,102,x\n" * 9
-    data = load(tmp_path, text, pixels=True, missing="mean", test=0.0)
+    data = load(tmp_path, text, rescale_pixels=True, missing="mean", test=0.0)
     np.testing.assert_allclose(data.train_x[:3], [[1, 0], [1, 0.2], [1, 0.4]], rtol=1e-6)
 
 

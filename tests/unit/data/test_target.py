@@ -30,8 +30,8 @@ def test_targets_are_standardized_by_the_training_rows(tmp_path: Path) -> None:
     assert not data.train_y[:, 1].any(), "a constant is exactly 0"
     assert data.schema.target is not None
     for ours, own in ((data.train_y, plain.train_y), (data.validation_y, plain.validation_y)):
-        np.testing.assert_allclose(data.schema.target.undo(ours), own, rtol=1e-6)
-    np.testing.assert_allclose(data.test_answers, plain.test_y, rtol=1e-6)
+        np.testing.assert_allclose(data.schema.target.inverse(ours), own, rtol=1e-6)
+    np.testing.assert_allclose(data.test_targets, plain.test_y, rtol=1e-6)
     assert plain.schema.target is None
     assert data.fingerprint() != plain.fingerprint()
 
@@ -54,4 +54,4 @@ def test_a_scale_can_be_undone_at_any_size() -> None:
     for size in (1e-30, 1.0, 1e30):
         y = (np.array([[1.0], [2.0], [4.0]]) * size).astype(np.float32)
         scale = TargetScale.fit(y)
-        np.testing.assert_allclose(scale.undo(scale.apply(y)), y, rtol=1e-6)
+        np.testing.assert_allclose(scale.inverse(scale.apply(y)), y, rtol=1e-6)

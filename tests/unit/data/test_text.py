@@ -7,7 +7,7 @@ import pytest
 from pydantic import ValidationError
 
 from nodes.data import DataConfig, load_dataset
-from nodes.data.readers.rows import read_features, read_labelled
+from nodes.data.readers.rows import read_features, read_labeled
 from nodes.data.sampling import permutation
 from nodes.data.text.windows import TextDataset
 from nodes.errors import DataError
@@ -34,7 +34,7 @@ def as_text(data: TextDataset, row: np.ndarray) -> str:
 
 
 def test_each_character_is_answered_by_the_next(tmp_path: Path) -> None:
-    data = load(written(tmp_path), context=8)
+    data = load(written(tmp_path), context_length=8)
     assert data.class_names == tuple(sorted(set(TEXT)))
     assert (data.shape, data.outputs, data.schema.positions) == ((8,), len(set(TEXT)), 8)
     x, y = data.buffers(3)
@@ -47,7 +47,7 @@ def test_each_character_is_answered_by_the_next(tmp_path: Path) -> None:
 
 
 def test_the_last_tenth_is_held_out_in_order(tmp_path: Path) -> None:
-    data, end = load(written(tmp_path), context=8), int(len(TEXT) * 0.9)
+    data, end = load(written(tmp_path), context_length=8), int(len(TEXT) * 0.9)
     assert (len(data.test_x), len(data.validation_x)) == (0, (len(TEXT) - end - 1) // 8)
     x, y = data.buffers(2)
     data.validation_batch(1, 3, x, y)
@@ -58,15 +58,18 @@ def test_the_last_tenth_is_held_out_in_order(tmp_path: Path) -> None:
 
 def test_an_epoch_draws_windows_by_seed_and_epoch_alone(tmp_path: Path) -> None:
     path = written(tmp_path)
-    data, again = load(path, context=8, windows=500), load(path, context=8, windows=500)
+    data, again = (
+        load(path, context_length=8, windows_per_epoch=500),
+        load(path, context_length=8, windows_per_epoch=500),
+    )
     assert data.examples == len(data.order(1, 0)) == 500
     assert (data.order(1, 2) == again.order(1, 2)).all()
     assert (data.order(1, 2) != data.order(1, 3)).any()
     assert (data.order(1, 2) != data.order(2, 2)).any()
     every = np.concatenate([data.order(1, epoch) for epoch in range(40)])
     assert len(np.unique(every)) == len(data.train_x)  # each place has its turn
-    assert load(path, context=8).examples == (int(len(TEXT) * 0.9) - 1) // 8
-    assert data.fingerprint() == again.fingerprint() != load(path, context=8).fingerprint()
+    assert load(path, context_length=8).examples == (int(len(TEXT) * 0.9) - 1) // 8
+    assert data.fingerprint() == again.fingerprint() != load(path, context_length=8).fingerprint()
 
 
 def test_other_data_keep_their_order() -> None:
@@ -75,7 +78,7 @@ def test_other_data_keep_their_order() -> None:
 
 
 def test_a_long_text_is_in_memory_once(tmp_path: Path) -> None:
-    data = load(written(tmp_path, TEXT * 100), context=64)
+    data = load(written(tmp_path, TEXT * 100), context_length=64)
     text = data.train_x.base
     while text is not None and text.base is not None:
         text = text.base
@@ -88,31 +91,31 @@ def test_a_folder_is_its_texts_in_order_of_names(tmp_path: Path) -> None:
     written(tmp_path, "b" * 100, "2.txt")
     written(tmp_path, "a" * 100 + "é\n", "1.txt")
     written(tmp_path, b"\xff", "notes.md")
-    data = load(tmp_path, context=4, validation=0.0)
+    data = load(tmp_path, context_length=4, validation=0.0)
     assert data.class_names == ("\n", "a", "b", "é")
     assert (data.train_x[0][0], data.train_y[-1][-1]) == (1, 2)
 
 
 def test_texts_of_their_own_validate_and_test(tmp_path: Path) -> None:
     path, other = written(tmp_path), written(tmp_path, TEXT[:100], "b.txt")
-    data = load(path, context=8, validation_path=other, test_path=other)
+    data = load(path, context_length=8, validation_path=other, test_path=other)
     assert len(data.validation_x) == len(data.test_x) == 99 // 8
     assert len(data.train_x) == len(TEXT) - 8
     strange = written(tmp_path, TEXT[:100] + "\nTür", "c.txt")
     with pytest.raises(DataError, match=r"c\.txt: line 7: 'ü' is none of the \d+ characters"):
-        load(path, context=8, test_path=strange)
+        load(path, context_length=8, test_path=strange)
 
 
 def test_a_model_reads_other_texts_by_its_own_vocabulary(tmp_path: Path) -> None:
-    data = load(written(tmp_path), context=8)
+    data = load(written(tmp_path), context_length=8)
     other, config = written(tmp_path, TEXT[50:80], "b.txt"), DataConfig(source="digits")
-    rows = read_labelled(other, data.schema, config)
+    rows = read_labeled(other, data.schema, config)
     assert as_text(data, np.asarray(rows.x).reshape(-1)) == TEXT[50:74]
     assert as_text(data, rows.y.reshape(-1)) == TEXT[51:75]
     with pytest.raises(DataError, match="paramserver generate"):
         read_features(other, data.schema, config)
     with pytest.raises(DataError, match=r"b\.txt: has 8 characters, too few for a window of 8"):
-        read_labelled(written(tmp_path, TEXT[:8], "b.txt"), data.schema, config)
+        read_labeled(written(tmp_path, TEXT[:8], "b.txt"), data.schema, config)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +155,10 @@ def test_a_text_is_sent_to_its_recipe(tmp_path: Path) -> None:
             "validation: leaves no text to train on beside data.test",
         ),
         ({"task": "regression"}, "task: text is for classification"),
-        ({"source": "csv", "context": 8}, 'context: is for data.source = "text", not for csv'),
+        (
+            {"source": "csv", "context_length": 8},
+            'context_length: is for data.source = "text", not for csv',
+        ),
     ],
 )
 def test_keys_that_do_not_fit_are_named(keys: dict[str, object], fault: str) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.errors import DataError
-from nodes.inference.tally import unpack
+from nodes.inference.metric_state import deserialize_state
 from nodes.models import Model, ModelConfig
 from nodes.worker.compute import ModelCompute
 from paramserver_kernels.factory import open_engine
@@ -105,5 +105,7 @@ def test_a_worker_evaluates_the_split_it_is_asked_for() -> None:
         data.validation_x, data.validation_y,
     )  # fmt: skip
     tested = compute_on(swapped).evaluate(weights, 0, 24)
-    assert unpack(tested.measured, data.schema).rows == 24, "only test examples are measured"
+    assert deserialize_state(tested.measured, data.schema).rows == 24, (
+        "only test examples are measured"
+    )
     assert replace(tested, measured=b"") == whole

@@ -10,7 +10,7 @@ from safetensors import safe_open
 
 import nodes
 from nodes.data import DataConfig, load_dataset
-from nodes.data.readers.rows import read_features, read_labelled
+from nodes.data.readers.rows import read_features, read_labeled
 from nodes.errors import DataError
 from nodes.inference.trained import TrainedModel
 from nodes.models import Model, ModelConfig
@@ -148,15 +148,15 @@ def read_features_of(model: TrainedModel, folder: Path, content: str) -> np.ndar
 def test_labels_are_found_by_name_too(tmp_path: Path, model: TrainedModel) -> None:
     path = tmp_path / "new.csv"
     path.write_text(text({name: TABLE[name] for name in reversed(TABLE)}))
-    rows = read_labelled(path, *data_layout(model, None, None))
+    rows = read_labeled(path, *data_layout(model, None, None))
     assert [model.class_names[code] for code in rows.y] == TABLE["colour"]
     for name in ("truth", "2024"):  # a name that is a number comes before an index
         path.write_text(text({**TABLE, "colour": TABLE["size"], name: TABLE["colour"]}))
-        rows = read_labelled(path, *data_layout(model, name, True))
+        rows = read_labeled(path, *data_layout(model, name, True))
         assert [model.class_names[code] for code in rows.y] == TABLE["colour"]
     path.write_text(text({name: TABLE[name] for name in ("a", "b", "size", "new")}))
     with pytest.raises(DataError, match="no label column 'colour'"):
-        read_labelled(path, *data_layout(model, None, None))
+        read_labeled(path, *data_layout(model, None, None))
 
 
 def test_empty_cells_take_the_mean_of_training(tmp_path: Path) -> None:
@@ -210,7 +210,7 @@ def test_a_program_gives_columns_by_name(tmp_path: Path, model: TrainedModel) ->
     np.testing.assert_array_equal(model.predict({**TABLE, "more": 1}), wanted)
     one = {name: column[7] for name, column in TABLE.items()}
     np.testing.assert_array_equal(model.predict(one), wanted[7:8])
-    assert model.classes(one).tolist() == [model.class_names[wanted[7].argmax()]]
+    assert model.predict_classes(one).tolist() == [model.class_names[wanted[7].argmax()]]
     with pytest.raises(DataError, match="no column 'b'"):
         model.predict({"a": 1, "size": "M", "new": True})
     with pytest.raises(DataError, match="not equally long: 'a' 2, 'b' 1"):
@@ -266,7 +266,7 @@ def test_a_program_gives_rows_in_the_order_of_training(tmp_path: Path, model: Tr
     truth = [[*row[:3], row[3] == "True"] for row in rows]
     for given in (rows, truth, list(map(tuple, truth)), np.array(truth, object), np.array(rows)):
         np.testing.assert_array_equal(model.predict(given), wanted)
-    assert model.classes(truth[:1]).tolist() == [model.class_names[wanted[0].argmax()]]
+    assert model.predict_classes(truth[:1]).tolist() == [model.class_names[wanted[0].argmax()]]
 
 
 class Frame:

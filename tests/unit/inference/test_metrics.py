@@ -21,10 +21,19 @@ from sklearn.metrics import (
 from nodes.data import Schema
 from nodes.data.transforms.target import TargetScale
 from nodes.errors import DataError
-from nodes.inference import tally as tallies
-from nodes.inference.exact_sums import PLACES, exact_squares, exact_sum
-from nodes.inference.metrics import figures, measure
-from nodes.inference.tally import count, merge, pack, unpack
+from nodes.inference import metric_state
+from nodes.inference.exact_sums import FRACTION_BITS, exact_squares, exact_sum
+from nodes.inference.metric_state import (
+    compute_state,
+    deserialize_state,
+    merge_states,
+    serialize_state,
+)
+from nodes.inference.metrics import compute_metrics
+
+
+def measure(schema: Schema, outputs: np.ndarray, targets: np.ndarray) -> Any:
+    return compute_metrics(schema, compute_state(schema, outputs, targets))
 
 
 def chances(outputs: np.ndarray) -> Any:
@@ -150,21 +159,27 @@ def test_every_split_of_the_rows_gives_the_same_bits(
     for parts in (2, 7, 100):
         cuts = np.sort(rng.integers(0, rows + 1, parts - 1))
         pieces = zip(np.split(outputs, cuts), np.split(answers, cuts), strict=True)
-        found = [unpack(pack(count(schema, *piece, examples=rows)), schema) for piece in pieces]
-        assert figures(schema, merge(found)) == whole
+        found = [
+            deserialize_state(serialize_state(compute_state(schema, *piece, examples=rows)), schema)
+            for piece in pieces
+        ]
+        assert compute_metrics(schema, merge_states(found)) == whole
 
 
 def test_more_outputs_than_are_kept_have_no_area(
     monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator
 ) -> None:
-    monkeypatch.setattr(tallies, "MAX_SCORES", 300)
+    monkeypatch.setattr(metric_state, "MAX_SCORES", 300)
     schema = Schema("classification", (1,), 3)
     outputs, labels = rng.normal(size=(101, 3)), rng.integers(0, 3, 101).astype(np.int32)
     whole = measure(schema, outputs, labels)
     assert whole["roc_auc"] is None
     assert measure(schema, outputs[:100], labels[:100])["roc_auc"] is not None
-    parts = [count(schema, outputs[:60], labels[:60]), count(schema, outputs[60:], labels[60:])]
-    assert figures(schema, merge(parts)) == whole
+    parts = [
+        compute_state(schema, outputs[:60], labels[:60]),
+        compute_state(schema, outputs[60:], labels[60:]),
+    ]
+    assert compute_metrics(schema, merge_states(parts)) == whole
 
 
 def test_each_position_of_an_example_is_a_row(rng: np.random.Generator) -> None:
@@ -177,23 +192,23 @@ def test_each_position_of_an_example_is_a_row(rng: np.random.Generator) -> None:
 def test_sums_are_exact(rng: np.random.Generator) -> None:
     values = np.ldexp(rng.normal(size=300), rng.integers(-400, 400, 300))
     values[:3] = 5e-324, 0.0, -1.7e308
-    assert Fraction(exact_sum(values), 1 << PLACES) == sum(map(Fraction, values.tolist()))
+    assert Fraction(exact_sum(values), 1 << FRACTION_BITS) == sum(map(Fraction, values.tolist()))
     few = values[np.abs(np.log2(np.abs(values) + 1e-300)) < 400]
     squares = sum(Fraction(value) ** 2 for value in few.tolist())
-    assert Fraction(exact_squares(few), 1 << PLACES) == squares
+    assert Fraction(exact_squares(few), 1 << FRACTION_BITS) == squares
 
 
 def test_damaged_tallies_are_refused(rng: np.random.Generator) -> None:
     schema = Schema("classification", (1,), 3)
-    good = count(schema, rng.normal(size=(9, 3)), rng.integers(0, 3, 9).astype(np.int32))
+    good = compute_state(schema, rng.normal(size=(9, 3)), rng.integers(0, 3, 9).astype(np.int32))
     for other in (
-        pack(good)[:-1],
+        serialize_state(good)[:-1],
         b"",
-        pack(replace(good, rows=10)),
-        pack(replace(good, labels=good.labels + 3)),
-        pack(replace(good, sums=good.sums[:1])),
+        serialize_state(replace(good, rows=10)),
+        serialize_state(replace(good, labels=good.labels + 3)),
+        serialize_state(replace(good, sums=good.sums[:1])),
     ):
         with pytest.raises(DataError, match="a worker's metrics are"):
-            unpack(other, schema)
+            deserialize_state(other, schema)
     with pytest.raises(DataError, match="of another model"):
-        unpack(pack(good), Schema("classification", (1,), 2))
+        deserialize_state(serialize_state(good), Schema("classification", (1,), 2))

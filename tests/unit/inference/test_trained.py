@@ -67,7 +67,9 @@ def test_a_model_predicts_what_training_computed(tmp_path: Path, standardized: D
     assert (chances.dtype, chances.shape) == (np.float32, (60, 3))
     np.testing.assert_allclose(chances.sum(axis=1), 1, rtol=1e-6)
     assert model.class_names == ("a", "b", "c")
-    assert model.classes(raw).tolist() == [model.class_names[i] for i in chances.argmax(axis=1)]
+    assert model.predict_classes(raw).tolist() == [
+        model.class_names[i] for i in chances.argmax(axis=1)
+    ]
     # The learner, on the rows that the data set prepared: one half of the file each.
     learner = Learner(open_engine("numpy"), model.model, 60)
     total = 0.0
@@ -90,7 +92,7 @@ def test_a_row_s_prediction_depends_on_no_other_row(tmp_path: Path) -> None:
     np.testing.assert_array_equal(model.predict(x[1400:1401].reshape(1, 64)), whole[1400:1401])
     np.testing.assert_array_equal(model.predict(x[:3].astype(np.float64).tolist()), whole[:3])
     assert model.predict(x[:0]).shape == (0, 10)
-    assert model.classes(x).dtype == np.int64
+    assert model.predict_classes(x).dtype == np.int64
 
 
 def test_a_model_takes_arrays_as_training_does(tmp_path: Path) -> None:
@@ -101,7 +103,7 @@ def test_a_model_takes_arrays_as_training_does(tmp_path: Path) -> None:
         model = nodes.load(written(tmp_path, data.schema, "relu"))
         prepared, y = data.buffers(40)
         data.batch(np.arange(40), prepared, y)
-        np.testing.assert_array_equal(model.outputs(x), model.run(prepared))
+        np.testing.assert_array_equal(model.compute_outputs(x), model.run_preprocessed(prepared))
 
 
 @pytest.mark.parametrize("kind", [int, str, "S1"])
@@ -109,7 +111,7 @@ def test_classes_are_of_the_kind_that_the_labels_were(tmp_path: Path, kind: Any)
     x, y = np.random.default_rng(1).random((40, 3)), (np.arange(40) % 2).astype(kind)
     keys = write_arrays((x, y), tmp_path / "mine.npz")
     data = load_dataset(DataConfig(path=Path(str(keys["data.path"]))))
-    found = nodes.load(written(tmp_path, data.schema)).classes(x)
+    found = nodes.load(written(tmp_path, data.schema)).predict_classes(x)
     assert set(found.tolist()) <= ({0, 1} if kind is int else {"0", "1"})
 
 
@@ -146,8 +148,8 @@ def test_a_device_computes_the_same(tmp_path: Path, device: str) -> None:
     model = nodes.load(written(tmp_path, schema, "relu", "tanh"))
     x = np.random.default_rng(1).integers(0, 17, (1500, 64))
     engine = open_engine(device)
-    found = model.outputs(x, EngineForward(engine, model.model, model.weights))
-    np.testing.assert_allclose(found, model.outputs(x), rtol=1e-5, atol=1e-5)
+    found = model.compute_outputs(x, EngineForward(engine, model.model, model.weights))
+    np.testing.assert_allclose(found, model.compute_outputs(x), rtol=1e-5, atol=1e-5)
     engine.close()
 
 
@@ -160,7 +162,7 @@ def test_a_regression_gives_numbers(tmp_path: Path) -> None:
     np.testing.assert_allclose(model.predict(x), wanted, rtol=1e-5)
     assert model.class_names == ()
     with pytest.raises(ModelError, match="a regression has no classes"):
-        model.classes(x)
+        model.predict_classes(x)
 
 
 def test_numbers_may_come_as_objects(tmp_path: Path) -> None:

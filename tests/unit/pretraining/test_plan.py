@@ -76,7 +76,7 @@ def test_each_stage_trains_one_layer_and_frozen_layers_skip_fine_tuning() -> Non
 
 
 def test_unrolled_decoder_starts_as_transposed_encoder() -> None:
-    dataset = data(reproduce=True)
+    dataset = data(reconstruct=True)
     layers = [{"units": 9, "activation": "sigmoid"}, {"units": 4}, {"units": 9}, {}]
     pretraining = plan(layers, dataset, unroll=True)
     assert len(pretraining.stages) == 2

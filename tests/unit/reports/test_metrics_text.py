@@ -8,10 +8,10 @@ import numpy as np
 
 from nodes.data import Schema
 from nodes.driver.task import without_long_tables
-from nodes.inference.metrics import measure
 from nodes.reports.metrics_text import format_report, format_test_summary
 from nodes.reports.notebook import result_as_html
 from paramserver.training.result import Result
+from tests.unit.inference.test_metrics import measure
 
 
 def classification_metrics(names: str, **keys: Any) -> dict[str, Any]:

@@ -12,18 +12,18 @@ from typing import TypeVar
 
 import numpy as np
 
-from nodes.data.readers.csv.form import (
-    CsvFormat,
-    Form,
+from nodes.data.readers.csv.dialect import (
+    CsvDialect,
+    CsvOptions,
     find_form,
     has_fractions,
     is_filled,
     read_rows,
 )
 from nodes.data.readers.csv.text import open_text, undecodable
-from nodes.data.tables.cells import is_empty, number_of
+from nodes.data.tables.cell_parsing import is_empty, number_of
 from nodes.data.tables.column_reader import ColumnReader
-from nodes.data.tables.table import Column, Numbers, Table, unique_names
+from nodes.data.tables.table import Column, NumericColumn, Table, unique_names
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
 
@@ -45,7 +45,7 @@ class CsvFile:
         DataError: it is missing, damaged or no text; one line that names it.
     """
 
-    def __init__(self, path: Path, form: CsvFormat, known: Collection[str] = ()) -> None:
+    def __init__(self, path: Path, form: CsvOptions, known: Collection[str] = ()) -> None:
         self.path = path
         self._encodings = list(form.encodings)
         lines = self._read(_first_lines)
@@ -73,27 +73,27 @@ class CsvFile:
     def __repr__(self) -> str:
         return f"<CsvFile {self.path}: {len(self.names)} columns>"
 
-    def read(self, columns: Collection[str], texts: Collection[str] = ()) -> Table:
-        """Read some of the columns; ``texts`` are those whose cells stay texts if they are numbers.
+    def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
+        """Read some of the columns; ``strings`` are those whose cells stay texts if they are numbers.
 
         Raises:
             DataError: a row has another number of cells; one line with file and line number.
         """
-        reader = self._read_rows(columns, texts)
+        reader = self._read_rows(columns, strings)
         found = reader.finish()
         if self._may_have_commas and any(
-            _has_commas(column) for name, column in found.items() if name not in texts
+            _has_commas(column) for name, column in found.items() if name not in strings
         ):
             self._form = self._form._replace(decimal=",")  # the first lines had no fractions
-            reader = self._read_rows(columns, texts)
+            reader = self._read_rows(columns, strings)
             found = reader.finish()
         return Table(self.path, found, self.named, reader.lines, self._form.decimal)
 
-    def _read_rows(self, columns: Collection[str], texts: Collection[str]) -> _TableReader:
+    def _read_rows(self, columns: Collection[str], strings: Collection[str]) -> _TableReader:
         """Read all rows; again if a column turns out to hold texts behind its numbers."""
 
         def read(lines: Lines) -> _TableReader:
-            reader = _TableReader(self.path, self._form, self.names, columns, texts)
+            reader = _TableReader(self.path, self._form, self.names, columns, strings)
             reader.read(lines)
             return reader
 
@@ -104,7 +104,7 @@ class CsvFile:
                 raise DataError(f"{self.path}: holds {what}")
             if not reader.mixed:
                 return reader
-            texts = {*texts, *reader.mixed}
+            strings = {*strings, *reader.mixed}
 
     def _read(self, use: Callable[[Lines], Found]) -> Found:
         """Pass the file's lines to ``use``; again in the next encoding if they are not in this one."""
@@ -148,16 +148,16 @@ class _TableReader:
     def __init__(
         self,
         path: Path,
-        form: Form,
+        form: CsvDialect,
         names: Sequence[str],
         columns: Collection[str],
-        texts: Collection[str],
+        strings: Collection[str],
     ) -> None:
         self._path = path
         self._form = form
         columns = set(columns)  # there may be many
         self._columns = {
-            place: (name, ColumnReader(text=name in texts, decimal=form.decimal))
+            place: (name, ColumnReader(text=name in strings, decimal=form.decimal))
             for place, name in enumerate(names)
             if name in columns
         }
@@ -266,10 +266,10 @@ def _first_lines(lines: Lines) -> list[str]:
 
 def _has_commas(column: Column) -> bool:
     """Return True if a column is one of numbers with a comma before their fractions."""
-    if isinstance(column, Numbers):
+    if isinstance(column, NumericColumn):
         return False
-    numbers = all(number_of(text, ",") is not None or is_empty(text) for text in column.texts)
-    return numbers and has_fractions(column.texts)
+    numbers = all(number_of(text, ",") is not None or is_empty(text) for text in column.strings)
+    return numbers and has_fractions(column.strings)
 
 
 def _short(row: Sequence[str]) -> str:

@@ -14,7 +14,7 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import IO, Any
 
-from nodes.data.readers.unpacking import most_unpacked
+from nodes.data.readers.decompression import most_unpacked
 from nodes.errors import DataError
 from paramserver.base.files import open_file, regular_file_size
 

@@ -11,7 +11,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from nodes.data.config import DataConfig
-from nodes.data.tables.cells import is_empty, number_of
+from nodes.data.tables.cell_parsing import is_empty, number_of
 
 if TYPE_CHECKING:
     from _csv import Reader
@@ -26,7 +26,7 @@ _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")
 
 
 @dataclass(frozen=True)
-class CsvFormat:
+class CsvOptions:
     """What is known of a file before it is read: ``header`` says if its first line has names.
 
     The first of ``encodings`` that fits is taken, and the best of ``delimiters``. ``decimal`` is None
@@ -39,13 +39,13 @@ class CsvFormat:
     decimal: str | None = None
 
     @classmethod
-    def of(cls, config: DataConfig) -> CsvFormat:
+    def for_training(cls, config: DataConfig) -> CsvOptions:
         """Return the format of the files to train on."""
         delimiters = (config.delimiter,) if config.delimiter is not None else DELIMITERS
         return cls(config.header, delimiters, (config.encoding or "utf-8",), config.decimal)
 
     @classmethod
-    def like(cls, config: DataConfig) -> CsvFormat:
+    def for_inference(cls, config: DataConfig) -> CsvOptions:
         """Return the format of later files, which another program may have written than the first."""
         delimiter, encoding = config.delimiter, config.encoding
         return cls(
@@ -56,7 +56,7 @@ class CsvFormat:
         )
 
 
-class Form(NamedTuple):
+class CsvDialect(NamedTuple):
     """What the first lines of a file tell: its rows have ``width`` cells, and begin after ``skipped``
     lines.
 
@@ -80,7 +80,7 @@ def read_rows(lines: Iterable[str], delimiter: str, *, strict: bool = True) -> R
     return csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=strict)
 
 
-def find_form(lines: Sequence[str], known: CsvFormat, names: Collection[str]) -> Form | None:
+def find_form(lines: Sequence[str], known: CsvOptions, names: Collection[str]) -> CsvDialect | None:
     """Return the form of a file by its first lines, None if there is no row in them.
 
     ``names`` are those that a model expects.
@@ -108,7 +108,7 @@ def find_form(lines: Sequence[str], known: CsvFormat, names: Collection[str]) ->
     if known.header == "auto":
         named, doubtful = holds_names(first, below, names)
     columns = len(first) - (open_end and not first[-1].strip())
-    return Form(
+    return CsvDialect(
         delimiter,
         known.decimal or _find_decimal(below or [first], delimiter),
         max(width, len(first)),

@@ -12,8 +12,8 @@ from nodes.errors import DataError
 
 def test_images_are_moved_by_a_pixel_on_their_side_of_the_split() -> None:
     plain = load_dataset(DataConfig(source="digits", validation=0.1))
-    moved = load_dataset(DataConfig(source="digits", validation=0.1, shifts="all"))
-    few = load_dataset(DataConfig(source="digits", validation=0.1, shifts="training"))
+    moved = load_dataset(DataConfig(source="digits", validation=0.1, shift_augmentation="all"))
+    few = load_dataset(DataConfig(source="digits", validation=0.1, shift_augmentation="train"))
     for part in ("train", "validation", "test"):
         x, y = getattr(plain, f"{part}_x"), getattr(plain, f"{part}_y")
         found = getattr(moved, f"{part}_x").reshape(5, -1, 8, 8)
@@ -25,12 +25,12 @@ def test_images_are_moved_by_a_pixel_on_their_side_of_the_split() -> None:
         assert not found[4, :, :, 0].any()
         np.testing.assert_array_equal(getattr(moved, f"{part}_y"), np.tile(y, 5))
         assert len(getattr(few, f"{part}_x")) == len(x) * (5 if part == "train" else 1)
-    with pytest.raises(DataError, match="data.shifts moves images"):
-        load_dataset(DataConfig(source="iris", shifts="all"))
+    with pytest.raises(DataError, match="data.shift_augmentation moves images"):
+        load_dataset(DataConfig(source="iris", shift_augmentation="all"))
 
 
 def test_an_autoencoder_s_answers_are_its_prepared_examples() -> None:
-    data = load_dataset(DataConfig(source="digits", reproduce=True))
+    data = load_dataset(DataConfig(source="digits", reconstruct=True))
     assert (data.task, data.outputs, data.class_names) == ("regression", 64, ())
     x, y = data.buffers(5)
     data.batch(np.arange(5), x, y)

@@ -47,7 +47,7 @@ def is_empty(text: str) -> bool:
     return text.strip().lower() in EMPTY_WORDS
 
 
-def are_dates(texts: Sequence[str]) -> bool:
+def are_dates(strings: Sequence[str]) -> bool:
     """Return True if most of the texts are days or times."""
-    dates = sum(_DATE.fullmatch(text.strip()) is not None for text in texts)
-    return 2 * dates > len(texts)
+    dates = sum(_DATE.fullmatch(text.strip()) is not None for text in strings)
+    return 2 * dates > len(strings)

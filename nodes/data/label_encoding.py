@@ -26,7 +26,7 @@ def key_of(cell: str) -> Key:
     return int(match[1]) if match is not None else cell
 
 
-class ClassCodes:
+class LabelEncoder:
     """The number of each class by its name.
 
     If ``by_number`` is set, and no name begins with a digit, a class may also be given by its number.
@@ -39,7 +39,7 @@ class ClassCodes:
             self._codes |= {code: code for code in range(len(names))}
 
     def __repr__(self) -> str:
-        return f"<ClassCodes {self.listed}>"
+        return f"<LabelEncoder {self.listed}>"
 
     @property
     def listed(self) -> str:
@@ -52,7 +52,7 @@ class ClassCodes:
         return self._codes.get(key)
 
 
-def number_classes(found: Collection[Key], what: str, classes: int | None) -> ClassCodes:
+def number_classes(found: Collection[Key], what: str, classes: int | None) -> LabelEncoder:
     """Number the classes of training labels in order: numbers first, then text.
 
     ``classes`` is data.classes: if it is given, whole numbers are the classes' own numbers. Raises
@@ -77,4 +77,4 @@ def number_classes(found: Collection[Key], what: str, classes: int | None) -> Cl
         except UnicodeEncodeError:  # a folder may be called so, but a model could not be written
             raise DataError(f"{what}: the class {name!r} is no valid text: rename it") from None
     names += [f"class {number}" for number in range(len(names), classes or 0)]
-    return ClassCodes(names)
+    return LabelEncoder(names)

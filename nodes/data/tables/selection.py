@@ -32,8 +32,8 @@ class TableFile(Protocol):
     def named(self) -> bool:
         """True if the file gives the names."""
 
-    def read(self, columns: Collection[str], texts: Collection[str] = ()) -> Table:
-        """Read some of the columns; ``texts`` are those that must come as texts even if they hold
+    def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
+        """Read some of the columns; ``strings`` are those that must come as texts even if they hold
         numbers, since these may be codes such as 007."""
 
 
@@ -136,7 +136,7 @@ def match_features(
         )
     place = find_column(file, label, "data.label") if len(file.names) > layout.width else None
     others = [name for name in file.names if name != place]
-    found = [others[one] for one in layout.places]
+    found = [others[one] for one in layout.indices]
     if all(wanted):
         echo(
             f"{file.path}: does not name its columns: they are taken in the order of training "

@@ -13,8 +13,8 @@ import pytest
 
 from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.data.readers.parquet import ParquetFile
-from nodes.data.readers.rows import read_features, read_labelled
-from nodes.data.tables.table import EMPTY, Texts
+from nodes.data.readers.rows import read_features, read_labeled
+from nodes.data.tables.table import EMPTY, StringColumn
 from nodes.errors import DataError
 from paramserver.errors import NotReady
 
@@ -76,7 +76,7 @@ def assert_equal_data(one: Path, other: Path) -> None:
     np.testing.assert_array_equal(
         read_features(one, schema, layout), read_features(other, schema, layout)
     )
-    assert read_labelled(other, schema, layout).y.tolist() == [0, 1] * 20
+    assert read_labeled(other, schema, layout).y.tolist() == [0, 1] * 20
 
 
 def test_json_lines_are_what_csv_is(tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ def test_texts_that_were_written_as_differences_are_read_and_bounded(
     how = {"use_dictionary": False, "column_encoding": {"a": encoding}, "compression": "zstd"}
     path = write_parquet(arrow, tmp_path / "rows.parquet", {"a": ["x", "y", None] * 700}, **how)
     found = ParquetFile(path).read(["a"]).columns["a"]
-    assert isinstance(found, Texts)
+    assert isinstance(found, StringColumn)
     assert found.codes[:4].tolist() == [0, 1, EMPTY, 0]
     write_parquet(arrow, path, {"a": ["x" * 50_000] * 3000}, **how)
     with pytest.raises(DataError, match="would grow from"):
@@ -204,5 +204,5 @@ def test_a_long_text_of_many_rows_is_in_memory_once(arrow: Any, tmp_path: Path) 
         assert tracemalloc.get_traced_memory()[1] < 8 << 20
     finally:
         tracemalloc.stop()
-    assert isinstance(found, Texts)
-    assert (found.codes[:4].tolist(), len(found.texts)) == ([0, 1, EMPTY, 0], 2)
+    assert isinstance(found, StringColumn)
+    assert (found.codes[:4].tolist(), len(found.strings)) == ([0, 1, EMPTY, 0], 2)

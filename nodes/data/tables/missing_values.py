@@ -22,11 +22,11 @@ def treat_empty(
     Raises:
         DataError: an empty cell is refused, or no row is left.
     """
-    empty = {name: table.columns[name].empty for name in features}
+    empty = {name: table.columns[name].missing for name in features}
     counts = {name: int(cells.sum()) for name, cells in empty.items() if cells.any()}
     if missing == "drop":
         if label is not None:
-            empty[label] = table.columns[label].empty
+            empty[label] = table.columns[label].missing
         whole = np.flatnonzero(~np.logical_or.reduce(list(empty.values())))
         if len(whole) == len(table):
             return table
@@ -41,12 +41,12 @@ def treat_empty(
             f"(data.missing)"
         )
         return table.take(whole)
-    if counts and missing == "refuse":
+    if counts and missing == "error":
         name = next(iter(counts))
         row = int(empty[name].argmax())
         also = f", as in {counts[name]:,} of {len(table):,} rows" if counts[name] > 1 else ""
         raise DataError(
-            f"{table.at(row)}: {table.call(name)} is empty{also}: fill it in, or train with "
+            f"{table.at(row)}: {table.describe_column(name)} is empty{also}: fill it in, or train with "
             'data.missing = "mean" (of its column) or "drop" (the row)'
         )
     if counts:

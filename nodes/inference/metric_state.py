@@ -33,7 +33,7 @@ Whole = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True, eq=False)
-class Tally:
+class MetricState:
     """The sums over ``rows`` rows, from which `nodes.inference.metrics` makes its figures.
 
     In a classification ``sums`` are the exact sum of the losses, and how many labels are among the
@@ -53,26 +53,26 @@ class Tally:
     labels: npt.NDArray[np.int32]
 
     def __repr__(self) -> str:
-        return f"<Tally of {self.rows:,} rows>"
+        return f"<MetricState of {self.rows:,} rows>"
 
 
-def count(
+def compute_state(
     schema: Schema,
     outputs: npt.NDArray[Any],
     answers: npt.NDArray[Any],
     examples: int | None = None,
-) -> Tally:
+) -> MetricState:
     """Count a model's finite outputs [rows, outputs] with labels [rows] or targets [rows, outputs].
 
     The outputs of a classification are those before softmax. If its examples have several positions,
     each is a row. If these are a part, ``examples`` is how many the whole has.
     """
     if schema.task == "regression":
-        return merge([_targets(outputs.astype(np.float64), answers.astype(np.float64))])
+        return merge_states([_targets(outputs.astype(np.float64), answers.astype(np.float64))])
     whole = outputs.size if examples is None else examples * schema.positions * schema.outputs
     outputs, answers = outputs.reshape(-1, schema.outputs), answers.reshape(-1)
     step, keep = max(1, AT_ONCE // schema.outputs), whole <= MAX_SCORES
-    return merge(
+    return merge_states(
         [
             _classes(outputs[start : start + step], answers[start : start + step], keep)
             for start in range(0, max(len(outputs), 1), step)
@@ -80,7 +80,7 @@ def count(
     )
 
 
-def merge(parts: Sequence[Tally]) -> Tally:
+def merge_states(parts: Sequence[MetricState]) -> MetricState:
     """Return the tally of all rows from those of parts, which are in the order of the rows."""
     rows = sum(part.rows for part in parts)
     pairs, places = np.unique(np.concatenate([part.pairs for part in parts]), return_inverse=True)
@@ -92,7 +92,7 @@ def merge(parts: Sequence[Tally]) -> Tally:
         scores = np.concatenate([part.scores for part in parts])
         labels = np.concatenate([part.labels for part in parts])
     sums = tuple(map(sum, zip(*(part.sums for part in parts), strict=True)))
-    return Tally(rows, sums, pairs, counts, scores, labels)
+    return MetricState(rows, sums, pairs, counts, scores, labels)
 
 
 def cross_entropy(outputs: npt.NDArray[Any], labels: npt.NDArray[Any]) -> Doubles:
@@ -102,7 +102,7 @@ def cross_entropy(outputs: npt.NDArray[Any], labels: npt.NDArray[Any]) -> Double
     return losses
 
 
-def _classes(outputs: npt.NDArray[Any], labels: npt.NDArray[Any], keep: bool) -> Tally:
+def _classes(outputs: npt.NDArray[Any], labels: npt.NDArray[Any], keep: bool) -> MetricState:
     outputs = np.ascontiguousarray(outputs, np.float64)
     rows, classes = outputs.shape
     own = outputs[np.arange(rows), labels][:, None]
@@ -113,7 +113,7 @@ def _classes(outputs: npt.NDArray[Any], labels: npt.NDArray[Any], keep: bool) ->
         labels.astype(np.int64) * classes + outputs.argmax(axis=1), return_counts=True
     )
     kept = rows if keep else 0
-    return Tally(
+    return MetricState(
         rows,
         (exact_sum(cross_entropy(outputs, labels)), near),
         pairs,
@@ -123,7 +123,7 @@ def _classes(outputs: npt.NDArray[Any], labels: npt.NDArray[Any], keep: bool) ->
     )
 
 
-def _targets(outputs: Doubles, targets: Doubles) -> Tally:
+def _targets(outputs: Doubles, targets: Doubles) -> MetricState:
     errors = outputs - targets
     sums = [
         one
@@ -137,26 +137,26 @@ def _targets(outputs: Doubles, targets: Doubles) -> Tally:
     ]
     none = np.empty(0, np.int64)
     empty = np.empty((0, 0), np.float32), np.empty(0, np.int32)
-    return Tally(len(targets), tuple(sums), none, none, *empty)
+    return MetricState(len(targets), tuple(sums), none, none, *empty)
 
 
-def pack(tally: Tally) -> bytes:
-    """Return a tally as bytes, for `unpack`."""
-    sums = b"".join(one.to_bytes(WIDTH, "little", signed=True) for one in tally.sums)
+def serialize_state(state: MetricState) -> bytes:
+    """Return a tally as bytes, for `deserialize_state`."""
+    sums = b"".join(one.to_bytes(WIDTH, "little", signed=True) for one in state.sums)
     return save(
         {
-            "rows": np.array([tally.rows], np.int64),
+            "rows": np.array([state.rows], np.int64),
             "sums": np.frombuffer(sums, np.uint8).reshape(-1, WIDTH),
-            "pairs": tally.pairs,
-            "counts": tally.counts,
-            "scores": tally.scores,
-            "labels": tally.labels,
+            "pairs": state.pairs,
+            "counts": state.counts,
+            "scores": state.scores,
+            "labels": state.labels,
         }
     )
 
 
-def unpack(data: bytes, schema: Schema) -> Tally:
-    """Read what `pack` wrote of a model with this schema.
+def deserialize_state(data: bytes, schema: Schema) -> MetricState:
+    """Read what `serialize_state` wrote of a model with this schema.
 
     Raises:
         DataError: it is damaged, or of another model.
@@ -164,34 +164,34 @@ def unpack(data: bytes, schema: Schema) -> Tally:
     try:
         found = load(data)
         rows, sums = int(found.pop("rows")[0]), found.pop("sums")
-        tally = Tally(
+        state = MetricState(
             rows,
             tuple(int.from_bytes(one.tobytes(), "little", signed=True) for one in sums),
             **found,
         )
-        fits = _fits(tally, schema)
+        fits = _fits(state, schema)
     except (SafetensorError, LookupError, TypeError, ValueError, AttributeError) as error:
         raise DataError(f"a worker's metrics are damaged: {error!r}") from None
     if not fits:
         raise DataError("a worker's metrics are of another model")
-    return tally
+    return state
 
 
-def _fits(tally: Tally, schema: Schema) -> bool:
+def _fits(state: MetricState, schema: Schema) -> bool:
     classes = schema.outputs if schema.task == "classification" else 0
-    arrays = tally.pairs, tally.counts, tally.labels
-    kinds = [array.dtype.str for array in (*arrays, tally.scores)]
+    arrays = state.pairs, state.counts, state.labels
+    kinds = [array.dtype.str for array in (*arrays, state.scores)]
     return bool(
         kinds == ["<i8", "<i8", "<i4", "<f4"]
         and all(array.ndim == 1 for array in arrays)
-        and len(tally.sums) == (2 if classes else 4 * schema.outputs)
-        and tally.pairs.shape == tally.counts.shape
-        and ((tally.pairs >= 0) & (tally.pairs < classes**2)).all()
-        and (tally.counts > 0).all()
-        and int(tally.counts.sum()) == (tally.rows if classes else 0)
-        and (not classes or 0 <= tally.sums[1] <= tally.rows)
-        and tally.scores.shape == (len(tally.labels), classes)
-        and len(tally.labels) in (0, tally.rows)
-        and ((tally.labels >= 0) & (tally.labels < classes)).all()
-        and np.isfinite(tally.scores).all()
+        and len(state.sums) == (2 if classes else 4 * schema.outputs)
+        and state.pairs.shape == state.counts.shape
+        and ((state.pairs >= 0) & (state.pairs < classes**2)).all()
+        and (state.counts > 0).all()
+        and int(state.counts.sum()) == (state.rows if classes else 0)
+        and (not classes or 0 <= state.sums[1] <= state.rows)
+        and state.scores.shape == (len(state.labels), classes)
+        and len(state.labels) in (0, state.rows)
+        and ((state.labels >= 0) & (state.labels < classes)).all()
+        and np.isfinite(state.scores).all()
     )
