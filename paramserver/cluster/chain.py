@@ -224,11 +224,8 @@ class Replica(Generic[C]):
     def next_heartbeat(self, now: float) -> Batch[C] | None:
         """Return an empty batch if an acknowledgment is needed and no batch is in flight."""
         match_index = self._match_index
-        if (
-            match_index is None
-            or self._in_flight is not None
-            or self._requested_seq <= self._acked_seq
-        ):
+        needs_ack = self._requested_seq > self._acked_seq
+        if match_index is None or self._in_flight is not None or not needs_ack:
             return None
         return self._start_batch(match_index, match_index, (), now)
 

@@ -11,7 +11,7 @@ from paramserver.cluster.view import LeaderView, available_shards, is_registered
 from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
 from paramserver.spec.table import TableSpec
 
-MAX_LISTED_DIFFERENCES = 5
+MAX_DIFFS = 5
 """Maximum number of differences between two table specs that an error message lists."""
 
 
@@ -47,11 +47,8 @@ def decide(view: LeaderView) -> Decision:
     for name, reason in view.invalid_runs.items():
         if name not in view.outcomes:
             error = f"run {name} was rejected: invalid configuration: {reason}"
-            decision.outcomes[name] = {
-                "status": "failed",
-                "error": error,
-                "exit_code": UserError.exit_code,
-            }
+            outcome = {"status": "failed", "error": error, "exit_code": UserError.exit_code}
+            decision.outcomes[name] = outcome
     return decision
 
 
@@ -106,9 +103,7 @@ def add_table(
         )
     shards = available_shards(view)
     if not shards:
-        raise NotReady(
-            "the cluster has no shard to store a table: start one with `paramserver serve`"
-        )
+        raise NotReady("the cluster has no shard to store a table: run `paramserver serve`")
     cluster_map = view.map.with_table(name, spec, shards, replicas=view.replicas, creation=creation)
     size = len(json.dumps(cluster_map.dump()))
     if size > max_bytes:
@@ -137,17 +132,13 @@ def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
 def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
     """Describe the first few differences between two table specs; empty if they are equal."""
     old, new = _flatten_spec(existing), _flatten_spec(requested)
-    differences = [
+    diffs = [
         f"{key} {old.get(key, 'none')!s:.50}, not {new.get(key, 'none')!s:.50}"
         for key in old | new
         if old.get(key) != new.get(key)
     ]
-    more = (
-        f"; and {len(differences) - MAX_LISTED_DIFFERENCES} more"
-        if len(differences) > MAX_LISTED_DIFFERENCES
-        else ""
-    )
-    return "; ".join(differences[:MAX_LISTED_DIFFERENCES]) + more
+    more = f"; and {len(diffs) - MAX_DIFFS} more" if len(diffs) > MAX_DIFFS else ""
+    return "; ".join(diffs[:MAX_DIFFS]) + more
 
 
 def _flatten_spec(spec: TableSpec) -> dict[str, object]:
@@ -200,14 +191,6 @@ def _check_run(view: LeaderView) -> Decision:
             f"({held}{', the scheduler' if members[0] == view.map.scheduler() else ''})"
         )
     error = f"lost {'; '.join(descriptions)}: no other replica exists"
-    return Decision(
-        map=view.map.without_run(table),
-        outcomes={
-            run.name: {
-                "status": "failed",
-                "error": error,
-                "exit_code": SlicesLost.exit_code,
-                "attempt": run.attempt,
-            }
-        },
-    )
+    code = SlicesLost.exit_code
+    outcome = {"status": "failed", "error": error, "exit_code": code, "attempt": run.attempt}
+    return Decision(map=view.map.without_run(table), outcomes={run.name: outcome})

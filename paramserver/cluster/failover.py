@@ -140,23 +140,16 @@ def lost_chains(view: LeaderView) -> dict[tuple[Member, ...], int]:
 def missing_replicas(view: LeaderView) -> set[PeerId]:
     """Return the members of the active run's chains that have no available replica."""
     return {
-        member.id
-        for chain in view.map.chains_of_run
-        if not any(
-            is_registered(view, peer.id) and peer.id not in view.unreachable
-            for peer in chain.members
-        )
-        for member in chain.members
+        m.id
+        for c in view.map.chains_of_run
+        if not any(is_registered(view, p.id) and p.id not in view.unreachable for p in c.members)
+        for m in c.members
     }
 
 
 def unreachable_replicas(view: LeaderView) -> set[PeerId]:
     """Return the `missing_replicas` that are still registered but that the leader cannot reach."""
-    return {
-        peer
-        for peer in missing_replicas(view)
-        if peer in view.unreachable and is_registered(view, peer)
-    }
+    return {p for p in missing_replicas(view) if p in view.unreachable and is_registered(view, p)}
 
 
 def _slice_counts(cluster_map: ClusterMap) -> Counter[Member]:

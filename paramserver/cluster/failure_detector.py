@@ -100,12 +100,9 @@ class FailureDetector:
 
         Empty if a majority misses probes, because then this peer is probably the partitioned one.
         """
-        peers = (
-            set()
-            if self._majority_missed(MAX_MISSED_PROBES - 1)
-            else self._peers_that_missed(MAX_MISSED_PROBES)
-        )
-        return frozenset(peers - self._refusing)
+        if self._majority_missed(MAX_MISSED_PROBES - 1):
+            return frozenset()
+        return frozenset(self._peers_that_missed(MAX_MISSED_PROBES) - self._refusing)
 
     @property
     def unconfirmed(self) -> frozenset[PeerId]:
@@ -265,11 +262,8 @@ class FailureDetector:
                 self._refusing.add(peer)
                 self._report_changes()
                 since = loop.time() if since is None else since
-                grace = (
-                    SUSPECT_LEADER_AFTER_REFUSED
-                    if peer in self._leader()
-                    else SUSPECT_AFTER_REFUSED
-                )
+                is_leader = peer in self._leader()
+                grace = SUSPECT_LEADER_AFTER_REFUSED if is_leader else SUSPECT_AFTER_REFUSED
                 if loop.time() - since >= grace and peer not in self._suspects:
                     self._suspects.add(peer)
                     self.wake()
@@ -311,9 +305,8 @@ class FailureDetector:
             self._seen_alive.add(peer)
             self._suspects.discard(peer)
             return connection
-        if peer in self._seen_alive or (
-            remote.name == peer.name and remote.incarnation > peer.incarnation
-        ):
+        restarted = remote.name == peer.name and remote.incarnation > peer.incarnation
+        if peer in self._seen_alive or restarted:
             raise PeerGone
         return None
 

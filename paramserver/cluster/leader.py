@@ -82,7 +82,7 @@ class Leader:
         clock: Clock = time.monotonic,
     ) -> None:
         self._queried: set[PeerId] = set()
-        self._rejected_snapshots: set[tuple[PeerId, str | None]] = set()
+        self._snapshot_rejects: set[tuple[PeerId, str | None]] = set()
         self._view = view
         self._replicas = replicas
         self._clock = clock
@@ -95,7 +95,7 @@ class Leader:
         self._specs = RunSpecs()
         self._dirty = True
         self._last_error = ""
-        self._recovery_timer = RecoveryTimer(clock(), recovery_timeout)
+        self._timer = RecoveryTimer(clock(), recovery_timeout)
         self._awaited: frozenset[tuple[str, int]] = frozenset()
         self._stepped_down_for: set[PeerId] = set()
         self._lock = asyncio.Lock()
@@ -185,14 +185,9 @@ class Leader:
         """Withdraw the active run if its driver has been gone for the run's ``recovery_timeout``."""
         run = view.map.run
         spec = view.runs.get(run.name) if run is not None else None
-        if (
-            spec is None
-            or spec.driver is None
-            or is_registered(view, spec.driver)
-            or not view.quiesced
-        ):
+        if spec is None or spec.driver is None or not view.quiesced:
             return
-        if spec.driver not in view.awaited:
+        if not is_registered(view, spec.driver) and spec.driver not in view.awaited:
             log.warning("withdrawing run %s: its driver %s is gone", spec.name, spec.driver[0])
             await self._coordinator.records.drop_config(spec.name, leading=True)
 
@@ -258,10 +253,8 @@ class Leader:
         """
         if snapshots:
             current = self._members_by_id()
-            self._rejected_snapshots = {
-                entry for entry in self._rejected_snapshots if entry[0] in current
-            }
-            self._rejected_snapshots |= {(successor, table) for table in tables}
+            self._snapshot_rejects = {e for e in self._snapshot_rejects if e[0] in current}
+            self._snapshot_rejects |= {(successor, table) for table in tables}
         await self._update_map(
             lambda view: remove_unreachable(
                 view,
@@ -269,7 +262,7 @@ class Leader:
                 successor,
                 serial,
                 tables,
-                rejected=self._rejected_snapshots if snapshots else None,
+                rejected=self._snapshot_rejects if snapshots else None,
             )
         )
 
@@ -331,15 +324,11 @@ class Leader:
             unconfirmed=self._detector.unconfirmed,
         )
         now = self._clock()
-        awaited = self._recovery_timer.awaited_peers(view, now)
+        awaited = self._timer.awaited_peers(view, now)
         for name, _ in awaited - self._awaited:
-            log.warning(
-                "%s is unresponsive: the run waits for it for up to cluster.recovery_timeout", name
-            )
+            log.warning("%s is unresponsive: waiting for up to cluster.recovery_timeout", name)
         self._awaited = awaited
-        view = replace(
-            view, awaited=awaited, run_abandoned=self._recovery_timer.is_run_abandoned(view, now)
-        )
+        view = replace(view, awaited=awaited, run_abandoned=self._timer.is_run_abandoned(view, now))
         if self._may_preempt(view):
             view = replace(view, finished=await self._has_finished(view.map))
         return view, document.version if document is not None else ABSENT
@@ -352,9 +341,7 @@ class Leader:
         records = self._coordinator.records
         outcomes = await records.outcomes()
         unreadable = {
-            name: str(value)
-            for name, value in outcomes.items()
-            if isinstance(value, InvalidDocument)
+            name: str(v) for name, v in outcomes.items() if isinstance(v, InvalidDocument)
         }
         problems = {f"outcomes/{name}": f"ignored: {reason}" for name, reason in unreadable.items()}
         problems |= {
@@ -373,15 +360,10 @@ class Leader:
     def _may_preempt(self, view: LeaderView) -> bool:
         """Return True if a run is queued and the active run's driver is gone."""
         run, scheduler = view.map.run, view.map.scheduler()
-        if (
-            run is None
-            or scheduler is None
-            or scheduler.id in view.unreachable
-            or not view.queued_runs
-        ):
+        if run is None or scheduler is None or scheduler.id in view.unreachable:
             return False
         spec = view.runs.get(run.name)
-        return spec is not None and not is_registered(view, spec.driver)
+        return bool(view.queued_runs) and spec is not None and not is_registered(view, spec.driver)
 
     async def _has_finished(self, cluster_map: ClusterMap) -> bool:
         """Query the scheduler for whether the active run has finished."""
@@ -395,9 +377,7 @@ class Leader:
                 timeout=PROBE_TIMEOUT,
             )
         except ParamserverError as error:
-            log.debug(
-                "cannot determine whether run %s has finished: %s", cluster_map.run.name, error
-            )
+            log.debug("cannot query the phase of run %s: %s", cluster_map.run.name, error)
             return False
         return bool(reply.state["phase"] == "finished")
 
@@ -417,9 +397,7 @@ class Leader:
                 may still rejoin.
         """
         members = self._coordinator.members
-        await self._fetch_maps(
-            [member for member in members.current.values() if member != members.mine]
-        )
+        await self._fetch_maps([m for m in members.current.values() if m != members.mine])
         if self._view.map.serial:
             self.wake()
             raise BadVersion("the coordinator lost the cluster map; recovered it from other peers")
@@ -462,7 +440,7 @@ class Leader:
         async def fetch(member: MemberInfo) -> None:
             try:
                 reply = await self._pool.request(
-                    member.address, GetMap(after=0, wait=0.0), timeout=PROBE_TIMEOUT
+                    member.address, GetMap(0, 0.0), timeout=PROBE_TIMEOUT
                 )
                 if reply.document is not None:
                     self._view.update(parse_map(reply.document))

@@ -280,10 +280,7 @@ class ClusterMap(FrozenModel):
     @property
     def chains(self) -> list[Chain]:
         """All chains: the scheduler's first, then those of each table."""
-        return [
-            *self._scheduler_chain(),
-            *(chain for name in self.tables for chain in self.chains_of(name)),
-        ]
+        return self._scheduler_chain() + [c for name in self.tables for c in self.chains_of(name)]
 
     @property
     def chains_of_run(self) -> list[Chain]:
@@ -316,9 +313,7 @@ class ClusterMap(FrozenModel):
         if after == before:
             return self
         serial = self.serial + 1
-        members = self._members_with(
-            [*dict.fromkeys(member for chain in after for member in chain.all_members)]
-        )
+        members = self._members_with([*dict.fromkeys(m for c in after for m in c.all_members)])
 
         def block(old: Chain, new: Chain) -> Block:
             joining = members.index(new.joining) if new.joining is not None else None
@@ -374,9 +369,7 @@ def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
         if name in after.tables and after.tables[name].attempt == entry.attempt
     ]
     remaining = {member for chain in after.chains for member in chain.all_members}
-    previous = {
-        member for name in kept for chain in before.chains_of(name) for member in chain.all_members
-    }
+    previous = {m for name in kept for c in before.chains_of(name) for m in c.all_members}
     return previous - remaining
 
 

@@ -8,12 +8,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import (
-    HEDGE_DELAY,
-    MAP_REPLY_TIMEOUT,
-    MAX_RETRY_DELAY,
-    MIN_RETRY_DELAY,
-)
+from paramserver.base.timing import HEDGE_DELAY, MAP_REPLY_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.base.waiting import Notifier, cancel_and_wait, hedged_request
 from paramserver.cluster.map import ClusterMap, parse_map, removed_members
 from paramserver.errors import ClientClosed, NotReady, ParamserverError

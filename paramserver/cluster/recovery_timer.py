@@ -42,11 +42,8 @@ class RecoveryTimer:
         if spec.driver is not None and not is_registered(view, spec.driver):
             missing.add(spec.driver)
         self._missing_since = {peer: self._missing_since.get(peer, now) for peer in missing}
-        return frozenset(
-            peer
-            for peer, since in self._missing_since.items()
-            if now - since <= spec.recovery_timeout
-        )
+        timeout = spec.recovery_timeout
+        return frozenset(p for p, since in self._missing_since.items() if now - since <= timeout)
 
     def is_run_abandoned(self, view: LeaderView, now: float) -> bool:
         """Return True if the wait for the driver to resubmit a lost run has timed out."""

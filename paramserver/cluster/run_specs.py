@@ -32,20 +32,12 @@ class RunSpecs:
             if cached is None or cached[0] != version:
                 cached = version, _parse(name, document)
             self._parsed[name] = cached
-        return {
-            name: spec
-            for name, (_, spec) in self._parsed.items()
-            if not isinstance(spec, InvalidDocument)
-        }
+        return {n: s for n, (_, s) in self._parsed.items() if not isinstance(s, InvalidDocument)}
 
     @property
     def invalid_runs(self) -> dict[str, str]:
         """The validation error of each run with an invalid configuration, by run name."""
-        return {
-            name: str(spec)
-            for name, (_, spec) in self._parsed.items()
-            if isinstance(spec, InvalidDocument)
-        }
+        return {n: str(s) for n, (_, s) in self._parsed.items() if isinstance(s, InvalidDocument)}
 
 
 def read_spec(name: str, config: object) -> RunSpec:

@@ -70,13 +70,10 @@ class StoredMap:
         try:
             cluster_map = self.read(document)
         except InvalidDocument as error:
-            effect = (
-                f"Map {known} remains in effect, and no run can start"
-                if known
-                else "No run can start"
-            )
+            effect = f"Map {known} remains in effect. " if known else ""
             self._report(
-                f"{error}. {effect}. Unless a newer release wrote this node, delete it: the "
+                f"{error}. {effect}No run can start. Unless a newer release wrote this node, "
+                "delete it: the "
                 "leader will then restore the last valid map"
             )
             return None
@@ -84,9 +81,7 @@ class StoredMap:
         if not self._view.lost:
             self._report(None)
         elif document is None:
-            self._report(
-                "the coordinator lost the cluster map, which is still in use: was it wiped?"
-            )
+            self._report("the coordinator lost the cluster map in use: was it wiped?")
         else:
             self._report(
                 f"the coordinator rolled back to map {cluster_map.serial}: map {known} remains in "

@@ -78,12 +78,9 @@ class LeaderView:
 
 def available_shards(view: LeaderView) -> list[Member]:
     """Return the reachable, non-draining shards, sorted by name."""
-    members = [
-        peer.member for peer in view.present.values() if "shard" in peer.roles and not peer.leaving
-    ]
+    members = [p.member for p in view.present.values() if "shard" in p.roles and not p.leaving]
     return sorted(
-        (member for member in members if member.id not in view.unreachable),
-        key=lambda member: member.name,
+        (m for m in members if m.id not in view.unreachable), key=lambda member: member.name
     )
 
 

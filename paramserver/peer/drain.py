@@ -96,9 +96,7 @@ class Drain:
         except (ParamserverError, TimeoutError) as error:
             reason: str | None = str(error) or "the coordinator is unreachable"
         else:
-            reason = await self._wait_for(
-                lambda: not self._can_hand_off(), self._unreachable_coordinator
-            )
+            reason = await self._wait_for(lambda: not self._can_hand_off(), self._handoff_blocker)
         if reason is not None:
             log.warning("failed to hand off slices: %s", reason)
 
@@ -116,11 +114,8 @@ class Drain:
             if blocker is None:
                 last_seen = loop.time()
             if loop.time() > min(last_seen + LEAVE_TIMEOUT, deadline):
-                return (
-                    f"{blocker} is unreachable"
-                    if blocker
-                    else f"timed out after {self._recovery_timeout:g} s"
-                )
+                timed_out = f"timed out after {self._recovery_timeout:g} s"
+                return f"{blocker} is unreachable" if blocker else timed_out
         return None
 
     def _can_hand_off(self) -> bool:
@@ -162,16 +157,16 @@ class Drain:
                     spec = await self._runs.spec(run)
         driver = spec.driver if spec is not None else None
         reason = await self._wait_for(
-            lambda: self._is_over(run), lambda: self._unreachable_for_save(driver)
+            lambda: self._is_over(run), lambda: self._save_blocker(driver)
         )
         if reason is not None:
             log.warning("shutting down although run %s may not be saved: %s", run.name, reason)
 
-    async def _unreachable_coordinator(self) -> str | None:
+    async def _handoff_blocker(self) -> str | None:
         """Return "the coordinator" if this peer is disconnected from it, otherwise None."""
         return "the coordinator" if self._coordinator.state != "connected" else None
 
-    async def _unreachable_for_save(self, driver: tuple[str, int] | None) -> str | None:
+    async def _save_blocker(self, driver: tuple[str, int] | None) -> str | None:
         """Name the unreachable party that blocks saving the run: driver, coordinator or None.
 
         During a coordinator outage, a responsive driver can still save the run. If the run's driver

@@ -63,9 +63,7 @@ class RequestRouter:
         self.handlers: dict[type, Handler] = collect_handlers(self)
 
     def __repr__(self) -> str:
-        return (
-            f"<RequestRouter of {self._me}: {', '.join(kind.__name__ for kind in self.handlers)}>"
-        )
+        return f"<RequestRouter of {self._me}: {len(self.handlers)} handlers>"
 
     def add(self, handlers: Mapping[type, Handler]) -> None:
         """Register another component's handlers."""
@@ -140,18 +138,15 @@ class RequestRouter:
         leader would bounce it forever.
         """
         message = request.message
-        spec = (
-            parse_table_spec(message.name, message.spec)
-            if isinstance(message, CreateTable)
-            else None
-        )
+        name = message.name
+        spec = parse_table_spec(name, message.spec) if isinstance(message, CreateTable) else None
         if self._leader is not None and self._leader.leads:
             if isinstance(message, DropTable):
-                serial = await self._leader.drop_table(message.name, message.attempt)
+                serial = await self._leader.drop_table(name, message.attempt)
             else:
                 assert spec is not None
                 serial = await self._leader.create_table(
-                    message.name, spec, creation=message.creation, exist_ok=message.exist_ok
+                    name, spec, creation=message.creation, exist_ok=message.exist_ok
                 )
             return Response(TablesChanged(serial=serial))
         if self._coordinator is None:
@@ -160,8 +155,5 @@ class RequestRouter:
         forwarded = request.connection.remote.role == "peer"
         if leader is None or leader.name == self._me.name or forwarded:
             raise NotReady("the cluster currently has no leader: retry shortly")
-        return Response(
-            await self._pool.request(
-                leader.address, message, timeout=LONG_POLL_FRACTION * self._timeout
-            )
-        )
+        timeout = LONG_POLL_FRACTION * self._timeout
+        return Response(await self._pool.request(leader.address, message, timeout=timeout))

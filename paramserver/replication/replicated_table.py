@@ -30,11 +30,7 @@ class ReplicatedTable:
     """
 
     def __init__(
-        self,
-        name: str,
-        entry: TableEntry,
-        on_change: Callable[[str, Position], None],
-        clock: Clock,
+        self, name: str, entry: TableEntry, on_change: Callable[[str, Position], None], clock: Clock
     ) -> None:
         self.name = name
         self.attempt = entry.attempt
@@ -87,23 +83,21 @@ class ReplicatedTable:
 
     def commit_condition(self, slices: Sequence[Slice]) -> Callable[[], bool]:
         """Return a predicate that is True once the slices' current changes are committed."""
-        targets = [(slice_, self._primary_replica(slice_).replica.last_index) for slice_ in slices]
-        return lambda: all(
-            self._primary_replica(slice_).replica.commit_index >= index for slice_, index in targets
-        )
+        targets = [(slice_, self._primary(slice_).replica.last_index) for slice_ in slices]
+        return lambda: all(self._primary(s).replica.commit_index >= index for s, index in targets)
 
     def has_read_lease(self, slices: Sequence[Slice]) -> bool:
         """Return True if all slices hold a read lease, and start renewing leases that expire soon."""
         now, valid = self._clock(), True
         for slice_ in slices:
-            local = self._primary_replica(slice_)
+            local = self._primary(slice_)
             valid = local.replica.has_read_lease(now) and valid
             if local.replica.lease_needs_renewal(now):
                 local.replica.request_ack()
                 self._notify(local)
         return valid
 
-    def _primary_replica(self, slice_: Slice) -> SliceReplica:
+    def _primary(self, slice_: Slice) -> SliceReplica:
         local = self.slices.get(slice_.index)
         if local is None or local.primary is not slice_:
             raise Moved(
@@ -135,9 +129,7 @@ class ReplicatedTable:
                 )
             size = self._bounds[batch.slice + 1] - self._bounds[batch.slice]
             arrays = batch.arrays + (
-                sum(vector.included for vector in batch.vectors.vectors)
-                if batch.vectors is not None
-                else 0
+                sum(v.included for v in batch.vectors.vectors) if batch.vectors is not None else 0
             )
             result.append([body[start + i * size :][:size] for i in range(arrays)])
             start += size * arrays
@@ -171,10 +163,7 @@ class ReplicatedTable:
         is_new = batch.last_index > local.replica.last_index
         if batch.vectors is not None and batch.prev_index is not None and is_new:
             local.backup.vectors.check(batch.vectors)
-        replica, owned = (
-            local.replica,
-            arrays if shared else [copy_array(array) for array in arrays],
-        )
+        replica, owned = local.replica, arrays if shared else [*map(copy_array, arrays)]
         new = replica.receive(
             Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
         )
@@ -184,10 +173,8 @@ class ReplicatedTable:
         self._notify(local)
 
         def is_acked() -> bool:
-            if (
-                self.slices.get(batch.slice) is not local
-                or replica.position.chain_version != batch.chain_version
-            ):
+            reconfigured = replica.position.chain_version != batch.chain_version
+            if reconfigured or self.slices.get(batch.slice) is not local:
                 raise Moved(
                     f"the chain of slice {self.name}/{batch.slice} has changed", chain_version=-1
                 )

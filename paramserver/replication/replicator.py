@@ -187,9 +187,7 @@ class Replicator:
             if local.sends_to(stream.successor, stream.depth)
             and local.replica.needs_snapshot == stream.snapshots
         ]
-        batches = build_backup_batches(
-            [local for local in due if local.primary is None], self._clock()
-        )
+        batches = build_backup_batches([r for r in due if r.primary is None], self._clock())
         primaries = [local for local in due if local.primary is not None]
         table = self._store.tables.get(replicated.name)
         if table is not None and table.stopped is not None:
@@ -233,10 +231,8 @@ class Replicator:
                     groups.setdefault((status.joining, status.chain_version), []).append(
                         status.table
                     )
-            for (joining, chain_version), tables in groups.items():
-                await self._notify_leader(
-                    ReportCaughtUp(*self._me, *joining, chain_version, tables)
-                )
+            for (joining, version), tables in groups.items():
+                await self._notify_leader(ReportCaughtUp(*self._me, *joining, version, tables))
             await self._report_unreachable()
 
     async def _report_unreachable(self) -> None:
@@ -247,9 +243,8 @@ class Replicator:
             tables = [link.table for link in links]
             log.debug("cannot replicate to %s, tables %s", successor, tables)
             serial = self._view.map.serial
-            if await self._notify_leader(
-                ReportUnreachable(*self._me, *successor, serial, tables, snapshots)
-            ):
+            report = ReportUnreachable(*self._me, *successor, serial, tables, snapshots)
+            if await self._notify_leader(report):
                 for link in links:
                     self._monitor.reset(link)
 
@@ -275,15 +270,9 @@ class Replicator:
                 chain_version, _, successor, successor_joining, _ = replica.position
                 if successor is not None and successor_joining:
                     groups.setdefault((successor, chain_version), []).append(replica)
-            statuses += [
-                CatchUpStatus(
-                    joining,
-                    chain_version,
-                    name,
-                    all(local.successor_caught_up for local in replicas),
-                )
-                for (joining, chain_version), replicas in groups.items()
-            ]
+            for (joining, version), replicas in groups.items():
+                caught_up = all(replica.successor_caught_up for replica in replicas)
+                statuses.append(CatchUpStatus(joining, version, name, caught_up))
         return statuses
 
     # Receiving

@@ -100,14 +100,8 @@ class SliceReplica:
         slice_.replicated, slice_.vectors = True, backup.vectors
         if backup.arrays:
             weights, *state = backup.arrays
-            slice_.restore(
-                weights,
-                tuple(state),
-                backup.n,
-                backup.step,
-                previous=backup.previous,
-                shared=backup.shared,
-            )
+            n, step, previous = backup.n, backup.step, backup.previous
+            slice_.restore(weights, tuple(state), n, step, previous=previous, shared=backup.shared)
         for entry in backup.dedup.entries(0):
             dedup.apply_entry(entry, self.index)
 
@@ -118,9 +112,6 @@ class SliceReplica:
     def commit(self) -> None:
         """Make the newest weights visible to readers if all replicas have them."""
         slice_, replica = self.primary, self.replica
-        if (
-            slice_ is not None
-            and slice_.current is not None
-            and replica.commit_index == replica.last_index
-        ):
+        replicated = replica.commit_index == replica.last_index
+        if slice_ is not None and slice_.current is not None and replicated:
             slice_.commit(slice_.current)

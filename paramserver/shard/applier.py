@@ -185,11 +185,7 @@ class Applier:
     def _complete(self, queued: _QueuedWork, error: Exception | None = None) -> None:
         """Complete work and resolve its future, or schedule a retry if it is waiting for memory."""
         work, done = queued.work, queued.done
-        if (
-            error is not None
-            and work.retry_on_oom
-            and isinstance(error, OutOfMemory | HostOutOfMemory)
-        ):
+        if work.retry_on_oom and isinstance(error, OutOfMemory | HostOutOfMemory):
             if not queued.oom_logged:
                 log.warning("table %r is waiting for memory: %s", work.table.name, error)
             queued.oom_logged = True

@@ -18,8 +18,7 @@ def allocate(size: int) -> Floats:
         return aligned(size)
     except MemoryError as error:
         raise OutOfMemory(
-            f"this peer cannot allocate {size * 4} more bytes: start another shard to spread the "
-            "slices"
+            f"this peer cannot allocate {size * 4} more bytes: start another shard to spread the slices"
         ) from error
 
 

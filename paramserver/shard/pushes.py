@@ -118,9 +118,7 @@ class PushWork(Work):
         for slice_, snapshot in self._snapshots:
             snapshot.n, snapshot.done = slice_.n, True
         if self.table.replication is not None:
-            self.table.replication.record(
-                [change.slice for change in self._changes], self._dedup_entry()
-            )
+            self.table.replication.record([c.slice for c in self._changes], self._dedup_entry())
 
     def _dedup_entry(self) -> DedupEntry | None:
         """Return the entry by which backups recognize retries of this push, if they need one."""
@@ -140,9 +138,7 @@ class SequencedPush(PushWork):
     def _check(self, slices: Sequence[Slice]) -> PushState:
         push, table = self._message, self.table
         if table.has_steps:
-            raise Rejected(
-                f"table {table.name!r} uses BSP: call push_microbatch() instead of push()"
-            )
+            raise Rejected(f"table {table.name!r} uses BSP: call push_microbatch() instead")
         return table.dedup.check(
             self.worker, push.sequence, push.acknowledged_below, first=push.first
         )
@@ -210,8 +206,7 @@ class MicrobatchPush(PushWork):
             )
         if push.microbatch >= table.spec.microbatches:
             raise BadMessage(
-                f"microbatch {push.microbatch} is out of range: a step has "
-                f"{table.spec.microbatches}"
+                f"microbatch {push.microbatch} is out of range: a step has {table.spec.microbatches}"
             )
         for slice_ in slices:
             if push.step > slice_.step:
@@ -256,15 +251,8 @@ class MicrobatchPush(PushWork):
         for slice_, out in self._closing:
             microbatches = slice_.microbatches
             assert microbatches.total is not None
-            changes.append(
-                Change(
-                    slice_,
-                    microbatches.total,
-                    1 / max(microbatches.examples, 1),
-                    microbatches.norm,
-                    out,
-                )
-            )
+            scale = 1 / max(microbatches.examples, 1)
+            changes.append(Change(slice_, microbatches.total, scale, microbatches.norm, out))
         return self._sums, changes
 
     def finish(self, job: Job) -> None:

@@ -89,12 +89,8 @@ class Shard:
         for name, entry in cluster_map.tables.items():
             indices = assigned.get(name, [])
             if indices:
-                self._store.assign(
-                    name,
-                    entry.spec,
-                    entry.attempt,
-                    [SliceRef(i, entry.chain_versions[i]) for i in indices],
-                )
+                refs = [SliceRef(i, entry.chain_versions[i]) for i in indices]
+                self._store.assign(name, entry.spec, entry.attempt, refs)
         for name in set(self._store.tables) - set(assigned):
             self._store.drop(name)
         self._applier.published.notify()
@@ -119,9 +115,9 @@ class Shard:
         self, table: ShardTable, ready: Callable[[], bool], reply: Responder
     ) -> HandlerResult:
         """Reply synchronously if ``ready()`` is True, otherwise after a long poll."""
-        return reply(True) if ready() else self._wait_and_reply(table, ready, reply)
+        return reply(True) if ready() else self._long_poll(table, ready, reply)
 
-    async def _wait_and_reply(
+    async def _long_poll(
         self, table: ShardTable, ready: Callable[[], bool], reply: Responder
     ) -> Response:
         """Wait for ``ready()`` up to the long-poll timeout, then reply either way.
@@ -136,7 +132,7 @@ class Shard:
             table.raise_if_stopped()
         return await await_response(reply(is_ready))
 
-    def _reply_when_committed(
+    def _after_commit(
         self, table: ShardTable, slices: Sequence[Slice], reply: Callable[[], Response]
     ) -> HandlerResult:
         """Reply once the slices' current changes are committed on all replicas."""
@@ -167,9 +163,7 @@ class Shard:
 
         return self._reply_when(
             table,
-            lambda: all(
-                slice_.committed is not None and slice_.committed.step >= step for slice_ in slices
-            ),
+            lambda: all(s.committed is not None and s.committed.step >= step for s in slices),
             reply,
         )
 
@@ -199,11 +193,9 @@ class Shard:
                 return self._applied(push, slices, done)
             return self._applied_later(push, slices, done)
         if not push.in_flight_mask:
-            return self._reply_when_committed(
-                table, slices, lambda: _push_reply(push, committed=True)
-            )
+            return self._after_commit(table, slices, lambda: _push_reply(push, committed=True))
         # An earlier attempt is in flight. Once it ends, this retry is either a duplicate or new.
-        return self._wait_and_reply(
+        return self._long_poll(
             table,
             push.original_finished,
             lambda ended: self._push(request) if ended else _push_reply(push, committed=False),
@@ -221,7 +213,7 @@ class Shard:
         # Raising the future's own error would form a reference cycle through this frame.
         if isinstance(error := done.exception(), ParamserverError):
             raise self._rejection(str(error)) if isinstance(error, NonFinite) else error.copy()
-        return self._reply_when_committed(
+        return self._after_commit(
             push.table, slices, lambda: _push_reply(push, committed=not push.in_flight_mask)
         )
 
@@ -264,8 +256,7 @@ class Shard:
         return self._reply_when(
             table,
             lambda: all(
-                slice_.committed is not None and slice_.committed.step > message.step
-                for slice_ in slices
+                s.committed is not None and s.committed.step > message.step for s in slices
             ),
             lambda closed: _push_reply(
                 push,
@@ -282,11 +273,9 @@ class Shard:
     def _initialize(self, request: Request[Initialize]) -> HandlerResult:
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
-        initialized = snapshots.initialize(table, slices, self._body(request, slices))
+        count = snapshots.initialize(table, slices, self._body(request, slices))
         self._applier.published.notify()
-        return self._reply_when_committed(
-            table, slices, lambda: Response(InitializeReply(initialized=initialized))
-        )
+        return self._after_commit(table, slices, lambda: Response(InitializeReply(count)))
 
     # Vectors
 
@@ -299,11 +288,9 @@ class Shard:
         await self._applier.submit(work, request.keep().release)
 
         def reply() -> Response:
-            return Response(
-                ComputeReply(work.dots), [array.data.cast("B") for array in work.output]
-            )
+            return Response(ComputeReply(work.dots), [a.data.cast("B") for a in work.output])
 
-        return await await_response(self._reply_when_committed(table, slices, reply))
+        return await await_response(self._after_commit(table, slices, reply))
 
     # Checkpoints
 
@@ -316,10 +303,10 @@ class Shard:
         try:
             if work.has_job:
                 self._applier.submit(work)  # not awaited: it may queue behind a stalled step
-            return await self._wait_and_reply(
+            return await self._long_poll(
                 table,
                 lambda: all(snapshot.done for snapshot in pending),
-                lambda ready: self._reply_when_committed(
+                lambda ready: self._after_commit(
                     table, slices, lambda: _capture_reply(pending if ready else (), ready=ready)
                 ),
             )
@@ -338,11 +325,9 @@ class Shard:
                 f"{len(slices)} slices of {size} elements with {arrays - 1} states"
             )
         values = np.frombuffer(request.body, dtype=np.float32).reshape(arrays, size)
-        initialized = snapshots.restore(table, slices, values, message.versions)
+        count = snapshots.restore(table, slices, values, message.versions)
         self._applier.published.notify()
-        return self._reply_when_committed(
-            table, slices, lambda: Response(InitializeReply(initialized=initialized))
-        )
+        return self._after_commit(table, slices, lambda: Response(InitializeReply(count)))
 
     @handles(Evict)
     def _evict(self, request: Request[Evict]) -> HandlerResult:
@@ -354,9 +339,7 @@ class Shard:
         if table.replication is not None and is_new:
             entry = DedupEntry(message.worker, message.incarnation, EVICTED, 0)
             table.replication.record(slices, entry)
-        return self._reply_when_committed(
-            table, slices, lambda: Response(EvictReply(highest=highest))
-        )
+        return self._after_commit(table, slices, lambda: Response(EvictReply(highest)))
 
 
 def _pull_reply(slices: Sequence[Slice], step: int | None, *, ready: bool) -> Response:
@@ -375,9 +358,7 @@ def _pin(
         for slice_, version in pinned:
             slice_.unpin(version)
 
-    versions = [
-        SliceVersion(slice_.chain_version, version.n, version.step) for slice_, version in pinned
-    ]
+    versions = [SliceVersion(s.chain_version, v.n, v.step) for s, v in pinned]
     return versions, [version.array.data.cast("B") for _, version in pinned], unpin
 
 
@@ -397,7 +378,4 @@ def _capture_reply(snapshots: Sequence[SliceSnapshot], *, ready: bool) -> Respon
     """Build a reply with the weights of all slices, followed by each optimizer state array."""
     arrays = zip(*(snapshot.arrays for snapshot in snapshots), strict=True)
     body = [array.data.cast("B") for group in arrays for array in group]
-    return Response(
-        CaptureReply(ready, [CapturedVersion(snapshot.n, snapshot.step) for snapshot in snapshots]),
-        body,
-    )
+    return Response(CaptureReply(ready, [CapturedVersion(s.n, s.step) for s in snapshots]), body)

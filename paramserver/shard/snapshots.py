@@ -34,9 +34,7 @@ class SnapshotWork(Work):
             table.require_steps()
         for slice_ in slices:
             if step is not None and slice_.closed_steps > step:
-                raise Rejected(
-                    f"slice {slice_.name} is at step {slice_.closed_steps}, past step {step}"
-                )
+                raise Rejected(f"slice {slice_.name} is at step {slice_.closed_steps}, past {step}")
         self.snapshots = [
             SliceSnapshot(
                 slice_.closed_steps if step is None else step,
@@ -65,9 +63,7 @@ class SnapshotWork(Work):
 
     def prepare(self) -> Job:
         """Return the job that copies the slices that are already at the step."""
-        return Job(
-            [op for slice_, snapshot in self._immediate for op in slice_.snapshot_ops(snapshot)]
-        )
+        return Job([op for s, snapshot in self._immediate for op in s.snapshot_ops(snapshot)])
 
     def finish(self, job: Job) -> None:
         """Mark the copied snapshots as done."""
@@ -98,13 +94,10 @@ def restore(
     """
     table.raise_if_stopped()
     if len({step for _, step in versions}) > 1:
-        raise BadMessage(
-            f"cannot restore table {table.name!r}: the slices are from different steps"
-        )
+        raise BadMessage(f"cannot restore table {table.name!r}: slices from different steps")
     if not all(map(is_finite, values)):
         raise NonFinite(
-            f"cannot load table {table.name!r}: the weights or optimizer state contain NaN or "
-            "infinity"
+            f"cannot load table {table.name!r}: the weights or optimizer state contain NaN or infinity"
         )
     restored: list[tuple[Slice, list[Floats], int, int]] = []
     start = 0

@@ -66,13 +66,10 @@ class SliceStore:
             slice_ = table.slices.get(index)
             if slice_ is None or slice_.chain_version != chain_version:
                 state = (
-                    "not on this shard"
-                    if slice_ is None
-                    else f"at chain version {slice_.chain_version}"
+                    f"at chain version {slice_.chain_version}" if slice_ else "not on this shard"
                 )
                 raise Moved(
-                    f"slice {table.name}/{index} is {state}; the request has version "
-                    f"{chain_version}",
+                    f"slice {table.name}/{index} is {state}; the request has version {chain_version}",
                     table=table.name,
                     index=index,
                     chain_version=slice_.chain_version if slice_ is not None else -1,

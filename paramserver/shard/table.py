@@ -116,10 +116,7 @@ class ShardTable:
     def require_steps(self) -> None:
         """Raise `Rejected` unless this is a BSP table."""
         if not self.has_steps:
-            raise Rejected(
-                f"table {self.name!r} uses {self.spec.consistency.upper()} and has no steps: omit "
-                "the step"
-            )
+            raise Rejected(f"table {self.name!r} is not BSP and has no steps: omit the step")
 
 
 def record_vectors(table: ShardTable, slice_: Slice) -> None:

@@ -113,9 +113,7 @@ class ComputeWork(Work):
     def _require_gradient(self, slice_: Slice) -> None:
         """Raise `NotReady` if the slice's step is still open, `Rejected` if the table has no solver."""
         if self.table.spec.combine != "solver":
-            raise Rejected(
-                f"table {self.table.name!r} stores no gradient: only runs with a solver do"
-            )
+            raise Rejected(f"table {self.table.name!r} stores no gradient: it has no solver")
         if slice_.vectors.closed_steps <= slice_.step:
             raise NotReady(f"step {slice_.step} of slice {slice_.name} is still open: retry")
 

@@ -77,9 +77,7 @@ class Vectors:
             raise Rejected("a newer client has opened this table's vectors; only one may use them")
         if owner > self.owner:
             self.owner, self.last_request = owner, 0
-            self._vectors = {
-                number: vector for number, vector in self._vectors.items() if number == GRADIENT
-            }
+            self._vectors = {i: v for i, v in self._vectors.items() if i == GRADIENT}
 
     def is_new(self, request: int) -> bool:
         """Return True for the owner's next request, and False for a retry of its last request.
@@ -90,14 +88,10 @@ class Vectors:
         """
         if request < self.last_request:
             raise StaleSequence(
-                f"vector request {request} is a stale retry: the last request was "
-                f"{self.last_request}"
+                f"vector request {request} is stale: the last was {self.last_request}"
             )
         if request > self.last_request + 1:
-            raise Rejected(
-                f"vector request {request} is out of order: the last request was "
-                f"{self.last_request}"
-            )
+            raise Rejected(f"vector request {request} is out of order, after {self.last_request}")
         return request > self.last_request
 
     def apply(self, request: int, drop: Iterable[int], created: Mapping[int, Floats]) -> None:
@@ -131,11 +125,7 @@ class Vectors:
 
     def check(self, state: VectorsState) -> None:
         """Raise `Rejected` if ``state`` lists a vector that is neither included nor stored here."""
-        missing = [
-            vector.vector
-            for vector in state.vectors
-            if not vector.included and vector.vector not in self
-        ]
+        missing = [v.vector for v in state.vectors if not v.included and v.vector not in self]
         if missing:
             raise Rejected(f"vectors {missing} are neither in the batch nor on this replica")
 

@@ -174,7 +174,7 @@ def quadratic_grad(x: Doubles) -> Doubles:
 
 
 @pytest.mark.parametrize(
-    ("function", "slope", "method", "size"),
+    ("function", "grad", "method", "size"),
     [
         # Conjugate gradient only reaches 1e-4 here: it needs more precision than float32.
         (rosen, rosen_der, Lbfgs(), 10),

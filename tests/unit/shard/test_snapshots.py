@@ -25,7 +25,7 @@ def test_averaged_table_is_captured_at_the_start_of_the_step() -> None:
     assert all(copy.done and (copy.arrays[0] == 2).all() for copy in work.snapshots)
     assert [copy.n for copy in work.snapshots] == [1, 1, 1]
     assert (shard.weights() == 3).all()
-    with pytest.raises(Rejected, match="is at step 2, past step 1"):
+    with pytest.raises(Rejected, match="is at step 2, past 1"):
         SnapshotWork(shard.table, shard.slices, 1)
 
 
@@ -44,7 +44,7 @@ def test_asp_table_is_captured_immediately() -> None:
     work = SnapshotWork(shard.table, shard.slices, None)
     shard.run(work)
     assert [(copy.n, copy.step, len(copy.arrays)) for copy in work.snapshots] == [(1, 0, 2)] * 3
-    with pytest.raises(Rejected, match=r"uses ASP and has no steps: omit the step"):
+    with pytest.raises(Rejected, match=r"is not BSP and has no steps: omit the step"):
         SnapshotWork(shard.table, shard.slices, 3)
 
 

@@ -69,7 +69,7 @@ def test_retried_request_is_idempotent() -> None:
     assert (shard.weights() == 1.5).all()
     with pytest.raises(StaleSequence):
         compute_work(shard, 1, (4, {})).prepare()
-    with pytest.raises(Rejected, match="request 4 is out of order: the last request was 2"):
+    with pytest.raises(Rejected, match="request 4 is out of order, after 2"):
         compute_work(shard, 4).prepare()
 
 
