@@ -136,7 +136,7 @@ def test_incompatible_layers_are_rejected() -> None:
     after_dense = [{"units": 3}, {"type": "max_pool2d", "kernel_size": 2}, {}]
     with pytest.raises(ModelError, match=r"model\.layers\.1: .* put it before the dense layers"):
         build_model(after_dense)
-    with pytest.raises(ModelError, match=r"model\.layers\.0: a window of 11 x 11 does not fit"):
+    with pytest.raises(ModelError, match=r"model\.layers\.0: a window of 11 x 11 is larger than"):
         build_model([{"type": "conv2d", "filters": 1, "kernel_size": 11}, {}])
 
 
