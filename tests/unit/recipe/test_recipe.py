@@ -59,8 +59,8 @@ def test_recipe_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_an_unknown_recipe_lists_the_names() -> None:
     assert error_lines("mnits") == [
-        f"unknown recipe 'mnits' (did you mean mnist?): use {', '.join(bundled_recipes())}, or the path of a "
-        ".toml or .json file"
+        f"unknown recipe 'mnits' (did you mean mnist?): use {', '.join(bundled_recipes())}, or "
+        "the path of a .toml or .json file"
     ]
     assert error_lines("none.toml") == ["none.toml: no such file"]
     assert error_lines("some/folder") == ["some/folder: no such file"]
@@ -92,7 +92,8 @@ def test_run_directory_is_rejected_with_hint(
 
 
 def test_unknown_home_directory_is_rejected(tmp_path: Path) -> None:
-    message = "~nobody-of-this-name/x.csv: cannot expand ~, the home directory is unknown: use an absolute path"
+    reason = "cannot expand ~, the home directory is unknown: use an absolute path"
+    message = f"~nobody-of-this-name/x.csv: {reason}"
     path = tmp_path / "own.toml"
     path.write_text(RECIPE_TOML.replace("rows.csv", "~nobody-of-this-name/x.csv"))
     assert error_lines(path) == [f"{path}: data.path: {message}"]
