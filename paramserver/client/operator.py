@@ -79,7 +79,7 @@ class Operator(Client):
             if latest["number"] >= requested.number:
                 if latest["error"] is not None:
                     raise NotReady(latest["error"])
-                return str(latest["folder"])
+                return str(latest["directory"])
             if status.state["phase"] == "finished":
                 raise _run_ended_error(run)
             if status.driver_silent:

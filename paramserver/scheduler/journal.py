@@ -15,6 +15,7 @@ from pydantic import AfterValidator
 
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.run_document import (
+    CheckpointEvent,
     EpochEnd,
     JournalEntry,
     JournalEvent,
@@ -26,7 +27,7 @@ from paramserver.wire.messages.run_document import (
 T = TypeVar("T")
 
 MAX_EVENTS = 64
-"""Events retained in each of the journal's three queues."""
+"""Events retained in each of the journal's queues."""
 
 WORKER_MESSAGES = {
     "preparing": "is preparing",
@@ -46,7 +47,7 @@ Recent = Annotated[deque[T], AfterValidator(_bounded)]
 class Journal:
     """The most recent events of one attempt of a run.
 
-    Epochs, validations and notices are bounded separately, so a series of short epochs does not
+    Epochs, validations, checkpoints and notices are bounded separately, so periodic events do not
     displace the record of an eviction.
 
     Attributes:
@@ -58,6 +59,7 @@ class Journal:
     last_seq: int = 0
     epochs: Recent[EpochEnd] = field(default_factory=_bounded)
     validations: Recent[ValidationEnd] = field(default_factory=_bounded)
+    checkpoints: Recent[CheckpointEvent] = field(default_factory=_bounded)
     notices: Recent[Notice] = field(default_factory=_bounded)
 
     def stamp(self, now: float) -> JournalEntry:
@@ -83,7 +85,7 @@ class Journal:
     def record_checkpoint(self, path: str | None, error: str | None, now: float) -> None:
         """Record that a checkpoint was written to directory `path`, or failed with `error`."""
         message = f"checkpoint saved to {path}" if error is None else f"checkpoint failed: {error}"
-        self.notices.append(
+        self.checkpoints.append(
             {
                 **self.stamp(now),
                 "kind": "checkpoint",
@@ -102,5 +104,10 @@ class Journal:
 
     def dump(self) -> list[JournalEvent]:
         """Return the retained events, ordered by sequence number."""
-        events: list[JournalEvent] = [*self.epochs, *self.validations, *self.notices]
+        events: list[JournalEvent] = [
+            *self.epochs,
+            *self.validations,
+            *self.checkpoints,
+            *self.notices,
+        ]
         return sorted(events, key=lambda event: event["seq"])

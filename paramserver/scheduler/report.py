@@ -38,7 +38,7 @@ class RunSummary(BaseModel):
 def build_directive(run: Run, now: float) -> Directive:
     """Return the actions that the run currently needs from its driver, with the run's status."""
     pass_id, last = run.evaluations.pending_best, run.early_stopping.history.last
-    saved, requested = run.checkpoints.number, run.checkpoints.asked
+    saved, requested = run.checkpoints.number, run.checkpoints.requested
     return Directive(
         serial=run.serial,
         attempt=run.spec.attempt,

@@ -207,23 +207,23 @@ class Checkpoints:
     """The latest requested checkpoint and the latest outcome.
 
     Attributes:
-        asked: Number of the latest checkpoint that an operator requested.
+        requested: Number of the latest checkpoint that an operator requested.
         number: Number of the latest checkpoint that the driver attempted.
-        folder: Directory of the latest successful checkpoint.
+        directory: Directory of the latest successful checkpoint.
         error: Why checkpoint `number` failed, or None.
     """
 
-    asked: int = 0
+    requested: int = 0
     number: int = 0
-    folder: str | None = None
+    directory: str | None = None
     error: str | None = None
 
     def request(self) -> int:
         """Request a checkpoint, and return the lowest checkpoint number that satisfies the request."""
-        self.asked = self.number + 1
-        return self.asked
+        self.requested = self.number + 1
+        return self.requested
 
-    def record(self, number: int, folder: str | None, error: str | None) -> None:
-        """Record that checkpoint `number` was written to `folder` or failed with `error`."""
+    def record(self, number: int, directory: str | None, error: str | None) -> None:
+        """Record that checkpoint `number` was written to `directory` or failed with `error`."""
         self.number, self.error = number, error
-        self.folder = folder if folder is not None else self.folder
+        self.directory = directory if directory is not None else self.directory

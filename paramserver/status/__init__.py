@@ -35,7 +35,7 @@ any other key being missing or null.
 - ``last_run``: between runs, the final ``run`` of the previous one, plus ``ended`` in Unix seconds.
 
 The size of a run's document is bounded. Each curve has at most 128 points, each a mean over its
-examples. ``events`` holds the last 64 epochs, 64 validations and 64 other events.
+examples. ``events`` holds the last 64 each of epochs, validations, checkpoints and other events.
 
 JSON cannot represent NaN or infinity, so these are null in the document; metrics preserve them.
 """

@@ -64,4 +64,4 @@ async def test_workers_that_count_nothing_leave_a_result_without_metrics(
     result, _ = await train(recipe_of(train__epochs=1), tmp_path, shards=1, workers=1)
     assert (result.status, list(result.metrics)) == ("done", ["loss", "accuracy"])
     assert result.accuracy is not None
-    assert "no metrics: nothing was counted from test example 0 on" in caplog.text
+    assert "could not compute detailed test metrics" in caplog.text

@@ -58,7 +58,7 @@ async def test_a_run_out_of_reach_ends_a_timeout_after_it_was_to_stop(tmp_path: 
 
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         assert spec.recovery_timeout == 60
-        with pytest.raises(TryAgain, match="a peer that it needs did not answer within 1 s"):
+        with pytest.raises(TryAgain, match="a peer did not respond within 1 s"):
             async with asyncio.timeout(20):
                 await running.train(plan, spec, tmp_path, note, drivers.append)
 
@@ -88,5 +88,5 @@ async def test_a_run_that_lacks_a_shard_and_the_coordinator_ends(
         await asyncio.gather(host._listener.close(0.1), dead._listener.close(0.1))
         if stopped:
             drivers[0].stop("enough")
-        with pytest.raises(TryAgain, match="did not answer" if stopped else dead.me.name):
+        with pytest.raises(TryAgain, match="did not respond" if stopped else dead.me.name):
             await asyncio.wait_for(training, 10.0)

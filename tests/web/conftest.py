@@ -180,6 +180,7 @@ def document() -> dict[str, Any]:
                 {"elapsed": 0.1, "message": "peer-0 joined"},
                 {"elapsed": 0.8, "message": "training started"},
                 {"elapsed": 2.0, "kind": "epoch"},
+                {"elapsed": 3.0, "kind": "checkpoint", "message": "saved", "error": None},
                 {"elapsed": 75.2, "message": "peer-10 was evicted: no heartbeat for 7.1 s"},
             ],
         },

@@ -188,8 +188,11 @@ function renderWorkers(run, status) {
   );
 }
 
+// Epochs, validations and successful checkpoints are routine, and are shown elsewhere on the page.
+const isNotable = (event) => event.message && (event.kind !== "checkpoint" || event.error);
+
 function renderEvents(run) {
-  const events = list(run.events).map(map).filter((event) => event.message).reverse();
+  const events = list(run.events).map(map).filter(isNotable).reverse();
   show(byId("events-section"), events.length > 0);
   events.forEach((event, index) => {
     const entry = child(byId("events"), index, "li");
@@ -212,7 +215,7 @@ function renderDetails(run) {
     ["Staleness", isNumber(staleness.mean) ? `mean ${mean(staleness.mean)} steps, max ${count(staleness.max)}` : DASH],
     ["Pushes", `${count(pushes.applied)}, ${count(pushes.duplicate)} duplicate, ${count(pushes.rejected)} rejected`],
     ["Attempt", count(run.attempt)],
-    ["Last checkpoint", text(saved.error ?? saved.folder)],
+    ["Last checkpoint", text(saved.error ?? saved.directory)],
     ["Directory", text(run.output)],
   ]);
 }

@@ -99,9 +99,9 @@ class BatchSizeEvent(JournalEntry):
     batch_size: int
 
 
-Notice = WorkerEvent | PhaseEvent | CheckpointEvent | BatchSizeEvent
-"""The events that have a human-readable ``message``; the status page lists them."""
-JournalEvent = EpochEnd | ValidationEnd | Notice
+Notice = WorkerEvent | PhaseEvent | BatchSizeEvent
+"""The events that are not periodic; the status page lists their messages."""
+JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | Notice
 
 
 class Validation(TypedDict):
@@ -146,9 +146,9 @@ class CurveDocument(TypedDict):
 class CheckpointDocument(TypedDict):
     """The last requested and the last completed checkpoint of a run, and its directory or error."""
 
-    asked: int
+    requested: int
     number: int
-    folder: str | None
+    directory: str | None
     error: str | None
 
 

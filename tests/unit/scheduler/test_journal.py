@@ -27,26 +27,27 @@ def test_journal_keeps_the_most_recent_events() -> None:
     assert (events[0]["elapsed"], events[0]["message"]) == (5.0, "w5 joined")
 
 
-def test_short_epochs_do_not_displace_notices() -> None:
+def test_periodic_events_do_not_displace_notices() -> None:
     run = Run(spec(examples=16, epochs=2 * MAX_EVENTS, validation_examples=4), 0.0)
     start_run(run, A)
-    apply_event(run, CheckpointDone("run", 1, "here", None), 0.0)
-    apply_event(run, CheckpointDone("run", 2, None, "disk full"), 0.0)
     apply_event(run, SetBatchSize("run", 8), 0.0)
+    for number in range(MAX_EVENTS):
+        apply_event(run, CheckpointDone("run", number, "here", None), 0.0)
+    apply_event(run, CheckpointDone("run", MAX_EVENTS, None, "disk full"), 0.0)
     while not run.finished:
         apply_event(run, report(A, **results_for(request_work(run, A, 0.0))), 0.0)
         if run.evaluations.pending_best is not None:
             run.best_model_saved(run.evaluations.pending_best, 0.0)
     assert messages(run)[3:] == [
-        "checkpoint saved to here",
-        "checkpoint failed: disk full",
         "batch size changed to 8",
         "evaluating on the test data",
         "run done",
     ]
+    *_, saved, failed = run.journal.checkpoints
+    assert (saved["directory"], failed["message"]) == ("here", "checkpoint failed: disk full")
     events = TypeAdapter(list[JournalEvent]).validate_python(describe(run, 0.0)["events"])
     assert [event["kind"] for event in events[-4:]] == ["epoch", "validation", "phase", "phase"]
-    assert len(events) == 2 * MAX_EVENTS + 8
+    assert len(events) == 3 * MAX_EVENTS + 6
 
 
 def test_worker_state_changes_are_recorded_once() -> None:

@@ -58,7 +58,7 @@ from tests.harness.runs import report, results_for, spec
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "493098aa8dc6decc76615c4f0a757de7898c6eaa540420c591ba56b74c8c82f7"
+STATES = 9, "df100da6e866ef2074719677a7d72f86cdc49fb28b87dd2d98922bbc4711ffda"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
