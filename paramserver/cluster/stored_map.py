@@ -73,8 +73,7 @@ class StoredMap:
             effect = f"Map {known} remains in effect. " if known else ""
             self._report(
                 f"{error}. {effect}No run can start. Unless a newer release wrote this node, "
-                "delete it: the "
-                "leader will then restore the last valid map"
+                "delete it: the leader will then restore the last valid map"
             )
             return None
         self._view.lost = cluster_map.serial < known

@@ -50,8 +50,8 @@ async def test_a_run_under_way_is_brought_to_its_end(
         spare = Peer(CONFIG, new_identity("spare"), SECRET, join=host.address)
         spare_runs = spare.running()
         await spare_runs.__aenter__()
-    monkeypatch.setattr(spare.runs, "ask", ask)
-    under_way = RunEntry(name="r", attempt=1, chain=(0,), epoch=1)
+    monkeypatch.setattr(spare.runs, "fetch_summary", ask)
+    under_way = RunEntry(name="r", attempt=1, chain=(0,), chain_version=1)
     spare.view.map = spare.view.map.model_copy(update={"run": under_way})
     try:
         with pytest.raises(TryAgain):

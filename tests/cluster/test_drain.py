@@ -181,7 +181,7 @@ async def test_a_worker_does_not_wait_for_a_scheduler_that_does_not_answer(
             await running.peers[1].drain()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-    assert "the scheduler does not answer" in caplog.text
+    assert "the scheduler is unreachable" in caplog.text
 
 
 async def test_a_peer_gives_the_run_away_and_its_worker_leaves_in_good_order(

@@ -134,7 +134,9 @@ async def test_a_failed_update_quarantines_its_table_and_no_other(
     monkeypatch.setattr(OptimizerRunner, "apply", apply)
     bad, good = await bench.table("bad", Optimizer(name="adagrad")), await bench.table("good")
     for _ in range(2):
-        with pytest.raises(Quarantined, match="'bad' is quarantined, .* a fault that nobody"):
+        with pytest.raises(
+            Quarantined, match="'bad' is quarantined because .* a fault that nobody"
+        ):
             await bad.push(ONE)
         await good.push(ONE)
     assert (await good.pull() == -2).all()

@@ -122,7 +122,7 @@ async def test_training_goes_on_while_the_map_is_spoilt(
             (with_value({}), "serial: missing"),
             (with_value({**value, "serial": 1 << 70}), "serial: must be at most"),
             (with_value({**value, "tables": {"x": None}}), "tables.x: must be a table of keys"),
-            (with_value({**value, "run": gone}), "the run has a chain (9,) of 2 members"),
+            (with_value({**value, "run": gone}), "the run has an invalid chain (9,) for 2 members"),
         ]:
             await store.set(f"{BASE}/map", data, ANY)
             await until(lambda why=why: all(why in faults(one).get("map", "") for one in peers))  # type: ignore[misc]
