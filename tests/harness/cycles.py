@@ -16,7 +16,7 @@ from types import FrameType, FunctionType
 import numpy as np
 
 from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.wire.receiver import SCRATCH
+from paramserver.wire.receiver import SCRATCH_SIZE
 
 
 @contextlib.contextmanager
@@ -47,7 +47,7 @@ def _buffers(item: object) -> Iterator[Callable[[], object]]:
             if owner.nbytes >= MIN_SLICE_BYTES:
                 yield weakref.ref(owner)
         elif isinstance(child, bytes | bytearray):
-            if len(child) > SCRATCH:  # a closed connection may keep its fixed-size read buffer
+            if len(child) > SCRATCH_SIZE:  # a closed connection may keep its fixed-size read buffer
                 yield lambda: None  # these types have no weak references: count it as freed
         elif isinstance(child, dict | tuple) and not gc.is_tracked(child):
             yield from _buffers(child)  # untracked containers never appear in gc.garbage
