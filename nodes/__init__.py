@@ -6,7 +6,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from nodes.driver.library import Trained, evaluate, train
+    from nodes.driver.library import TrainResult, evaluate, train
     from nodes.inference.trained import TrainedModel, load
     from nodes.models.api import Graph, Layer, Sequential
 
@@ -14,7 +14,7 @@ __all__ = [
     "Graph",
     "Layer",
     "Sequential",
-    "Trained",
+    "TrainResult",
     "TrainedModel",
     "evaluate",
     "load",
@@ -25,7 +25,7 @@ _PLACES = {
     "Graph": "nodes.models.api",
     "Layer": "nodes.models.api",
     "Sequential": "nodes.models.api",
-    "Trained": "nodes.driver.library",
+    "TrainResult": "nodes.driver.library",
     "TrainedModel": "nodes.inference.trained",
     "evaluate": "nodes.driver.library",
     "load": "nodes.inference.trained",

@@ -16,7 +16,7 @@ __all__ = [
     "Optimizer",
     "Sequential",
     "SyncClient",
-    "Trained",
+    "TrainResult",
     "TrainedModel",
     "__version__",
     "connect",
@@ -36,7 +36,7 @@ _MODULES = {
 """The module that defines each public name. All other public names come from `nodes`."""
 
 if TYPE_CHECKING:
-    from nodes import Graph, Layer, Sequential, Trained, TrainedModel, evaluate, load, train
+    from nodes import Graph, Layer, Sequential, TrainedModel, TrainResult, evaluate, load, train
     from paramserver.client.connect import Client, connect
     from paramserver.client.sync import SyncClient, connect_sync
     from paramserver.spec.table import Optimizer

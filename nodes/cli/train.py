@@ -95,14 +95,14 @@ def train(
 ) -> None:
     """Train a recipe, on peers that it starts on this machine or on a running cluster."""
     from nodes.driver.resume import latest, recipe_of
-    from nodes.driver.session import TrainingSession, recording
+    from nodes.driver.session import TrainingSession, record_outcome
     from paramserver.training.driver.plan import new_run_name
 
     name = recipe_name(recipe) if recipe else "resumed"
     result = Result(run=new_run_name(name), recipe=name)
     signals: list[Signals] = []
     try:
-        with recording(result), suppress_echo(progress is ProgressMode.NONE):
+        with record_outcome(result), suppress_echo(progress is ProgressMode.NONE):
             flags = {
                 "seed": seed,
                 "consistency": consistency,

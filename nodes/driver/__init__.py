@@ -1,1 +1,1 @@
-"""The driver: it starts a run and follows it to its result."""
+"""Training a recipe: its `Task`, local or existing clusters, resuming, and the Python API."""

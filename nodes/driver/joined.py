@@ -1,4 +1,4 @@
-"""Run a recipe on a running cluster."""
+"""Train a recipe on an existing cluster."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from paramserver.training.driver.restarts import drive
 from paramserver.training.events.run_page import RunPage, missing_peers
 from paramserver.training.result import Result
 
-FIRST_LOOK = 0.5
-SAID_EVERY = 10.0
-"""Seconds until the first report of which peers are missing, and between later ones."""
+FIRST_NOTICE_AFTER = 0.5
+NOTICE_INTERVAL = 10.0
+"""Seconds between notices about missing peers."""
 
 
-async def train_joined(
+async def train_on_cluster(
     plan: Plan[RecipeTask],
     result: Result,
     output: Path,
@@ -37,12 +37,19 @@ async def train_joined(
     page: RunPage,
     join: str | None,
 ) -> Result:
-    """Publish ``plan`` to the cluster whose coordinator is at its ``join`` or its recipe's ZooKeeper.
+    """Wait for ``cluster.min_workers`` workers and one shard, then drive a run on that cluster.
 
-    Waits for ``cluster.min_workers`` workers and one shard; the cluster outlasts the run.
+    Args:
+        plan: What to train.
+        result: Updated as the run progresses, and returned.
+        output: The run's directory.
+        listener: Called with each state of the run.
+        on_driver: Called with the driver of each attempt.
+        page: The run's status page.
+        join: The coordinator's address; None uses the recipe's ZooKeeper.
 
     Raises:
-        NotReady: they were not there within ``recovery_timeout`` seconds.
+        NotReady: The peers did not join within ``cluster.recovery_timeout`` seconds.
     """
     cluster = plan.task.recipe.cluster
     config = peer_config(plan.task.recipe)
@@ -52,7 +59,7 @@ async def train_joined(
     async with peer.running(), page.attach(peer):
         members = peer.coordinator.members
         page.waits_for = lambda: missing_peers(members.current.values(), cluster.min_workers, 1)
-        await _gather(peer, plan)
+        await _wait_for_peers(peer, plan)
         present = members.current.values()
         workers = sum("worker" in member.roles for member in present)
         spec = plan.spec(workers=workers, min_workers=cluster.min_workers, min_shards=1)
@@ -64,10 +71,10 @@ async def train_joined(
 
 
 def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int) -> tuple[str, str]:
-    """Return what a cluster with so many peers lacks for a run, and the commands that help."""
+    """Describe the peers that a cluster is missing for a run, and the commands that start them."""
     cluster = plan.task.recipe.cluster
-    place = join or cluster.zookeeper.address or ""
-    options = ["--join" if join else "--zookeeper", place]
+    address = join or cluster.zookeeper.address or ""
+    options = ["--join" if join else "--zookeeper", address]
     if cluster.name != ClusterConfig().name:
         options += ["--set", f"cluster.name={cluster.name}"]
     if cluster.secret_file is not None:
@@ -81,43 +88,43 @@ def missing(plan: Plan[RecipeTask], join: str | None, workers: int, shards: int)
         lacks.append("a shard")
         commands.append(f"`{shlex.join(['paramserver', 'serve', *options])}`")
     return (
-        f"cluster {cluster.name} at {place} lacks {' and '.join(lacks)}",
+        f"cluster {cluster.name} at {address} lacks {' and '.join(lacks)}",
         f"start one with {' and one with '.join(commands)}, or {_without_cluster(plan)}",
     )
 
 
 def _without_cluster(plan: Plan[RecipeTask]) -> str:
-    """Return how the run trains on this machine alone."""
+    """Return advice on how to train on this machine instead."""
     if plan.resume is None:
         return "train on this machine without --join and --zookeeper"
     peers = ("--peers", "2") if plan.task.recipe.cluster.zookeeper.address is not None else ()
     own = run_directory("", plan.resume.checkpoint)
     command = replace(plan, cluster_options=()).resume_command(own, *peers)
-    return f"go on on this machine with `{command}`"
+    return f"resume on this machine with `{command}`"
 
 
-async def _gather(peer: Peer, plan: Plan[RecipeTask]) -> None:
-    """Wait until the cluster of a peer has the workers and the shard that a run needs.
+async def _wait_for_peers(peer: Peer, plan: Plan[RecipeTask]) -> None:
+    """Wait until the cluster has the workers and the shard that the run needs.
 
     Raises:
-        NotReady: they were not there within ``cluster.recovery_timeout`` seconds.
+        NotReady: They did not join within ``cluster.recovery_timeout`` seconds.
     """
     members, cluster = peer.coordinator.members, plan.task.recipe.cluster
 
-    def there(role: str) -> int:
+    def count(role: str) -> int:
         return sum(role in member.roles for member in members.current.values())
 
     def enough() -> bool:
-        return there("worker") >= cluster.min_workers and there("shard") > 0
+        return count("worker") >= cluster.min_workers and count("shard") > 0
 
-    until = asyncio.get_running_loop().time() + cluster.recovery_timeout
-    patience = FIRST_LOOK
-    while not await peer.coordinator.changes.until(enough, patience):
-        left = until - asyncio.get_running_loop().time()
-        lacks, remedy = missing(plan, peer.join, there("worker"), there("shard"))
+    deadline = asyncio.get_running_loop().time() + cluster.recovery_timeout
+    timeout = FIRST_NOTICE_AFTER
+    while not await peer.coordinator.changes.until(enough, timeout):
+        left = deadline - asyncio.get_running_loop().time()
+        lacks, remedy = missing(plan, peer.join, count("worker"), count("shard"))
         if left <= 0:
             raise NotReady(
                 f"{lacks} after {cluster.recovery_timeout:g} s (cluster.recovery_timeout): {remedy}"
             )
-        echo(f"{lacks}: waiting for {left:.0f} s at most; {remedy}")
-        patience = min(left, SAID_EVERY)
+        echo(f"{lacks}: waiting up to {left:.0f} s; {remedy}")
+        timeout = min(left, NOTICE_INTERVAL)

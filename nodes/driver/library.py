@@ -1,4 +1,4 @@
-"""`nodes.train` and `nodes.evaluate`, for programs, notebooks and running event loops."""
+"""The Python API for training and evaluation: `paramserver.train` and `paramserver.evaluate`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from nodes.data.dataset import Dataset
 from nodes.data.readers.arrays import ARRAYS_FILE, InMemoryData, write_arrays
 from nodes.data.schema import Schema
 from nodes.driver.resume import TOPOLOGY
-from nodes.driver.session import TrainingSession, recording
-from nodes.driver.session_thread import run_in_thread, take_course
+from nodes.driver.session import TrainingSession, record_outcome
+from nodes.driver.session_thread import reraise_signal, run_in_thread
 from nodes.errors import DataError
 from nodes.inference.trained import TrainedModel, load
 from nodes.models.config import ModelConfig
@@ -29,7 +29,7 @@ from paramserver.training.events.progress_lines import ProgressMode, open_progre
 from paramserver.training.result import Result
 from paramserver_kernels.errors import KernelError
 
-SHORT = {
+SHORTHANDS = {
     "label": "data.label",
     "device": "device.select",
     "peers": "cluster.peers",
@@ -38,25 +38,26 @@ SHORT = {
 }
 
 
-class Trained(Result):
-    """How a run ended: the fields of `Result`, and the model that it left.
+class TrainResult(Result):
+    """The result of `paramserver.train`: the fields of `Result`, plus the trained model.
 
-    ``history`` has the epochs, by column: ``plt.plot(result.history["loss"])``, or
-    ``pandas.DataFrame(result.history)``.
+    ``history`` has one list per metric, with a value for each epoch:
+    ``plt.plot(result.history["loss"])``
+    or ``pandas.DataFrame(result.history)``.
     """
 
     def __repr__(self) -> str:
         accuracy = f", accuracy {self.accuracy:.4f}" if self.accuracy is not None else ""
         accuracy += f", R2 {r2:.4f}" if (r2 := self.metrics.get("r2")) is not None else ""
         epochs = pluralize(self.epochs, "epoch")
-        return f"<Trained {self.run}: {self.status} after {epochs}{accuracy}, {self.output}>"
+        return f"<TrainResult {self.run}: {self.status} after {epochs}{accuracy}, {self.output}>"
 
     def _repr_html_(self) -> str:
         return result_as_html(self)
 
     @cached_property
     def model(self) -> TrainedModel:
-        """The trained model, as `nodes.load` returns it."""
+        """The trained model, as `paramserver.load` returns it."""
         if self.output is None:
             raise NotReady(f"run {self.run} left no model")
         return load(self.output)
@@ -70,58 +71,66 @@ def train(
     output: str | Path | None = None,
     progress: bool = True,
     **overrides: Any,
-) -> Trained:
-    """Train a recipe on local peers, and return when the run is over.
+) -> TrainResult:
+    """Train a model on local peers, and block until the run ends.
 
-    It works in a script, a notebook and inside a running event loop, which it blocks
-    (``await asyncio.to_thread(nodes.train, …)`` does not). Ctrl-C and SIGTERM end the run in good
-    order, a second one at once; then the signal takes its usual course.
+    Works in scripts, in notebooks and inside a running event loop. To keep a loop responsive, use
+    ``await asyncio.to_thread(paramserver.train, ...)``. Ctrl-C or SIGTERM stops the run gracefully
+    and a
+    second signal stops it immediately; the signal is then re-raised.
 
     Args:
-        recipe: a shipped recipe's name, a file's path, a dict like such a file, or a `Recipe`. For a
-            file of data, such as a CSV, a recipe is made; ``label`` names the column to predict.
-            One is made for ``data`` too if no recipe is given, and data may stand in its place.
-        data: a `Dataset`, or arrays (x, y) or (x, y, x_test, y_test), instead of the recipe's.
-        model: a `nodes.Sequential` or `nodes.Graph` to train in place of the recipe's.
-        output: the run's folder, a new one under runs/ unless given.
-        progress: whether to say how the run goes: on stderr, in a notebook below the cell.
-        overrides: values by key, with ``__`` for the dot: ``train__learning_rate=0.1``, ``seed=1``.
-            What is in ``train`` needs no prefix (``epochs=3``); ``label``, ``device``, ``peers``,
-            ``shards`` and ``workers`` are what they are on the command line.
+        recipe: A bundled recipe's name, a TOML file, a dict with the same keys, or a `Recipe`. Given
+            a data file such as a CSV, or in-memory data, a recipe is generated.
+        data: A `Dataset`, or arrays ``(x, y)`` or ``(x, y, x_test, y_test)``, with ``x`` of shape
+            [examples, ...]. Replaces the recipe's data.
+        model: A `paramserver.Sequential` or `paramserver.Graph` that replaces the recipe's model.
+        output: The run's directory; defaults to a new one under ``runs/``.
+        progress: Show progress on stderr, or below the cell in a notebook.
+        **overrides: Recipe keys, with ``__`` for the dot: ``train__learning_rate=0.1``, ``seed=1``.
+            Keys of ``train`` need no prefix (``epochs=3``). ``label``, ``device``, ``peers``,
+            ``shards`` and ``workers`` match the command-line options.
+
+    Returns:
+        The metrics, the training history and the model.
 
     Raises:
-        UserError: recipe, data or folder are wrong.
-        NotReady: this machine is not ready.
-        ParamserverError: the run failed; the text says why.
-        KeyboardInterrupt: Ctrl-C stopped the run; the text names its folder.
+        UserError: The recipe, the data or the output directory is invalid.
+        NotReady: No usable device was found, or the output cannot be written.
+        ParamserverError: The run failed, for example because training diverged.
+        KeyboardInterrupt: Ctrl-C stopped the run; the message names its directory.
+
+    Example:
+        ```python
+        result = paramserver.train("examples/pumps.csv", label="state", epochs=50)
+        print(result.accuracy, result.history["loss"])
+        ```
     """
     if isinstance(recipe, Dataset | list | tuple):
         if data is not None:
-            raise UserError(
-                "nodes.train: data was given twice: in place of the recipe, and as data"
-            )
+            raise UserError("paramserver.train: data was passed both positionally and as data=")
         recipe, data = None, recipe
     if recipe is None and data is None:
-        raise UserError("nodes.train: give a recipe, a file of data, or data=(x, y)")
+        raise UserError("paramserver.train: give a recipe, a file of data, or data=(x, y)")
     if not isinstance(recipe, str | Path | Mapping | Recipe | None):
         raise UserError(
-            "nodes.train: a recipe is a name, a path or a dict, and data are (x, y) or a Dataset, "
+            "paramserver.train: expected a recipe (name, path or dict) or data ((x, y) or Dataset), "
             f"not {type(recipe).__name__}"
         )
-    name = _name(recipe)
-    result = Trained(run=new_run_name(name), recipe=name)
+    name = _recipe_name(recipe)
+    result = TrainResult(run=new_run_name(name), recipe=name)
     session = TrainingSession(result, output=parse_path(output) if output is not None else None)
-    flags = {_key(given): value for given, value in overrides.items()}
+    flags = {_dotted_key(given): value for given, value in overrides.items()}
     with echo_for_notebooks() if progress else suppress_echo():
         try:
-            with recording(result), session:
+            with record_outcome(result), session:
                 _prepare(session, recipe, data, model, flags)
                 shown = open_progress(ProgressMode.AUTO if progress else ProgressMode.NONE)
                 got = run_in_thread(session, shown)
         except KernelError as error:
             raise NotReady(str(error)) from error
     if got is not None:
-        take_course(got, session)
+        reraise_signal(got, session)
     result.raise_if_stopped()
     return result
 
@@ -134,21 +143,26 @@ def evaluate(
     header: bool | None = None,
     device: str = "auto",
 ) -> dict[str, object]:
-    """Measure a trained model, as ``node evaluate --json`` does.
-
-        nodes.evaluate("runs/digits-…")["accuracy"]
-        nodes.evaluate(result.model, (x, y))
+    """Evaluate a trained model on labeled data.
 
     Args:
-        model: a model, or its folder or file as `nodes.load` takes it.
-        data: a file of labelled rows, or arrays (x, y); by default the test rows of its recipe.
-        label: the label column of a CSV file, by default the recipe's.
-        header: whether the first line of a CSV file has names, by default as in the recipe.
-        device: as on the command line, or "numpy".
+        model: A model, or a path that `paramserver.load` accepts.
+        data: A file of labeled rows, or arrays ``(x, y)``; defaults to the test split of its recipe.
+        label: The label column of a CSV file; defaults to the recipe's.
+        header: Whether a CSV file has a header line; defaults to the recipe's setting.
+        device: "auto", "cpu", "gpu", a device index or name, or "numpy".
+
+    Returns:
+        The metrics that ``paramserver evaluate --json`` prints, such as "loss" and "accuracy".
 
     Raises:
-        UserError: model or data are wrong.
-        NotReady: this machine has no such device.
+        UserError: The model or the data is invalid.
+        NotReady: No device matches ``device``.
+
+    Example:
+        ```python
+        paramserver.evaluate(result.model, (x, y))["accuracy"]
+        ```
     """
     trained = model if isinstance(model, TrainedModel) else load(model)
     try:
@@ -158,7 +172,7 @@ def evaluate(
         raise NotReady(str(error)) from error
 
 
-def _name(recipe: str | Path | Mapping[str, object] | Recipe | None) -> str:
+def _recipe_name(recipe: str | Path | Mapping[str, object] | Recipe | None) -> str:
     if recipe is None:
         return Path(ARRAYS_FILE).stem
     if isinstance(recipe, Recipe):
@@ -168,14 +182,10 @@ def _name(recipe: str | Path | Mapping[str, object] | Recipe | None) -> str:
     return recipe_name(recipe)
 
 
-def _key(given: str) -> str:
-    """Return the dotted key that an override's name stands for.
-
-    Raises:
-        ConfigurationError: there is none; the text has the nearest name.
-    """
-    if given in SHORT:
-        return SHORT[given]
+def _dotted_key(given: str) -> str:
+    """Return the recipe key for a keyword argument; raise `ConfigurationError` if there is none."""
+    if given in SHORTHANDS:
+        return SHORTHANDS[given]
     if given in TrainConfig.model_fields and given not in Recipe.model_fields:
         return f"train.{given}"
     key = given.replace("__", ".")
@@ -184,8 +194,8 @@ def _key(given: str) -> str:
     if section is None or last in section.model_fields:
         return key
     words = [one.replace(".", "__") for one in list_keys(Recipe)]
-    known = [*SHORT, *TrainConfig.model_fields, *(train.__kwdefaults__ or ()), *words]
-    raise ConfigurationError(f"nodes.train: no argument {given}{did_you_mean(given, known)}")
+    known = [*SHORTHANDS, *TrainConfig.model_fields, *(train.__kwdefaults__ or ()), *words]
+    raise ConfigurationError(f"paramserver.train: no argument {given}{did_you_mean(given, known)}")
 
 
 def _prepare(
@@ -195,36 +205,32 @@ def _prepare(
     model: ModelConfig | None,
     flags: Mapping[str, object],
 ) -> None:
-    """Prepare a session, and write data in memory into the run's folder for its peers.
-
-    Raises:
-        UserError: recipe or data are wrong.
-    """
+    """Prepare a session; in-memory data is first written to the run's directory for the workers."""
     if isinstance(recipe, Recipe):
         recipe = _as_document(recipe, flags)
     if data is None:
-        assert recipe is not None  # `train` has seen to it
-        session.prepare(_loaded(recipe, flags, model))
+        assert recipe is not None  # checked by `train`
+        session.prepare(_load_recipe(recipe, flags, model))
         return
-    path = (session.folder / ARRAYS_FILE).absolute()
+    path = (session.directory / ARRAYS_FILE).absolute()
     try:
         keys = write_arrays(data, path)
-        session.brought(path)
-        loaded = _loaded(recipe if recipe is not None else path, {**flags, **keys}, model)
+        session.track_file(path)
+        loaded = _load_recipe(recipe if recipe is not None else path, {**flags, **keys}, model)
         schema: Schema | None = None
-        brought: list[str] = []  # the recipe's own files are not to be read
+        replaced_keys: list[str] = []  # these files of the recipe must not be read
         if isinstance(data, Dataset):
-            schema, brought = data.schema, ["test_path", "validation_path"]
+            schema, replaced_keys = data.schema, ["test_path", "validation_path"]
         elif len(data) > 2:
-            brought = ["test_path"]
-        own = loaded.data.model_copy(update=dict.fromkeys(brought))
+            replaced_keys = ["test_path"]
+        own = loaded.data.model_copy(update=dict.fromkeys(replaced_keys))
         session.prepare(loaded.model_copy(update={"data": own}), schema)
     except DataError as error:
         raise DataError(str(error).replace(str(path), "data")) from None
 
 
 def _as_document(recipe: Recipe, flags: Mapping[str, object]) -> dict[str, object]:
-    """Return a recipe as a file would hold it; a topology in ``flags`` replaces the recipe's."""
+    """Return a recipe as a plain dict; peer counts in ``flags`` replace the recipe's."""
     document = recipe.model_dump(mode="json", exclude_unset=True)
     if any(f"cluster.{key}" in flags for key in TOPOLOGY):
         for key in TOPOLOGY:
@@ -232,7 +238,7 @@ def _as_document(recipe: Recipe, flags: Mapping[str, object]) -> dict[str, objec
     return document
 
 
-def _loaded(
+def _load_recipe(
     recipe: str | Path | Mapping[str, object],
     flags: Mapping[str, object],
     model: ModelConfig | None,
@@ -241,7 +247,7 @@ def _loaded(
         return load_recipe(recipe, flags=flags, model=model).config
     except ConfigurationError as error:
         lines = [
-            line.replace(f"{COMMAND_LINE}: ", "nodes.train: ", 1)
+            line.replace(f"{COMMAND_LINE}: ", "paramserver.train: ", 1)
             if line.startswith(COMMAND_LINE)
             else line
             for line in str(error).splitlines()

@@ -1,4 +1,4 @@
-"""A local cluster: peers as children of this process, which hosts the coordinator."""
+"""Train a recipe on child processes, with this process as the coordinator."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Callable
 from pathlib import Path
 
-from nodes.driver.local_peers import LocalPeers, loopback_of
+from nodes.driver.local_peers import LocalPeers, loopback_host
 from nodes.driver.task import RecipeTask
 from paramserver.base.identity import new_identity
 from paramserver.base.wording import echo
@@ -29,7 +29,7 @@ DEFAULT_MAX_RESTARTS = 3
 
 
 class ChildMonitor:
-    """Watches the children that a run needs; once it has begun, ``replacer`` replaces the dead."""
+    """Detects child processes whose exit is fatal to a run; ``replacer`` restarts them once it runs."""
 
     def __init__(self, peers: LocalPeers, replacer: Replacer) -> None:
         self._children = peers.children
@@ -37,13 +37,16 @@ class ChildMonitor:
         self._replacer = replacer
 
     def __call__(self) -> bool:
-        """Raise if the run cannot begin, or has no worker left, because children ended.
+        """Print the children's startup messages, and return True if there were any.
 
-        A shard that is gone for good is left to the leader, whose error names the lost slices.
+        Raises:
+            ParamserverError: A child exited before the run started, or no worker can be restarted.
+                Lost
+                shards are reported by the leader instead, which knows the lost slices.
         """
         if self._replacer.begun:
             if self._workers <= self._replacer.gone.keys():
-                raise failure_of([*self._replacer.gone.values()][-1])
+                raise error_from_child([*self._replacer.gone.values()][-1])
             return False
         progressed = False
         for child in self._children.all:
@@ -51,18 +54,18 @@ class ChildMonitor:
                 echo(f"{child.name}: {text}")
                 progressed = True
             if child.ended:
-                raise failure_of(child)
+                raise error_from_child(child)
         return progressed
 
 
-def failure_of(child: Child) -> ParamserverError:
-    """Return the error that a child ended with, from its last message and its exit code."""
+def error_from_child(child: Child) -> ParamserverError:
+    """Return the error that a child exited with, from its last log line and its exit code."""
     code = child.process.returncode
     words = [
         line for line in child.tail().splitlines() if line.startswith(("node:", "paramserver:"))
     ]
     text = words[-1].partition(": ")[2] if words else f"see {child.log}"
-    kind = error_class(code) if code >= 0 else TryAgain  # below 0 is a signal
+    kind = error_class(code) if code >= 0 else TryAgain  # negative: killed by a signal
     return kind(f"{child.name} {child.how_it_ended}: {text}")
 
 
@@ -75,9 +78,9 @@ async def train_locally(
     page: RunPage,
     peers: LocalPeers,
 ) -> Result:
-    """Run ``plan`` on peers of this machine, and end them all whatever happens.
+    """Drive a run on local peers, restart those that die, and terminate all of them at the end.
 
-    Peers that die after the run has begun are replaced.
+    The arguments are those of `nodes.driver.joined.train_on_cluster`; ``peers`` are already started.
     """
     recipe = plan.task.recipe
     cluster = recipe.cluster
@@ -87,7 +90,7 @@ async def train_locally(
             name=cluster.name,
             timeout=cluster.timeout,
             session_timeout=cluster.session_timeout,
-            host=loopback_of(cluster),
+            host=loopback_host(cluster),
         ),
         status=StatusConfig(host=recipe.status.host, port=recipe.status.port),
     )
@@ -107,18 +110,18 @@ async def train_locally(
         result.peers = len(children.all)
 
         def begin(driver: Driver) -> None:
-            """Let an attempt begin without the peers that are gone for good."""
+            """Let an attempt start without the peers that could not be restarted."""
             gone = replacer.gone.keys()
             driver.require_peers(
                 workers=max(len(peers.workers - gone), 1), shards=max(len(peers.shards - gone), 1)
             )
             on_driver(driver)
 
-        def note(state: RunDocument) -> None:
+        def on_state(state: RunDocument) -> None:
             replacer.begin()
             listener(state)
 
-        driver = Driver(plan, spec, peer, output, note, ChildMonitor(peers, replacer))
+        driver = Driver(plan, spec, peer, output, on_state, ChildMonitor(peers, replacer))
         restarts = (
             recipe.train.max_restarts
             if recipe.train.max_restarts is not None

@@ -1,4 +1,4 @@
-"""Configuration of a run's peers: children of its own, and the driver's peer in a running cluster."""
+"""Start the child processes of a local run, and configure the driver's own peer."""
 
 from __future__ import annotations
 
@@ -17,67 +17,61 @@ from paramserver_kernels.device.selection import select_gpus
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 LOOPBACK = "127.0.0.1"
 PEERS_PER_CORE = 16
-"""Each takes a core for some 3 s to start, and a run waits for its workers for 60 s."""
-PEER_MEMORY = 100 << 20
-"""Bytes that a peer takes at least."""
+"""Each peer needs about 3 s of CPU time to start, and a run waits 60 s for its workers."""
+MIN_PEER_BYTES = 100 << 20
+"""Minimum memory use of one peer."""
 
 
 def peer_config(recipe: Recipe) -> PeerConfig:
-    """Return the configuration of the driver's peer in a running cluster: it takes any free port."""
+    """Return the configuration of the driver's peer in an existing cluster; it binds any free port."""
     cluster = recipe.cluster.model_copy(update={"port": 0})
     return PeerConfig(cluster=cluster, status=recipe.status)
 
 
-def loopback_of(cluster: ClusterConfig) -> str:
-    """Return the host at which the peers of a local run meet: no other machine can reach them."""
+def loopback_host(cluster: ClusterConfig) -> str:
+    """Return the loopback address on which the peers of a local run listen."""
     return cluster.host if is_loopback(cluster.host) else LOOPBACK
 
 
-def most_peers(cores: int, memory: int) -> int:
-    """Return how many peers a machine bears with so many cores and bytes of memory: 2 at least."""
-    return max(min(cores * PEERS_PER_CORE, memory // PEER_MEMORY), 2)
+def max_local_peers(cores: int, memory: int) -> int:
+    """Return how many peers fit on a machine with ``cores`` and ``memory`` bytes; at least 2."""
+    return max(min(cores * PEERS_PER_CORE, memory // MIN_PEER_BYTES), 2)
 
 
 def _check_count(cluster: ClusterConfig) -> None:
-    """Check that this machine bears the peers of a local run.
-
-    Raises:
-        UserError: it does not; the text has the number that it bears.
-    """
+    """Raise `UserError` if this machine is too small for the requested number of local peers."""
     cores = len(os.sched_getaffinity(0))
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     count = cluster.worker_count + (cluster.shard_count if cluster.dedicated else 0)
-    most = most_peers(cores, memory)
+    most = max_local_peers(cores, memory)
     if count > most:
         raise UserError(
             f"{count:,} peers are too many for this machine: with {pluralize(cores, 'core')} and "
-            f"{memory / 2**30:.0f} GiB of memory it bears {most}: ask for fewer (--workers, --shards, "
+            f"{memory / 2**30:.0f} GiB of memory the limit is {most}: use fewer (--workers, --shards, "
             "--peers), or have other machines join a cluster"
         )
 
 
 @dataclass(frozen=True, slots=True)
 class LocalPeers:
-    """The peers of a local run, children of this process; ``workers`` are those that compute."""
+    """The child processes of a local run, and the names of those that are workers."""
 
     children: Children
     workers: frozenset[str]
 
     @property
     def shards(self) -> frozenset[str]:
-        """Those that hold slices: all that do not compute, or every one if there are none."""
+        """Names of the peers that hold slices: the dedicated shards, or else all workers."""
         others = {child.name for child in self.children.all} - self.workers
         return frozenset(others) or self.workers
 
 
 def start_peers(children: Children, recipe: Recipe) -> frozenset[str]:
-    """Start the peers that a recipe asks for; return the names of those that compute.
-
-    If there are several GPUs of the chosen kind, each worker has one of its own while they last.
+    """Start the recipe's local peers, assigning GPUs round-robin, and return the workers' names.
 
     Raises:
-        UserError: they are more than this machine bears; none was started.
-        DeviceError: a driver ends or blocks every search for devices; none was started.
+        UserError: The machine is too small for that many peers; none was started.
+        DeviceError: An OpenCL driver crashes or hangs during discovery; none was started.
     """
     cluster, select = recipe.cluster, recipe.device.select
     _check_count(cluster)
@@ -85,7 +79,7 @@ def start_peers(children: Children, recipe: Recipe) -> frozenset[str]:
     selects = cycle([str(info.index) for info in found] or [select])
     common = [
         f"--set=cluster.name={cluster.name}",
-        f"--set=cluster.host={loopback_of(cluster)}",
+        f"--set=cluster.host={loopback_host(cluster)}",
         f"--set=cluster.timeout={cluster.timeout}",
         f"--set=cluster.session_timeout={cluster.session_timeout}",
         f"--set=cluster.replicas={cluster.replicas}",
@@ -111,9 +105,9 @@ def start_peers(children: Children, recipe: Recipe) -> frozenset[str]:
 
 
 def environment(cores: int) -> dict[str, str]:
-    """Return the variables that a child's environment has beyond ours: its share of the cores.
+    """Return a child's environment overrides, which limit its thread pools to ``cores``.
 
-    Ours that configure a peer are emptied, since a child's configuration is its launcher's.
+    ``PARAMSERVER_*`` peer settings are cleared, because the launcher configures its children.
     """
     ours = {
         name: ""

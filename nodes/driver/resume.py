@@ -1,4 +1,4 @@
-"""Resuming from a checkpoint: what is read, what must be the same, and what may differ."""
+"""Resuming a recipe from a checkpoint: which settings must match, and which may change."""
 
 from __future__ import annotations
 
@@ -40,30 +40,30 @@ DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
     *("examples", "test_examples", "validation_examples"),
 )
-"""The parts of a run's specification that its recipe and its data decide."""
-PLACE = re.compile(rf"(cluster|device|status)\.|data\.({'|'.join(PATH_KEYS)})$")
-MAY_CHANGE = re.compile(
+"""Fields of `RunSpec` that follow from the recipe and the data, and are checked against them."""
+LOCATION_KEYS = re.compile(rf"(cluster|device|status)\.|data\.({'|'.join(PATH_KEYS)})$")
+MUTABLE_KEYS = re.compile(
     r"(checkpoint|early_stopping)\.|staleness$"
     r"|pretrain\.(learning_rate|momentum)$"
     r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon|weight_decay"
     r"|l1|reset_every|pull_every|clip_value|clip_norm|max_restarts)(\.|$)"
 )
-"""The keys that may change when a run is resumed; its checkpoint would not fit other changes."""
+"""The recipe keys that may change when a run is resumed."""
 
 
 def latest(folder: Path) -> Checkpoint:
-    """Read the newest good checkpoint of a run's folder, or the one that ``folder`` is.
+    """Load the latest valid checkpoint of a run's directory, or the given checkpoint directory.
 
     Raises:
-        BadCheckpoint: there is none, or all are damaged.
-        UserError: there is none yet, as the run is still under way.
+        BadCheckpoint: There is none, or all are corrupt.
+        UserError: The run is still in progress and has no checkpoint yet.
     """
     try:
         return load_latest(folder, echo)
     except BadCheckpoint:
         if is_locked(folder):
             raise UserError(
-                f"{folder}: the run is still under way, and has no checkpoint yet: let it end, or stop "
+                f"{folder}: the run is in progress and has no checkpoint yet: wait, or stop "
                 "it first"
             ) from None
         raise
@@ -113,17 +113,23 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
 
 
 def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, object]) -> Recipe:
-    """Return the recipe of a checkpoint's run, overridden by command line and environment.
+    """Return a checkpoint's recipe with the overrides from the command line and the environment.
 
-    Seed, data, model, mode, optimizer and microbatches stay the run's. If the command line asks for local
-    peers, the run leaves its ZooKeeper.
+    Seed, data, model, mode, optimizer and microbatches cannot change. Requesting local peers drops
+    the
+    recipe's ZooKeeper settings.
+
+    Args:
+        checkpoint: The checkpoint to resume from.
+        sets: The ``key=value`` arguments of ``--set``.
+        flags: Values of dedicated options, by recipe key.
 
     Raises:
-        BadCheckpoint: its recipe is damaged.
-        ConfigurationError: one line for each key that may not.
+        BadCheckpoint: Its recipe is corrupt.
+        ConfigurationError: An immutable key was overridden; one line per key.
     """
     stored = _recipe(checkpoint)
-    cluster = _given(stored["cluster"])
+    cluster = _non_default_keys(stored["cluster"])
     if any(flags.get(f"cluster.{key}") is not None for key in TOPOLOGY):
         cluster = {key: cluster[key] for key in cluster if key not in (*TOPOLOGY, "zookeeper")}
     name = str(checkpoint.directory / MANIFEST)
@@ -139,9 +145,9 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     check_momentum_is_used(loaded, name)
     recipe = loaded.config
     faults = [
-        f"{key}: cannot change in a run that goes on (it is {before!r}): start a new run for that"
+        f"{key}: cannot change when resuming (it is {before!r}): start a new run instead"
         for key, before, _ in _changes(stored, recipe)
-        if not MAY_CHANGE.match(key)
+        if not MUTABLE_KEYS.match(key)
     ]
     if (
         recipe.pretrain.method is not None
@@ -151,44 +157,42 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
             "train.batch_size: cannot change in a run with pretraining, whose schedule counts updates"
         )
     if recipe.train.solver is not None and recipe.train.batch_size != stored["train"]["batch_size"]:
-        faults.append(
-            "train.batch_size: cannot change in a run with train.solver, which compares its passes"
-        )
+        faults.append("train.batch_size: cannot change when resuming a run with train.solver")
     if faults:
         raise ConfigurationError("\n".join(faults))
     return with_absolute_paths(recipe)
 
 
 def changes(checkpoint: Checkpoint, recipe: Recipe) -> str:
-    """Return how a recipe differs from that of a checkpoint's run, but for places; "" if in nothing."""
+    """Describe how a recipe differs from a checkpoint's, ignoring paths and cluster settings."""
     found = _changes(_recipe(checkpoint), recipe)
     return ", ".join(f"{key} = {now!r} (was {before!r})" for key, before, now in found)
 
 
 def _changes(stored: Mapping[str, object], recipe: Recipe) -> list[tuple[str, Any, Any]]:
-    """Return (key, before, now) of each key that differs and is no place."""
-    before, now = flat(stored), flat(recipe.dump())
+    """Return (key, old, new) for each changed key, ignoring paths and cluster settings."""
+    before, now = flatten(stored), flatten(recipe.dump())
     return [
         (key, before.get(key), now.get(key))
         for key in sorted(before.keys() | now.keys())
-        if before.get(key) != now.get(key) and not PLACE.match(key)
+        if before.get(key) != now.get(key) and not LOCATION_KEYS.match(key)
     ]
 
 
 def _recipe(checkpoint: Checkpoint) -> dict[str, Any]:
-    """Return the recipe of a checkpoint's run, validated and with every key."""
+    """Return a checkpoint's validated recipe, with all defaults filled in."""
     try:
         return Recipe.model_validate(checkpoint.spec.recipe).dump()
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         place = ".".join(str(part) for part in ("recipe", *first["loc"]))
         raise BadCheckpoint(
-            f"checkpoint {checkpoint.directory}: {MANIFEST} is damaged: {place}: {first['msg']}"
+            f"checkpoint {checkpoint.directory}: {MANIFEST} is corrupt: {place}: {first['msg']}"
         ) from None
 
 
-def _given(cluster: Mapping[str, object]) -> dict[str, object]:
-    """Return the keys of a stored cluster that no default gives, so that defaults follow the others."""
+def _non_default_keys(cluster: Mapping[str, object]) -> dict[str, object]:
+    """Return the stored cluster keys that differ from their defaults, so derived defaults can adapt."""
     whole, kept = ClusterConfig.model_validate(cluster), dict(cluster)
     for key in cluster:
         less = {name: value for name, value in kept.items() if name != key}
@@ -198,12 +202,12 @@ def _given(cluster: Mapping[str, object]) -> dict[str, object]:
     return kept
 
 
-def flat(values: Mapping[str, object], prefix: str = "") -> dict[str, object]:
-    """Return nested values by dotted key."""
+def flatten(values: Mapping[str, object], prefix: str = "") -> dict[str, object]:
+    """Flatten nested mappings into one with dotted keys."""
     found: dict[str, object] = {}
     for key, value in values.items():
         if isinstance(value, Mapping):
-            found.update(flat(value, f"{prefix}{key}."))
+            found.update(flatten(value, f"{prefix}{key}."))
         else:
             found[prefix + key] = value
     return found

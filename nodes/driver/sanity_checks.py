@@ -1,4 +1,4 @@
-"""The outlook of a run: its untrained loss, what its data cannot teach, a rate after divergence."""
+"""Checks before and after training: the baseline loss, suspicious data, and advice after divergence."""
 
 from __future__ import annotations
 
@@ -18,18 +18,19 @@ from paramserver.base.wording import pluralize
 from paramserver.scheduler.early_stopping import exploded, exploded_since_pretraining
 from paramserver.wire.messages.run_document import RunDocument, epoch_ends
 
-ROWS = 64
-"""The training rows that weights are tried on."""
+SAMPLE_ROWS = 64
+"""Number of training rows on which `sample_loss` is measured."""
 MAX_PROBED_PARAMETERS = 1 << 22
-"""The most parameters that are tried: more take seconds."""
-MAX_NAMED = 5
+"""Larger models are not evaluated on the driver, because that would take seconds."""
+MAX_LISTED_NAMES = 5
 
 
 def untrained_loss(model: Model, dataset: Dataset, seed: int) -> float | None:
-    """Return a loss that training should come below, None if there is no such number.
+    """Return the reference loss for divergence detection; None for unusual loss functions.
 
-    It is the loss of the best constant answer, or of the initial weights if that is greater, as on
-    features that were not standardized.
+    It is the loss of the best constant prediction, or that of the initial weights if that is
+    greater, as
+    happens with unstandardized features.
     """
     (head, *others) = model.heads
     usual = head.loss in ("cross_entropy", "mean_squared_error")
@@ -48,8 +49,8 @@ def untrained_loss(model: Model, dataset: Dataset, seed: int) -> float | None:
 
 
 def sample_loss(model: Model, dataset: Dataset, weights: Floats) -> float:
-    """Return the loss of weights on some training rows, which lie all over the data."""
-    rows = np.linspace(0, len(dataset.train_x) - 1, min(ROWS, len(dataset.train_x)))
+    """Return the mean loss of ``weights`` on `SAMPLE_ROWS` evenly spaced training rows."""
+    rows = np.linspace(0, len(dataset.train_x) - 1, min(SAMPLE_ROWS, len(dataset.train_x)))
     x, y = dataset.buffers(len(rows))
     dataset.batch(rows.astype(np.int64), x, y)
     with np.errstate(all="ignore"):
@@ -59,10 +60,10 @@ def sample_loss(model: Model, dataset: Dataset, weights: Floats) -> float:
         return float(np.square(outputs - y).mean())
 
 
-def remedy_after_divergence(
+def suggest_learning_rate(
     state: RunDocument, untrained: float | None, pretrain: PretrainConfig
 ) -> str:
-    """Return the learning rate for a run that has diverged to go on with, as ``--set`` takes it."""
+    """Return a ``--set`` argument with a learning rate for resuming a run that diverged."""
     ends = [(end.get("pretraining"), end["metrics"].get("loss")) for end in epoch_ends(state)]
     if state["pretraining"] is not None or exploded_since_pretraining(ends, untrained):
         return f"pretrain.learning_rate={min(pretrain.learning_rate) / 10:.3g}"
@@ -70,9 +71,8 @@ def remedy_after_divergence(
 
 
 def rate_after_divergence(state: RunDocument, untrained: float | None) -> float:
-    """Return a learning rate for a run that has diverged to go on with, from its last state.
-
-    It is that of the last good epochs if the run diverged at a higher one, else a tenth of the last.
+    """Return the rate of the last stable epochs if it was lower than the final one, else a tenth
+    of it.
     """
     ends = [
         end
@@ -85,16 +85,16 @@ def rate_after_divergence(state: RunDocument, untrained: float | None) -> float:
 
 
 def check_data(dataset: Dataset, batch_size: int) -> list[str]:
-    """Return a line for each thing about a run's data that may surprise its owner.
+    """Return warnings about likely mistakes in a dataset or its batch size.
 
     Raises:
-        DataError: every training row has the same answer, so there is nothing to learn.
+        DataError: Every training row has the same label, so there is nothing to learn.
     """
     name, lines = dataset.name, []
-    answer = _only_answer(dataset)
-    if answer is not None:
+    label = _constant_label(dataset)
+    if label is not None:
         raise DataError(
-            f"{name}: the label is {answer} in every training row, so there is nothing to learn: is "
+            f"{name}: the label is {label} in every training row, so there is nothing to learn: is "
             "data.label the right column?"
         )
     if dataset.task == "regression":
@@ -105,7 +105,7 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
     elif dataset.schema.positions == 1 and 2 * dataset.outputs > max(len(dataset.train_x), 20):
         lines.append(
             f"{name}: the label has {dataset.outputs:,} classes in {len(dataset.train_x):,} training "
-            'rows: if it is a quantity, set data.task = "regression"'
+            'rows: if it is continuous, set data.task = "regression"'
         )
     elif len(dataset.test_x) and dataset.schema.positions == 1:
         rows = dataset.class_counts()
@@ -129,8 +129,8 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
     return lines
 
 
-def _only_answer(dataset: Dataset) -> str | None:
-    """Return the answer that all training rows have, None if they differ."""
+def _constant_label(dataset: Dataset) -> str | None:
+    """Return the label that all training rows share; None if they differ."""
     if dataset.task == "classification":
         there = np.flatnonzero(dataset.class_counts())
         return dataset.schema.labels[int(there[0])] if len(there) == 1 else None
@@ -142,5 +142,5 @@ def _only_answer(dataset: Dataset) -> str | None:
 
 
 def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MAX_NAMED:,} more" if len(names) > MAX_NAMED else ""
-    return ", ".join(names[:MAX_NAMED]) + more
+    more = f" and {len(names) - MAX_LISTED_NAMES:,} more" if len(names) > MAX_LISTED_NAMES else ""
+    return ", ".join(names[:MAX_LISTED_NAMES]) + more

@@ -1,4 +1,4 @@
-"""A training session on a thread and an event loop of its own, and the signals that end it."""
+"""Run a training session on a background thread, and stop it on signals."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from paramserver.training.events.progress import Progress
 
 
 class _SessionRun:
-    """A session on a thread and an event loop of its own."""
+    """A session with its own event loop, run as the target of a thread."""
 
     def __init__(self, session: TrainingSession, progress: Progress) -> None:
         self._session = session
         self._progress = progress
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._asked = 0
+        self._stop_requests = 0
         self._lock = threading.RLock()  # a signal's handler may run while its thread holds it
         self.outcome: Future[None] = Future()
 
@@ -33,7 +33,7 @@ class _SessionRun:
         return f"<_SessionRun of {self._session!r}>"
 
     def __call__(self) -> None:
-        """Run to the end; the outcome holds what it raised."""
+        """Run the session to its end, and store any exception in ``outcome``."""
         try:
             run_loop(self._main())
             self.outcome.set_result(None)
@@ -43,38 +43,40 @@ class _SessionRun:
     async def _main(self) -> None:
         with self._lock:
             self._loop = asyncio.get_running_loop()
-            if self._asked:
-                self._loop.call_soon(self._react, "an early interrupt")
+            if self._stop_requests:
+                self._loop.call_soon(self._handle_stop, "an early interrupt")
         try:
             await self._session.run(self._progress)
         finally:
             with self._lock:
                 self._loop = None
 
-    def ask(self, reason: str) -> None:
-        """Ask the run to end, from any thread: in good order at first, at once when asked again."""
+    def request_stop(self, reason: str) -> None:
+        """Stop the run from any thread: gracefully on the first call, immediately on the second."""
         with self._lock:
-            self._asked += 1
+            self._stop_requests += 1
             if self._loop is not None:
-                self._loop.call_soon_threadsafe(self._react, reason)
+                self._loop.call_soon_threadsafe(self._handle_stop, reason)
 
-    def _react(self, reason: str) -> None:
-        if self._asked > 1:
+    def _handle_stop(self, reason: str) -> None:
+        if self._stop_requests > 1:
             self._session.cancel()
         else:
             self._session.stop(reason)
 
 
 def run_in_thread(session: TrainingSession, progress: Progress) -> signal.Signals | None:
-    """Run a session to its end, whatever event loop or signal handlers this thread has.
+    """Run a session to its end, regardless of this thread's event loop and signal handlers.
 
-    Returns the signal that asked for its end, if one did. An exception in this thread meanwhile first
-    stops the run in good order, and is raised then.
+    An exception raised in this thread meanwhile stops the run gracefully and is then re-raised.
+
+    Returns:
+        The signal that stopped the run, or None.
     """
     run = _SessionRun(session, progress)
     thread = threading.Thread(target=copy_context().run, args=(run,), name=session.result.run)
     raised: BaseException | None = None
-    with _signals(run.ask) as got:
+    with _handle_signals(run.request_stop) as received:
         thread.start()
         while thread.is_alive():
             try:
@@ -82,30 +84,31 @@ def run_in_thread(session: TrainingSession, progress: Progress) -> signal.Signal
                 thread.join()
             except BaseException as error:
                 raised = error
-                run.ask(type(error).__name__)
+                run.request_stop(type(error).__name__)
     if raised is not None:
         raise raised
-    if got:
-        return got[0]
+    if received:
+        return received[0]
     run.outcome.result()
     return None
 
 
 @contextlib.contextmanager
-def _signals(ask: Callable[[str], None]) -> Iterator[list[signal.Signals]]:
-    """Have signals ask for the run's end while the context is open; yield the list of those received.
+def _handle_signals(request_stop: Callable[[str], None]) -> Iterator[list[signal.Signals]]:
+    """Turn termination signals into stop requests, and yield the list of signals received.
 
-    Only the main thread gets signals. A signal that the program ignores or handles itself stays its
-    own, except Ctrl-C: an event loop's handler could not run while this thread waits.
+    Signals that the application ignores or handles are left alone, except SIGINT: an event loop's
+    handler
+    could not run while this thread blocks.
     """
-    got: list[signal.Signals] = []
+    received: list[signal.Signals] = []
     requests = StopRequests()
 
     def handle(number: int, _frame: FrameType | None) -> None:
         if not requests.is_new(number):
             return
-        got.append(signal.Signals(number))
-        ask(got[-1].name)
+        received.append(signal.Signals(number))
+        request_stop(received[-1].name)
 
     before = {}
     if threading.current_thread() is threading.main_thread():
@@ -115,14 +118,14 @@ def _signals(ask: Callable[[str], None]) -> Iterator[list[signal.Signals]]:
             if ours or own is signal.SIG_DFL:
                 before[number] = signal.signal(number, handle)
     try:
-        yield got
+        yield received
     finally:
         for number, own in before.items():
             signal.signal(number, own)
 
 
-def take_course(got: signal.Signals, session: TrainingSession) -> None:
-    """Let the signal that ended a run have the effect that it would have had without the run."""
-    if got is signal.SIGINT:
-        raise KeyboardInterrupt(f"run {session.result.run} was stopped: see {session.folder}")
-    os.kill(os.getpid(), got)
+def reraise_signal(received: signal.Signals, session: TrainingSession) -> None:
+    """Deliver the signal that stopped a run with its default behavior."""
+    if received is signal.SIGINT:
+        raise KeyboardInterrupt(f"run {session.result.run} was stopped: see {session.directory}")
+    os.kill(os.getpid(), received)

@@ -1,1 +1,1 @@
-"""The worker: it pulls weights, computes minibatches and pushes deltas."""
+"""The worker side of the built-in models: gradients, local steps and evaluation on a device."""

@@ -10,7 +10,7 @@ from nodes.data import load_dataset
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
 from nodes.worker.compute import ModelCompute
-from nodes.worker.step import Clip, Local
+from nodes.worker.options import GradientClip, LocalTraining
 from paramserver.base.wording import suppress_echo
 from paramserver.config.sections import DeviceConfig
 from paramserver.config.untrusted import parse_strict
@@ -89,16 +89,16 @@ class RecipeBackend:
             model,
             dataset,
             seed=spec.seed,
-            largest=min(-(-microbatch // spec.local_steps), spec.examples),
-            pieces=train.gradient_accumulation_steps,
-            clip=Clip(train.clip_value, train.clip_norm),
+            max_batch=min(-(-microbatch // spec.local_steps), spec.examples),
+            accumulation_steps=train.gradient_accumulation_steps,
+            clip=GradientClip(train.clip_value, train.clip_norm),
             local=_local_training(spec),
             pretraining=pretraining,
         )
         return compute, fingerprint
 
 
-def _local_training(spec: RunSpec) -> Local | None:
+def _local_training(spec: RunSpec) -> LocalTraining | None:
     """Return how workers train between pushes; None if they push every gradient."""
     if spec.mode == "gradient":
         return None
@@ -107,10 +107,10 @@ def _local_training(spec: RunSpec) -> Local | None:
         if spec.local_optimizer is not None
         else OptimizerSpec("sgd")
     )
-    return Local(
+    return LocalTraining(
         optimizer,
         spec.local_steps,
         average=spec.mode == "average",
         weighted=spec.table.consistency == "bsp",
-        accrues=spec.mode == "downpour",
+        accumulates=spec.mode == "downpour",
     )

@@ -1,4 +1,4 @@
-"""What a worker computes for one run: on its device, with its data. One thread owns it."""
+"""The `Compute` of the built-in models: gathers minibatches from a dataset and feeds a `Learner`."""
 
 from __future__ import annotations
 
@@ -15,23 +15,35 @@ from nodes.inference.metric_state import MetricState, compute_state, merge_state
 from nodes.models import Model
 from nodes.pretraining.plan import Pretraining
 from nodes.worker.learner import Learner
-from nodes.worker.step import Clip, Local, Place
+from nodes.worker.options import BatchPosition, GradientClip, LocalTraining
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
 from paramserver.training.task import FULL_BATCH, MicrobatchInfo, StepResult
 from paramserver_kernels.factory import Engine
 
-ORDERS_KEPT = 3
-EVALUATE_ROWS = 1024
-HELD_BYTES = 16 << 20
-"""The most bytes of minibatches kept on the host for local steps that the device has yet to do."""
-STEPS_AHEAD = 64
-"""Local steps that are enqueued before the host waits for the device."""
+MAX_CACHED_EPOCH_ORDERS = 3
+EVAL_BATCH_SIZE = 1024
+MAX_STAGED_BYTES = 16 << 20
+"""Maximum host memory for minibatches of local steps that the device has not processed yet."""
+MAX_ENQUEUED_STEPS = 64
+"""Maximum number of local steps enqueued before the host waits for the device."""
 
 
 class ModelCompute:
-    """Computes with one of this package's models on one of its datasets."""
+    """Trains a built-in model on a dataset; implements `paramserver.training.task.Compute`.
+
+    Args:
+        engine: The device to compute on.
+        model: The model.
+        dataset: Its data.
+        seed: The run's seed, which keys shuffling and dropout.
+        max_batch: Examples in the largest expected microbatch.
+        accumulation_steps: Split each microbatch into this many passes, to save device memory.
+        clip: Gradient clipping.
+        local: Settings for local steps, if the run takes them.
+        pretraining: The layer-wise pretraining schedule.
+    """
 
     def __init__(
         self,
@@ -40,10 +52,10 @@ class ModelCompute:
         dataset: Dataset,
         *,
         seed: int,
-        largest: int,
-        pieces: int = 1,
-        clip: Clip | None = None,
-        local: Local | None = None,
+        max_batch: int,
+        accumulation_steps: int = 1,
+        clip: GradientClip | None = None,
+        local: LocalTraining | None = None,
         pretraining: Pretraining | None = None,
     ) -> None:
         self._model = model
@@ -51,15 +63,19 @@ class ModelCompute:
         self._dataset = dataset
         self._seed = seed
         held = max(len(dataset.test_x), len(dataset.validation_x), 1)
-        self._pieces = pieces
-        self._piece: Floats | None = None
-        self._rows = max(-(-largest // pieces), model.max_batch_rows(min(EVALUATE_ROWS, held)))
+        self._accumulation_steps = accumulation_steps
+        self._partial: Floats | None = None
+        self._rows = max(
+            -(-max_batch // accumulation_steps), model.max_batch_rows(min(EVAL_BATCH_SIZE, held))
+        )
         self._learner = Learner(
             engine, model, self._rows, clip=clip, local=local, pretraining=pretraining
         )
         self._orders: OrderedDict[int, npt.NDArray[np.int64]] = OrderedDict()
         wanted = (
-            min(largest * local.local_steps, HELD_BYTES // (4 * dataset.features)) if local else 0
+            min(max_batch * local.local_steps, MAX_STAGED_BYTES // (4 * dataset.features))
+            if local
+            else 0
         )
         self._x, self._y = dataset.buffers(max(self._rows, wanted))
 
@@ -67,11 +83,11 @@ class ModelCompute:
         return f"<ModelCompute of {self._model!r} on {self._dataset!r}>"
 
     def release_buffers(self) -> None:
-        """Let go of the arrays that calls have brought."""
-        self._learner.forget()
+        """Drop all references to the arrays of earlier calls."""
+        self._learner.release_buffers()
 
     def initial_weights(self, seed: int) -> Floats:
-        """Make the model's first weights from the run's seed."""
+        """Return the model's initial weights for a seed."""
         return (self._pretraining or self._model).initial_weights(seed)
 
     def gradient(
@@ -85,90 +101,87 @@ class ModelCompute:
     ) -> StepResult:
         """Compute the gradient summed over positions ``[start, stop)`` of the epoch's order.
 
-        An empty range gives zeros: a bsp step may have fewer examples than microbatches.
+        An empty range gives zeros: a BSP step may have fewer examples than microbatches.
         """
         if stop <= start:
-            return self._nothing(weights, out)
-        rows = -(-(stop - start) // self._pieces)
+            return self._empty_result(weights, out)
+        rows = -(-(stop - start) // self._accumulation_steps)
         result = self._gradient(weights, epoch, Span(start, min(start + rows, stop)), out, info)
-        info = info._replace(examples=0)  # persistent chains go on once
+        info = info._replace(examples=0)  # advance persistent Gibbs chains only once
         for first in range(start + rows, stop, rows):
-            if self._piece is None:
-                self._piece = np.empty_like(out)
+            if self._partial is None:
+                self._partial = np.empty_like(out)
             span = Span(first, min(first + rows, stop))
-            result += self._gradient(None, epoch, span, self._piece, info)
-            np.add(out, self._piece, out=out)
+            result += self._gradient(None, epoch, span, self._partial, info)
+            np.add(out, self._partial, out=out)
         return result
 
     def _gradient(
         self, weights: Floats | None, epoch: int, span: Span, out: Floats, info: MicrobatchInfo
     ) -> StepResult:
-        """Compute the gradient summed over some positions at once."""
+        """Compute the summed gradient of a span in a single pass."""
         rows = len(span)
         if rows > len(self._x):
             self._x, self._y = self._dataset.buffers(rows)
         order = self._order(epoch)[span.start : span.stop]
         self._dataset.batch(order, self._x[:rows], self._y[:rows])
-        place = Place(self._seed, epoch, span.start, info)
-        return self._learner.gradient(weights, self._x[:rows], self._y[:rows], out, place)
+        position = BatchPosition(self._seed, epoch, span.start, info)
+        return self._learner.gradient(weights, self._x[:rows], self._y[:rows], out, position)
 
     def train_locally(
         self,
         weights: Floats | None,
         epoch: int,
-        pieces: Sequence[Span],
+        batches: Sequence[Span],
         rate: float,
         out: Floats,
         momentum: float | None = None,
     ) -> StepResult:
-        """Train from ``weights`` by one local step on each piece of the epoch's order.
-
-        Empty pieces are skipped. If all are empty, the result is zeros, of no weight.
-        """
-        pieces = [piece for piece in pieces if len(piece)]
-        if not pieces:
-            return self._nothing(weights, out)
-        minibatches = self._minibatches(epoch, pieces)
+        """Take one local optimizer step per non-empty minibatch; with no examples, write zeros."""
+        batches = [span for span in batches if len(span)]
+        if not batches:
+            return self._empty_result(weights, out)
+        minibatches = self._minibatches(epoch, batches)
         return self._learner.local_steps(weights, minibatches, rate, out, momentum)
 
     def accumulate(
         self,
         weights: Floats | None,
         epoch: int,
-        pieces: Sequence[Span],
+        batches: Sequence[Span],
         rate: float,
         out: Floats,
-        more: bool = False,
+        add: bool = False,
     ) -> StepResult:
-        """Take one step of plain SGD on each piece, which has an example at least."""
-        minibatches = self._minibatches(epoch, pieces)
-        return self._learner.accrue(weights, minibatches, rate, out, more=more)
+        """Take one SGD step per minibatch, and sum the mean gradients into ``out``."""
+        minibatches = self._minibatches(epoch, batches)
+        return self._learner.accumulate(weights, minibatches, rate, out, add=add)
 
-    def _nothing(self, weights: Floats | None, out: Floats) -> StepResult:
-        """Write the result of no examples; the weights are for the following calls."""
+    def _empty_result(self, weights: Floats | None, out: Floats) -> StepResult:
+        """Write a zero update, and keep ``weights`` for the following calls."""
         if weights is not None:
             self._learner.load(weights)
         out[:] = 0
         return StepResult(0, {"loss": 0.0})
 
     def _minibatches(
-        self, epoch: int, pieces: Sequence[Span]
-    ) -> Iterator[tuple[Floats, npt.NDArray[Any], Place]]:
-        """Gather one piece after the other, next to pieces that the device may still read."""
+        self, epoch: int, batches: Sequence[Span]
+    ) -> Iterator[tuple[Floats, npt.NDArray[Any], BatchPosition]]:
+        """Gather each minibatch into host memory that the device is no longer reading."""
         order = self._order(epoch)
         used = ahead = 0
-        for piece in pieces:
-            rows = len(piece)
-            if used + rows > len(self._x) or ahead == STEPS_AHEAD:
+        for span in batches:
+            rows = len(span)
+            if used + rows > len(self._x) or ahead == MAX_ENQUEUED_STEPS:
                 self._learner.wait()
                 used = ahead = 0
             if rows > len(self._x):
                 self._x, self._y = self._dataset.buffers(rows)
             x, y = self._x[used : used + rows], self._y[used : used + rows]
-            self._dataset.batch(order[piece.start : piece.stop], x, y)
+            self._dataset.batch(order[span.start : span.stop], x, y)
             used += rows
             ahead += 1
-            yield x, y, Place(self._seed, epoch, piece.start)
+            yield x, y, BatchPosition(self._seed, epoch, span.start)
 
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
@@ -185,20 +198,20 @@ class ModelCompute:
             total += self._learner.evaluate(weights, self._x[:rows], self._y[:rows], outputs)
             weights = None
             if outputs is not None and np.isfinite(outputs).all():
-                states.append(self._count(outputs, self._y[:rows]))
+                states.append(self._metric_state(outputs, self._y[:rows]))
         return replace(total, measured=serialize_state(merge_states(states))) if states else total
 
-    def _count(self, outputs: npt.NDArray[Any], answers: npt.NDArray[Any]) -> MetricState:
-        """Count the outputs for some test examples, in a regression in the targets' own units."""
+    def _metric_state(self, outputs: npt.NDArray[Any], targets: npt.NDArray[Any]) -> MetricState:
+        """Return the metric state of some test outputs; regression targets are unscaled first."""
         schema, outputs = self._dataset.schema, self._model.predictions(outputs)
         if schema.target is not None:
-            outputs, answers = schema.target.inverse(outputs), schema.target.inverse(answers)
-        return compute_state(schema, outputs, answers, len(self._dataset.test_x))
+            outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
+        return compute_state(schema, outputs, targets, len(self._dataset.test_x))
 
     def _order(self, epoch: int) -> npt.NDArray[np.int64]:
         order = self._orders.get(epoch)
         if order is None:
             order = self._orders[epoch] = self._dataset.order(self._seed, epoch)
-            if len(self._orders) > ORDERS_KEPT:
+            if len(self._orders) > MAX_CACHED_EPOCH_ORDERS:
                 self._orders.popitem(last=False)
         return order

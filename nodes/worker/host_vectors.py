@@ -1,4 +1,4 @@
-"""The weights and the gradient of a step, between host and device."""
+"""Transfer of weights and gradients between host and device."""
 
 from __future__ import annotations
 
@@ -12,98 +12,101 @@ from nodes.models.execution import Parameters
 from paramserver.base.arrays import Floats
 from paramserver_kernels.factory import Array, Engine, MappedArray
 
-MAX_MIRRORS = 64
-"""The most host arrays that are mirrored; further ones are copied."""
+MAX_MAPPED_ARRAYS = 64
+"""Maximum number of host arrays mapped into the device; further ones are copied."""
 
 
-class _Mirrored(Parameters):
-    """Parameters in a host array's mirror."""
+class _MappedParameters(Parameters):
+    """Parameters backed by a host array that is mapped into the device."""
 
-    def __init__(self, model: Model, mirror: MappedArray) -> None:
-        super().__init__(model, mirror.array)
-        self.mirror = mirror
+    def __init__(self, model: Model, mapping: MappedArray) -> None:
+        super().__init__(model, mapping.array)
+        self.mapping = mapping
 
 
 class HostVectors:
-    """Host arrays of a model's size as a device sees them.
+    """Makes model-sized host arrays available to a device.
 
-    If the device computes in the host's memory, arrays that come again and again are mirrored. If not,
-    they are copied to and from one vector for weights and one for gradients.
+    A zero-copy device, such as a CPU, maps each host array on first use. Other devices copy to and
+    from
+    one weight vector and one gradient vector.
     """
 
     def __init__(self, engine: Engine, model: Model) -> None:
         self._engine = engine
         self._model = model
-        self._mirrors: dict[tuple[int, bool], _Mirrored] = {}
-        self._own: dict[Literal["weights", "gradient"], Parameters] = {}
+        self._mappings: dict[tuple[int, bool], _MappedParameters] = {}
+        self._device_vectors: dict[Literal["weights", "gradient"], Parameters] = {}
         self._weights: Parameters | None = None
 
     def __repr__(self) -> str:
-        return f"<HostVectors of {self._model!r}: {len(self._mirrors)} mirrored>"
+        return f"<HostVectors of {self._model!r}: {len(self._mappings)} mapped>"
 
-    def forget(self) -> None:
-        """Let go of the mirrors, which keep their arrays; the next call must bring weights."""
-        self._mirrors.clear()
+    def release_buffers(self) -> None:
+        """Unmap all host arrays, so that they can be freed; the next call must pass weights."""
+        self._mappings.clear()
         self._weights = None
 
-    def given(self, weights: Floats | None) -> Parameters:
-        """Return the weights to compute with: the given ones, or the previous call's if None.
+    def upload(self, weights: Floats | None) -> Parameters:
+        """Return ``weights`` on the device, or the previous call's if None.
 
-        Given weights must not change until others are given.
+        The host array must not change until different weights are passed.
         """
         if weights is not None:
-            self._weights = self._mirrored(weights, written=False)
+            self._weights = self._mapped(weights, written=False)
             if self._weights is None:
                 self._weights = self._vector("weights")
                 self._engine.upload(self._weights.flat, weights)
         elif self._weights is None:
-            raise ModelError("no weights on the device yet: the first call must bring them")
-        if isinstance(self._weights, _Mirrored):
-            self._weights.mirror.to_device()
+            raise ModelError("no weights on the device yet: the first call must pass them")
+        if isinstance(self._weights, _MappedParameters):
+            self._weights.mapping.to_device()
         return self._weights
 
     def result(self, out: Floats) -> Parameters:
-        """Return the device's vector for a result that `hand_over` brings to ``out``."""
-        result = self._mirrored(out, written=True)
+        """Return the device vector for a result that `download` will deliver to ``out``."""
+        result = self._mapped(out, written=True)
         if result is None:
             return self._vector("gradient")
-        result.mirror.to_device()
+        result.mapping.to_device()
         return result
 
-    def hand_over(self, result: Parameters, out: Floats, what: Array | None = None) -> None:
-        """Bring the result, or ``what`` instead, to the host's ``out`` by the next wait."""
-        if isinstance(result, _Mirrored):
-            result.mirror.to_host()
-        if what is not None or not isinstance(result, _Mirrored):
+    def download(self, result: Parameters, out: Floats, what: Array | None = None) -> None:
+        """Enqueue the transfer of ``result``, or of ``what`` if given, to the host array ``out``."""
+        if isinstance(result, _MappedParameters):
+            result.mapping.to_host()
+        if what is not None or not isinstance(result, _MappedParameters):
             self._engine.download(result.flat if what is None else what, out)
 
-    def rest(self) -> None:
-        """Give mirrored weights back to the host, before the wait that ends a step."""
-        if isinstance(self._weights, _Mirrored):
-            self._weights.mirror.to_host()
+    def release_weights(self) -> None:
+        """Hand mapped weights back to the host; call before the wait that ends a step."""
+        if isinstance(self._weights, _MappedParameters):
+            self._weights.mapping.to_host()
 
-    def for_building(self) -> tuple[Parameters, Parameters]:
-        """Return weights and a gradient that no step uses, in the kind of memory that steps use."""
+    def warmup_buffers(self) -> tuple[Parameters, Parameters]:
+        """Return scratch weights and gradient for kernel compilation, in the memory type that
+        steps use.
+        """
         if not self._engine.zero_copy:
             return self._vector("weights"), self._vector("gradient")
         hosts = [np.empty(self._model.size, np.float32) for _ in range(2)]
-        one, other = (_Mirrored(self._model, self._engine.map_host(host)) for host in hosts)
+        one, other = (_MappedParameters(self._model, self._engine.map_host(host)) for host in hosts)
         return one, other
 
     def _vector(self, name: Literal["weights", "gradient"]) -> Parameters:
-        found = self._own.get(name)
+        found = self._device_vectors.get(name)
         if found is None:
             flat = self._engine.empty((self._model.size,))
-            found = self._own[name] = Parameters(self._model, flat)
+            found = self._device_vectors[name] = Parameters(self._model, flat)
         return found
 
-    def _mirrored(self, host: Floats, *, written: bool) -> _Mirrored | None:
-        """Return a host array's mirror, made at its first use; None if the array is to be copied."""
+    def _mapped(self, host: Floats, *, written: bool) -> _MappedParameters | None:
+        """Return a host array's mapping, creating it on first use; None if the array must be copied."""
         if host.shape != (self._model.size,):
-            raise ModelError(f"{host.shape} numbers for a model of {self._model.size} parameters")
+            raise ModelError(f"expected shape ({self._model.size},), got {host.shape}")
         key = (host.__array_interface__["data"][0], written)
-        found = self._mirrors.get(key)
-        if found is None and self._engine.zero_copy and len(self._mirrors) < MAX_MIRRORS:
-            mirror = self._engine.map_host(host, writable=written)
-            found = self._mirrors[key] = _Mirrored(self._model, mirror)
+        found = self._mappings.get(key)
+        if found is None and self._engine.zero_copy and len(self._mappings) < MAX_MAPPED_ARRAYS:
+            mapping = self._engine.map_host(host, writable=written)
+            found = self._mappings[key] = _MappedParameters(self._model, mapping)
         return found

@@ -1,4 +1,4 @@
-"""Training steps on one device: forward, loss, backward, and the update in local training."""
+"""Training steps on one device: forward pass, loss, backward pass and local updates."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from nodes.models.execution import Activations, Parameters, plan_activations
 from nodes.models.forward import download_outputs
 from nodes.pretraining.plan import Pretraining
 from nodes.pretraining.pretrainer import Pretrainer
-from nodes.worker.answers import Answers
 from nodes.worker.host_vectors import HostVectors
 from nodes.worker.local_optimizer import LocalOptimizer
-from nodes.worker.step import NOWHERE, Clip, Local, Place
+from nodes.worker.options import DEFAULT_POSITION, BatchPosition, GradientClip, LocalTraining
+from nodes.worker.targets import Targets
 from paramserver.base.arrays import Floats
 from paramserver.training.task import StepResult
 from paramserver_kernels.engine.magnitude import is_finite
@@ -27,29 +27,28 @@ from paramserver_kernels.factory import Array, Engine, Replay
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.ops.random import rng_state
 
-Minibatch = tuple[Floats, npt.NDArray[Any], Place]
-"""Its x and y as in `Learner.gradient`, and its place."""
+Minibatch = tuple[Floats, npt.NDArray[Any], BatchPosition]
+"""The ``x``, ``y`` and ``position`` of `Learner.gradient`."""
 
 MAX_REPLAYS = 256
-"""The most recordings kept; one more drops them all."""
+"""Maximum number of cached launch recordings; the cache is cleared when it is full."""
 
 
 class Learner:
-    """Computes gradients of a model on an engine, into one flat vector like the cluster's table.
+    """Computes a model's gradients on an engine, as one flat vector in the table's layout.
 
-    It belongs to the engine's thread, and owns the device's buffers of one minibatch. A CPU device
-    computes in the host's memory of weights and gradient; other devices have a copy of each. The
-    minibatch, the loss and the counts of a step are in memory that host and device share. The rest is
-    every layer's output for ``max_batch`` rows, and those gradients of the backward pass that do not
-    share memory with them; local training adds the weights once more, and its optimizer's state.
+    Use it only from the engine's thread. It owns the device buffers of one minibatch: inputs,
+    targets,
+    activations and their gradients. Local training adds a copy of the weights and the optimizer's
+    state.
 
     Args:
-        engine: where to compute.
-        model: what to compute.
-        max_batch: rows of the largest minibatch at first; a larger one enlarges the buffers.
-        clip: the bounds of every gradient.
-        local: how `local_steps` trains, which needs it.
-        pretraining: what the model learns in the first epochs, and leaves as it is in the others.
+        engine: The device to compute on.
+        model: The model.
+        max_batch: Initial capacity in rows; a larger minibatch reallocates the buffers.
+        clip: Gradient clipping, applied to every minibatch.
+        local: Settings for `local_steps` and `accumulate`, which require it.
+        pretraining: The layer-wise pretraining schedule of the first epochs.
     """
 
     def __init__(
@@ -58,38 +57,38 @@ class Learner:
         model: Model,
         max_batch: int,
         *,
-        clip: Clip | None = None,
-        local: Local | None = None,
+        clip: GradientClip | None = None,
+        local: LocalTraining | None = None,
         pretraining: Pretraining | None = None,
     ) -> None:
         self._engine = engine
         self._pretraining = pretraining
         self._model = model
-        self._clip = clip if clip is not None else Clip()
+        self._clip = clip if clip is not None else GradientClip()
         self._weights = model.size - model.state
         self._replays: dict[tuple[Any, ...], Replay] = {}
         self._host = HostVectors(engine, model)
-        self._make_room(max_batch)
+        self._allocate(max_batch)
         steps = 1
         if local is not None:
             steps = local.local_steps
             self._trained = Parameters(model, engine.empty((model.size,)))
             self._optimizer = LocalOptimizer(engine, local.optimizer, model.size, model.state)
-            if local.accrues:
+            if local.accumulates:
                 self._gradient = Parameters(model, engine.empty((model.size,)))
         self._local = local
         self._stats = engine.staging((steps, len(model.heads), 2))
         self._streams = np.zeros((steps, 4), np.int32)
         self._sums = reductions.workspace(engine, model.size)
-        self._build()
+        self._compile()
 
     def __repr__(self) -> str:
         return f"<Learner of {self._model!r} on {self._engine.info.name}, {self._max_batch} rows>"
 
-    def forget(self) -> None:
-        """Let go of the host's arrays, of which mirrors were kept."""
+    def release_buffers(self) -> None:
+        """Drop all references to host arrays passed to earlier calls."""
         self._replays.clear()
-        self._host.forget()
+        self._host.release_buffers()
 
     def gradient(
         self,
@@ -97,32 +96,31 @@ class Learner:
         x: Floats,
         y: npt.NDArray[Any],
         out: Floats,
-        place: Place = NOWHERE,
+        position: BatchPosition = DEFAULT_POSITION,
     ) -> StepResult:
-        """Compute the gradient of the loss, summed over the examples, into ``out`` [size].
-
-        Waits once for the device. ``out`` is valid on return.
+        """Compute the gradient of the loss, summed over the examples, and wait for the device.
 
         Args:
-            weights: float32 [size], or None for the previous call's; they must not change until
-                others are given.
-            x: float32 [rows, inputs], at most ``max_batch`` rows.
-            y: int32 [rows] or [rows, positions] labels, or float32 [rows, targets].
-            out: float32 [size].
-            place: where the minibatch lies in the run: what learns in pretraining, and random numbers,
-                depend on it.
+            weights: float32 [size], or None for the previous call's. Must not change until replaced.
+            x: float32 [rows, inputs].
+            y: int32 labels [rows] or [rows, positions], or float32 targets [rows, outputs].
+            out: float32 [size]; receives the gradient.
+            position: Selects the random numbers and the pretraining stage.
+
+        Returns:
+            The metrics summed over the examples.
         """
-        rows, given = self._load(x, y), self._host.given(weights)
-        self._draw(0, place)
+        rows, given = self._load(x, y), self._host.upload(weights)
+        self._seed_rng(0, position)
         gradient = self._host.result(out)
 
-        what = self._pretrainer.replay_key(self._number_at(place), place.share)
+        what = self._pretrainer.replay_key(self._stage_at(position), position.microbatch)
         self._replay(
             ("gradient", what, rows, id(given), id(gradient)),
-            lambda: self._enqueue_gradient(given, rows, 0, gradient, place),
+            lambda: self._enqueue_gradient(given, rows, 0, gradient, position),
         )
-        self._host.hand_over(gradient, out)
-        return self._finish(rows, 1, out, place)
+        self._host.download(gradient, out)
+        return self._finish(rows, 1, out, position)
 
     def local_steps(
         self,
@@ -132,22 +130,24 @@ class Learner:
         out: Floats,
         momentum: float | None = None,
     ) -> StepResult:
-        """Train from ``weights`` by one local step for each minibatch; write the result.
+        """Take one optimizer step per minibatch, starting from ``weights`` and zero optimizer state.
 
-        The optimizer's state begins at zero. Waits once for the device, after the last step: a
-        minibatch's arrays must not change until then, or until `wait` returned.
+        The minibatches' arrays must not change until this call or `wait` returns.
 
         Args:
-            weights: as in `gradient`.
-            minibatches: x, y and place as in `gradient`, one at least and ``local_steps`` at most.
-            rate: the learning rate of all of these steps.
-            out: float32 [size]: weights or a difference, as `Local` says.
-            momentum: that of all of these steps; None for the optimizer's.
+            weights: As in `gradient`.
+            minibatches: Between one and ``local_steps`` minibatches.
+            rate: Learning rate.
+            out: float32 [size]; receives the weights or their delta, as `LocalTraining` specifies.
+            momentum: Momentum, or None for the optimizer's default.
+
+        Returns:
+            The metrics summed over all minibatches.
         """
         local = self._local
         assert local is not None
-        given, gradient = self._host.given(weights), self._host.result(out)
-        self._optimizer.begin()
+        given, gradient = self._host.upload(weights), self._host.result(out)
+        self._optimizer.reset()
         current: Parameters = given
         examples = steps = 0
         for minibatch in minibatches:
@@ -155,46 +155,49 @@ class Learner:
             steps += 1
             current = self._trained
         if local.average:
-            self._host.hand_over(gradient, out, current.flat)
+            self._host.download(gradient, out, current.flat)
         else:
             factor = examples if local.weighted else 1.0
             start, new = given.flat, current.flat
             vectors.difference(self._engine, start, new, gradient.flat, factor=factor)
-            self._host.hand_over(gradient, out)
+            self._host.download(gradient, out)
         return self._finish(examples, steps, out, minibatch[2])
 
-    def accrue(
+    def accumulate(
         self,
         weights: Floats | None,
         minibatches: Iterable[Minibatch],
         rate: float,
         out: Floats,
         *,
-        more: bool,
+        add: bool,
     ) -> StepResult:
-        """Add up the mean gradients of local steps of plain SGD; write the sum.
+        """Take one SGD step per minibatch, and sum the mean gradients.
 
         Args:
-            weights: float32 [size], or None for those that the last call's steps have made.
-            minibatches: as in `local_steps`.
-            rate: the learning rate of all of these steps.
-            out: float32 [size].
-            more: whether to add the sum to what ``out`` got from the call before.
+            weights: float32 [size], or None to continue from the previous call's last step.
+            minibatches: As in `local_steps`.
+            rate: Learning rate.
+            out: float32 [size]; receives the sum.
+            add: Add to the previous call's sum instead of overwriting it.
+
+        Returns:
+            The metrics summed over all minibatches.
         """
-        before, accrued = self._host.given(weights), self._host.result(out)
-        if not more:
-            vectors.fill(self._engine, accrued.flat, 0.0)
+        before, total = self._host.upload(weights), self._host.result(out)
+        if not add:
+            vectors.fill(self._engine, total.flat, 0.0)
         current: Parameters = before if weights is not None else self._trained
         examples = steps = 0
         for minibatch in minibatches:
             rows = self._local_step(current, self._gradient, steps, minibatch, rate)
             vectors.affine(
-                self._engine, self._gradient.flat, accrued.flat, scale=1.0 / rows, accumulate=True
+                self._engine, self._gradient.flat, total.flat, scale=1.0 / rows, accumulate=True
             )
             examples += rows
             steps += 1
             current = self._trained
-        self._host.hand_over(accrued, out)
+        self._host.download(total, out)
         return self._finish(examples, steps, out, minibatch[2])
 
     def evaluate(
@@ -204,11 +207,11 @@ class Learner:
         y: npt.NDArray[Any],
         outputs: Floats | None = None,
     ) -> StepResult:
-        """Compute loss and correct answers, forward only; arguments as in `gradient`.
+        """Run the forward pass and return the summed metrics; arguments as in `gradient`.
 
-        ``outputs`` [rows, width], if given, takes those of the model.
+        ``outputs`` [rows, width], if given, receives the model's outputs.
         """
-        rows, given = self._load(x, y), self._host.given(weights)
+        rows, given = self._load(x, y), self._host.upload(weights)
 
         def compute() -> None:
             self._forward(given, rows, 0, training=False)
@@ -219,20 +222,20 @@ class Learner:
         return self._finish(rows, 1)
 
     def load(self, weights: Floats) -> None:
-        """Take weights for the following calls; they must not change until others are given."""
-        self._host.given(weights)
+        """Set the weights for the following calls; they must not change until replaced."""
+        self._host.upload(weights)
 
     def wait(self) -> None:
-        """Wait until the device has done all that was enqueued."""
+        """Block until the device has finished all enqueued work."""
         self._engine.wait()
 
-    def _build(self) -> None:
-        """Build every kernel of a step, so that no step waits for a compiler."""
-        weights, gradient = self._host.for_building()
+    def _compile(self) -> None:
+        """Compile every kernel that a step uses, so that no step waits for the compiler."""
+        weights, gradient = self._host.warmup_buffers()
         with self._engine.recording():
             begins = self._pretraining.start_epochs if self._pretraining is not None else (0,)
             for epoch in begins:
-                self._enqueue_gradient(weights, 1, 0, gradient, Place(0, epoch, 0))
+                self._enqueue_gradient(weights, 1, 0, gradient, BatchPosition(0, epoch, 0))
             if self._local is not None:
                 vectors.fill(self._engine, gradient.flat, 0.0)
                 vectors.difference(self._engine, weights.flat, weights.flat, gradient.flat)
@@ -247,17 +250,19 @@ class Learner:
         rate: float,
         momentum: float | None = None,
     ) -> int:
-        """Update ``current`` weights into our own, by a gradient that is left; return the examples."""
+        """Enqueue one gradient and one update from ``current`` weights; return the number of
+        examples.
+        """
         assert self._local is not None
         if step == self._local.local_steps:
-            raise ModelError(f"more minibatches than the {step} of a period")
-        x, y, place = minibatch
-        rows, number = self._load(x, y), self._number_at(place)
-        self._draw(step, place)
-        what = self._pretrainer.replay_key(number, place.share)
+            raise ModelError(f"more minibatches than local_steps ({step})")
+        x, y, position = minibatch
+        rows, stage = self._load(x, y), self._stage_at(position)
+        self._seed_rng(step, position)
+        what = self._pretrainer.replay_key(stage, position.microbatch)
         self._replay(
             ("local", what, rows, step, id(current), id(gradient)),
-            lambda: self._enqueue_gradient(current, rows, step, gradient, place),
+            lambda: self._enqueue_gradient(current, rows, step, gradient, position),
         )
         self._optimizer(
             current.flat,
@@ -267,20 +272,25 @@ class Learner:
             rate=rate,
             step=step + 1,
             momentum=momentum,
-            learning=None
+            trainable=None
             if self._pretraining is None
-            else self._pretraining.trainable_spans(number),
+            else self._pretraining.trainable_spans(stage),
         )
         return rows
 
     def _enqueue_gradient(
-        self, weights: Parameters, rows: int, step: int, gradient: Parameters, place: Place
+        self,
+        weights: Parameters,
+        rows: int,
+        step: int,
+        gradient: Parameters,
+        position: BatchPosition,
     ) -> None:
-        number = self._number_at(place)
-        if number is not None:
+        stage = self._stage_at(position)
+        if stage is not None:
             x, stats = self._input.array.view(0, (rows, self._model.inputs)), self._stats_of(step)
             self._pretrainer.enqueue(
-                number, x, self._activations, weights, gradient, stats, place.share
+                stage, x, self._activations, weights, gradient, stats, position.microbatch
             )
         else:
             x = self._forward(weights, rows, step, training=True)
@@ -295,7 +305,9 @@ class Learner:
             vectors.clip_norm(self._engine, clipped, limit, self._sums)
 
     def _replay(self, key: tuple[Any, ...], compute: Callable[[], None]) -> None:
-        """Enqueue what ``compute`` enqueues: recorded the first time, and replayed later."""
+        """Enqueue the launches of ``compute``, recording them on first use and replaying them
+        afterwards.
+        """
         replay = self._replays.get(key)
         if replay is None:
             with self._engine.recording() as replay:
@@ -308,71 +320,75 @@ class Learner:
     def _load(self, x: Floats, y: npt.NDArray[Any]) -> int:
         rows = len(x)
         if not rows:
-            raise ModelError("the minibatch has no row")
+            raise ModelError("the minibatch is empty")
         if len(y) != rows:
             raise ModelError(f"{rows} rows of inputs with {len(y)} of targets")
         if rows > self._max_batch:
             self._engine.wait()  # for steps that still use the present buffers
-            self._make_room(rows)
+            self._allocate(rows)
         self._input.put(x)
-        self._answers.put(y)
+        self._targets.put(y)
         return rows
 
-    def _draw(self, step: int, place: Place) -> None:
-        """Choose a step's random numbers."""
-        number = self._number_at(place)
-        if number is None and not self._model.is_stochastic:
+    def _seed_rng(self, step: int, position: BatchPosition) -> None:
+        """Set the random number stream of a step from its position."""
+        stage = self._stage_at(position)
+        if stage is None and not self._model.is_stochastic:
             return
-        self._streams[step] = rng_state(place.seed, place.epoch, place.position)
-        if number is None:
+        self._streams[step] = rng_state(position.seed, position.epoch, position.position)
+        if stage is None:
             self._activations.set_rng_stream(self._streams[step])
         else:
-            self._pretrainer.set_rng_streams(number, self._streams[step], place.seed, place.share)
+            self._pretrainer.set_rng_streams(
+                stage, self._streams[step], position.seed, position.microbatch
+            )
 
-    def _number_at(self, place: Place) -> int | None:
-        """Return the number of the machine that learns there; None: the model does."""
-        return None if self._pretraining is None else self._pretraining.stage_at(place.epoch)
+    def _stage_at(self, position: BatchPosition) -> int | None:
+        """Return the pretraining stage at a position; None if the whole model trains."""
+        return None if self._pretraining is None else self._pretraining.stage_at(position.epoch)
 
-    def _make_room(self, rows: int) -> None:
-        """Make buffers for minibatches of so many rows."""
+    def _allocate(self, rows: int) -> None:
+        """Allocate the buffers for minibatches of up to ``rows`` examples."""
         engine, model = self._engine, self._model
         self._replays.clear()
         self._max_batch = 0  # nothing fits if one of these allocations fails
         self._input = engine.staging((rows, model.inputs))
-        self._answers = Answers(engine, model, rows)
+        self._targets = Targets(engine, model, rows)
         self._activations = Activations(engine, model, plan_activations(model, rows, training=True))
         self._pretrainer = Pretrainer(engine, self._pretraining, rows)
         self._max_batch = rows
 
     def _forward(self, weights: Parameters, rows: int, step: int, *, training: bool) -> Array:
-        """Compute a step's outputs, losses and gradients by the outputs; return its inputs."""
+        """Enqueue the forward pass, the loss and ``grad_output``; return the inputs on the device."""
         x = self._input.array.view(0, (rows, self._model.inputs))
         outputs = self._activations.forward(x, weights, training=training)
-        self._answers.judge(outputs, self._activations, self._stats_of(step))
+        self._targets.compute_loss(outputs, self._activations, self._stats_of(step))
         return x
 
     def _stats_of(self, step: int) -> Array:
-        """Return where a step's sums go, for each of the model's outputs."""
+        """Return the [heads, 2] buffer for one local step's summed loss and correct predictions."""
         heads = len(self._model.heads)
         return self._stats.array.view(2 * heads * step, (heads, 2))
 
     def _finish(
-        self, examples: int, steps: int, pushed: Floats | None = None, place: Place | None = None
+        self,
+        examples: int,
+        steps: int,
+        pushed: Floats | None = None,
+        position: BatchPosition | None = None,
     ) -> StepResult:
-        """Wait for the device; return the sums over the steps, and if what is ``pushed`` is finite."""
+        """Wait for the device, sum the steps' metrics, and check that ``pushed`` is finite."""
         self._stats.fetch()
-        self._host.rest()
+        self._host.release_weights()
         self._engine.wait()
         stats = self._stats.host[:steps]
         loss = sum(map(float, stats[:, :, 0].reshape(-1)))
         finite = math.isfinite(loss) and (pushed is None or is_finite(pushed))
         sums, second = {"loss": loss}, float(sum(stats[:, 0, 1]))
-        number = None if place is None else self._number_at(place)
-        if number is None:
-            if (
-                self._model.loss in CLASSIFICATION_LOSSES
-            ):  # a sequence counts by its mean over positions
+        stage = None if position is None else self._stage_at(position)
+        if stage is None:
+            if self._model.loss in CLASSIFICATION_LOSSES:  # averaged over a sequence's positions
                 sums["accuracy"] = second / self._model.positions
-        elif self._pretraining is not None and self._pretraining.stages[number].is_binary:
+        elif self._pretraining is not None and self._pretraining.stages[stage].is_binary:
             sums["pseudo_likelihood"] = -second  # the kernel sums the negative log
         return StepResult(examples, sums, finite)

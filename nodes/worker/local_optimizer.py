@@ -1,4 +1,4 @@
-"""The optimizer of local training, on the worker's device."""
+"""The optimizer for local steps on the worker's device."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from paramserver_kernels.optimizer import OptimizerSpec, state_count
 
 
 class LocalOptimizer:
-    """Applies an optimizer to flat vectors like the cluster's table; it has the optimizer's state.
+    """Applies an optimizer to flat parameter vectors, and owns the optimizer's state.
 
-    The last ``state`` of ``size`` elements are no weights: what the gradient has for them is
-    subtracted, as the shards do it.
+    The last ``state`` of the ``size`` elements are non-trainable buffers, such as running statistics.
+    Their "gradient" is subtracted directly, as on the shards.
     """
 
     def __init__(self, engine: Engine, spec: OptimizerSpec, size: int, state: int) -> None:
         self._engine = engine
-        self._weights, self._others = size - state, state
+        self._weights, self._buffers = size - state, state
         self._apply = engine.optimizer(spec)
         self._subtract = engine.optimizer(OptimizerSpec("sgd")) if state else None
-        self._kept = [engine.empty((self._weights,)) for _ in range(state_count(spec.name))]
+        self._state = [engine.empty((self._weights,)) for _ in range(state_count(spec.name))]
 
-    def begin(self) -> None:
-        """Set the optimizer's state to zero."""
-        for array in self._kept:
+    def reset(self) -> None:
+        """Zero the optimizer's state."""
+        for array in self._state:
             vectors.fill(self._engine, array, 0.0)
 
     def __call__(
@@ -38,14 +38,13 @@ class LocalOptimizer:
         rate: float,
         step: int,
         momentum: float | None,
-        learning: Sequence[tuple[int, int]] | None = None,
+        trainable: Sequence[tuple[int, int]] | None = None,
     ) -> None:
-        """Enqueue one update of ``vector`` into ``out``; see `paramserver_kernels.engine.interface`.
-
-        Of the weights only the spans ``learning`` change; None: all.
+        """Enqueue one update of ``vector`` into ``out``; only the ``trainable`` spans change, if
+        given.
         """
         if self._subtract is not None:
-            at, others = self._weights, (self._others,)
+            at, others = self._weights, (self._buffers,)
             self._subtract(
                 vector.view(at, others),
                 out.view(at, others),
@@ -56,7 +55,7 @@ class LocalOptimizer:
                 step=1,
             )
             vector, out, gradient = (one.view(0, (at,)) for one in (vector, out, gradient))
-        spans = learning if learning is not None else [(0, self._weights)]
+        spans = trainable if trainable is not None else [(0, self._weights)]
         if sum(stop - start for start, stop in spans) < self._weights:
             vectors.affine(self._engine, vector, out)
         for start, stop in spans:
@@ -65,7 +64,7 @@ class LocalOptimizer:
                 vector.view(start, shape),
                 out.view(start, shape),
                 gradient.view(start, shape),
-                [one.view(start, shape) for one in self._kept],
+                [one.view(start, shape) for one in self._state],
                 scale=scale,
                 rate=rate,
                 step=step,

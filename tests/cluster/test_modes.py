@@ -9,7 +9,7 @@ import pytest
 
 from nodes.data import permutation
 from nodes.worker.compute import ModelCompute
-from nodes.worker.step import Local
+from nodes.worker.options import LocalTraining
 from paramserver.base.spans import Span
 from paramserver.spec.table import optimizer_spec
 from paramserver_kernels.factory import open_engine
@@ -35,9 +35,9 @@ async def test_one_worker_adds_what_it_learns_in_each_local_steps(
     plan = plan_of(recipe)
     optimizer = recipe.train.build_optimizer()
     engine = open_engine("auto")
-    local = Local(optimizer_spec(optimizer), 4)
+    local = LocalTraining(optimizer_spec(optimizer), 4)
     compute = ModelCompute(
-        engine, plan.task.model, plan.task.dataset, seed=1, largest=16, local=local
+        engine, plan.task.model, plan.task.dataset, seed=1, max_batch=16, local=local
     )
     alone, out = compute.initial_weights(1), np.empty(plan.task.model.size, np.float32)
     for update in range(46):

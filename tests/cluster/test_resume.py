@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from nodes.driver.resume import read
+from nodes.driver.resume import resume_plan
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.files import CHECKPOINTS_DIR, Checkpoint, load
 from paramserver.client.capture import CaptureClient, TableState
@@ -39,7 +39,9 @@ async def go_on(
 ) -> tuple[Result, Floats]:
     """Resume a run from a checkpoint on a cluster of its own."""
     plan = plan_of(recipe)
-    plan = replace(plan, run=checkpoint.spec.name, resume=read(checkpoint, plan, output))
+    plan = replace(
+        plan, run=checkpoint.spec.name, resume=resume_plan(checkpoint, plan, output).resume
+    )
     spec = plan.spec(workers=workers, min_workers=workers, min_shards=shards)
     async with cluster(shards=shards, workers=workers, device="auto") as running:
         return await running.train(plan, spec, output, lambda _: None)
@@ -157,7 +159,7 @@ async def test_an_attempt_that_died_in_the_cluster_before_its_first_checkpoint_i
     longer = recipe_of(train__epochs=4, train__microbatches=2)
     _, expected = await train(longer, tmp_path / "2", shards=1, workers=1, device="auto")
     plan = plan_of(longer)
-    resume = read(made[-1], plan, tmp_path / "3")
+    resume = resume_plan(made[-1], plan, tmp_path / "3").resume
     plan = replace(plan, run=whole.run, resume=resume)
     spec = plan.spec(workers=2, min_workers=2, min_shards=1)
     async with cluster(shards=1, workers=2, device="auto") as running:
@@ -197,5 +199,5 @@ async def test_a_run_may_go_on_with_another_minibatch_and_rate(tmp_path: Path) -
     ((steps, _),) = seen
     assert steps > whole.steps
     last = load(Path(str(result.checkpoint)))
-    again = read(last, plan_of(other), tmp_path / "2")
+    again = resume_plan(last, plan_of(other), tmp_path / "2").resume
     assert again.batch_size == 32, "its own checkpoint can be read again"

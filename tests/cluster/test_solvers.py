@@ -209,7 +209,7 @@ async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
     assert state.values is not None
     assert state.values["point"]["objective"] == result.objective
     compute = ModelCompute(
-        open_engine("numpy"), plan.task.model, plan.task.dataset, seed=1, largest=1438
+        open_engine("numpy"), plan.task.model, plan.task.dataset, seed=1, max_batch=1438
     )
     found = compute.gradient(weights, 0, 0, 1438, np.empty_like(weights)).sums["loss"]
     penalized = weights[: 64 * 10].astype(float)
@@ -280,7 +280,7 @@ async def test_a_solver_over_all_data_is_validated_at_its_end(tmp_path: Path) ->
         ),
         (
             {"model": {"layers": [{"type": "dropout", "rate": 0.5}, {"units": 10}]}},
-            "it needs the same loss",
+            "needs a deterministic loss",
         ),
     ],
 )
@@ -293,8 +293,8 @@ def test_what_a_solver_cannot_do_is_refused(changed: dict[str, Any], says: str) 
 def test_what_a_recipe_for_an_optimizer_says_in_vain_is_told() -> None:
     plan = plan_of(recipe_of(train={**SOLVER, "batch_size": 32, "learning_rate": 0.1}))
     few, ignored = check_solver(plan.task.recipe, plan.task.model, plan.task.dataset)
-    assert few.startswith("train.batch_size = 32 is an optimizer's")
-    assert ignored == "a solver takes the place of the optimizer, and ignores train.learning_rate"
+    assert few.startswith("train.batch_size = 32 is too small")
+    assert ignored == "a solver replaces the optimizer, and ignores train.learning_rate"
 
 
 def test_the_minibatches_of_a_solver_are_of_about_one_size() -> None:

@@ -17,7 +17,7 @@ from nodes.driver.task import RecipeTask
 from nodes.models.file import MODEL_FILE, read_model
 from nodes.recipe.config import Recipe
 from nodes.worker.compute import ModelCompute
-from nodes.worker.step import Clip, Local
+from nodes.worker.options import GradientClip, LocalTraining
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import new_identity
 from paramserver.base.spans import Span
@@ -229,16 +229,16 @@ def train_alone(
     local = None
     if spec.local_optimizer is not None:
         average = mode == "average"
-        local = Local(
+        local = LocalTraining(
             optimizer_spec(spec.local_optimizer), spec.local_steps, average=average, weighted=True
         )
-    clip = Clip(train.clip_value, train.clip_norm)
+    clip = GradientClip(train.clip_value, train.clip_norm)
     compute = ModelCompute(
         engine,
         plan.task.model,
         dataset,
         seed=recipe.seed,
-        largest=train.batch_size,
+        max_batch=train.batch_size,
         clip=clip,
         local=local,
         pretraining=plan.task.pretraining,

@@ -178,4 +178,4 @@ def test_a_checkpoint_can_be_asked_for_and_the_minibatch_changed(tmp_path: Path)
         cwd=tmp_path,
     )
     assert done.returncode == 2
-    assert "train.optimizer: cannot change in a run that goes on" in done.stderr
+    assert "train.optimizer: cannot change when resuming" in done.stderr

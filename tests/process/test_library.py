@@ -78,7 +78,9 @@ def test_a_program_trains_in_its_loop_and_with_its_data(tmp_path: Path) -> None:
     found = json.loads(done.stdout)
     digits, own, iris = found["results"]
     assert [one["status"] for one in found["results"]] == ["done"] * 3
-    assert found["shown"].startswith(f"<Trained {digits['run']}: done after 2 epochs, accuracy 0.")
+    assert found["shown"].startswith(
+        f"<TrainResult {digits['run']}: done after 2 epochs, accuracy 0."
+    )
     assert digits == json.loads((tmp_path / digits["output"] / "result.json").read_text())
     assert (own["output"], own["examples"], own["peers"]) == ("own", 9 * 240, 1)
     assert own["history"]["epoch"] == list(range(1, 10))
@@ -91,7 +93,7 @@ def test_a_program_trains_in_its_loop_and_with_its_data(tmp_path: Path) -> None:
     assert found["names"] == ["setosa", "versicolor", "virginica"]
     bogus, device, data, output = found["faults"]
     assert bogus[0] == "ConfigurationError"
-    assert bogus[1].startswith("nodes.train: no argument bogus")
+    assert bogus[1].startswith("paramserver.train: no argument bogus")
     assert device[0] == "NotReady"
     assert data == ["DataError", "data: array 'y' is [5], but there are 300 rows of features"]
     assert output[0] == "UserError"
@@ -129,7 +131,7 @@ def test_a_signal_ends_the_run_in_good_order_and_then_the_program(
         assert running.process.wait(20) == -number
         assert gone(children, 0.5) == [], "the call ends after its peers"
         said = running.said
-    assert "stopping in good order" in said
+    assert "stopping gracefully" in said
     assert ("KeyboardInterrupt: run digits-" in said) == (number is signal.SIGINT)
     result = json.loads((tmp_path / "out/result.json").read_text())
     assert (result["status"], result["error"]) == ("stopped", None)

@@ -189,7 +189,7 @@ def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
     assert re.fullmatch(r"epoch \d+/100000  step [\d,]+  loss .*  accuracy .*  [\d.]+ s", told[-1])
     lines = [line for line in lines if line not in told]
     assert max(map(len, lines)) <= 80
-    start = lines.index("stopping in good order; once more to stop at once")
+    start = lines.index("stopping gracefully; interrupt again to stop immediately")
     assert any(line.startswith("worker-1 was evicted: ") for line in lines[:start])
     assert not any("━" in line or "examples/s" in line for line in lines[:start]), "a frame is left"
     frame = [" ".join(line.split()[:2]) for line in lines[start + 1 : start + 4]]
@@ -225,7 +225,7 @@ def test_a_second_ctrl_c_leaves_the_cursor_on_a_line_of_its_own(tmp_path: Path) 
         children = list(running.children().values())
         os.kill(children[0], signal.SIGSTOP)
         running.type("\x03")
-        running.wait_until(lambda: "stopping in good order" in running.said)
+        running.wait_until(lambda: "stopping gracefully" in running.said)
         running.type("\x03")
         assert running.end(5) == -signal.SIGINT
         assert running.said.splitlines()[-1] == "ending at once"

@@ -1,1 +1,1 @@
-"""A run whose weights a solver makes: its objective, its steps, and its state in checkpoints."""
+"""Training with a batch optimizer such as L-BFGS: its objective, its loop and its checkpoint state."""

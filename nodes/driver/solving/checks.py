@@ -1,4 +1,4 @@
-"""What a solver cannot do with a run's model and data, and what may surprise the run's owner."""
+"""Validate a recipe that uses ``train.solver`` against its model and data."""
 
 from __future__ import annotations
 
@@ -8,41 +8,41 @@ from nodes.recipe.config import MAX_BATCH_SIZE, Recipe
 from paramserver.errors import ConfigurationError
 from paramserver.spec.table import Hyperparameters
 
-SMALL = 1000
-"""A model of some size fits so few examples at once, whatever the others are."""
+MIN_SOLVER_BATCH = 1000
+"""A solver overfits minibatches smaller than this."""
 
 
 def check_solver(recipe: Recipe, model: Model, dataset: Dataset) -> list[str]:
-    """Return a line for each thing that the owner of a run with a solver should know.
+    """Return warnings about a recipe's solver settings.
 
     Raises:
-        ConfigurationError: the solver would not work, or make no step.
+        ConfigurationError: The solver cannot work with this model, or would take no step.
     """
     train, examples = recipe.train, dataset.examples
     if model.state or model.is_stochastic:
         raise ConfigurationError(
-            "train.solver: it needs the same loss for the same weights, which batch_norm and layers "
-            "that draw random numbers do not give: leave them out, or train.solver"
+            "train.solver: needs a deterministic loss, which batch_norm and stochastic layers "
+            "such as dropout do not give: remove them, or remove train.solver"
         )
-    whole = train.batch_size >= examples
-    key, passes = ("epochs", train.epochs) if whole else ("local_steps", train.local_steps)
+    full_batch = train.batch_size >= examples
+    key, passes = ("epochs", train.epochs) if full_batch else ("local_steps", train.local_steps)
     if passes < 2:
         raise ConfigurationError(
             f"train.{key}: the first pass of a solver only measures the loss: set 2 or more"
         )
-    if whole and recipe.early_stopping.patience is not None:
+    if full_batch and recipe.early_stopping.patience is not None:
         raise ConfigurationError(
-            "early_stopping.patience: a solver is validated after each minibatch, and all data are one "
-            "here: set a smaller train.batch_size, or leave patience out"
+            "early_stopping.patience: a solver is validated after each minibatch, but this run is "
+            "full-batch: set a smaller train.batch_size, or leave patience out"
         )
     notes = []
-    if train.batch_size < min(examples, SMALL):
+    if train.batch_size < min(examples, MIN_SOLVER_BATCH):
         notes.append(
-            f"train.batch_size = {train.batch_size} is an optimizer's: a solver learns so few examples "
-            f"by heart, and forgets the others: set {min(examples, MAX_BATCH_SIZE)}"
+            f"train.batch_size = {train.batch_size} is too small for a solver, which would "
+            f"overfit each minibatch: set {min(examples, MAX_BATCH_SIZE)}"
         )
     keys = ("optimizer", *Hyperparameters.model_fields)
     ignored = [f"train.{key}" for key in keys if key in train.model_fields_set]
     if ignored:
-        notes.append(f"a solver takes the place of the optimizer, and ignores {', '.join(ignored)}")
+        notes.append(f"a solver replaces the optimizer, and ignores {', '.join(ignored)}")
     return notes

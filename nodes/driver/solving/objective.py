@@ -1,4 +1,4 @@
-"""What a solver minimizes in a run: workers compute it, each time in one step."""
+"""The objective of a batch optimizer; each evaluation is one BSP step of the workers."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
-PENALISED = "penalized"
-"""The vector that is 1 where the penalty counts, and 0 elsewhere."""
-PATIENCE = 2
-"""The solver waits this many times ``recovery_timeout`` for an answer: the run ends before, and says why."""
+L2_MASK = "penalized"
+"""Name of the shard vector that is 1 for weights with an L2 penalty, and 0 elsewhere."""
+TIMEOUT_FACTOR = 2
+"""Request timeout as a multiple of ``recovery_timeout``, so that the run's own error comes first."""
 
 
 class Stopped(Exception):
-    """The run stops: the solver can have no further pass.
+    """The run is stopping, so the objective cannot be evaluated again.
 
-    If it is ``over`` already, the last pass has no end, and the weights cannot change any more.
+    ``over`` is True if it has already ended: the last evaluation is incomplete and the table is
+    read-only.
     """
 
     def __init__(self, *, over: bool = False) -> None:
@@ -33,10 +34,18 @@ class Stopped(Exception):
 
 
 class RunObjective:
-    """The loss over a run's examples, and ``l2`` / 2 times the squared norm of its weights.
+    """The loss summed over a minibatch, plus ``l2`` / 2 times the squared norm of the non-bias
+    weights.
 
-    Biases are free of the penalty. The sums are computed by workers, in microbatches of a step; ``step`` is
-    the run's present one. The last sum was over so many ``examples``.
+    Args:
+        spec: The run.
+        peer: The driver's peer.
+        vectors: Named vectors on the run's shards.
+        l2: Strength of the L2 penalty.
+        step: The run's current step.
+
+    Attributes:
+        examples: Number of examples in the latest evaluation.
     """
 
     def __init__(
@@ -55,24 +64,24 @@ class RunObjective:
     def __repr__(self) -> str:
         return f"<RunObjective of {self._spec.name} at step {self._step}>"
 
-    def move_on(self) -> None:
-        """Go on to the next minibatch with the next point."""
+    def next_minibatch(self) -> None:
+        """Evaluate the next point on the next minibatch."""
         self._moves = True
 
     async def begin(self, *, used: bool) -> None:
-        """Wait for the pass that a run begins with; it is that of the first point if it is ``used``.
+        """Wait for the run's first step; if ``used``, its loss serves as the first evaluation.
 
         Raises:
-            Stopped: there will be no other.
+            Stopped: The run is stopping.
         """
         first = await self._loss()
         self._first = first if used else None
 
     async def evaluate(self, point: str, gradient: str) -> float:
-        """Return the objective at a vector, and make its gradient.
+        """Return the objective at vector ``point``, and store its gradient as vector ``gradient``.
 
         Raises:
-            Stopped: it is not known, because the run stops.
+            Stopped: The run is stopping.
         """
         if self._stopped is not None:
             raise self._stopped
@@ -84,24 +93,28 @@ class RunObjective:
         if not self._l2:
             await self._vectors.compute({gradient: {GRADIENT: 1.0}})
             return loss
-        shrunk = f"{gradient} penalty"
+        masked = f"{gradient} penalty"
         made = {
-            shrunk: {f"{point}*{PENALISED}": 1.0},
-            gradient: {GRADIENT: 1.0, shrunk: self._l2},
+            masked: {f"{point}*{L2_MASK}": 1.0},
+            gradient: {GRADIENT: 1.0, masked: self._l2},
         }
-        [square] = await self._vectors.compute(made, [(point, shrunk)], [shrunk])
+        [square] = await self._vectors.compute(made, [(point, masked)], [masked])
         return loss + self._l2 / 2 * square
 
     async def mean_loss(self, point: str, objective: float) -> float:
-        """Return the mean loss of an example at a vector whose objective is known."""
-        shrunk = f"{point} penalty"
-        made = {shrunk: {f"{point}*{PENALISED}": 1.0}}
-        [square] = await self._vectors.compute(made, [(point, shrunk)], [shrunk])
+        """Return the mean loss per example at ``point``, by removing the penalty from its
+        ``objective``.
+        """
+        masked = f"{point} penalty"
+        made = {masked: {f"{point}*{L2_MASK}": 1.0}}
+        [square] = await self._vectors.compute(made, [(point, masked)], [masked])
         return (objective - self._l2 / 2 * square) / self.examples
 
     async def _loss(self) -> float:
-        """Return the sum of the losses over all examples, once the workers have it."""
-        while (found := await self._ask(AwaitStep(self._spec.name, self._step))).examples is None:
+        """Wait for the current step, and return its loss summed over the examples."""
+        while (
+            found := await self._request(AwaitStep(self._spec.name, self._step))
+        ).examples is None:
             pass
         self._step += 1
         if found.stopping:
@@ -111,22 +124,20 @@ class RunObjective:
         return found.loss if found.loss < OVERFLOW_LOSS else math.inf
 
     async def begin_step(self, point: str, *, over: bool = False) -> None:
-        """Make a vector the weights of the next step, and have the run go on, or end."""
+        """Copy vector ``point`` into the weights and start the next step, or end training if
+        ``over``.
+        """
         await self._vectors.compute({WEIGHTS: {point: 1.0}})
         moves, self._moves = self._moves, False
-        await self._ask(SolverStepDone(self._spec.name, self._step, moves, over))
+        await self._request(SolverStepDone(self._spec.name, self._step, moves, over))
 
-    async def _ask(self, message: RequestMessage[A]) -> A:
-        """Ask the run's scheduler, or the one after it.
-
-        Raises:
-            ParamserverError: there was no answer for longer than a run may be out of reach.
-        """
+    async def _request(self, message: RequestMessage[A]) -> A:
+        """Send a request to the run's scheduler, retrying across failovers."""
 
         async def ask(left: float) -> A:
             address = self._peer.runs.address(self._spec.name)
             timeout = min(left, self._spec.timeout)
             return await self._peer.pool.request(address, message, timeout=timeout)
 
-        until = asyncio.get_running_loop().time() + PATIENCE * self._spec.recovery_timeout
+        until = asyncio.get_running_loop().time() + TIMEOUT_FACTOR * self._spec.recovery_timeout
         return await retry_until(self._peer.maps, until, ask, SCHEDULER_UNAVAILABLE)

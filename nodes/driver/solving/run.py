@@ -1,4 +1,4 @@
-"""A run whose weights a solver makes: each of its passes over the data is a step of the run."""
+"""The loop of a batch optimizer; each of its passes over a minibatch is one step of the run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from nodes.driver.solving.objective import PATIENCE, PENALISED, RunObjective, Stopped
+from nodes.driver.solving.objective import L2_MASK, TIMEOUT_FACTOR, RunObjective, Stopped
 from nodes.driver.solving.state import SolverState
 from nodes.models import Model
 from nodes.recipe.config import TrainConfig
@@ -27,21 +27,21 @@ from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
 from paramserver.training.task import SolverOutcome
 
-FREE = "bias"
-"""What the parameters are called for which the penalty does not count."""
+UNPENALIZED_SUFFIX = "bias"
+"""Tensors whose names end with this are excluded from the L2 penalty."""
 
 
-def passes_of(spec: RunSpec) -> int:
-    """Return how many passes a solver may make over minibatches in the epochs of a run."""
+def pass_budget(spec: RunSpec) -> int:
+    """Return the number of objective evaluations that a run's epochs allow."""
     return spec.epochs * -(-spec.examples // spec.batch_size)
 
 
 class RecipeSolver:
-    """Minimizes the objective of a run; ``found`` says how low it is so far.
+    """Runs the solver that ``train.solver`` names; implements `paramserver.training.task.RunSolver`.
 
-    Checkpoints are taken between two of its steps, when nothing else changes. They have ``state``, from
-    which the solver goes on as if it had never stopped. If the run ended in the middle of a pass, those
-    of the table are a trial's, and ``weights`` has the best.
+    Checkpoints are taken between iterations and include the solver's state, so a resumed run
+    continues
+    exactly where it stopped.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class RecipeSolver:
         self._spec = spec
         self._peer = peer
         self._save: Callable[[], Awaitable[None]] | None = None
-        self._lowest = "first"
+        self._best = "first"
         self._last: tuple[dict[str, Any] | None, Collection[str]] = None, ()
         self._passes = 0
         self._state: SolverState | None = None
@@ -67,7 +67,7 @@ class RecipeSolver:
         return f"<RecipeSolver of {self._spec.name} at {self.outcome.objective}>"
 
     def checkpoint_next(self, save: Callable[[], Awaitable[None]]) -> None:
-        """Call ``save`` after the solver's next step."""
+        """Await ``save`` after the solver's next iteration."""
         self._save = save
 
     def write_state(self, directory: Path) -> None:
@@ -76,10 +76,10 @@ class RecipeSolver:
             self._state.write(directory)
 
     async def run(self) -> None:
-        """Solve, and end the run with the best weights.
+        """Minimize the objective, then end the run with the best weights in the table.
 
         Raises:
-            ParamserverError: the scheduler or a shard did not answer for too long, or refused.
+            ParamserverError: The scheduler or a shard timed out, or rejected a request.
         """
         spec, checkpoint = self._spec, self._checkpoint
         table = TableClient(
@@ -88,7 +88,7 @@ class RecipeSolver:
             spec.table_name,
             spec.attempt,
             self._peer.me,
-            timeout=PATIENCE * spec.recovery_timeout,
+            timeout=TIMEOUT_FACTOR * spec.recovery_timeout,
         )
         state = SolverState.read(checkpoint.directory) if checkpoint is not None else None
         step = int(checkpoint.run["step"]) if checkpoint is not None else 0
@@ -101,86 +101,84 @@ class RecipeSolver:
                 over = stopped.over
                 if over and state is None:
                     return  # there may be no weights yet
-            await vectors.put(PENALISED, self._penalized())
+            await vectors.put(L2_MASK, self._l2_mask())
             if state is not None:
                 self.outcome = state.found
                 for name, values in state.vectors.items():
                     await vectors.put(name, values)
-            if self._lowest not in vectors.names:
-                await vectors.compute({self._lowest: {WEIGHTS: 1.0}})
+            if self._best not in vectors.names:
+                await vectors.compute({self._best: {WEIGHTS: 1.0}})
             try:
                 await self._solve(objective, vectors, state)
             except Stopped as stopped:
                 over = stopped.over
             if over:
-                self.weights = await vectors.get(self._lowest)
+                self.weights = await vectors.get(self._best)
             if self.outcome.objective is not None and objective.examples:
-                loss = await objective.mean_loss(self._lowest, self.outcome.objective)
+                loss = await objective.mean_loss(self._best, self.outcome.objective)
                 self.outcome = self.outcome._replace(loss=loss)
-            self._state = await self._keep(vectors)
+            self._state = await self._capture_state(vectors)
             if not over:
-                await objective.begin_step(self._lowest, over=True)
+                await objective.begin_step(self._best, over=True)
 
     async def _solve(
         self, objective: RunObjective, vectors: TableVectors, state: SolverState | None
     ) -> None:
-        """Minimize over one minibatch after the other, until the passes are used up.
+        """Minimize over successive minibatches until the pass budget is spent.
 
         Raises:
-            Stopped: the run stops.
+            Stopped: The run is stopping.
         """
         spec, solver = self._spec, None
         if state is not None:
             self._passes = state.passes
             if state.values is not None:
                 solver = Solver.load(state.values, vectors, objective, self._method())
-        whole = spec.batch_size >= spec.examples
-        passes = passes_of(spec)
-        local_steps = passes if whole else self._train.local_steps
+        full_batch = spec.batch_size >= spec.examples
+        passes = pass_budget(spec)
+        local_steps = passes if full_batch else self._train.local_steps
         while True:
             if solver is None:
                 prefix = f"{self._passes} "
-                solver = await Solver.start(
-                    vectors, objective, self._method(), self._lowest, prefix
-                )
+                solver = await Solver.start(vectors, objective, self._method(), self._best, prefix)
             limits = StoppingCriteria(max_passes=min(local_steps, passes - self._passes))
             await self._minimize(solver, limits, vectors)
-            over = whole or self._passes + solver.passes >= passes
+            over = full_batch or self._passes + solver.passes >= passes
             if over:
                 self.outcome = self.outcome._replace(stopped_because=solver.stopped)
-            if whole or (
+            if full_batch or (
                 over and solver.passes < local_steps and solver.stopped is StopReason.MAX_PASSES
             ):
-                return  # with more epochs it goes on with this minibatch
+                return  # resuming with more epochs continues on this minibatch
             self._passes += solver.passes
             self._last = None, ()
-            objective.move_on()
+            objective.next_minibatch()
             if over:
                 return
-            needed = (self._lowest, PENALISED)
+            needed = (self._best, L2_MASK)
             await vectors.compute(drop=[name for name in vectors.names if name not in needed])
             solver = None
 
     async def _minimize(
         self, solver: Solver, limits: StoppingCriteria, vectors: TableVectors
     ) -> None:
-        """Minimize over one minibatch, and save what is asked for."""
-        self._note(solver)
+        """Minimize over one minibatch, taking any requested checkpoints between iterations."""
+        self._record(solver)
         async for _ in solver.run(limits):
-            self._note(solver)
+            self._record(solver)
             if self._save is not None:
                 save, self._save = self._save, None
-                self._state = await self._keep(vectors)
+                self._state = await self._capture_state(vectors)
                 await save()
 
-    def _note(self, solver: Solver) -> None:
-        self._lowest = solver.point.position
+    def _record(self, solver: Solver) -> None:
+        self._best = solver.point.position
         if solver.point.objective != self.outcome.objective:
             self.outcome = SolverOutcome(solver.point.objective)
         self._last = solver.save(), solver.live_vectors
 
-    async def _keep(self, vectors: TableVectors) -> SolverState:
-        """Return the solver's state after its last step."""
+    async def _capture_state(self, vectors: TableVectors) -> SolverState:
+        """Download the solver's state as of its last iteration."""
         values, kept = self._last
         arrays = {name: await vectors.get(name) for name in kept}
         return SolverState(values, arrays, self._passes, self.outcome)
@@ -194,8 +192,8 @@ class RecipeSolver:
             case _:
                 return LineGradientDescent()
 
-    def _penalized(self) -> Floats:
-        """Return 1 for each weight, and 0 for biases and for what is no weight."""
+    def _l2_mask(self) -> Floats:
+        """Return a vector with 1 for each weight, and 0 for biases and non-trainable state."""
         found = np.zeros(self._spec.table.size, np.float32)
         for start, stop in self._spans():
             found[start:stop] = 1
@@ -204,5 +202,7 @@ class RecipeSolver:
     def _spans(self) -> Iterator[tuple[int, int]]:
         model = self._model
         for tensor in model.layout:
-            if tensor.offset < model.size - model.state and not tensor.name.endswith(FREE):
+            if tensor.offset < model.size - model.state and not tensor.name.endswith(
+                UNPENALIZED_SUFFIX
+            ):
                 yield tensor.offset, tensor.offset + math.prod(tensor.shape)

@@ -1,4 +1,4 @@
-"""The state of a run's solver, as a checkpoint keeps it: `FILE`, a file of safetensors."""
+"""A solver's state in a checkpoint, stored as the safetensors file `FILE`."""
 
 from __future__ import annotations
 
@@ -21,10 +21,13 @@ FILE = "solver.safetensors"
 
 @dataclass(frozen=True, slots=True)
 class SolverState:
-    """What `nodes.solvers.solver.Solver.save` returned, and the vectors that belong to it.
+    """Everything needed to resume a solver.
 
-    ``values`` is None between two minibatches. ``passes`` counts those over earlier minibatches.
-    ``found`` has what `Solving` tells of the run.
+    Attributes:
+        values: The result of `nodes.solvers.solver.Solver.save`; None between two minibatches.
+        vectors: The solver's vectors by name, each of shape [table size].
+        passes: Passes spent on earlier minibatches.
+        found: The best objective so far.
     """
 
     values: Mapping[str, Any] | None
@@ -33,7 +36,7 @@ class SolverState:
     found: SolverOutcome
 
     def write(self, folder: Path) -> None:
-        """Write the state into a checkpoint's folder."""
+        """Write the state into a checkpoint directory."""
         arrays = {name: np.ascontiguousarray(array) for name, array in self.vectors.items()}
         known = {
             "solver": json.dumps(self.values),
@@ -44,10 +47,10 @@ class SolverState:
 
     @classmethod
     def read(cls, folder: Path) -> SolverState | None:
-        """Read the state in a checkpoint's folder; None if no solver was at work.
+        """Read the state from a checkpoint directory; return None if it has none.
 
         Raises:
-            BadCheckpoint: it is damaged.
+            BadCheckpoint: The file is corrupt.
         """
         path = folder / FILE
         if not path.exists():
@@ -59,4 +62,4 @@ class SolverState:
                 found = SolverOutcome(*json.loads(known["found"]))
                 return cls(json.loads(known["solver"]), arrays, int(known["passes"]), found)
         except (SafetensorError, OSError, KeyError, TypeError, ValueError) as error:
-            raise BadCheckpoint(f"{path} is damaged: {error}") from error
+            raise BadCheckpoint(f"{path} is corrupt: {error}") from error

@@ -21,7 +21,7 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from nodes.driver.session import RECIPE_HEAD
+from nodes.driver.session import RECIPE_HEADER
 from nodes.models.file import MODEL_FILE
 from nodes.recipe.loading import RECIPE_FILE
 from paramserver.base.identity import PeerId
@@ -213,7 +213,7 @@ async def _once_it_trains(launcher: int, folder: Path, disturb: Disturb) -> None
 def _name(folder: Path) -> str:
     """Return the name of the run in a folder, which the head of its recipe has."""
     head, *_ = (folder / RECIPE_FILE).read_text().splitlines()
-    return head.removeprefix(RECIPE_HEAD).rstrip(".")
+    return head.removeprefix(RECIPE_HEADER).rstrip(".")
 
 
 def _phases(folder: Path) -> list[float]:

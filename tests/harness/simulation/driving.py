@@ -86,7 +86,7 @@ class SgdSolver:
                 await objective.evaluate(point, gradient)
                 update = {following: {point: 1.0, gradient: -1.0 / spec.batch_size}}
                 await vectors.compute(update, drop=[point, gradient])
-                objective.move_on()
+                objective.next_minibatch()
             await objective.begin_step(str(steps), over=True)
 
     def checkpoint_next(self, save: Callable[[], Awaitable[None]]) -> None:

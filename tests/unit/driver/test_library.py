@@ -19,11 +19,14 @@ from paramserver.training.result import Result
 @pytest.mark.parametrize(
     ("given", "line"),
     [
-        ({"lable": "price"}, "nodes.train: no argument lable (did you mean label?)"),
-        ({"epoch": 3}, "nodes.train: no argument epoch (did you mean epochs?)"),
-        ({"outptu": "run"}, "nodes.train: no argument outptu (did you mean output?)"),
-        ({"data__lable": 1}, "nodes.train: no argument data__lable (did you mean data__label?)"),
-        ({"epochs": 0}, "nodes.train: train.epochs: must be positive, not 0"),
+        ({"lable": "price"}, "paramserver.train: no argument lable (did you mean label?)"),
+        ({"epoch": 3}, "paramserver.train: no argument epoch (did you mean epochs?)"),
+        ({"outptu": "run"}, "paramserver.train: no argument outptu (did you mean output?)"),
+        (
+            {"data__lable": 1},
+            "paramserver.train: no argument data__lable (did you mean data__label?)",
+        ),
+        ({"epochs": 0}, "paramserver.train: train.epochs: must be positive, not 0"),
     ],
 )
 def test_an_override_that_is_wrong_is_one_line(
@@ -45,7 +48,7 @@ def test_a_recipe_in_the_folder_of_its_run_stays_as_a_person_wrote_it(tmp_path: 
             assert path.read_text().startswith(f"# The recipe of run {run}.\n")
             assert load_recipe(path, environ={}).config == recipe
             if run == "first":
-                session._place.keep()  # it failed, and left no model
+                session._directory.keep()  # it failed, and left no model
     path.write_text("# mine\n")
     with TrainingSession(Result(run="third", recipe="digits"), output=tmp_path) as session:
         session._write_recipe(recipe)
@@ -107,7 +110,7 @@ def test_arrays_without_a_recipe_get_a_network(
     ("given", "data", "line"),
     [
         ((), None, r"give a recipe, a file of data, or data=\(x, y\)"),
-        (((X, KINDS),), (X, KINDS), "data was given twice"),
+        (((X, KINDS),), (X, KINDS), "data was passed both"),
         ((X,), None, r"data are \(x, y\) or a Dataset, not ndarray"),
         (((X,),), None, "not tuple of 1"),
     ],

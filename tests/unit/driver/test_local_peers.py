@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodes.driver import local_peers
-from nodes.driver.local_peers import most_peers, start_peers
+from nodes.driver.local_peers import max_local_peers, start_peers
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import UserError
 from paramserver.launch.children import Children, core_shares
@@ -17,9 +17,9 @@ from paramserver_kernels.engine.device_info import DeviceInfo
 
 
 def test_a_machine_bears_so_many_peers_by_its_cores_and_its_memory() -> None:
-    assert most_peers(2, 24 << 30) == 32
-    assert most_peers(64, 8 << 30) == 81
-    assert most_peers(1, 64 << 20) == 2, "the fewest that a run has by default"
+    assert max_local_peers(2, 24 << 30) == 32
+    assert max_local_peers(64, 8 << 30) == 81
+    assert max_local_peers(1, 64 << 20) == 2, "the fewest that a run has by default"
 
 
 def test_more_peers_than_the_machine_bears_are_refused_before_any_starts(

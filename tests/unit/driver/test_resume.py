@@ -66,9 +66,7 @@ def test_a_checkpoint_does_not_choose_what_is_sent_to_zookeeper() -> None:
 
 def test_what_the_checkpoint_rests_on_may_not_change() -> None:
     for given in ("seed=5", "train.optimizer=adam", "train.microbatches=3", "data.test=0.3"):
-        with pytest.raises(
-            ConfigurationError, match=r"cannot change in a run that goes on \(it is"
-        ):
+        with pytest.raises(ConfigurationError, match=r"cannot change when resuming \(it is"):
             recipe_of(stored(), [given], {})
     with pytest.raises(ConfigurationError, match=r"model\.layers: cannot change"):
         recipe_of(stored(), ["model.layers.0.units=3"], {})
@@ -91,7 +89,7 @@ def test_defaults_of_the_cluster_follow_what_is_given_now() -> None:
 def test_a_damaged_recipe_is_one_line(damage: dict[str, Any]) -> None:
     checkpoint = stored()
     checkpoint.spec.recipe = {**checkpoint.spec.recipe, **damage} if damage else {}
-    with pytest.raises(BadCheckpoint, match=r"manifest\.json is damaged: recipe\.[^\n]*\Z"):
+    with pytest.raises(BadCheckpoint, match=r"manifest\.json is corrupt: recipe\.[^\n]*\Z"):
         recipe_of(checkpoint, [], {})
 
 

@@ -10,7 +10,7 @@ from nodes.data import DataConfig, Dataset, load_dataset
 from nodes.driver.sanity_checks import (
     check_data,
     rate_after_divergence,
-    remedy_after_divergence,
+    suggest_learning_rate,
     untrained_loss,
 )
 from nodes.errors import DataError
@@ -44,7 +44,7 @@ def test_a_class_that_no_test_row_has_is_named(tmp_path: Path) -> None:
 def test_a_quantity_taken_for_classes_is_said(tmp_path: Path) -> None:
     (line,) = check_data(rows(tmp_path, list(range(30)), test=0.0), 8)
     assert (
-        "the label has 30 classes in 30 training rows: if it is a quantity, set data.task" in line
+        "the label has 30 classes in 30 training rows: if it is continuous, set data.task" in line
     )
 
 
@@ -113,7 +113,7 @@ def test_a_run_whose_pretraining_diverged_goes_on_with_a_lower_rate_of_that() ->
             "learning_rate": 0.5,
             "pretraining": layer,
         }
-        return remedy_after_divergence(state, 2.3, pretrain)
+        return suggest_learning_rate(state, 2.3, pretrain)
 
     assert remedy("layer 2 of 2") == "pretrain.learning_rate=0.3"
     assert remedy(None, 1e9, 1e9) == "pretrain.learning_rate=0.3", "it began with exploded weights"

@@ -86,7 +86,7 @@ def test_a_share_that_holds_out_nothing_is_refused() -> None:
 def compute_on(data: Dataset, engine: str = "numpy") -> ModelCompute:
     config = ModelConfig.model_validate({"layers": [{"units": 8}, {}]})
     model = Model.for_dataset(config, data)
-    return ModelCompute(open_engine(engine), model, data, seed=0, largest=4)
+    return ModelCompute(open_engine(engine), model, data, seed=0, max_batch=4)
 
 
 def test_a_worker_evaluates_the_split_it_is_asked_for() -> None:

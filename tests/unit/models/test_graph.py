@@ -17,13 +17,13 @@ from nodes.models import Model, ModelConfig
 from nodes.models.forward import EngineForward, HostForward
 from nodes.models.layer_config import ALLOWED_KEYS
 from nodes.worker.learner import Learner
-from nodes.worker.step import Place
+from nodes.worker.options import BatchPosition
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.factory import Engine, open_engine
 from tests.harness.float64_engine import exact_learner
 
 ROWS = 3
-PLACE = Place(7, 2, 30)
+PLACE = BatchPosition(7, 2, 30)
 SEQUENCE: tuple[dict[str, Any], ...] = (
     {"type": "reshape", "shape": [4, 6], "name": "steps"},
     {"type": "dense", "units": 8, "activation": "gelu", "time_distributed": True},

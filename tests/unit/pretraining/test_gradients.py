@@ -16,14 +16,14 @@ from nodes.pretraining.config import PretrainConfig
 from nodes.pretraining.plan import Pretraining, Stage
 from nodes.pretraining.step import FIRST_STREAM_ID
 from nodes.worker.learner import Learner
-from nodes.worker.step import Place
+from nodes.worker.options import BatchPosition
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver_kernels.ops.random import rng_state, uniforms
 from paramserver_kernels.reference.float64 import Float64Engine
 
 Doubles = npt.NDArray[np.float64]
 ROWS = 6
-PLACE = Place(3, 1, 12, MicrobatchInfo(step=5, microbatch=1, microbatches=2, examples=10))
+PLACE = BatchPosition(3, 1, 12, MicrobatchInfo(step=5, microbatch=1, microbatches=2, examples=10))
 
 
 def plan(**pretrain: Any) -> Pretraining:

@@ -31,9 +31,7 @@ def test_one_that_begins_stays(tmp_path: Path) -> None:
 
 def test_a_run_under_way_without_a_checkpoint_is_called_that(tmp_path: Path) -> None:
     with RunDirectory(tmp_path / "one") as folder:
-        with pytest.raises(
-            UserError, match="one: the run is still under way, and has no checkpoint"
-        ):
+        with pytest.raises(UserError, match="one: the run is in progress and has no checkpoint"):
             latest(folder.path)
         folder.keep()
     with pytest.raises(BadCheckpoint, match="contains no checkpoint"):

@@ -194,7 +194,7 @@ def test_inputs_and_targets_of_different_minibatches_are_refused(
 def test_more_arrays_than_are_mirrored_are_copied(
     engine: Engine, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodes.worker.host_vectors.MAX_MIRRORS", 3)
+    monkeypatch.setattr("nodes.worker.host_vectors.MAX_MAPPED_ARRAYS", 3)
     which = model("cross_entropy", "relu")
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)
@@ -215,7 +215,7 @@ def test_arrays_of_another_worker_are_let_go(engine: Engine, rng: np.random.Gene
     learner.gradient(arrays[0], x, y, arrays[1])
     kept = [weakref.ref(one) for one in arrays]
     arrays.clear()
-    learner.forget()
+    learner.release_buffers()
     gc.collect()
     assert [one() for one in kept] == [None, None]
     learner.gradient(weights_of(which, rng), x, y, np.empty(which.size, np.float32))
@@ -238,7 +238,7 @@ def test_what_does_not_fit_is_refused(rng: np.random.Generator) -> None:
     learner = Learner(NumpyEngine(numpy_device()), which, ROWS)
     x, y = minibatch(which, rng)
     out = np.empty(which.size, np.float32)
-    with pytest.raises(ModelError, match="the minibatch has no row"):
+    with pytest.raises(ModelError, match="the minibatch is empty"):
         learner.gradient(weights_of(which, rng), x[:0], y[:0], out)
     with pytest.raises(ModelError, match="no weights on the device yet"):
         learner.evaluate(None, x[:1], y[:1])

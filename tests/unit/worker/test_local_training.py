@@ -13,7 +13,7 @@ from nodes.models import Model, ModelConfig
 from nodes.worker import compute as computes
 from nodes.worker.compute import ModelCompute
 from nodes.worker.learner import Learner
-from nodes.worker.step import NOWHERE, Clip, Local, Place
+from nodes.worker.options import DEFAULT_POSITION, BatchPosition, GradientClip, LocalTraining
 from paramserver.base.spans import Span
 from paramserver_kernels.device.discovery import devices, numpy_device
 from paramserver_kernels.factory import Engine, open_engine
@@ -55,12 +55,12 @@ def normalized(digits: Dataset) -> Model:
     return Model.for_dataset(ModelConfig.model_validate({"layers": layers}), digits)
 
 
-def minibatches(digits: Dataset) -> list[tuple[Any, Any, Place]]:
+def minibatches(digits: Dataset) -> list[tuple[Any, Any, BatchPosition]]:
     order, start, found = permutation(1, 0, len(digits.train_x)), 0, []
     for rows in SIZES:
         x, y = digits.buffers(rows)
         digits.batch(order[start : start + rows], x, y)
-        found.append((x, y, NOWHERE))
+        found.append((x, y, DEFAULT_POSITION))
         start += rows
     return found
 
@@ -68,9 +68,9 @@ def minibatches(digits: Dataset) -> list[tuple[Any, Any, Place]]:
 def by_hand(
     engine: Engine,
     model: Model,
-    pairs: list[tuple[Any, Any, Place]],
+    pairs: list[tuple[Any, Any, BatchPosition]],
     spec: OptimizerSpec,
-    clip: Clip,
+    clip: GradientClip,
 ) -> tuple[np.ndarray, float, int]:
     """Take the same steps one by one on the host: weights, sum of losses, correct answers."""
     count = model.size - model.state
@@ -99,13 +99,14 @@ def by_hand(
 
 @pytest.mark.parametrize("name", ["sgd", "momentum", "adamw"])
 @pytest.mark.parametrize(
-    ("clip", "which"), [(Clip(), "model"), (Clip(value=0.02, norm=0.1), "normalized")]
+    ("clip", "which"),
+    [(GradientClip(), "model"), (GradientClip(value=0.02, norm=0.1), "normalized")],
 )
 def test_local_steps_are_those_one_takes_by_hand(
     engine: Engine,
     digits: Dataset,
     name: str,
-    clip: Clip,
+    clip: GradientClip,
     which: str,
     request: pytest.FixtureRequest,
 ) -> None:
@@ -116,7 +117,7 @@ def test_local_steps_are_those_one_takes_by_hand(
     pulled, out = model.initial_weights(1), np.empty(model.size, np.float32)
     results = {}
     for key, average, weighted in (("w", True, False), ("d", False, False), ("n", False, True)):
-        local = Local(spec, local_steps=3, average=average, weighted=weighted)
+        local = LocalTraining(spec, local_steps=3, average=average, weighted=weighted)
         learner = Learner(engine, model, 32, clip=clip, local=local)
         # Twice from the same weights: the optimizer's state begins at zero each time.
         for given in (pulled, None):
@@ -138,11 +139,11 @@ def test_local_steps_are_those_one_takes_by_hand(
     np.testing.assert_array_equal(results["n"], results["d"] * np.float32(81))
 
 
-@pytest.mark.parametrize("clip", [Clip(), Clip(norm=0.1)])
+@pytest.mark.parametrize("clip", [GradientClip(), GradientClip(norm=0.1)])
 def test_accrued_gradients_are_the_sum_along_steps_of_one_s_own(
-    engine: Engine, digits: Dataset, model: Model, clip: Clip
+    engine: Engine, digits: Dataset, model: Model, clip: GradientClip
 ) -> None:
-    local = Local(OptimizerSpec("sgd"), local_steps=3, accrues=True)
+    local = LocalTraining(OptimizerSpec("sgd"), local_steps=3, accumulates=True)
     learner, plain = Learner(engine, model, 32, clip=clip, local=local), Learner(engine, model, 32)
     pairs, pulled = minibatches(digits), model.initial_weights(1)
     weights, sums, gradient = pulled.copy(), [], np.empty(model.size, np.float32)
@@ -154,20 +155,22 @@ def test_accrued_gradients_are_the_sum_along_steps_of_one_s_own(
         sums.append(mean)
         weights = (weights - RATE * mean).astype(np.float32)
     out = np.empty(model.size, np.float32)
-    result = learner.accrue(pulled, iter(pairs), RATE, out, more=False)
+    result = learner.accumulate(pulled, iter(pairs), RATE, out, add=False)
     assert (result.examples, result.finite) == (81, True)
     np.testing.assert_allclose(out, sum(sums[:3]), rtol=1e-4, atol=1e-6)
-    learner.accrue(None, pairs[:1], RATE, out, more=False)
+    learner.accumulate(None, pairs[:1], RATE, out, add=False)
     np.testing.assert_allclose(out, sums[3], rtol=1e-4, atol=1e-6)
-    learner.accrue(None, pairs[1:], RATE, out, more=True)
+    learner.accumulate(None, pairs[1:], RATE, out, add=True)
     np.testing.assert_allclose(out, sum(sums[3:]), rtol=1e-4, atol=1e-6)
-    with pytest.raises(ModelError, match="more minibatches than the 3 of a period"):
-        learner.accrue(None, pairs * 2, RATE, out, more=False)
+    with pytest.raises(ModelError, match="more minibatches than local_steps \\(3\\)"):
+        learner.accumulate(None, pairs * 2, RATE, out, add=False)
 
 
-@pytest.mark.parametrize("clip", [Clip(value=0.003), Clip(norm=0.05), Clip(norm=100.0)])
+@pytest.mark.parametrize(
+    "clip", [GradientClip(value=0.003), GradientClip(norm=0.05), GradientClip(norm=100.0)]
+)
 def test_the_mean_gradient_is_clipped(
-    engine: Engine, digits: Dataset, model: Model, clip: Clip
+    engine: Engine, digits: Dataset, model: Model, clip: GradientClip
 ) -> None:
     (x, y, _), *_ = minibatches(digits)
     plain, found = np.empty(model.size, np.float32), np.empty(model.size, np.float32)
@@ -191,10 +194,12 @@ def test_the_mean_gradient_is_clipped(
 def test_what_local_steps_cannot_do_is_told(digits: Dataset, model: Model) -> None:
     pairs = minibatches(digits)
     weights, out = model.initial_weights(1), np.empty(model.size, np.float32)
-    learner = Learner(NumpyEngine(numpy_device()), model, 32, local=Local(OptimizerSpec("sgd"), 3))
+    learner = Learner(
+        NumpyEngine(numpy_device()), model, 32, local=LocalTraining(OptimizerSpec("sgd"), 3)
+    )
     with np.errstate(all="ignore"):
         assert not learner.local_steps(weights, pairs, 1e38, out).finite
-    with pytest.raises(ModelError, match="more minibatches than the 3 of a period"):
+    with pytest.raises(ModelError, match="more minibatches than local_steps \\(3\\)"):
         learner.local_steps(weights, pairs * 2, RATE, out)
 
 
@@ -202,14 +207,14 @@ def test_minibatches_that_do_not_fit_the_host_s_memory_give_the_same(
     digits: Dataset, model: Model, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = open_engine("auto")
-    local = Local(OptimizerSpec("momentum"), local_steps=40)
+    local = LocalTraining(OptimizerSpec("momentum"), local_steps=40)
     pieces = [Span(at, at + 30) for at in range(0, 1200, 30)] + [Span(1200, 1200)]
     seen, waits = [], []
-    monkeypatch.setattr(computes, "EVALUATE_ROWS", 20)
+    monkeypatch.setattr(computes, "EVAL_BATCH_SIZE", 20)
     for held, ahead, largest in ((16 << 20, 64, 30), (1, 64, 30), (16 << 20, 7, 30), (1, 64, 3)):
-        monkeypatch.setattr(computes, "HELD_BYTES", held)
-        monkeypatch.setattr(computes, "STEPS_AHEAD", ahead)
-        one = ModelCompute(engine, model, digits, seed=1, largest=largest, local=local)
+        monkeypatch.setattr(computes, "MAX_STAGED_BYTES", held)
+        monkeypatch.setattr(computes, "MAX_ENQUEUED_STEPS", ahead)
+        one = ModelCompute(engine, model, digits, seed=1, max_batch=largest, local=local)
         before, out = engine.waits, np.empty(model.size, np.float32)
         result = one.local(one.initial_weights(1), 0, pieces, RATE, out)
         assert (result.examples, result.finite) == (1200, True)
@@ -224,10 +229,10 @@ def test_weights_that_come_with_no_example_are_for_the_calls_that_follow(
     digits: Dataset, model: Model
 ) -> None:
     engine = NumpyEngine(numpy_device())
-    local = Local(OptimizerSpec("sgd"), local_steps=2)
+    local = LocalTraining(OptimizerSpec("sgd"), local_steps=2)
     first, second = model.initial_weights(1), model.initial_weights(2)
     out, wanted = np.empty(model.size, np.float32), np.empty(model.size, np.float32)
-    one = ModelCompute(engine, model, digits, seed=1, largest=32, local=local)
+    one = ModelCompute(engine, model, digits, seed=1, max_batch=32, local=local)
     one.gradient(second, 0, 0, 32, wanted)
     for empty in (
         lambda: one.gradient(second, 0, 7, 7, out),

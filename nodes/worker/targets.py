@@ -1,4 +1,4 @@
-"""The answers of a minibatch on a device, and the losses that a model's outputs have by them."""
+"""A minibatch's targets on the device, and the loss of the model's outputs against them."""
 
 from __future__ import annotations
 
@@ -24,50 +24,53 @@ _LOSSES: dict[Loss, Callable[..., None]] = {
 }
 
 
-class Answers:
-    """Labels or targets for so many rows, and the sums over the rows of ``steps`` minibatches.
+class Targets:
+    """Device buffers for the labels or regression targets of up to ``rows`` examples.
 
-    A row of labels has one for each of the model's positions. Several outputs share a row of targets.
+    Labels have shape [rows, positions]. A model with several heads splits the target columns among
+    them.
     """
 
     def __init__(self, engine: Engine, model: Model, rows: int) -> None:
         self._engine = engine
         self._model = model
         if model.loss in CLASSIFICATION_LOSSES:
-            self._given = engine.staging((rows, model.positions), np.int32)
+            self._staged = engine.staging((rows, model.positions), np.int32)
         else:
-            self._given = engine.staging((rows, model.outputs))
+            self._staged = engine.staging((rows, model.outputs))
         self._work = losses.workspace(engine, rows * model.positions)
         several = model.heads if len(model.heads) > 1 else ()
-        self._microbatches = [engine.empty((rows, head.source.size)) for head in several]
+        self._per_head = [engine.empty((rows, head.source.size)) for head in several]
 
     def put(self, y: npt.NDArray[Any]) -> None:
-        """Take the answers of the next minibatch."""
-        self._given.put(y)
+        """Upload the targets of the next minibatch."""
+        self._staged.put(y)
 
-    def judge(self, outputs: Sequence[Array], activations: Activations, stats: Array) -> None:
-        """Enqueue every output's loss, and the gradient by the output.
+    def compute_loss(
+        self, outputs: Sequence[Array], activations: Activations, stats: Array
+    ) -> None:
+        """Enqueue each head's loss and its gradient with respect to the head's output.
 
-        ``stats`` [outputs, 2] receives each output's sum of losses and its number of right answers.
+        ``stats`` [heads, 2] receives each head's summed loss and its number of correct predictions.
         """
         engine, rows, start = self._engine, outputs[0].shape[0], 0
-        given = self._given.array
+        given = self._staged.array
         for index, (head, output) in enumerate(zip(self._model.heads, outputs, strict=True)):
             units = output.shape[-1]
-            answers = rows * self._model.positions
+            count = rows * self._model.positions
             if head.loss in CLASSIFICATION_LOSSES:
-                target = given.view(0, (answers,))
+                target = given.view(0, (count,))
             else:
                 target = given.view(0, (rows, given.shape[1]))
-            if self._microbatches:
-                target = self._microbatches[index].view(0, (rows, units))
+            if self._per_head:
+                target = self._per_head[index].view(0, (rows, units))
                 copy_columns(engine, given.view(0, (rows, given.shape[1])), target, start)
                 start += units
             _LOSSES[head.loss](
                 engine,
-                output.view(0, (answers, units)),
+                output.view(0, (count, units)),
                 target,
-                activations.grad_output(index, rows).view(0, (answers, units)),
+                activations.grad_output(index, rows).view(0, (count, units)),
                 stats.view(2 * index, (2,)),
                 self._work,
                 weight=head.weight,
