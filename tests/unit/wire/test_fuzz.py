@@ -198,8 +198,8 @@ def test_corrupt_streams_raise_and_leak_no_memory(
     for place, bit in damage:
         data[place % len(data)] ^= 1 << bit
     data = data[: end % len(data) + 1]
-    share = budget.share(lambda: None)
-    receiver = Receiver(LIMITS, lambda header: share.take(header.body))
+    quota = budget.quota(lambda: None)
+    receiver = Receiver(LIMITS, lambda header: quota.acquire(header.body))
     done = turn = 0
     try:
         while done < len(data) and not receiver.stalled:
