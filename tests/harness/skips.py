@@ -6,16 +6,16 @@ import pytest
 
 ALLOWED_SKIPS = {
     # Parametrized over all devices, but meaningful only on some of them.
-    "has no device that computes in the calling thread": "only PoCL has an inline device",
-    "a GPU's context may fail": "GPU contexts are never shared",
-    "gives all of its memory at once": "the device has no separate limit per allocation",
-    "does not end what waits for a failed event": "the driver does not propagate event errors",
-    "the reference does everything where": "the engine has no optimizer kernels",
+    "has no inline device": "only PoCL has an inline device",
+    "a GPU's context is never shared": "context sharing applies only to CPU devices",
+    "has no per-buffer limit": "one buffer may fill the device's whole memory",
+    "does not fail commands that wait": "the driver does not propagate event errors",
+    "non-CPU devices always use the reference": "optimizer kernels run only on CPU devices",
     "the kernels for GPUs have one tiling": "GPU kernels are not autotuned",
     "this host has a device beside PoCL's": "needs a host without other OpenCL devices",
     "not under Oclgrind": "runs only in the Oclgrind stage of --all",
     # Depend on the privileges or the kernel of the CI machine, which the scripts cannot install.
-    "root passes over permissions": "CI runs as root",
+    "root ignores permissions": "CI runs as root",
     "NO SMALL DISK": "needs unprivileged user namespaces",
     "NO NETWORK OF ONE'S OWN": "needs network namespaces",
     "NO USER WITHOUT AN ENTRY": "needs the right to switch users",

@@ -16,7 +16,7 @@ ROUNDS = 7
 QUICK_ROUNDS = 2
 INTERVALS = {"always": 0.001, "every-second": 1.0}
 """Seconds from the end of one checkpoint to the start of the next; the driver polls at 10 Hz."""
-NEVER = 86400
+ONE_DAY = 86400
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
@@ -28,7 +28,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note(f"data: {description}")
         reporter.note(f"written to {directory} (set TMPDIR to use another disk)")
         reporter.note(f"all processes on cores {', '.join(str(core) for core in cores)}")
-        baseline = TrainCommand(directory, settings, cores, data, **{"checkpoint.every": NEVER})
+        baseline = TrainCommand(directory, settings, cores, data, **{"checkpoint.every": ONE_DAY})
         for name, interval in INTERVALS.items():
             ours = TrainCommand(directory, settings, cores, data, **{"checkpoint.every": interval})
             case = Case(f"{name}/{NETWORK}/batch{BATCH}", "examples/s", 1.0)

@@ -32,7 +32,7 @@ def cases(quick: bool) -> list[Case]:
     found = []
     for name, layer in list(LAYERS.items())[: 1 if quick else None]:
         (channels, *plane), size, filters = layer["x"], layer["size"], layer["filters"]
-        out_size = [side + 2 * layer["padding"] - size + 1 for side in plane]
+        out_size = [extent + 2 * layer["padding"] - size + 1 for extent in plane]
         work = 2e-9 * filters * channels * size * size * out_size[0] * out_size[1]
         first = name.startswith("lenet1")
         for batch in BATCHES:

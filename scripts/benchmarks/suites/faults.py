@@ -75,11 +75,11 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note(f"data: {description}")
         cores = tuple(dict.fromkeys(settings.pair))
         command = TrainCommand(directory, settings, cores, data, **{"train.epochs": epochs})
-        killers = {"ours": Killer(quick=settings.quick)}
+        killers = {"ours": ProcessKiller(quick=settings.quick)}
         ours = OurRun(command, killers["ours"])
         baselines: dict[str, OurRun | TorchrunRun] = {}
         if is_installed("torch", reporter):
-            killers[TORCHRUN] = Killer(quick=settings.quick)
+            killers[TORCHRUN] = ProcessKiller(quick=settings.quick)
             baselines[TORCHRUN] = TorchrunRun(
                 directory, settings.pair, data, epochs, killers[TORCHRUN]
             )
@@ -89,8 +89,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         all_samples: list[list[dict[str, float]]] = [[] for _ in contenders]
         for index in range(rounds):
             reporter.show_progress(f"{SUITE.name}, all contenders", index + 1, rounds)
-            for one, samples in zip(contenders, all_samples, strict=True):
-                samples.append({"seconds": await one.measure()})
+            for event, samples in zip(contenders, all_samples, strict=True):
+                samples.append({"seconds": await event.measure()})
         reporter.note("; ".join(f"{name}: {killer}" for name, killer in killers.items()))
         for against, samples in zip(baselines, all_samples[1:], strict=True):
             case = Case(f"{against.replace(' ', '-')}/{NETWORK}/batch{BATCH}", "examples/s", 1.0)
@@ -113,7 +113,7 @@ SUITE = Suite(
 )
 
 
-class Killer:
+class ProcessKiller:
     """Kills the processes of a run on a fixed, seeded schedule."""
 
     def __init__(self, *, quick: bool) -> None:
@@ -143,7 +143,7 @@ class Killer:
 class OurRun:
     """Runs `node train`, which restarts any peers that the optional ``killer`` kills."""
 
-    def __init__(self, command: TrainCommand, killer: Killer | None) -> None:
+    def __init__(self, command: TrainCommand, killer: ProcessKiller | None) -> None:
         self._command = command
         self._killer = killer
 
@@ -168,7 +168,9 @@ class OurRun:
 
 def _event_times(events: list[Event], kind: str, phase: str | None = None) -> list[float]:
     """Return the Unix timestamps of the events of one kind."""
-    return [one["time"] for one in events if (one["kind"], one.get("phase")) == (kind, phase)]
+    return [
+        event["time"] for event in events if (event["kind"], event.get("phase")) == (kind, phase)
+    ]
 
 
 class TorchrunRun:
@@ -180,7 +182,7 @@ class TorchrunRun:
         cores: tuple[int, int],
         data: dict[str, Any],
         epochs: int,
-        killer: Killer,
+        killer: ProcessKiller,
     ) -> None:
         self._directory = directory
         self._cores = tuple(dict.fromkeys(cores))

@@ -46,7 +46,7 @@ class Jax:
             x,
             w,
             window_strides=(1, 1),
-            padding=[(side, side) for side in padding],
+            padding=[(extent, extent) for extent in padding],
             dimension_numbers=(layout, FILTERS[layout], layout),
         )
 

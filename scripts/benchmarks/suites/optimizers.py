@@ -153,7 +153,7 @@ class Numpy:
         sets, reference, plain = (
             create_sets(optimizer, size),
             ReferenceOptimizer(OptimizerSpec(optimizer)),
-            PLAIN[optimizer],
+            NUMPY_OPTIMIZERS[optimizer],
         )
         result = checksum_two_updates(sets, plain)
         # Size the copy so that its memory traffic equals that of the update.
@@ -207,7 +207,7 @@ def plain_adam(arrays: UpdateArrays) -> None:
     arrays.weights -= rate * mean / (correction * np.sqrt(square) + np.float32(1e-8))
 
 
-PLAIN: dict[str, Callable[[UpdateArrays], None]] = {
+NUMPY_OPTIMIZERS: dict[str, Callable[[UpdateArrays], None]] = {
     "sgd": plain_sgd,
     "momentum": plain_momentum,
     "adam": plain_adam,

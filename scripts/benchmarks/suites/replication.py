@@ -125,8 +125,10 @@ async def shard_role(channel: ParentChannel) -> None:
     settings = channel.settings
     engine = partial(open_optimizer_device, settings["device"])
     config = PeerConfig(cluster=ClusterConfig(replicas=settings["replicas"]))
-    me = new_identity("first" if settings["join"] is None else "second")
-    peer = Peer(config, me, b"", shard=True, join=settings["join"], open_optimizer_device=engine)
+    identity = new_identity("first" if settings["join"] is None else "second")
+    peer = Peer(
+        config, identity, b"", shard=True, join=settings["join"], open_optimizer_device=engine
+    )
     async with peer.running():
         await channel.serve(peer.address)
 
