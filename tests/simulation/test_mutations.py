@@ -1,4 +1,4 @@
-"""The seeded bugs fit the source, so that simulations can be measured by them."""
+"""The seeded bugs in ``tests/mutations`` apply to the current source."""
 
 from __future__ import annotations
 
@@ -6,20 +6,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.simulation.mutations import apply, copy_source, mutations
+from tests.harness.simulation.mutations import MUTATIONS, mutated_sources, run_mutated
 
 
-@pytest.fixture(scope="module")
-def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("source")
-    copy_source(folder)
-    return folder
+def test_there_are_at_least_fifteen_mutations() -> None:
+    assert len(MUTATIONS) >= 15
 
 
-def test_there_are_fifteen_bugs_at_least() -> None:
-    assert len(mutations()) >= 15
+@pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.stem)
+def test_mutation_applies_exactly_once_and_compiles(mutation: Path) -> None:
+    sources = mutated_sources(mutation)
+    assert sources
+    for file, text in sources.items():
+        compile(text, file, "exec")
 
 
-@pytest.mark.parametrize("patch", mutations(), ids=lambda patch: patch.stem)
-def test_a_seeded_bug_fits_the_source(source: Path, patch: Path) -> None:
-    apply(patch, source, check=True)
+def test_mutated_copy_is_imported(tmp_path: Path) -> None:
+    packages = ("paramserver", "nodes", "paramserver_kernels", "tests.harness")
+    code = "\n".join(f"import {name}; print({name}.__path__[0])" for name in packages)
+    paths = run_mutated(MUTATIONS[0], tmp_path, "-c", code).splitlines()
+    assert [Path(path).is_relative_to(tmp_path) for path in paths] == [True] * len(packages)

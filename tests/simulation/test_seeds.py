@@ -18,7 +18,9 @@ TOGETHER = 10
 def faults_of(seeds: range) -> str:
     found = map(simulate, seeds)
     return "\n".join(
-        f"scripts/simulate --seed {one.seed}: {one.fault}" for one in found if one.fault is not None
+        f"scripts/simulate --seed {one.seed}: {one.failure}"
+        for one in found
+        if one.failure is not None
     )
 
 

@@ -12,90 +12,85 @@ from typing import Annotated
 import typer
 
 from paramserver.cli.console import run_app
-from tests.harness.simulation.mutations import find_all
-from tests.harness.simulation.seeds import play
+from tests.harness.simulation.mutations import run_mutations
+from tests.harness.simulation.seeds import run_seeds
 from tests.harness.simulation.world import Verdict
 
-SEEDS = 150
-SEEDS_A_MUTATION = 1000
+DEFAULT_SEEDS = 150
+SEEDS_PER_MUTATION = 1000
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 
-@app.command(help="Play whole clusters on virtual time, with faults drawn from seeds.")
+@app.command(help="Simulate whole clusters in virtual time with seeded random faults.")
 def simulate(
-    seeds: Annotated[int | None, typer.Option(min=1, help="How many seeds.")] = None,
+    seeds: Annotated[int | None, typer.Option(min=1, help="Number of seeds to run.")] = None,
     seed: Annotated[
-        int | None, typer.Option(min=0, help="The first seed, alone by default.")
+        int | None, typer.Option(min=0, help="First seed; without --seeds, the only one.")
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object a line.")] = False,
-    until_found: Annotated[
-        bool, typer.Option("--until-found", help="End at the first seed that fails.")
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON Lines.")] = False,
+    fail_fast: Annotated[
+        bool, typer.Option("--fail-fast", help="Stop at the first failing seed.")
     ] = False,
     mutations: Annotated[
-        bool, typer.Option("--mutations", help="See how soon seeded bugs are found.")
+        bool, typer.Option("--mutations", help="Check that each seeded bug is detected.")
     ] = False,
     jobs: Annotated[
-        int | None, typer.Option(min=1, help="Processes at once, by default one a core.")
+        int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
 ) -> None:
-    """Play seeds, or look for mutations with them; fail if one fails, or if a bug is not found."""
+    """Run seeds or mutation tests; exit with 1 if a seed fails or a mutation is not detected."""
     jobs = jobs or len(os.sched_getaffinity(0))
     if mutations:
-        _look_for_bugs(seed or 0, seeds or SEEDS_A_MUTATION, jobs, as_json)
+        _report_mutations(seed or 0, seeds or SEEDS_PER_MUTATION, jobs, as_json)
         return
-    wanted = seeds or (1 if seed is not None else SEEDS)
-    played, failed = 0, 0
-    for verdict in play(range(seed or 0, (seed or 0) + wanted), min(jobs, wanted)):
-        played += 1
-        failed += verdict.fault is not None
-        _print(verdict, as_json, whole=wanted == 1)
-        if verdict.fault is not None and until_found:
+    count = seeds or (1 if seed is not None else DEFAULT_SEEDS)
+    completed, failed = 0, 0
+    for result in run_seeds(range(seed or 0, (seed or 0) + count), min(jobs, count)):
+        completed += 1
+        failed += result.failure is not None
+        _print(result, as_json, verbose=count == 1)
+        if result.failure is not None and fail_fast:
             break
     if as_json:
-        print(json.dumps({"seeds": played, "failed": failed}))
-    elif wanted > 1:
-        print(f"{played} seeds, {failed} failed")
+        print(json.dumps({"seeds": completed, "failed": failed}))
+    elif count > 1:
+        print(f"{completed} seeds, {failed} failed")
     sys.exit(1 if failed else 0)
 
 
-def _print(verdict: Verdict, as_json: bool, *, whole: bool) -> None:
-    """Print a verdict: in one line, with its last events if it is the only one."""
+def _print(result: Verdict, as_json: bool, *, verbose: bool) -> None:
+    """Print a seed's result; ``verbose`` adds the last events of a failure, and prints passes."""
     if as_json:
-        values = asdict(verdict)
+        values = asdict(result)
         del values["trace"]
         print(json.dumps(values), flush=True)
-    elif verdict.fault is not None:
-        if whole:
-            print("\n".join(verdict.trace))
-            print(verdict.fault)
-        print(
-            f"seed {verdict.seed}: {verdict.fault.splitlines()[-1]} [{verdict.scenario}]",
-            flush=True,
-        )
-    elif whole:
-        print(f"seed {verdict.seed} did well: {verdict.turns} turns, trace {verdict.digest}")
-        print(verdict.scenario)
+    elif result.failure is not None:
+        if verbose:
+            print(*result.trace, result.failure, sep="\n")
+        reason = result.failure.splitlines()[-1]
+        print(f"seed {result.seed}: {reason} [{result.scenario}]", flush=True)
+    elif verbose:
+        print(f"seed {result.seed} passed: {result.turns} callbacks, trace {result.digest}")
+        print(result.scenario)
 
 
-def _look_for_bugs(first: int, seeds: int, jobs: int, as_json: bool) -> None:
-    """Print for each mutation the number of seeds until it was found."""
-    numbers: list[int] = []
+def _report_mutations(first_seed: int, seeds: int, jobs: int, as_json: bool) -> None:
+    """Print how many seeds it took to detect each mutation."""
+    counts: list[int] = []
     missed = 0
-    for found in find_all(first, seeds, jobs):
-        number = None if found.seed is None else found.seed - first + 1
-        missed += number is None
-        if number is not None:
-            numbers.append(number)
+    for result in run_mutations(first_seed, seeds, jobs):
+        count = None if result.seed is None else result.seed - first_seed + 1
+        missed += count is None
+        if count is not None:
+            counts.append(count)
         if as_json:
-            print(json.dumps({**asdict(found), "seeds": number}), flush=True)
+            print(json.dumps({**asdict(result), "seeds": count}), flush=True)
         else:
-            how = f"seed {found.seed}, the {number}." if number else f"NOT FOUND in {seeds} seeds"
-            print(f"{found.mutation:28} {how:24} {found.bug}", flush=True)
-    if numbers and not as_json:
-        print(
-            f"{len(numbers)} found after {mean(numbers):.0f} seeds on average, {max(numbers)} at most"
-        )
+            status = f"detected by seed {result.seed}" if count else f"MISSED by {seeds} seeds"
+            print(f"{result.mutation:33} {status:22} {result.bug}", flush=True)
+    if counts and not as_json:
+        print(f"{len(counts)} detected; seeds needed: mean {mean(counts):.0f}, max {max(counts)}")
     sys.exit(1 if missed else 0)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from paramserver.coordination.store.messages import Transact, Transacted
 from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.scheduler import PullPermit, RequestPull
@@ -11,15 +13,21 @@ from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.driving import RunOutcome
 from tests.harness.simulation.loop import Broken, Process
 
+REPAIR_TIMEOUT = 2.0
+"""Seconds for which the scheduler's chain may lack a replica without a replacement joining."""
+REPAIR_CHECK_INTERVAL = 0.25
+
 
 class Watch:
     """Looks at every answer when it leaves; one that should not have been breaks the simulation off."""
 
-    def __init__(self, cluster: Cluster, spec: RunSpec) -> None:
+    def __init__(self, cluster: Cluster, spec: RunSpec, *, expects_repair: bool) -> None:
         self._cluster = cluster
         self._spec = spec
         self._versions: dict[tuple[int, int], tuple[int, int]] = {}
         self._faults = cluster.fabric.loop.faults
+        self._next_repair_check = 0.0 if expects_repair else math.inf
+        self._repair_deadline = math.inf
 
     def __repr__(self) -> str:
         return f"<Watch over {len(self._versions)} slices>"
@@ -35,6 +43,24 @@ class Watch:
                 )
         elif isinstance(answer, Transacted) and isinstance(asked, Transact):
             self._look_at_fence(asker, asked)
+        if (now := self._cluster.fabric.loop.time()) >= self._next_repair_check:
+            self._next_repair_check = now + REPAIR_CHECK_INTERVAL
+            self._check_scheduler_repair(now)
+
+    def _check_scheduler_repair(self, now: float) -> None:
+        """Check that the scheduler's chain regains lost replicas, as the table's chains do."""
+        peers = [m.peer for m in self._cluster.members if m.peer is not None and not m.down]
+        alive = {peer.me for peer in peers}
+        maps = (peer.view.map for peer in peers)
+        newest = max(maps, key=lambda cluster_map: cluster_map.serial, default=None)
+        chains = newest.chains_of_run if newest is not None else []
+        replicas = [sum(member.id in alive for member in chain.members) for chain in chains[1:]]
+        if not replicas or chains[0].joining or len(chains[0].members) >= min(replicas):
+            self._repair_deadline = math.inf
+        elif now > self._repair_deadline:
+            self._faults.append("the scheduler's chain lacks a replica, and none is joining")
+        else:
+            self._repair_deadline = min(self._repair_deadline, now + REPAIR_TIMEOUT)
 
     def _look_at_versions(self, process: Process, asked: Pull, answer: PullReply) -> None:
         """In bsp a slice has an update a step, and is not before the step asked for.

@@ -1,6 +1,7 @@
-"""Plays seeds on copies of the source that each have one bug, to see how soon it is found.
+"""Mutation testing: measure how many seeds the simulator needs to detect each seeded bug.
 
-A mutation is a patch of ``tests/mutations``, whose first line says what the bug is.
+A mutation is a TOML file in ``tests/mutations``. Its ``bug`` describes the defect, and each of its
+``edits`` replaces the text ``old``, which must occur exactly once in ``file``, with ``new``.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -21,89 +23,62 @@ from typing import Any
 from paramserver.errors import NotReady
 
 ROOT = Path(__file__).resolve().parents[3]
-FOLDER = ROOT / "tests" / "mutations"
-COPIED = ("paramserver", "nodes", "kernels", "tests")
+MUTATIONS = sorted((ROOT / "tests" / "mutations").glob("*.toml"))
+SOURCE_DIRS = ("paramserver", "nodes", "kernels", "tests")
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    """The first seed that a bug fails, and how; None if it passes them all."""
+class MutationResult:
+    """The first seed that detects a mutation and its failure message; None if no seed does."""
 
     mutation: str
     bug: str
     seed: int | None
-    fault: str | None
+    failure: str | None
 
 
-def mutations() -> list[Path]:
-    """Return the patches there are."""
-    return sorted(FOLDER.glob("*.patch"))
-
-
-def copy_source(folder: Path) -> None:
-    """Copy what a simulation needs into an empty folder."""
-    for name in COPIED:
-        shutil.copytree(
-            ROOT / name,
-            folder / name,
-            ignore=shutil.ignore_patterns("__pycache__"),
-            dirs_exist_ok=True,
-        )
-    (folder / "tests" / "__init__.py").touch()
-
-
-def apply(patch: Path, folder: Path, *, check: bool = False) -> None:
-    """Apply a patch to a copy of the source, or only ``check`` that it fits.
+def mutated_sources(mutation: Path) -> dict[str, str]:
+    """Return the mutated text of each file that ``mutation`` edits, by relative path.
 
     Raises:
-        NotReady: it does not fit any more.
+        NotReady: The text to replace does not occur exactly once.
     """
-    done = subprocess.run(
-        ["git", "apply", *(["--check"] if check else []), str(patch)],
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if done.returncode:
-        raise NotReady(f"{patch.name} does not apply: make it anew: {done.stderr.strip()}")
+    sources: dict[str, str] = {}
+    for edit in tomllib.loads(mutation.read_text("utf-8"))["edits"]:
+        file, old = edit["file"], edit["old"]
+        text = sources.get(file) or (ROOT / file).read_text("utf-8")
+        if (count := text.count(old)) != 1:
+            raise NotReady(f"update {mutation.name}: {old!r} occurs {count} times in {file}")
+        sources[file] = text.replace(old, edit["new"])
+    return sources
 
 
-def find_all(first: int, seeds: int, jobs: int) -> Iterator[Finding]:
-    """Look for each bug with so many seeds from ``first``, for so many bugs at once."""
+def run_mutated(mutation: Path, directory: Path, *args: str) -> str:
+    """Run Python with ``args`` on a mutated copy of the source in ``directory``; return stdout."""
+    for name in SOURCE_DIRS:
+        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
+    (directory / "tests" / "__init__.py").touch()
+    for file, text in mutated_sources(mutation).items():
+        (directory / file).write_text(text, "utf-8")
+    # PYTHONPATH takes precedence over the editable install, which points to the original source.
+    env = {**os.environ, "PYTHONPATH": f"{directory}{os.pathsep}{directory / 'kernels'}"}
+    return subprocess.run(
+        [sys.executable, *args], cwd=directory, env=env, stdout=subprocess.PIPE, check=False
+    ).stdout.decode()
+
+
+def run_mutations(first_seed: int, seeds: int, jobs: int) -> Iterator[MutationResult]:
+    """Run up to ``seeds`` seeds against each mutation, ``jobs`` mutations at a time."""
     with ThreadPoolExecutor(jobs) as pool:
-        yield from pool.map(partial(_find, first, seeds), mutations())
+        yield from pool.map(partial(_detect, first_seed, seeds), MUTATIONS)
 
 
-def _find(first: int, seeds: int, patch: Path) -> Finding:
-    """Play seeds on a copy of the source that has the bug, until one fails."""
-    with TemporaryDirectory(prefix="mutation-") as name:
-        folder = Path(name)
-        copy_source(folder)
-        apply(patch, folder)
-        return _play(patch, folder, first, seeds)
-
-
-def _play(patch: Path, folder: Path, first: int, seeds: int) -> Finding:
-    command = [
-        "-m",
-        "tests.harness.simulation",
-        "--seed",
-        str(first),
-        "--seeds",
-        str(seeds),
-        "--jobs",
-        "1",
-    ]
-    done = subprocess.run(
-        [sys.executable, *command, "--until-found", "--json"],
-        cwd=folder,
-        env={**os.environ, "PYTHONPATH": str(folder)},
-        stdout=subprocess.PIPE,
-        text=True,
-        check=False,
-    )
-    verdicts: list[dict[str, Any]] = [*map(json.loads, done.stdout.splitlines())]
-    found = next((one for one in verdicts if one.get("fault")), {})
-    bug = patch.read_text(encoding="utf-8").partition("\n")[0]
-    return Finding(patch.stem, bug, found.get("seed"), found.get("fault"))
+def _detect(first_seed: int, seeds: int, mutation: Path) -> MutationResult:
+    """Run seeds against one mutation until a seed fails."""
+    options = f"--seed {first_seed} --seeds {seeds} --jobs 1 --fail-fast --json".split()
+    with TemporaryDirectory(prefix="mutation-") as directory:
+        output = run_mutated(mutation, Path(directory), "-m", "tests.harness.simulation", *options)
+    results: list[dict[str, Any]] = [*map(json.loads, output.splitlines())]
+    failed = next((result for result in results if result.get("failure")), {})
+    bug = tomllib.loads(mutation.read_text("utf-8"))["bug"]
+    return MutationResult(mutation.stem, bug, failed.get("seed"), failed.get("failure"))

@@ -11,7 +11,7 @@ AT_ONCE = 4
 """Seeds that a process gets together."""
 
 
-def play(seeds: Iterable[int], jobs: int) -> Iterator[Verdict]:
+def run_seeds(seeds: Iterable[int], jobs: int) -> Iterator[Verdict]:
     """Play each seed, in so many processes, and return the verdicts in the seeds' order."""
     if jobs == 1:
         yield from map(simulate, seeds)

@@ -52,7 +52,7 @@ class Verdict:
     seconds: float
     turns: int
     cpu: float
-    fault: str | None
+    failure: str | None
     trace: tuple[str, ...]
 
 
@@ -64,7 +64,7 @@ def simulate(seed: int) -> Verdict:
     scenario, loop, trace = scenario_of(seed), SimulatedLoop(seed), Trace()
     loop.set_exception_handler(lambda _, context: loop.faults.append(_told(context)))
     random.seed(seed)  # for the pauses between attempts
-    fault = None
+    failure = None
     with (
         tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as folder,
         suppress_echo(),
@@ -77,7 +77,7 @@ def simulate(seed: int) -> Verdict:
             if left or loop.faults:
                 raise Broken(loop.faults[0] if loop.faults else f"tasks are left: {left}")
         except Exception as error:
-            fault = "".join(traceback.format_exception(error)[-3:]).strip()
+            failure = "".join(traceback.format_exception(error)[-3:]).strip()
             unwind(loop)
     loop.close()
     return Verdict(
@@ -87,7 +87,7 @@ def simulate(seed: int) -> Verdict:
         loop.time() - BEGINNING,
         loop.turns,
         time.process_time() - began,
-        fault,
+        failure,
         tuple(trace.last),
     )
 
@@ -124,7 +124,7 @@ async def _play(scenario: Scenario, loop: SimulatedLoop, trace: Trace, folder: P
         work=scenario.work,
         replicas=scenario.replicas,
     )
-    watch = Watch(cluster, spec)
+    watch = Watch(cluster, spec, expects_repair=scenario.keeps_a_copy)
     fabric.look = watch.look
     cluster.host.start()
     peer = await cluster.host.running()
