@@ -90,7 +90,7 @@ async def test_iterative_reduce_is_the_mean_of_what_ten_workers_learned(tmp_path
         train={"epochs": 1, "batch_size": 100, "microbatches": 10, "optimizer": "sgd"},
     )
     _, found = await train(recipe, tmp_path / "run", shards=1, workers=2)
-    first = plan_of(recipe).model.initial_weights(1).astype(float)
+    first = plan_of(recipe).task.model.initial_weights(1).astype(float)
     learned = []
     for rows in permutation(1, 0, 100).reshape(10, 10):
         errors = x[rows] @ first[:3] + first[3] - y[rows]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodes.driver.resume import recipe_of as resumed_recipe
-from nodes.driver.session import TrainingSession, recording
+from nodes.driver.session import TrainingSession, record_outcome
 from paramserver.base.wording import redirect_echo
 from paramserver.checkpoint.files import load_latest
 from paramserver.errors import NotReady
@@ -32,7 +32,7 @@ async def resume(folder: Path, address: str, *sets: str) -> Result:
     recipe = resumed_recipe(checkpoint, sets, {})
     result = Result(run=checkpoint.spec.name, recipe=recipe.name)
     session = TrainingSession(result, join=address, checkpoint=checkpoint)
-    with recording(result), session:
+    with record_outcome(result), session:
         session.prepare(recipe)
         await session.run(Progress())
     return result

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from nodes.errors import DataError
-from nodes.worker.compute import Floats
+from paramserver.base.arrays import Floats
 from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.config.sections import ClusterConfig, PeerConfig

@@ -123,7 +123,7 @@ def test_a_checkpoint_that_was_copied_away_brings_its_best_model(tmp_path: Path)
     assert (tmp_path / folder / "best.safetensors").exists()
     twice = run("nodes", *arguments, cwd=tmp_path)
     assert twice.returncode == 2, "the run there may be further on"
-    assert f"go on with --resume {folder}" in twice.stderr
+    assert f"continue with --resume {folder}" in twice.stderr
 
 
 def test_a_worker_that_is_told_to_go_leaves_in_good_order(tmp_path: Path) -> None:
