@@ -21,7 +21,7 @@ __all__ = [
     "train",
 ]
 
-_PLACES = {
+_MODULES = {
     "Graph": "nodes.models.api",
     "Layer": "nodes.models.api",
     "Sequential": "nodes.models.api",
@@ -35,6 +35,6 @@ _PLACES = {
 
 def __getattr__(name: str) -> Any:
     """Load the library's door only when it is used: importing a part stays quick."""
-    if name not in _PLACES:
+    if name not in _MODULES:
         raise AttributeError(f"module 'nodes' has no attribute {name!r}")
-    return getattr(importlib.import_module(_PLACES[name]), name)
+    return getattr(importlib.import_module(_MODULES[name]), name)

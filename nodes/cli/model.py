@@ -27,7 +27,7 @@ from paramserver.base.files import write_atomic
 from paramserver.base.wording import echo, escape_controls, pluralize
 from paramserver.errors import UserError
 
-LINES = 1000
+ROWS_PER_CHUNK = 1000
 
 ModelArgument = Annotated[
     Path,
@@ -172,8 +172,8 @@ def _lines(trained: TrainedModel, found: Floats, files: Sequence[Path]) -> Itera
     else:
         head = [f"y_{target}" for target in range(found.shape[1])]
     writer.writerow(["file", *head] if files else head)
-    for start in range(0, len(found), LINES):
-        for place, row in enumerate(found[start : start + LINES], start):
+    for start in range(0, len(found), ROWS_PER_CHUNK):
+        for place, row in enumerate(found[start : start + ROWS_PER_CHUNK], start):
             numbers = [f"{value:.9g}" for value in row.tolist()]
             file = [str(files[place])] if files else []
             writer.writerow([*file, *([names[int(row.argmax())]] if names else []), *numbers])

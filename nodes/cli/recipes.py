@@ -27,5 +27,5 @@ def recipes(
     elif name in names:
         print(bundled_recipe_text(name), end="")
     else:
-        there = f"there are {', '.join(names)}"
-        raise UserError(f"no recipe {name!r}{did_you_mean(name, names)}: {there}")
+        known = f"there are {', '.join(names)}"
+        raise UserError(f"no recipe {name!r}{did_you_mean(name, names)}: {known}")

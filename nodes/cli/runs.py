@@ -25,12 +25,12 @@ from paramserver.training.driver.directory import LOCK_FILE, RUNS, is_locked
 from paramserver.training.events.event_log import EVENTS_FILE
 from paramserver.training.result import RESULT_FILE
 
-TRACES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
+RUN_FILES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
 """A folder with one of these is a run's."""
-TAIL = 64 << 10
+TAIL_BYTES = 64 << 10
 """Bytes at the end of a log of events that hold its last one."""
 AUTH_KEY = tuple(AUTH_FILE.split("."))
-NAMED = re.compile(r"(.+)-\d{8}-\d{6}-[0-9a-f]+")
+RUN_NAME = re.compile(r"(.+)-\d{8}-\d{6}-[0-9a-f]+")
 """The name that a run gets from its recipe."""
 
 
@@ -46,7 +46,7 @@ class Outcome(BaseModel):
     test_loss: float | None = None
     loss: float | None = None
 
-    def figure(self) -> str:
+    def metric(self) -> str:
         """Return the best figure that there is of how good the model is."""
         for name, value in (
             ("accuracy", self.accuracy),
@@ -67,7 +67,7 @@ class Row(NamedTuple):
 
 
 def runs(
-    folder: Annotated[
+    directory: Annotated[
         Path,
         typer.Argument(metavar="FOLDER", help="The folder of several runs, or of one."),
     ] = RUNS,
@@ -76,15 +76,15 @@ def runs(
 
     Unless a folder is given, those in ./runs and those that --output put into this folder.
     """
-    if folder != RUNS and not folder.is_dir():
-        raise UserError(f"{folder}: there is no such folder")
-    places = [folder, *folder.glob("*/")]
-    found = [place for place in places if any(map(_changed, map(place.joinpath, TRACES)))]
-    if folder == RUNS:  # those that --output put beside it
-        found += [place for place in Path().glob("*/") if _changed(place / EVENTS_FILE)]
-    rows = sorted(map(_row, found))
+    if directory != RUNS and not directory.is_dir():
+        raise UserError(f"{directory}: there is no such folder")
+    candidates = [directory, *directory.glob("*/")]
+    matches = [path for path in candidates if any(map(_mtime, map(path.joinpath, RUN_FILES)))]
+    if directory == RUNS:  # those that --output put beside it
+        matches += [path for path in Path().glob("*/") if _mtime(path / EVENTS_FILE)]
+    rows = sorted(map(_row, matches))
     if not rows:
-        echo(f"there is no run in {folder}: `paramserver train digits` makes a first one")
+        echo(f"there is no run in {directory}: `paramserver train digits` makes a first one")
     for row, line in zip(rows, format_columns([row.cells for row in rows]), strict=True):
         print(line)
         if row.command is not None:
@@ -93,63 +93,63 @@ def runs(
 
 def latest_run(recipe: str) -> Path | None:
     """Return the folder in ./runs with the newest model of a recipe, None if there is none."""
-    found = [
-        (when, place)
-        for place in RUNS.glob("*/")
-        if (named := NAMED.fullmatch(place.name)) is not None
+    matches = [
+        (when, path)
+        for path in RUNS.glob("*/")
+        if (named := RUN_NAME.fullmatch(path.name)) is not None
         and named[1] == recipe
-        and (when := _changed(place / MODEL_FILE))
+        and (when := _mtime(path / MODEL_FILE))
     ]
-    return max(found)[1] if found else None
+    return max(matches)[1] if matches else None
 
 
-def _row(place: Path) -> Row:
-    at_work = is_locked(place)
-    outcome = _outcome(place, at_work)
-    recipe = _recipe(place)
-    when = max(_changed(place / name) for name in TRACES)
+def _row(path: Path) -> Row:
+    running = is_locked(path)
+    outcome = _outcome(path, running)
+    recipe = _recipe(path)
+    when = max(_mtime(path / name) for name in RUN_FILES)
     cells = (
         time.strftime("%Y-%m-%d %H:%M", time.localtime(when)),
         outcome.recipe or str(recipe.get(("name",), "")),
         outcome.status + (f" after {pluralize(outcome.epochs, 'epoch')}" if outcome.epochs else ""),
-        outcome.figure(),
-        str(place),
+        outcome.metric(),
+        str(path),
     )
-    resumes = not at_work and outcome.status != "done" and any(place.glob(f"{CHECKPOINTS_DIR}/*"))
-    command = f"paramserver train --resume {shlex.quote(str(place))}" if resumes else None
+    resumes = not running and outcome.status != "done" and any(path.glob(f"{CHECKPOINTS_DIR}/*"))
+    command = f"paramserver train --resume {shlex.quote(str(path))}" if resumes else None
     if command is not None and recipe.get(AUTH_KEY):  # no checkpoint may choose credentials
         command += f" --set {AUTH_FILE}=FILE"
     return Row(when, cells, command)
 
 
-def _recipe(place: Path) -> dict[Key, object]:
+def _recipe(path: Path) -> dict[Key, object]:
     """Return the values of the recipe that a run wrote into its folder; none if it cannot be read."""
     with contextlib.suppress(ConfigurationError):
-        return dict(leaves(read_document(place / RECIPE_FILE)))
+        return dict(leaves(read_document(path / RECIPE_FILE)))
     return {}
 
 
-def _outcome(place: Path, at_work: bool) -> Outcome:
+def _outcome(path: Path, running: bool) -> Outcome:
     """Return how a run ended, by its result; of one without, how far it came by its last event."""
-    if not at_work and os.path.lexists(place / RESULT_FILE):
+    if not running and os.path.lexists(path / RESULT_FILE):
         try:
-            with open_file(place / RESULT_FILE) as file:
+            with open_file(path / RESULT_FILE) as file:
                 return Outcome.model_validate_json(file.read(MAX_DOCUMENT_BYTES))
         except (OSError, ValueError):
             return Outcome(status=f"{RESULT_FILE} is damaged")
-    status = "under way" if at_work else "broken off"
+    status = "under way" if running else "broken off"
     with contextlib.suppress(
         OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError
     ):
-        with open_file(place / EVENTS_FILE) as file:
-            file.seek(max((place / EVENTS_FILE).stat().st_size - TAIL, 0))
+        with open_file(path / EVENTS_FILE) as file:
+            file.seek(max((path / EVENTS_FILE).stat().st_size - TAIL_BYTES, 0))
             event = json.loads(file.read().rpartition(b"\n")[0].rpartition(b"\n")[2])
         loss = event["metrics"].get("loss") if event.get("kind") != "validation" else None
         return Outcome(status=status, epochs=event["epoch"], loss=loss)
     return Outcome(status=status)
 
 
-def _changed(path: Path) -> float:
+def _mtime(path: Path) -> float:
     """Return when a file was written last, 0 if it is not there."""
     try:
         return path.stat().st_mtime

@@ -8,7 +8,7 @@ import typer
 
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import format_columns, pluralize
-from paramserver.cli.operate import operating, place_of
+from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.cli.tables import TableDocument, describe
 from paramserver.training.events.progress import (
@@ -38,21 +38,21 @@ def status(
     from paramserver.client.operator import list_members
     from paramserver.status.document import encode_json
 
-    place = place_of(local, join, zookeeper, secret_file, config, set_)
+    target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
 
-    async def look() -> dict[str, Any]:
-        members = await list_members(place.cluster, place.join, place.secret)
-        async with operating(place, [member.address for member in members]) as client:
+    async def fetch() -> dict[str, Any]:
+        members = await list_members(target.cluster, target.join, target.secret)
+        async with connect_operator(target, [member.address for member in members]) as client:
             state = await client.state()
             tables = describe(await client.cluster_map())
         return {
-            "cluster": place.cluster.name,
-            "peers": [_peer(member, tables, place.join) for member in members],
+            "cluster": target.cluster.name,
+            "peers": [_peer(member, tables, target.join) for member in members],
             "tables": tables,
             "run": state,
         }
 
-    found = run_loop(look())
+    found = run_loop(fetch())
     print(encode_json(found).decode() if json_ else "\n".join(_lines(found)))
 
 
@@ -72,21 +72,21 @@ def _peer(member: MemberInfo, tables: dict[str, TableDocument], join: str | None
 def _lines(found: dict[str, Any]) -> list[str]:
     """Return what was found in plain words."""
     peers, state = found["peers"], found["run"]
-    apart = not all(is_local(peer["address"]) for peer in peers)
+    multi_host = not all(is_local(peer["address"]) for peer in peers)
     rows = [
-        (f"  {peer['name']}", peer["address"], _work(peer), _page(peer, apart))
+        (f"  {peer['name']}", peer["address"], _duties(peer), _page(peer, multi_host))
         for peer in sorted(peers, key=lambda peer: str(peer["name"]))
     ]
     lines = [f"cluster {found['cluster']}: {pluralize(len(peers), 'peer')}", *format_columns(rows)]
     if state is None:
         driver = next((peer for peer in peers if peer["driver"]), None)
         if driver is not None:
-            return [*lines, f"a run has yet to begin: see {_page(driver, apart)}"]
+            return [*lines, f"a run has yet to begin: see {_page(driver, multi_host)}"]
         return [*lines, "no run is under way"]
-    return [*lines, f"run {state['run']}: {_progress(state)}", *_troubles(state)]
+    return [*lines, f"run {state['run']}: {_progress(state)}", *_worker_problems(state)]
 
 
-def _work(peer: dict[str, Any]) -> str:
+def _duties(peer: dict[str, Any]) -> str:
     """Return what a peer does."""
     work = []
     if "shard" in peer["roles"]:
@@ -100,10 +100,10 @@ def _work(peer: dict[str, Any]) -> str:
     return ", ".join(work) or "holds and computes nothing"
 
 
-def _page(peer: dict[str, Any], apart: bool) -> str:
-    """Return where a peer's status page is; ``apart`` is True if the cluster has several machines."""
+def _page(peer: dict[str, Any], multi_host: bool) -> str:
+    """Return where a peer's status page is; ``multi_host`` is True if the cluster has several machines."""
     page = f"http://{peer['status']}/"
-    return f"{page} on its machine" if apart and is_local(peer["status"]) else page
+    return f"{page} on its machine" if multi_host and is_local(peer["status"]) else page
 
 
 def _progress(state: RunDocument) -> str:
@@ -116,7 +116,7 @@ def _progress(state: RunDocument) -> str:
     )
 
 
-def _troubles(state: RunDocument) -> list[str]:
+def _worker_problems(state: RunDocument) -> list[str]:
     """Return a line for each worker that is late or lost."""
     late = [f"  straggler {name}: {reason}" for name, reason in sorted(state["stragglers"].items())]
     return late + [

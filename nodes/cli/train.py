@@ -13,7 +13,7 @@ from nodes.recipe.loading import load_recipe, recipe_name
 from nodes.reports.metrics_text import format_test_summary
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, pluralize, suppress_echo
-from paramserver.cli.console import at_end
+from paramserver.cli.console import call_at_exit
 from paramserver.cli.options import Join, Secret, Sets, ZooKeeper
 from paramserver.cli.signals import Signals, interruptible
 from paramserver.config.address import check_join
@@ -27,7 +27,7 @@ from paramserver_kernels.engine.optimizer import OPTIMIZERS
 if TYPE_CHECKING:
     from nodes.driver.session import TrainingSession
 
-HERE = "Peers on this machine"
+LOCAL_PANEL = "Peers on this machine"
 
 
 def train(
@@ -66,19 +66,23 @@ def train(
     peers: Annotated[
         int | None,
         typer.Option(
-            help="Peers that compute and hold weights; 2 by default.", rich_help_panel=HERE
+            help="Peers that compute and hold weights; 2 by default.", rich_help_panel=LOCAL_PANEL
         ),
     ] = None,
     workers: Annotated[
-        int | None, typer.Option(help="Or peers that only compute,", rich_help_panel=HERE)
+        int | None, typer.Option(help="Or peers that only compute,", rich_help_panel=LOCAL_PANEL)
     ] = None,
     shards: Annotated[
         int | None,
-        typer.Option(help="and peers that hold their weights; 1 by default.", rich_help_panel=HERE),
+        typer.Option(
+            help="and peers that hold their weights; 1 by default.", rich_help_panel=LOCAL_PANEL
+        ),
     ] = None,
     device: Annotated[
         str | None,
-        typer.Option(help="auto, cpu, gpu, an index, a name, or numpy.", rich_help_panel=HERE),
+        typer.Option(
+            help="auto, cpu, gpu, an index, a name, or numpy.", rich_help_panel=LOCAL_PANEL
+        ),
     ] = None,
     join: Join = None,
     zookeeper: ZooKeeper = None,
@@ -135,18 +139,18 @@ def train(
             session = TrainingSession(result, output=output, join=join, checkpoint=checkpoint)
             watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
             if config.status.linger and watched:
-                at_end(lambda: session.linger(config.status.linger))
+                call_at_exit(lambda: session.linger(config.status.linger))
             with session:
                 with interruptible():
                     session.prepare(config)
-                run_loop(_follow(session, open_progress(progress), signals))
+                run_loop(_run_session(session, open_progress(progress), signals))
     finally:
         try:
             if json_:
                 print(result.to_json(), flush=True)
-            elif result.steps or any(one.got for one in signals):
-                _tell(result)
-                if result.status == "failed" and any(one.got for one in signals):
+            elif result.steps or any(one.received for one in signals):
+                _print_result(result)
+                if result.status == "failed" and any(one.received for one in signals):
                     echo(str(result.error))  # the signal ends this process first
         finally:
             for one in signals:  # even if the result cannot be printed, as after a hang-up
@@ -154,7 +158,9 @@ def train(
     result.raise_if_stopped()
 
 
-async def _follow(session: TrainingSession, progress: Progress, signals: list[Signals]) -> None:
+async def _run_session(
+    session: TrainingSession, progress: Progress, signals: list[Signals]
+) -> None:
     """Run a session; a signal asks it to stop, and is appended to ``signals`` by its handler."""
     handler = Signals(session.stop, progress.close)
     signals.append(handler)
@@ -162,7 +168,7 @@ async def _follow(session: TrainingSession, progress: Progress, signals: list[Si
     await session.run(progress)
 
 
-def _tell(result: Result) -> None:
+def _print_result(result: Result) -> None:
     """Print a result for a person."""
     if result.metrics:
         print(f"test {format_test_summary(result)}")

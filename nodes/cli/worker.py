@@ -27,7 +27,7 @@ from paramserver.cli.options import (
 from paramserver.config.address import check_join
 from paramserver.config.secrets import read_secret
 from paramserver.errors import UserError
-from paramserver.launch.children import tell_launcher
+from paramserver.launch.children import report_startup_progress
 from paramserver.launch.lifeline import die_with_launcher
 
 
@@ -56,8 +56,8 @@ def worker(
     """Run a peer that computes for a cluster, until Ctrl-C or SIGTERM."""
     if lifeline is not None:
         die_with_launcher(lifeline)
-    wanted = set(roles.split(","))
-    if not wanted <= {"shard", "worker"} or "worker" not in wanted:
+    role_set = set(roles.split(","))
+    if not role_set <= {"shard", "worker"} or "worker" not in role_set:
         raise UserError(
             f"--roles {roles}: worker or shard,worker; `paramserver serve` has the role shard alone"
         )
@@ -87,15 +87,15 @@ def worker(
         # PoCL reads this once, at the first search for devices.
         os.environ["POCL_MAX_PTHREAD_COUNT"] = str(device_config.cores)
     from nodes.worker.backend import RecipeBackend
-    from paramserver.cli.live import run_peer
+    from paramserver.cli.run_peer import run_peer
     from paramserver.training.worker.role import WorkerRole
 
     run_peer(
         loaded.config,
         secret,
-        me=new_identity(name, "peer" if "shard" in wanted else "worker"),
-        shard="shard" in wanted,
-        role=WorkerRole(RecipeBackend(device_config, data_root, tell_launcher)),
+        me=new_identity(name, "peer" if "shard" in role_set else "worker"),
+        shard="shard" in role_set,
+        role=WorkerRole(RecipeBackend(device_config, data_root, report_startup_progress)),
         join=join,
         listen=listen,
         lifeline=lifeline,

@@ -14,8 +14,8 @@ from paramserver.config.sections import ClusterConfig, PeerConfig, StatusConfig
 from paramserver.errors import ParamserverError, TryAgain, error_class
 from paramserver.launch.children import Child
 from paramserver.launch.lifeline import BootstrapInfo
-from paramserver.launch.presence import announced
-from paramserver.launch.replacement import Replacer
+from paramserver.launch.local_runs import register_local_run
+from paramserver.launch.supervisor import Supervisor
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver, StateListener
 from paramserver.training.driver.plan import Plan
@@ -31,7 +31,7 @@ DEFAULT_MAX_RESTARTS = 3
 class ChildMonitor:
     """Detects child processes whose exit is fatal to a run; ``replacer`` restarts them once it runs."""
 
-    def __init__(self, peers: LocalPeers, replacer: Replacer) -> None:
+    def __init__(self, peers: LocalPeers, replacer: Supervisor) -> None:
         self._children = peers.children
         self._workers = peers.workers
         self._replacer = replacer
@@ -44,13 +44,13 @@ class ChildMonitor:
                 Lost
                 shards are reported by the leader instead, which knows the lost slices.
         """
-        if self._replacer.begun:
+        if self._replacer.started:
             if self._workers <= self._replacer.gone.keys():
                 raise error_from_child([*self._replacer.gone.values()][-1])
             return False
         progressed = False
         for child in self._children.all:
-            for text in child.told():
+            for text in child.read_progress():
                 echo(f"{child.name}: {text}")
                 progressed = True
             if child.ended:
@@ -66,7 +66,7 @@ def error_from_child(child: Child) -> ParamserverError:
     ]
     text = words[-1].partition(": ")[2] if words else f"see {child.log}"
     kind = error_class(code) if code >= 0 else TryAgain  # negative: killed by a signal
-    return kind(f"{child.name} {child.how_it_ended}: {text}")
+    return kind(f"{child.name} {child.exit_description}: {text}")
 
 
 async def train_locally(
@@ -99,9 +99,9 @@ async def train_locally(
         peer.running(),
         page.attach(peer),
         peers.children as children,
-        Replacer(children) as replacer,
+        Supervisor(children) as replacer,
     ):
-        children.hand_over(BootstrapInfo(secret.hex(), peer.address))
+        children.send_bootstrap_info(BootstrapInfo(secret.hex(), peer.address))
         spec = plan.spec(
             workers=cluster.worker_count,
             min_workers=cluster.worker_count,
@@ -118,7 +118,7 @@ async def train_locally(
             on_driver(driver)
 
         def on_state(state: RunDocument) -> None:
-            replacer.begin()
+            replacer.start()
             listener(state)
 
         driver = Driver(plan, spec, peer, output, on_state, ChildMonitor(peers, replacer))
@@ -128,7 +128,7 @@ async def train_locally(
             else DEFAULT_MAX_RESTARTS
         )
         try:
-            with announced(plan.run, cluster.name, peer.address, secret):
+            with register_local_run(plan.run, cluster.name, peer.address, secret):
                 return await drive(driver, result, begin, restarts=restarts)
         finally:
             result.replaced_peers = replacer.replaced

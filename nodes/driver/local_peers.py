@@ -11,7 +11,7 @@ from paramserver.base.wording import echo, pluralize
 from paramserver.config.address import is_loopback
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import UserError
-from paramserver.launch.children import Children, core_shares
+from paramserver.launch.children import Children, partition_cores
 from paramserver_kernels.device.selection import select_gpus
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
@@ -96,7 +96,7 @@ def start_peers(children: Children, recipe: Recipe) -> frozenset[str]:
     for name in shards:
         arguments = ["start", "--name", name, f"--set=device.select={select}", *common]
         children.start(name, "paramserver", arguments, environment(1))
-    for name, cores in zip(workers, core_shares(cluster.worker_count), strict=True):
+    for name, cores in zip(workers, partition_cores(cluster.worker_count), strict=True):
         arguments = ["start", "--name", name, "--roles", role, "--device", next(selects), *common]
         threads = recipe.device.cores or max(len(cores), 1)
         own = cores if threads <= len(cores) else ()

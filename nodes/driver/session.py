@@ -52,7 +52,7 @@ overwritten.
 @contextlib.contextmanager
 def record_outcome(result: Result) -> Iterator[None]:
     """Record a run's duration and any error in ``result``, and write it to the run's directory."""
-    began = time.monotonic()
+    created_logs = time.monotonic()
     try:
         yield
     except (ParamserverError, KernelError) as error:
@@ -62,7 +62,7 @@ def record_outcome(result: Result) -> Iterator[None]:
         result.status, result.error = "stopped", "stopped before the run started"
         raise
     finally:
-        result.total_seconds = time.monotonic() - began
+        result.total_seconds = time.monotonic() - created_logs
         try:
             result.write()
         except NotReady as error:
@@ -162,7 +162,7 @@ class TrainingSession:
 
     def _kill_children(self, children: Children) -> None:
         children.kill()
-        self._directory.track(*children.began)
+        self._directory.track(*children.created_logs)
 
     def _build_plan(self, recipe: Recipe, schema: Schema | None) -> Plan[RecipeTask]:
         """Select the device, load the data and the checkpoint, and print a summary of them."""

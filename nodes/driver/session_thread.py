@@ -14,7 +14,7 @@ from types import FrameType
 
 from nodes.driver.session import TrainingSession
 from paramserver.base.loop import run_loop
-from paramserver.cli.signals import StopRequests
+from paramserver.cli.signals import SignalDebouncer
 from paramserver.training.events.progress import Progress
 
 
@@ -102,7 +102,7 @@ def _handle_signals(request_stop: Callable[[str], None]) -> Iterator[list[signal
     could not run while this thread blocks.
     """
     received: list[signal.Signals] = []
-    requests = StopRequests()
+    requests = SignalDebouncer()
 
     def handle(number: int, _frame: FrameType | None) -> None:
         if not requests.is_new(number):

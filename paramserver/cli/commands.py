@@ -12,35 +12,35 @@ from typer.core import TyperCommand, TyperGroup
 
 from paramserver import __version__
 from paramserver.base.wording import did_you_mean
-from paramserver.cli.console import USAGE
+from paramserver.cli.console import UsageError
 
-WIDTH = {"max_content_width": 100}
+HELP_WIDTH = {"max_content_width": 100}
 
 
-class Late(NamedTuple):
+class LazyCommand(NamedTuple):
     """A command that is imported at its first use: ``module:function``, or ``module:app``.
 
-    ``about`` is its line in the list of commands. Its own help ends with the lines of ``examples``,
+    ``summary`` is its line in the list of commands. Its own help ends with the lines of ``examples``,
     where {0} stands for the program.
     """
 
-    place: str
-    about: str
+    target: str
+    summary: str
     examples: str = ""
 
     def load(self, name: str, program: str) -> Any:
         """Import the command, and return it as the ``program`` calls it."""
-        module, _, found = self.place.partition(":")
+        module, _, attribute = self.target.partition(":")
         # The objects of these modules stay, so collecting garbage among them would waste time.
         gc.disable()
-        command = getattr(importlib.import_module(module), found)
+        command = getattr(importlib.import_module(module), attribute)
         gc.freeze()
         gc.enable()
         if isinstance(command, typer.Typer):
             return typer.main.get_command(command)
         app = plain_app()
         epilog = self.examples.format(program) or None
-        app.command(name, cls=PlainCommand, epilog=epilog, context_settings=WIDTH)(command)
+        app.command(name, cls=PlainCommand, epilog=epilog, context_settings=HELP_WIDTH)(command)
         return typer.main.get_command(app)
 
 
@@ -51,7 +51,7 @@ class PlainCommand(TyperCommand):
         """Read the arguments; an error names this command, not the program."""
         try:
             return super().parse_args(ctx, args)
-        except USAGE as error:
+        except UsageError as error:
             if getattr(error, "ctx", ctx) is None:
                 error.ctx = ctx  # type: ignore[attr-defined]
             raise
@@ -80,22 +80,22 @@ class PlainCommand(TyperCommand):
 class CommandGroup(TyperGroup):
     """A program, or a command with commands of its own.
 
-    ``listed`` has the commands that are imported late, by heading and name. ``also`` has further names
+    ``groups`` has the commands that are imported late, by heading and name. ``aliases`` has further names
     of some.
     """
 
-    listed: Mapping[str, Mapping[str, Late]] = {}
-    also: Mapping[str, str] = {}
+    groups: Mapping[str, Mapping[str, LazyCommand]] = {}
+    aliases: Mapping[str, str] = {}
 
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the names of all commands."""
-        late = [name for group in self.listed.values() for name in group]
-        return [*late, *self.also, *self.commands]
+        lazy = [name for group in self.groups.values() for name in group]
+        return [*lazy, *self.aliases, *self.commands]
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Return a command, None if there is none of that name."""
-        name = self.also.get(cmd_name, cmd_name)
-        for group in self.listed.values():
+        name = self.aliases.get(cmd_name, cmd_name)
+        for group in self.groups.values():
             if name in group:
                 return group[name].load(name, ctx.find_root().info_name)
         return self.commands.get(name)
@@ -110,13 +110,13 @@ class CommandGroup(TyperGroup):
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the commands under their headings."""
-        other = {name: also for also, name in self.also.items()}
+        other = {name: aliases for aliases, name in self.aliases.items()}
         sections: dict[str, list[tuple[str, str]]] = {
             heading: [
-                (f"{name}, {other[name]}" if name in other else name, command.about)
+                (f"{name}, {other[name]}" if name in other else name, command.summary)
                 for name, command in group.items()
             ]
-            for heading, group in self.listed.items()
+            for heading, group in self.groups.items()
         }
         sections["Commands"] = [
             (name, command.get_short_help_str(formatter.width))
@@ -135,37 +135,39 @@ class CommandGroup(TyperGroup):
         _write_examples(formatter, self.epilog)
 
 
-def plain_app(**more: Any) -> typer.Typer:
+def plain_app(**kwargs: Any) -> typer.Typer:
     """Return an app without frames around its help, so that it is short and can be copied."""
     return typer.Typer(
-        add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None, **more
+        add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None, **kwargs
     )
 
 
-def group_app(about: str) -> typer.Typer:
+def group_app(summary: str) -> typer.Typer:
     """Return an app for commands below one command, to which they are added."""
-    return plain_app(cls=CommandGroup, help=about, no_args_is_help=True, context_settings=WIDTH)
+    return plain_app(
+        cls=CommandGroup, help=summary, no_args_is_help=True, context_settings=HELP_WIDTH
+    )
 
 
 def program(
-    about: str,
+    summary: str,
     examples: str,
-    listed: Mapping[str, Mapping[str, Late]],
-    also: Mapping[str, str],
+    groups: Mapping[str, Mapping[str, LazyCommand]],
+    aliases: Mapping[str, str],
 ) -> CommandGroup:
-    """Return a program with the commands ``listed`` and the option ``--version``."""
+    """Return a program with the commands ``groups`` and the option ``--version``."""
     app = plain_app(
         cls=CommandGroup,
         callback=_options,
-        help=about,
+        help=summary,
         epilog=examples,
         no_args_is_help=True,
-        context_settings=WIDTH,
+        context_settings=HELP_WIDTH,
     )
-    found = typer.main.get_command(app)
-    assert isinstance(found, CommandGroup)
-    found.listed, found.also = listed, also
-    return found
+    group = typer.main.get_command(app)
+    assert isinstance(group, CommandGroup)
+    group.groups, group.aliases = groups, aliases
+    return group
 
 
 def _write(formatter: Any, sections: Mapping[str, list[tuple[str, str]]]) -> None:
@@ -182,8 +184,8 @@ def _write_examples(formatter: Any, lines: str | None) -> None:
             formatter.write("".join(f"  {line}\n" for line in lines.splitlines()))
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _version(requested: bool) -> None:
+    if requested:
         print(f"paramserver {__version__}")
         raise typer.Exit
 

@@ -10,7 +10,7 @@ import typer
 from paramserver.base.identity import new_identity
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import echo, format_columns
-from paramserver.cli.operate import place_of
+from paramserver.cli.operate import resolve_cluster
 from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
 from paramserver.config.loading import LoadedConfig, list_values
 from paramserver.errors import UserError
@@ -34,25 +34,25 @@ def get(
     set_: Sets = None,
 ) -> None:
     """Print the configuration of a run, as the coordinator has it, as JSON."""
-    place = place_of(local, join, zookeeper, secret_file, config, set_)
-    cluster = place.cluster
+    target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
+    cluster = target.cluster
 
     from paramserver.coordination.connecting import looking_in
     from paramserver.coordination.layout import is_name
     from paramserver.transport.tcp.network import TcpNetwork
     from paramserver.wire.handshake import Identity
 
-    async def look() -> tuple[list[str], dict[str, object] | None]:
+    async def fetch() -> tuple[list[str], dict[str, object] | None]:
         me = new_identity(None)
         identity = Identity(cluster.name, me.name, me.incarnation, "client")
-        network = TcpNetwork(identity, place.secret)
-        async with looking_in(cluster, place.join, network) as coordinator:
+        network = TcpNetwork(identity, target.secret)
+        async with looking_in(cluster, target.join, network) as coordinator:
             names = sorted(filter(is_name, await coordinator.records.configs()))
             if run is None or run not in names:
                 return names, None
             return names, await coordinator.records.get_config(run)
 
-    names, found = run_loop(look())
+    names, found = run_loop(fetch())
     if run is None:
         print("".join(f"{name}\n" for name in names), end="")
         if not names:
@@ -60,7 +60,7 @@ def get(
     elif found is not None:
         print(json.dumps(found, indent=2))
     else:
-        there = ", ".join(names) or "none"
+        available = ", ".join(names) or "none"
         raise UserError(
-            f"cluster {cluster.name} has no configuration of a run {run!r}; it has: {there}"
+            f"cluster {cluster.name} has no configuration of a run {run!r}; it has: {available}"
         )

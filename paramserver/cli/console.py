@@ -16,44 +16,44 @@ import typer
 
 from paramserver.base.line_writer import LineWriter
 from paramserver.base.wording import did_you_mean, echo, escape_controls
-from paramserver.cli.signals import Interrupted, end_by
+from paramserver.cli.signals import Interrupted, exit_by_signal
 from paramserver.errors import NotReady, ParamserverError, UserError
 from paramserver_kernels.errors import KernelError
 
-USAGE: type[Exception] = next(
+UsageError: type[Exception] = next(
     kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "ClickException"
 )
 """The error of a wrong command line: click's class, which typer has under a name of its own."""
-EXTRA = "Got unexpected extra argument(s)"
+EXTRA_ARGUMENTS = "Got unexpected extra argument(s)"
 
 
-_acts: list[Callable[[], None]] = []
+_exit_callbacks: list[Callable[[], None]] = []
 
 
-def at_end(act: Callable[[], None]) -> None:
-    """Have ``act`` called once this command has printed its last line; its exit code stays."""
-    _acts.append(act)
+def call_at_exit(callback: Callable[[], None]) -> None:
+    """Have ``callback`` called once this command has printed its last line; its exit code stays."""
+    _exit_callbacks.append(callback)
 
 
 @contextlib.contextmanager
-def _last_acts() -> Iterator[None]:
+def _run_exit_callbacks() -> Iterator[None]:
     try:
         yield
     except SystemExit:
         with contextlib.suppress(KeyboardInterrupt):
-            while _acts:
-                _acts.pop()()
+            while _exit_callbacks:
+                _exit_callbacks.pop()()
         raise
 
 
-@_last_acts()
+@_run_exit_callbacks()
 def run_app(app: Callable[..., Any], program: str) -> None:
     """Run a command line; an error of this project becomes one line and its exit code."""
     _open_standard_streams()
     try:
         code = app(prog_name=program, standalone_mode=False)
         raise SystemExit(code if isinstance(code, int) else 0)
-    except USAGE as error:
+    except UsageError as error:
         if type(error).__name__ == "NoArgsIsHelpError":
             print(error)  # its text is the help
             raise SystemExit(UserError.exit_code) from None
@@ -61,7 +61,7 @@ def run_app(app: Callable[..., Any], program: str) -> None:
         path = context.command_path if context is not None else program
         _fail(program, f"{_usage_text(error)}: see `{path} --help`", UserError.exit_code)
     except Interrupted as error:
-        end_by(error.number)
+        exit_by_signal(error.number)
     except KernelError as error:
         _fail(program, str(error), NotReady.exit_code)
     except ParamserverError as error:
@@ -111,18 +111,18 @@ def _usage_text(error: BaseException) -> str:
     if context is None:
         return text
     params = context.command.get_params(context)
-    there = [name for param in params for name in param.opts]
-    keys = " (a key is given by --set KEY=VALUE)" if "--set" in there else ""
+    known = [name for param in params for name in param.opts]
+    keys = " (a key is given by --set KEY=VALUE)" if "--set" in known else ""
     option = str(getattr(error, "option_name", ""))
     if kind == "NoSuchOption":
         after = " (options stand after the command)" if hasattr(context.command, "commands") else ""
-        return f"no option {option}{did_you_mean(option, there) or keys or after}"
+        return f"no option {option}{did_you_mean(option, known) or keys or after}"
     if text.endswith("requires an argument"):
         (param,) = (one for one in params if option in one.opts)
         form, _ = param.get_help_record(context) or (f"{option} VALUE", "")
         return f"{option} needs a value{_example(context, option) or f' (write {form})'}"
-    if text.startswith(EXTRA):
-        extra = text.removeprefix(EXTRA).strip(" ()")
+    if text.startswith(EXTRA_ARGUMENTS):
+        extra = text.removeprefix(EXTRA_ARGUMENTS).strip(" ()")
         return f"no place for {extra}{keys if '=' in extra and keys else _example(context)}"
     if kind == "MissingParameter":
         return text + _example(context)
@@ -151,7 +151,7 @@ def start_logging(verbose: bool) -> None:
         text = "%(asctime)s %(levelname)s %(name)s: %(message)s"
     else:
         text = "%(asctime)s %(kind)s%(message)s"
-        handler.addFilter(_name_kind)
+        handler.addFilter(_add_level_prefix)
     handler.setFormatter(logging.Formatter(text, "%Y-%m-%d %H:%M:%S"))
     logging.basicConfig(level=logging.INFO if verbose else logging.WARNING, handlers=[handler])
     for package in ("paramserver_kernels", "nodes", "paramserver"):
@@ -176,7 +176,7 @@ class _LogWriter(logging.Handler):
         super().close()
 
 
-def _name_kind(record: logging.LogRecord) -> bool:
+def _add_level_prefix(record: logging.LogRecord) -> bool:
     """Give a record its ``kind``: empty for news, else its level for people."""
     record.kind = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
     return True

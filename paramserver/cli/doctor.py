@@ -16,6 +16,6 @@ def doctor(
     ] = False,
 ) -> None:
     """Test every device, kernel family and the network of this machine, and report the faults."""
-    from paramserver.doctor import examine, tune_devices  # their imports are slow
+    from paramserver.doctor import run_checks, tune_devices  # their imports are slow
 
-    raise SystemExit(run_loop((tune_devices if tune else examine)(device, print)))
+    raise SystemExit(run_loop((tune_devices if tune else run_checks)(device, print)))

@@ -18,8 +18,8 @@ from paramserver.cli.options import (
     Secret,
     Sets,
     ZooKeeper,
+    check_single_cluster,
     load_peer,
-    one_place,
 )
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig
@@ -30,7 +30,7 @@ from paramserver.errors import (
     Unsupported,
     UserError,
 )
-from paramserver.launch.presence import the_run
+from paramserver.launch.local_runs import find_local_run
 
 if TYPE_CHECKING:
     from paramserver.client.operator import Operator
@@ -86,7 +86,7 @@ def set_value(
     run_loop(change())
 
 
-class Place(NamedTuple):
+class ClusterTarget(NamedTuple):
     """A cluster to connect to: by its coordinator at ``join``, or else by its ZooKeeper."""
 
     cluster: ClusterConfig
@@ -94,16 +94,16 @@ class Place(NamedTuple):
     join: str | None
 
 
-def place_of(
+def resolve_cluster(
     local: str | None,
     join: str | None,
     zookeeper: str | None,
     secret_file: Path | None,
     config: Path | None,
     sets: list[str] | None,
-) -> Place:
+) -> ClusterTarget:
     """Return the cluster at ``join`` or a ZooKeeper, or else that of the ``local`` run."""
-    one_place(join, zookeeper, local)
+    check_single_cluster(join, zookeeper, local)
     flags: dict[str, object] = {
         "cluster.secret_file": secret_file,
         "cluster.zookeeper.address": zookeeper,
@@ -111,10 +111,10 @@ def place_of(
     loaded = load_peer(config, sets, flags)
     cluster = loaded.config.cluster
     if join is not None or (local is None and cluster.zookeeper.address is not None):
-        return Place(cluster, read_secret(loaded.config), join)
-    here = the_run(local)
-    named = cluster.model_copy(update={"name": here.cluster})
-    return Place(named, bytes.fromhex(here.secret), here.address)
+        return ClusterTarget(cluster, read_secret(loaded.config), join)
+    local_run = find_local_run(local)
+    named = cluster.model_copy(update={"name": local_run.cluster})
+    return ClusterTarget(named, bytes.fromhex(local_run.secret), local_run.address)
 
 
 @contextlib.asynccontextmanager
@@ -126,31 +126,33 @@ async def operator(
     config: Path | None,
     sets: list[str] | None,
 ) -> AsyncIterator[Operator]:
-    """Connect to the cluster that `place_of` returns."""
+    """Connect to the cluster that `resolve_cluster` returns."""
     from paramserver.client.operator import list_members
 
-    place = place_of(local, join, zookeeper, secret_file, config, sets)
-    if place.join is not None:
-        addresses = [place.join]
+    target = resolve_cluster(local, join, zookeeper, secret_file, config, sets)
+    if target.join is not None:
+        addresses = [target.join]
     else:
-        addresses = [one.address for one in await list_members(place.cluster, None, place.secret)]
-    async with operating(place, addresses) as found:
+        addresses = [one.address for one in await list_members(target.cluster, None, target.secret)]
+    async with connect_operator(target, addresses) as found:
         yield found
 
 
 @contextlib.asynccontextmanager
-async def operating(place: Place, addresses: Sequence[str]) -> AsyncIterator[Operator]:
+async def connect_operator(
+    target: ClusterTarget, addresses: Sequence[str]
+) -> AsyncIterator[Operator]:
     """Connect to a cluster through the peers at ``addresses``."""
     from paramserver.client.connect import open_client
     from paramserver.client.operator import Operator
 
-    cluster = place.cluster
+    cluster = target.cluster
     try:
         async with open_client(
             Operator,
             addresses,
             cluster=cluster.name,
-            secret=place.secret,
+            secret=target.secret,
             timeout=cluster.timeout,
         ) as found:
             yield found

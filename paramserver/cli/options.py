@@ -15,7 +15,7 @@ from paramserver.config.loading import LoadedConfig, load
 from paramserver.config.sections import PeerConfig, ZooKeeperConfig
 from paramserver.errors import NotReady, UserError
 
-RUNNING = "A running cluster"
+CLUSTER_PANEL = "A running cluster"
 """The heading of the options that name a cluster."""
 
 ConfigFile = Annotated[
@@ -35,7 +35,7 @@ Join = Annotated[
     typer.Option(
         metavar="HOST:PORT",
         help="The address of the peer that hosts its coordinator.",
-        rich_help_panel=RUNNING,
+        rich_help_panel=CLUSTER_PANEL,
     ),
 ]
 ZooKeeper = Annotated[
@@ -43,7 +43,7 @@ ZooKeeper = Annotated[
     typer.Option(
         metavar="HOST:PORT,…/PATH",
         help="Or the ZooKeeper at which its peers meet.",
-        rich_help_panel=RUNNING,
+        rich_help_panel=CLUSTER_PANEL,
     ),
 ]
 Name = Annotated[str | None, typer.Option(help="This peer's name; generated unless given.")]
@@ -52,12 +52,12 @@ LocalRun = Annotated[
     typer.Option(
         "--run",
         help="The name of a run on this machine; needed only if there are several.",
-        rich_help_panel=RUNNING,
+        rich_help_panel=CLUSTER_PANEL,
     ),
 ]
 Secret = Annotated[
     Path | None,
-    typer.Option(help="A file with the cluster's secret.", rich_help_panel=RUNNING),
+    typer.Option(help="A file with the cluster's secret.", rich_help_panel=CLUSTER_PANEL),
 ]
 Listen = Annotated[
     str | None,
@@ -87,7 +87,7 @@ def load_peer(
     )
 
 
-def elsewhere(config: PeerConfig) -> PeerConfig:
+def without_zookeeper(config: PeerConfig) -> PeerConfig:
     """Return a configuration without its ZooKeeper, as the command line names another coordinator."""
     cluster = config.cluster.model_copy(update={"zookeeper": ZooKeeperConfig()})
     return config.model_copy(update={"cluster": cluster})
@@ -105,7 +105,7 @@ def listen_flags(listen: str | None) -> dict[str, object]:
 
 
 @contextlib.contextmanager
-def listening(listen: str | None) -> Iterator[None]:
+def name_listen_in_errors(listen: str | None) -> Iterator[None]:
     """Have an error name ``--listen``, if that was given, in place of the keys that it sets."""
     try:
         yield
@@ -116,7 +116,7 @@ def listening(listen: str | None) -> Iterator[None]:
         raise type(error)(text.replace("cluster.host", "--listen"), **error.detail) from error
 
 
-def one_place(join: str | None, zookeeper: str | None, local: str | None = None) -> None:
+def check_single_cluster(join: str | None, zookeeper: str | None, local: str | None = None) -> None:
     """Check that the options name one cluster.
 
     Raises:

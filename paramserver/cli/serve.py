@@ -77,7 +77,7 @@ def serve(
             "say where the peers meet: --embedded hosts the coordinator here, --join host:port names a "
             "peer that does, and --zookeeper host:port (cluster.zookeeper.address) a ZooKeeper"
         )
-    from paramserver.cli.live import run_peer
+    from paramserver.cli.run_peer import run_peer
 
     run_peer(
         loaded.config,

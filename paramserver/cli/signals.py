@@ -15,7 +15,7 @@ from types import FrameType
 from paramserver.base.loop import TERMINATION_SIGNALS
 from paramserver.base.wording import echo
 
-TOGETHER = 0.5
+DEBOUNCE_INTERVAL = 0.5
 """Seconds in which the same signal twice is one request."""
 
 
@@ -27,7 +27,7 @@ class Interrupted(BaseException):
         self.number = number
 
 
-class StopRequests:
+class SignalDebouncer:
     """Tells a second request to end from the first, which may come as two signals.
 
     `timeout` sends one to its command, and one to the command's process group. A person may well press
@@ -44,7 +44,7 @@ class StopRequests:
             self._first = number, now
             return True
         same = number == self._first[0] and number != signal.SIGINT
-        return not same or now - self._first[1] > TOGETHER
+        return not same or now - self._first[1] > DEBOUNCE_INTERVAL
 
 
 @contextlib.contextmanager
@@ -55,29 +55,29 @@ def interruptible() -> Iterator[None]:
     first. In a callback whose errors Python ignores, as in its import system, the error is lost: it is
     raised again at the context's end. A second signal ends the process at once.
     """
-    got: list[signal.Signals] = []
+    received: list[signal.Signals] = []
     taken = [number for number in TERMINATION_SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
 
-    def give_back() -> None:
+    def restore_defaults() -> None:
         for number in taken:
             signal.signal(number, signal.SIG_DFL)
 
     def handle(number: int, _frame: FrameType | None) -> None:
-        give_back()
-        got.append(signal.Signals(number))
-        raise Interrupted(got[0])
+        restore_defaults()
+        received.append(signal.Signals(number))
+        raise Interrupted(received[0])
 
     for number in taken:
         signal.signal(number, handle)
     try:
         yield
     finally:
-        give_back()
-    if got:
-        raise Interrupted(got[0])
+        restore_defaults()
+    if received:
+        raise Interrupted(received[0])
 
 
-def end_by(number: signal.Signals) -> None:
+def exit_by_signal(number: signal.Signals) -> None:
     """End this process by a signal, so that its parent sees the true cause."""
     with contextlib.suppress(OSError, ValueError):
         sys.stdout.flush()
@@ -90,17 +90,17 @@ def end_by(number: signal.Signals) -> None:
 class Signals:
     """SIGINT, SIGTERM and SIGHUP: the first asks for an end in good order, the second forces it.
 
-    ``asked`` gets the first signal's name. ``forced`` is called before the second signal ends the
+    ``on_stop`` gets the first signal's name. ``on_force`` is called before the second signal ends the
     process. After an end in good order, `reraise` ends the process by the signal that it got.
     """
 
     def __init__(
-        self, asked: Callable[[str], None], forced: Callable[[], None] = lambda: None
+        self, on_stop: Callable[[str], None], on_force: Callable[[], None] = lambda: None
     ) -> None:
-        self._asked = asked
-        self._forced = forced
-        self._requests = StopRequests()
-        self.got: signal.Signals | None = None
+        self._on_stop = on_stop
+        self._on_force = on_force
+        self._requests = SignalDebouncer()
+        self.received: signal.Signals | None = None
 
     def install(self) -> None:
         """Take over the signals on the running loop."""
@@ -115,14 +115,14 @@ class Signals:
     def _handle(self, number: signal.Signals) -> None:
         if not self._requests.is_new(number):
             return
-        if self.got is not None:
-            self._forced()
+        if self.received is not None:
+            self._on_force()
             echo("ending at once")
             self.reraise()
-        self.got = number
-        self._asked(number.name)
+        self.received = number
+        self._on_stop(number.name)
 
     def reraise(self) -> None:
         """End this process by the signal it got, if it got one."""
-        if self.got is not None:
-            end_by(self.got)
+        if self.received is not None:
+            exit_by_signal(self.received)

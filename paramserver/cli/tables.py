@@ -35,25 +35,25 @@ def tables(
     if words and (words[0] != "drop" or not names):
         raise UserError(f"tables {' '.join(words)}: write `tables`, or `tables drop NAME`")
 
-    async def act() -> None:
+    async def run() -> None:
         async with operator(local, join, zookeeper, secret_file, config, set_) as client:
             for name in names:
                 await client.drop_table(name)
                 echo(f"table {name} is dropped")
             if names:
                 return
-            found = describe(await client.cluster_map())
+            documents = describe(await client.cluster_map())
             if json_:
-                print(json.dumps(found))
-            elif found:
-                _print(found)
+                print(json.dumps(documents))
+            elif documents:
+                _print(documents)
             else:
                 echo("the cluster has no table")
 
-    run_loop(act())
+    run_loop(run())
 
 
-class HeldSlices(TypedDict):
+class PeerSlices(TypedDict):
     """How many slices of a table a peer serves, and of how many it holds a further copy."""
 
     name: str
@@ -72,41 +72,41 @@ class TableDocument(TypedDict):
     optimizer: str
     slices: int
     copies: int
-    peers: list[HeldSlices]
+    peers: list[PeerSlices]
 
 
-def describe(placed: ClusterMap) -> dict[str, TableDocument]:
+def describe(cluster_map: ClusterMap) -> dict[str, TableDocument]:
     """Return the tables of a map by name, each with the peers that hold its slices."""
-    found: dict[str, TableDocument] = {}
-    for name, entry in sorted(placed.tables.items()):
+    documents: dict[str, TableDocument] = {}
+    for name, entry in sorted(cluster_map.tables.items()):
         served: Counter[Member] = Counter()
-        copied: Counter[Member] = Counter()
+        backups: Counter[Member] = Counter()
         for block in entry.blocks:
-            primary, *others = (placed.members[number] for number in block.chain)
+            primary, *others = (cluster_map.members[number] for number in block.chain)
             served[primary] += block.slices
-            copied.update(dict.fromkeys(others, block.slices))
-        found[name] = {
+            backups.update(dict.fromkeys(others, block.slices))
+        documents[name] = {
             "size": entry.spec.size,
             "optimizer": entry.spec.optimizer.name,
             "slices": entry.slices,
-            "copies": min(len(chain.members) for chain in placed.chains_of(name)),
+            "copies": min(len(chain.members) for chain in cluster_map.chains_of(name)),
             "peers": [
                 {
                     "name": peer.name,
                     "address": peer.address,
                     "slices": served[peer],
-                    "copies": copied[peer],
+                    "copies": backups[peer],
                 }
-                for peer in served | copied
+                for peer in served | backups
             ],
         }
-    return found
+    return documents
 
 
-def _print(found: dict[str, TableDocument]) -> None:
+def _print(documents: dict[str, TableDocument]) -> None:
     """Print one line for each table, in columns."""
     rows = []
-    for name, table in found.items():
+    for name, table in documents.items():
         where = ", ".join(
             f"{peer['slices']} at {peer['name']} ({peer['address']})"
             for peer in table["peers"]

@@ -10,66 +10,68 @@ from dataclasses import dataclass
 from paramserver.base.wording import format_columns
 
 INDENT = "  "
-WIDEST = 100
+MAX_WIDTH = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class Problem:
     """Something missing or broken, and its cure (empty if ``what`` says it)."""
 
     what: str
-    cure: str
+    fix: str
 
 
 class Findings:
-    """Prints each finding at once, through ``say``, and keeps the faults for the end."""
+    """Prints each finding at once, through ``output``, and keeps the faults for the end."""
 
-    def __init__(self, say: Callable[[str], None]) -> None:
-        self._say = say
-        self._width = min(shutil.get_terminal_size((WIDEST, 24)).columns, WIDEST)
-        self.faults: list[Fault] = []
+    def __init__(self, output: Callable[[str], None]) -> None:
+        self._output = output
+        self._width = min(shutil.get_terminal_size((MAX_WIDTH, 24)).columns, MAX_WIDTH)
+        self.problems: list[Problem] = []
 
     def __repr__(self) -> str:
-        return f"<Findings, {len(self.faults)} faults>"
+        return f"<Findings, {len(self.problems)} faults>"
 
     def heading(self, text: str) -> None:
         """Begin a section."""
-        self._say("")
-        self._say(text)
+        self._output("")
+        self._output(text)
 
     def ok(self, text: str) -> None:
         """Print that something is well."""
-        self._hang(f"{INDENT}ok       ", text)
+        self._print_wrapped(f"{INDENT}ok       ", text)
 
     def note(self, text: str) -> None:
         """Print something worth knowing that is no fault."""
-        self._hang(f"{INDENT}note     ", text)
+        self._print_wrapped(f"{INDENT}note     ", text)
 
-    def fault(self, what: str, cure: str = "") -> None:
+    def problem(self, what: str, fix: str = "") -> None:
         """Print what is missing or broken; the end repeats it with its cure."""
-        self.faults.append(Fault(what, cure))
-        self._hang(f"{INDENT}fault    ", what)
+        self.problems.append(Problem(what, fix))
+        self._print_wrapped(f"{INDENT}fault    ", what)
 
     def table(self, rows: Sequence[Sequence[str]], align: str) -> None:
         """Print rows in columns; ``align`` has "<" or ">" for each column."""
         for line in format_columns(rows, align):
-            self._say(f"{INDENT}{line}")
+            self._output(f"{INDENT}{line}")
 
     def end(self) -> int:
         """Print the outcome, and return the exit code: 0 without a fault, 3 otherwise."""
-        self._say("")
-        if not self.faults:
-            self._say("All is well.")
+        self._output("")
+        if not self.problems:
+            self._output("All is well.")
             return 0
-        count = len(self.faults)
-        self._say("One fault:" if count == 1 else f"{count} faults:")
-        for number, one in enumerate(self.faults, 1):
-            self._hang(f"{INDENT}{number}. ", one.what)
-            if one.cure:
-                self._say(f"{INDENT}   {one.cure}")  # on one line, so that a command can be copied
+        count = len(self.problems)
+        self._output("One fault:" if count == 1 else f"{count} faults:")
+        for number, one in enumerate(self.problems, 1):
+            self._print_wrapped(f"{INDENT}{number}. ", one.what)
+            if one.fix:
+                self._output(
+                    f"{INDENT}   {one.fix}"
+                )  # on one line, so that a command can be copied
         return 3
 
-    def _hang(self, start: str, text: str) -> None:
+    def _print_wrapped(self, start: str, text: str) -> None:
         """Print a text in lines that fit the terminal, all indented as the first.
 
         Words are never broken, so that paths and commands can be copied.
@@ -81,5 +83,5 @@ class Findings:
             break_on_hyphens=False,
         )
         for line in lines:
-            self._say(start + line)
+            self._output(start + line)
             start = " " * len(start)

@@ -10,12 +10,12 @@ LARGE = 16 << 20
 
 
 @message(161)
-class Given:
+class BytesReply:
     """The answer, whose body has the bytes."""
 
 
 @message(160)
-class Ask(RequestMessage[Given]):
+class BytesRequest(RequestMessage[BytesReply]):
     """Ask for a body of ``size`` bytes."""
 
     size: int

@@ -16,11 +16,11 @@ from pathlib import Path
 from paramserver.base.wording import echo
 from paramserver.launch.lifeline import BootstrapInfo
 
-TAIL = 4000
+MAX_READ_BYTES = 4000
 """The most bytes of a log that are read at once."""
-TOLD = "first start: "
+PROGRESS_PREFIX = "first start: "
 """The prefix of the lines with which a child that gets ready tells a person why that takes long."""
-DIES_WITHIN = 1.0
+KILL_TIMEOUT = 1.0
 """Seconds that a killed process has to end; it may hang, as if a disk does not answer."""
 
 
@@ -38,7 +38,7 @@ class Command:
 class Child:
     """One child process.
 
-    It ends when the pipe ``lifeline`` is closed. Its part of ``log`` begins at the byte ``begins``.
+    It ends when the pipe ``lifeline`` is closed. Its part of ``log`` begins at the byte ``log_offset``.
     """
 
     name: str
@@ -46,8 +46,8 @@ class Child:
     process: subprocess.Popen[bytes]
     lifeline: int
     log: Path
-    begins: int
-    told_up_to: int = 0
+    log_offset: int
+    read_offset: int = 0
 
     def __repr__(self) -> str:
         return f"<Child {self.name}, pid {self.process.pid}, exit {self.process.poll()}>"
@@ -58,36 +58,40 @@ class Child:
         return self.process.poll() is not None
 
     @property
-    def how_it_ended(self) -> str:
+    def exit_description(self) -> str:
         """The end of a process that has ended, as a sentence about the child goes on."""
         code = self.process.returncode
         return f"was killed by signal {-code}" if code < 0 else f"ended ({code})"
 
-    def told(self) -> list[str]:
-        """Return the new lines that the child wrote for a person; see `tell_launcher`."""
+    def read_progress(self) -> list[str]:
+        """Return the new lines that the child wrote for a person; see `report_startup_progress`."""
         with contextlib.suppress(OSError), self.log.open("rb") as file:
-            file.seek(max(self.told_up_to, self.begins))
-            text, newline, rest = file.read(TAIL).rpartition(b"\n")
-            if newline or len(rest) >= TAIL:  # a line that long is skipped
-                self.told_up_to = file.tell() - (len(rest) if newline else 0)
+            file.seek(max(self.read_offset, self.log_offset))
+            text, newline, rest = file.read(MAX_READ_BYTES).rpartition(b"\n")
+            if newline or len(rest) >= MAX_READ_BYTES:  # a line that long is skipped
+                self.read_offset = file.tell() - (len(rest) if newline else 0)
             lines = text.decode(errors="replace").splitlines()
-            return [line.removeprefix(TOLD) for line in lines if line.startswith(TOLD)]
+            return [
+                line.removeprefix(PROGRESS_PREFIX)
+                for line in lines
+                if line.startswith(PROGRESS_PREFIX)
+            ]
         return []
 
     def tail(self) -> str:
         """Return the end of the child's part of its log."""
         with contextlib.suppress(OSError), self.log.open("rb") as file:
-            file.seek(max(self.log.stat().st_size - TAIL, self.begins))
+            file.seek(max(self.log.stat().st_size - MAX_READ_BYTES, self.log_offset))
             return file.read().decode(errors="replace").strip()
         return ""
 
 
-def tell_launcher(text: str) -> None:
+def report_startup_progress(text: str) -> None:
     """Tell a person why this child takes long to get ready; its launcher passes the text on."""
-    echo(f"{TOLD}{text}")
+    echo(f"{PROGRESS_PREFIX}{text}")
 
 
-def core_shares(count: int) -> list[set[int]]:
+def partition_cores(count: int) -> list[set[int]]:
     """Divide the cores that this process may use among ``count`` processes.
 
     If there are fewer cores than processes, none gets cores of its own.
@@ -121,9 +125,9 @@ class Children:
     def __init__(self, logs: Path) -> None:
         self._logs = logs
         self.all: list[Child] = []
-        self.began: list[Path] = []
+        self.created_logs: list[Path] = []
         """The logs that did not exist before."""
-        self._handover: BootstrapInfo | None = None
+        self._bootstrap: BootstrapInfo | None = None
 
     def __repr__(self) -> str:
         return f"<Children {self.all}>"
@@ -149,26 +153,26 @@ class Children:
         command = Command(module, tuple(arguments), dict(environment), frozenset(cores))
         self.all.append(self._launch(name, command))
 
-    def start_again(self, child: Child) -> None:
+    def restart_child(self, child: Child) -> None:
         """Start a child that has ended once more: the same name, command, cores and log.
 
         Raises:
             OSError: the system has no memory or no process left for it.
         """
         fresh = self._launch(child.name, child.command)
-        _let_go(child)
+        _close_lifeline(child)
         self.all[self.all.index(child)] = fresh
-        if self._handover is not None:
-            _send(fresh, self._handover)
+        if self._bootstrap is not None:
+            _send(fresh, self._bootstrap)
 
     def _launch(self, name: str, command: Command) -> Child:
         read, write = os.pipe()
         path = self._logs / f"{name}.log"
         if not path.exists():
-            self.began.append(path)
+            self.created_logs.append(path)
         try:
             with path.open("ab") as log:
-                begins = log.tell()
+                log_offset = log.tell()
                 process = subprocess.Popen(
                     [
                         sys.executable,
@@ -191,18 +195,18 @@ class Children:
             raise
         finally:
             os.close(read)
-        return Child(name, command, process, write, path, begins)
+        return Child(name, command, process, write, path, log_offset)
 
-    def hand_over(self, handover: BootstrapInfo) -> None:
+    def send_bootstrap_info(self, bootstrap: BootstrapInfo) -> None:
         """Send all children, and those that are started again, the address to join and the secret."""
-        self._handover = handover
+        self._bootstrap = bootstrap
         for child in self.all:
-            _send(child, handover)
+            _send(child, bootstrap)
 
     async def end(self, grace: float) -> None:
         """End all children: close their lifelines, wait ``grace`` seconds, then kill."""
         for child in self.all:
-            _let_go(child)
+            _close_lifeline(child)
         end = time.monotonic() + grace
         try:
             for child in self.all:
@@ -214,23 +218,23 @@ class Children:
     def kill(self) -> None:
         """Kill all children that have not ended."""
         for child in self.all:
-            _let_go(child)
-        living = [child for child in self.all if not child.ended]
-        for child in living:
+            _close_lifeline(child)
+        alive = [child for child in self.all if not child.ended]
+        for child in alive:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(child.process.pid, signal.SIGKILL)
-        end = time.monotonic() + DIES_WITHIN
-        for child in living:
+        end = time.monotonic() + KILL_TIMEOUT
+        for child in alive:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 child.process.wait(max(end - time.monotonic(), 0.0))
 
 
-def _send(child: Child, handover: BootstrapInfo) -> None:
+def _send(child: Child, bootstrap: BootstrapInfo) -> None:
     with contextlib.suppress(BrokenPipeError):  # the child has ended, and its exit code says why
-        os.write(child.lifeline, handover.encode())
+        os.write(child.lifeline, bootstrap.encode())
 
 
-def _let_go(child: Child) -> None:
+def _close_lifeline(child: Child) -> None:
     if child.lifeline >= 0:
         os.close(child.lifeline)
         child.lifeline = -1

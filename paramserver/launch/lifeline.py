@@ -19,9 +19,9 @@ from dataclasses import asdict, dataclass
 
 from paramserver.errors import NotReady, TryAgain
 
-LONGEST = 65536
+MAX_BOOTSTRAP_BYTES = 65536
 """The most bytes of the handover."""
-LEAVE_WITHIN = 2.0
+SHUTDOWN_TIMEOUT = 2.0
 """Seconds that a child has to end after its launcher."""
 PR_SET_PDEATHSIG = 1  # from Linux's prctl.h; other systems have none
 
@@ -38,7 +38,7 @@ class BootstrapInfo:
         return json.dumps(asdict(self)).encode() + b"\n"
 
 
-def read_handover(fd: int) -> BootstrapInfo:
+def read_bootstrap_info(fd: int) -> BootstrapInfo:
     """Read the first line of the lifeline ``fd``; block until the launcher has written it or ended.
 
     Raises:
@@ -46,14 +46,14 @@ def read_handover(fd: int) -> BootstrapInfo:
         NotReady: the pipe holds something else.
     """
     line = b""
-    while not line.endswith(b"\n") and len(line) < LONGEST:
+    while not line.endswith(b"\n") and len(line) < MAX_BOOTSTRAP_BYTES:
         try:
-            piece = os.read(fd, 1)
+            chunk = os.read(fd, 1)
         except OSError as error:
             raise NotReady(f"cannot read the lifeline (file descriptor {fd}): {error}") from error
-        if not piece:
+        if not chunk:
             break
-        line += piece
+        line += chunk
     if not line:
         raise TryAgain("the launcher ended before it sent the address to join")
     try:
@@ -81,8 +81,8 @@ def die_with_launcher(fd: int) -> None:
         raise TryAgain("the launcher has ended")
 
 
-async def watch_lifeline(fd: int, gone: Callable[[], None]) -> None:
-    """Wait for the launcher's end, then call ``gone``, which must end this process in good order.
+async def watch_lifeline(fd: int, on_exit: Callable[[], None]) -> None:
+    """Wait for the launcher's end, then call ``on_exit``, which must end this process in good order.
 
     If that takes too long, the process is ended by force, within 2 s of the launcher's end.
     """
@@ -91,12 +91,12 @@ async def watch_lifeline(fd: int, gone: Callable[[], None]) -> None:
 
     def readable() -> None:
         try:
-            piece = os.read(fd, 4096)
+            chunk = os.read(fd, 4096)
         except BlockingIOError:
             return
         except OSError:
-            piece = b""
-        if not piece:
+            chunk = b""
+        if not chunk:
             loop.remove_reader(fd)
             ended.set()
 
@@ -106,5 +106,5 @@ async def watch_lifeline(fd: int, gone: Callable[[], None]) -> None:
         await ended.wait()
     finally:
         loop.remove_reader(fd)
-    gone()
-    loop.call_later(LEAVE_WITHIN * 0.75, os._exit, 75)
+    on_exit()
+    loop.call_later(SHUTDOWN_TIMEOUT * 0.75, os._exit, 75)

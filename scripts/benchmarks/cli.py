@@ -113,7 +113,7 @@ async def run_suites(suites: list[Suite], settings: Settings, reporter: Reporter
                     )
                 await suite.run(settings, reporter)
     except asyncio.CancelledError:
-        if signals.got is None:
+        if signals.received is None:
             raise
     return signals
 

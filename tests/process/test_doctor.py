@@ -12,7 +12,7 @@ import pytest
 from paramserver.doctor.checks import devices as examining
 from paramserver.doctor.checks import network
 from paramserver.doctor.findings import Findings
-from paramserver.doctor.trial_process import started
+from paramserver.doctor.probe_process import start_probe
 from paramserver.errors import NotReady
 from paramserver_kernels.device.discovery import devices, pocl_wheel_unavailable
 from tests.harness.process import ROOT, Running, gone, run
@@ -54,7 +54,9 @@ def test_a_machine_that_is_well_is_examined_whole(tmp_path: Path) -> None:
     small, large = section(done.stdout, SECTIONS[4])[1:]
     assert small.startswith("  1 kB there and back")
     assert large.startswith("  replies of 16 MiB")
-    assert all(float(figure) > 0 for figure in [*small.split()[-4:-2], *large.split()[-4:-2]])
+    assert all(
+        float(measurement) > 0 for measurement in [*small.split()[-4:-2], *large.split()[-4:-2]]
+    )
     lines = section(done.stdout, "Devices")
     assert [line for line in lines if line.startswith("  ok       0: ")]
     families = {line.split()[0] for line in lines if line[2:3].strip()}
@@ -63,9 +65,9 @@ def test_a_machine_that_is_well_is_examined_whole(tmp_path: Path) -> None:
 
 
 async def test_one_device_can_be_chosen() -> None:
-    said: list[str] = []
-    await examining.examine_devices(Findings(said.append), "numpy")
-    assert [line for line in said if "ok       numpy " in line]
+    printed: list[str] = []
+    await examining.check_devices(Findings(printed.append), "numpy")
+    assert [line for line in printed if "ok       numpy " in line]
 
 
 @pytest.mark.skipif(pocl_wheel_unavailable(), reason="pip has no PoCL for this platform")
@@ -91,9 +93,9 @@ def test_without_a_device_it_says_what_to_install(tmp_path: Path) -> None:
     )
     assert done.returncode == 3
     assert section(done.stdout, "Devices") == ["  fault    no OpenCL device found"]
-    cure = done.stdout.splitlines()[-1]
-    assert "pip install" in cure
-    assert f"OCL_ICD_VENDORS is '{tmp_path}'" in cure
+    fix = done.stdout.splitlines()[-1]
+    assert "pip install" in fix
+    assert f"OCL_ICD_VENDORS is '{tmp_path}'" in fix
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
@@ -120,10 +122,10 @@ async def test_a_driver_that_crashes_is_named(
     text = "import os, sys\nprint('cannot find -lgcc', file=sys.stderr, flush=True)\nos.abort()\n"
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "pyopencl", text))
     findings = Findings(lambda _: None)
-    await examining.examine_devices(findings, None)
-    (fault,) = findings.faults
-    assert "SIGABRT: cannot find -lgcc" in fault.what
-    assert "OCL_ICD_VENDORS" in fault.cure
+    await examining.check_devices(findings, None)
+    (problem,) = findings.problems
+    assert "SIGABRT: cannot find -lgcc" in problem.what
+    assert "OCL_ICD_VENDORS" in problem.fix
 
 
 async def test_a_driver_that_hangs_is_not_waited_for(
@@ -131,7 +133,7 @@ async def test_a_driver_that_hangs_is_not_waited_for(
 ) -> None:
     text = "import threading\nthreading.Event().wait()\n"
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "pyopencl", text))
-    monkeypatch.setattr(examining, "FIND_WITHIN", 0.5)
+    monkeypatch.setattr(examining, "DISCOVERY_TIMEOUT", 0.5)
     with pytest.raises(NotReady, match=r"no end after 0\.5 s"):
         await examining.find_devices()
 
@@ -140,19 +142,19 @@ async def test_what_was_measured_before_a_crash_is_shown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = (
-        "import os\nfrom paramserver.doctor.trial_process import TrialChannel\n"
-        "channel = TrialChannel()\n"
-        "figure = {'family': 'matmul', 'case': 'nn/1x1x1', 'value': 12.5, 'unit': 'GFLOP/s'}\n"
-        "channel.send(figure=figure)\nprint('drivers talk')\nos.abort()\n"
+        "import os\nfrom paramserver.doctor.probe_process import ProbeChannel\n"
+        "channel = ProbeChannel()\n"
+        "measurement = {'family': 'matmul', 'case': 'nn/1x1x1', 'value': 12.5, 'unit': 'GFLOP/s'}\n"
+        "channel.send(measurement=measurement)\nprint('drivers talk')\nos.abort()\n"
     )
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "half", text))
-    monkeypatch.setattr(examining, "TRIAL", "half")
-    said: list[str] = []
-    findings = Findings(said.append)
-    await examining.examine_devices(findings, "gpu")
-    assert [line for line in said if line.split() == ["matmul", "nn/1x1x1", "12.5"]]
-    (fault,) = findings.faults
-    assert fault.what.startswith("--device gpu failed: its process was ended by SIGABRT")
+    monkeypatch.setattr(examining, "PROBE_MODULE", "half")
+    printed: list[str] = []
+    findings = Findings(printed.append)
+    await examining.check_devices(findings, "gpu")
+    assert [line for line in printed if line.split() == ["matmul", "nn/1x1x1", "12.5"]]
+    (problem,) = findings.problems
+    assert problem.what.startswith("--device gpu failed: its process was ended by SIGABRT")
 
 
 async def test_a_child_that_does_not_leave_is_killed(
@@ -160,9 +162,9 @@ async def test_a_child_that_does_not_leave_is_killed(
 ) -> None:
     text = "import threading\nprint('{}', flush=True)\nthreading.Event().wait()\n"
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "stays", text))
-    async with started("stays", timeout=10.0) as trial:
-        assert await trial.receive() == {}
-        pid = trial.pid
+    async with start_probe("stays", timeout=10.0) as probe:
+        assert await probe.receive() == {}
+        pid = probe.pid
     assert gone([pid], 0.0) == []
 
 
@@ -172,11 +174,11 @@ async def test_a_child_that_does_not_leave_is_killed(
 async def test_a_pair_of_processes_has_figures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setattr(network, "ROUNDS", 1)
-    ours, raw = await network.measure_pair()
+    ours, raw = await network.measure_network()
     for times in (ours, raw):
         assert len(times.trips) == network.TRIPS
         assert len(times.replies) == network.REPLIES
-        assert times.trip > 0
+        assert times.latency > 0
         assert times.goodput > 0
 
 
@@ -185,10 +187,10 @@ async def test_a_pair_that_fails_is_a_fault(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "broken", text))
-    monkeypatch.setattr(network, "PAIR", "broken")
-    monkeypatch.setattr(network, "WITHIN", 1.0)
+    monkeypatch.setattr(network, "PROBE_MODULE", "broken")
+    monkeypatch.setattr(network, "TIMEOUT", 1.0)
     findings = Findings(lambda _: None)
-    await network.examine_pair(findings)
-    (fault,) = findings.faults
-    assert "a pair of processes" in fault.what
-    assert sys.executable not in fault.what
+    await network.check_network(findings)
+    (problem,) = findings.problems
+    assert "a pair of processes" in problem.what
+    assert sys.executable not in problem.what

@@ -50,7 +50,7 @@ def is_our_script(command: Path) -> bool:
         return False
 
 
-def examine_names(findings: Findings) -> None:
+def check_names(findings: Findings) -> None:
     """Report conflicts with the ``nodes`` package or the ``node`` command, and the workaround."""
     conflicts = find_conflicts(sys.path)
     for path in conflicts:

@@ -9,20 +9,20 @@ import struct
 import time
 from dataclasses import dataclass, field
 
-from paramserver.doctor.checks.devices import readable
+from paramserver.doctor.checks.devices import format_number
 from paramserver.doctor.findings import Findings
-from paramserver.doctor.messages import LARGE, SMALL, Ask
-from paramserver.doctor.trial_process import TrialProcess, started
+from paramserver.doctor.messages import LARGE, SMALL, BytesRequest
+from paramserver.doctor.probe_process import ProbeProcess, start_probe
 from paramserver.errors import ConnectionLost, ParamserverError
 from paramserver.transport.tcp.connection import Connection
 from paramserver.transport.tcp.dial import connect
 from paramserver.wire.handshake import Identity
 
-PAIR = "paramserver.doctor.network_pair"
-WITHIN = 10.0
+PROBE_MODULE = "paramserver.doctor.network_probe"
+TIMEOUT = 10.0
 """Seconds for the whole measurement."""
 
-ANSWER_WITHIN = 5.0
+REQUEST_TIMEOUT = 5.0
 ROUNDS = 5
 TRIPS = 100
 REPLIES = 4
@@ -39,7 +39,7 @@ class Times:
     replies: list[float] = field(default_factory=list)
 
     @property
-    def trip(self) -> float:
+    def latency(self) -> float:
         """The median time of a small round trip, in µs."""
         return statistics.median(self.trips) * 1e6
 
@@ -49,14 +49,14 @@ class Times:
         return LARGE / statistics.median(self.replies) / 1e9
 
 
-class PlainSocket:
+class RawSocket:
     """The socket to compare with: blocking calls, with a timeout of the operating system."""
 
     def __init__(self, port: int) -> None:
-        self._socket = socket.create_connection(("127.0.0.1", port), ANSWER_WITHIN)
+        self._socket = socket.create_connection(("127.0.0.1", port), REQUEST_TIMEOUT)
         # A Python time-out would poll before each call, which is slower.
         self._socket.settimeout(None)
-        limit = struct.pack("ll", int(ANSWER_WITHIN), 0)
+        limit = struct.pack("ll", int(REQUEST_TIMEOUT), 0)
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
             self._socket.setsockopt(socket.SOL_SOCKET, option, limit)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -87,21 +87,23 @@ class PlainSocket:
         times.replies += [self.ask(large=True) for _ in range(REPLIES)]
 
 
-async def served_round(connection: Connection, memory: bytearray, times: Times) -> None:
+async def transport_round(connection: Connection, memory: bytearray, times: Times) -> None:
     """Measure one round through the transport: `SMALL` bytes both ways, `LARGE` into ``memory``."""
     small, large = memoryview(bytearray(SMALL)), memoryview(memory)
     question = bytes(SMALL)
     for _ in range(TRIPS):
         start = time.perf_counter()
-        await connection.request(Ask(size=SMALL), [question], into=[small], timeout=ANSWER_WITHIN)
+        await connection.request(
+            BytesRequest(size=SMALL), [question], into=[small], timeout=REQUEST_TIMEOUT
+        )
         times.trips.append(time.perf_counter() - start)
     for _ in range(REPLIES):
         start = time.perf_counter()
-        await connection.request(Ask(size=LARGE), into=[large], timeout=ANSWER_WITHIN)
+        await connection.request(BytesRequest(size=LARGE), into=[large], timeout=REQUEST_TIMEOUT)
         times.replies.append(time.perf_counter() - start)
 
 
-async def measure_pair() -> tuple[Times, Times]:
+async def measure_network() -> tuple[Times, Times]:
     """Return the times through our transport and over a raw socket.
 
     Raises:
@@ -109,26 +111,26 @@ async def measure_pair() -> tuple[Times, Times]:
         OSError: the raw socket failed.
     """
     async with (
-        asyncio.timeout(WITHIN),
-        started(PAIR, "served", timeout=WITHIN) as served,
-        started(PAIR, "raw", timeout=WITHIN) as plain,
+        asyncio.timeout(TIMEOUT),
+        start_probe(PROBE_MODULE, "served", timeout=TIMEOUT) as served,
+        start_probe(PROBE_MODULE, "raw", timeout=TIMEOUT) as plain,
     ):
-        return await _take_turns(served, plain)
+        return await _measure_interleaved(served, plain)
 
 
-async def _take_turns(served: TrialProcess, plain: TrialProcess) -> tuple[Times, Times]:
+async def _measure_interleaved(served: ProbeProcess, plain: ProbeProcess) -> tuple[Times, Times]:
     address = (await served.receive())["address"]
-    raw = PlainSocket((await plain.receive())["port"])
+    raw = RawSocket((await plain.receive())["port"])
     ours, others = Times(), Times()
     try:
-        connection = await connect(address, IDENTITY, b"", timeout=ANSWER_WITHIN)
+        connection = await connect(address, IDENTITY, b"", timeout=REQUEST_TIMEOUT)
         try:
             memory = bytearray(LARGE)
             # In the first round the kernel backs the memory with pages, so it does not count.
-            await served_round(connection, memory, Times())
+            await transport_round(connection, memory, Times())
             await asyncio.to_thread(raw.round, Times())
             for _ in range(ROUNDS):
-                await served_round(connection, memory, ours)
+                await transport_round(connection, memory, ours)
                 await asyncio.to_thread(raw.round, others)
         finally:
             await connection.close()
@@ -137,30 +139,30 @@ async def _take_turns(served: TrialProcess, plain: TrialProcess) -> tuple[Times,
     return ours, others
 
 
-async def examine_pair(findings: Findings) -> None:
+async def check_network(findings: Findings) -> None:
     """Report the times of both, and their ratios, of which larger ones are better."""
     try:
-        ours, raw = await measure_pair()
+        ours, raw = await measure_network()
     except (TimeoutError, BlockingIOError):  # BlockingIOError: the raw socket's timeout
-        findings.fault(f"a pair of processes was not measured within {WITHIN:g} s")
+        findings.problem(f"a pair of processes was not measured within {TIMEOUT:g} s")
         return
     except (ParamserverError, OSError) as error:
-        findings.fault(f"a pair of processes failed: {error}")
+        findings.problem(f"a pair of processes failed: {error}")
         return
     findings.table(
         [
             ["", "ours", "raw socket", "unit", "ratio"],
             [
                 "1 kB there and back, median",
-                readable(ours.trip),
-                readable(raw.trip),
+                format_number(ours.latency),
+                format_number(raw.latency),
                 "µs",
-                f"{raw.trip / ours.trip:.2f}",
+                f"{raw.latency / ours.latency:.2f}",
             ],
             [
                 "replies of 16 MiB",
-                readable(ours.goodput),
-                readable(raw.goodput),
+                format_number(ours.goodput),
+                format_number(raw.goodput),
                 "GB/s",
                 f"{ours.goodput / raw.goodput:.2f}",
             ],

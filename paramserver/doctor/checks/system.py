@@ -10,7 +10,7 @@ from pathlib import Path
 from paramserver.doctor.findings import Findings
 from paramserver_kernels.device.discovery import pocl_wheel_unavailable
 
-QUERY_WITHIN = 5.0
+QUERY_TIMEOUT = 5.0
 
 
 def missing_packages(root: Path = Path("/")) -> list[str]:
@@ -36,14 +36,14 @@ def _libgcc_package() -> str:
     """Return the development package of the libgcc that this system has, such as libgcc-12-dev."""
     query = ["dpkg-query", "--show", "--showformat=${Version}", "libgcc-s1"]
     try:
-        answer = subprocess.run(query, capture_output=True, text=True, timeout=QUERY_WITHIN)
+        answer = subprocess.run(query, capture_output=True, text=True, timeout=QUERY_TIMEOUT)
     except (OSError, subprocess.TimeoutExpired):
         return "libgcc-dev"
     release = answer.stdout.partition(".")[0].partition("-")[0].strip()
     return f"libgcc-{release}-dev" if release.isdecimal() else "libgcc-dev"
 
 
-def how_to_install(packages: list[str]) -> str:
+def install_command(packages: list[str]) -> str:
     """Return the command that installs packages, or a sentence if there is no apt-get."""
     names = " ".join(packages)
     if shutil.which("apt-get") is None:
@@ -52,16 +52,16 @@ def how_to_install(packages: list[str]) -> str:
     return f"{sudo}apt-get update && {sudo}apt-get install -y --no-install-recommends {names}"
 
 
-def examine_system(findings: Findings) -> None:
+def check_system(findings: Findings) -> None:
     """Report which system packages are missing, and the command that installs them."""
     if pocl_wheel_unavailable():
         findings.ok("nothing is needed here: pip has no PoCL for this platform")
         return
     missing = missing_packages()
     if missing:
-        findings.fault(
+        findings.problem(
             f"not installed: {', '.join(missing)}; PoCL cannot link kernels without them",
-            how_to_install(missing),
+            install_command(missing),
         )
     else:
         findings.ok("PoCL can link kernels: ld, libc and libgcc are here")

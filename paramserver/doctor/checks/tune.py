@@ -5,27 +5,27 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from paramserver.doctor.checks.devices import TRIAL, find_devices, no_device_hint
+from paramserver.doctor.checks.devices import PROBE_MODULE, find_devices, no_device_hint
 from paramserver.doctor.findings import Findings
-from paramserver.doctor.trial_process import LONGEST, started
+from paramserver.doctor.probe_process import MAX_LIFETIME, start_probe
 from paramserver.errors import NotReady
 from paramserver_kernels.engine.device_info import DeviceInfo
 
 
-async def tune_devices(device: str | None, say: Callable[[str], None]) -> int:
+async def tune_devices(device: str | None, output: Callable[[str], None]) -> int:
     """Search on one device, or on every device found, for 2 minutes each at most; keep the results.
 
     Returns the exit code: 0 without a fault, 3 otherwise.
     """
-    findings = Findings(say)
-    say("Products with a better tiling than the model's (ratio: larger is better)")
+    findings = Findings(output)
+    output("Products with a better tiling than the model's (ratio: larger is better)")
     try:
         names = [str(info.index) for info in await find_devices()] if device is None else [device]
     except NotReady as error:
-        findings.fault(f"looking for OpenCL devices failed: {error}")
+        findings.problem(f"looking for OpenCL devices failed: {error}")
         return findings.end()
     if not names:
-        findings.fault("no OpenCL device found", no_device_hint())
+        findings.problem("no OpenCL device found", no_device_hint())
     for name in names:
         await _tune(findings, name)
     return findings.end()
@@ -35,23 +35,23 @@ async def _tune(findings: Findings, select: str) -> None:
     rows: list[list[str]] = []
     ratios: list[float] = []
     try:
-        async with started(TRIAL, select, "tune", timeout=LONGEST) as trial:
-            told = await trial.receive()
-            if "device" in told:
-                findings.ok(str(DeviceInfo(**told["device"])))
-                told = await trial.receive()
-            while "of" in told:
-                ratios.append(told["ratio"])
-                if told["choice"] is not None:
-                    columns, items = told["choice"]
-                    rows.append([told["of"], f"{columns} columns", f"{items} items a unit"])
-                    rows[-1].append(f"{told['ratio']:.2f}")
-                told = await trial.receive()
+        async with start_probe(PROBE_MODULE, select, "tune", timeout=MAX_LIFETIME) as probe:
+            message = await probe.receive()
+            if "device" in message:
+                findings.ok(str(DeviceInfo(**message["device"])))
+                message = await probe.receive()
+            while "of" in message:
+                ratios.append(message["ratio"])
+                if message["choice"] is not None:
+                    columns, items = message["choice"]
+                    rows.append([message["of"], f"{columns} columns", f"{items} items a unit"])
+                    rows[-1].append(f"{message['ratio']:.2f}")
+                message = await probe.receive()
     except NotReady as error:
-        told = {"error": f"device {select} failed: {error}"}
+        message = {"error": f"device {select} failed: {error}"}
     findings.table(rows, "<>>>")
-    if "error" in told:
-        findings.fault(told["error"])
+    if "error" in message:
+        findings.problem(message["error"])
     elif ratios:
         mean = math.exp(sum(map(math.log, ratios)) / len(ratios))
         findings.ok(f"{len(rows)} of {len(ratios)} classes of shapes gain; mean ratio {mean:.3f}")

@@ -13,7 +13,7 @@ from paramserver_kernels.device.target_cpu import host_isa_level
 PYTHON = (3, 11)
 """The oldest Python that this package runs on."""
 
-NEEDED = ("numpy", "pyopencl", "aiohttp", "aiozk", "msgpack", "pydantic")
+REQUIRED = ("numpy", "pyopencl", "aiohttp", "aiozk", "msgpack", "pydantic")
 OPTIONAL = {
     "uvloop": "asyncio's own loop is used, which is slower",
     "pocl-binary-distribution": "PoCL, a CPU device from pip, is not installed",
@@ -34,23 +34,23 @@ def machine() -> str:
     return f"{platform.system()} {platform.machine()}{f', {level}' if level else ''}"
 
 
-def examine_versions(findings: Findings) -> None:
+def check_versions(findings: Findings) -> None:
     """Report every version, and what is missing or too old."""
     rows = [
         ["Python", platform.python_version(), machine()],
         ["paramserver", __version__, ""],
     ]
-    rows += [[name, installed(name) or "-", ""] for name in NEEDED]
+    rows += [[name, installed(name) or "-", ""] for name in REQUIRED]
     rows += [
         [name, installed(name) or "-", "" if installed(name) else without]
         for name, without in OPTIONAL.items()
     ]
     findings.table(rows, "<<<")
-    lacking = [name for name in NEEDED if installed(name) is None]
-    if lacking:
-        findings.fault(f"not installed: {', '.join(lacking)}", f"pip install {' '.join(lacking)}")
+    missing = [name for name in REQUIRED if installed(name) is None]
+    if missing:
+        findings.problem(f"not installed: {', '.join(missing)}", f"pip install {' '.join(missing)}")
     if sys.version_info < PYTHON:
-        wanted = ".".join(map(str, PYTHON))
-        findings.fault(
-            f"Python {platform.python_version()} is too old: {wanted} is the oldest that works"
+        expected = ".".join(map(str, PYTHON))
+        findings.problem(
+            f"Python {platform.python_version()} is too old: {expected} is the oldest that works"
         )

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from tempfile import TemporaryFile
 from typing import IO, Any
 
-from paramserver.doctor.trial_process import TrialProcess
+from paramserver.doctor.probe_process import ProbeProcess
 from paramserver.errors import NotReady, from_wire
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.cpu_load import wait_until_idle
@@ -27,7 +27,7 @@ BASELINE_PREPARE_TIMEOUT = 600.0
 MEASURE_TIMEOUT = 60.0
 
 
-class BenchProcess(TrialProcess):
+class BenchProcess(ProbeProcess):
     """Handle to a benchmark child process; implements `Contender`."""
 
     def __init__(

@@ -27,7 +27,7 @@ from nodes.recipe.loading import RECIPE_FILE
 from paramserver.base.identity import PeerId
 from paramserver.client.connect import Client, open_client
 from paramserver.errors import ParamserverError
-from paramserver.launch.presence import the_run
+from paramserver.launch.local_runs import find_local_run
 from paramserver.training.events.event_log import EVENTS_FILE
 from tests.harness.faults.pause import ROOT, peers_of
 
@@ -252,7 +252,7 @@ class Killer:
 
     async def disturb(self, launcher: int, run: str) -> None:
         """Kill peers of a run; ``launcher`` is the process that started them."""
-        here = the_run(run)
+        here = find_local_run(run)
         secret = bytes.fromhex(here.secret)
         async with open_client(
             Client, [here.address], cluster=here.cluster, secret=secret, timeout=TIMEOUT

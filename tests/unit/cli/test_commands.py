@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from nodes.cli.main import ALSO, COMMANDS, main
+from nodes.cli.main import ALIASES, COMMANDS, main
 
 ALL = {name: late for group in COMMANDS.values() for name, late in group.items()}
 
@@ -43,7 +43,7 @@ def test_both_programs_have_every_command(capsys: pytest.CaptureFixture[str], na
     assert ours[0] == theirs[0] == 0
     assert f"Usage: paramserver {name} " in ours[1]
     if name == "start":
-        ours, theirs = (run(capsys, one, ALSO[one]["start"], "--help") for one in ALSO)
+        ours, theirs = (run(capsys, one, ALIASES[one]["start"], "--help") for one in ALIASES)
         assert ours[1] != theirs[1]
     else:
         assert theirs[1] == ours[1].replace("paramserver", "node")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from paramserver.cli.signals import TOGETHER, Interrupted, StopRequests, interruptible
+from paramserver.cli.signals import DEBOUNCE_INTERVAL, Interrupted, SignalDebouncer, interruptible
 
 
 class Gone:
@@ -32,13 +32,13 @@ def default() -> Iterator[None]:
 def test_what_timeout_sends_twice_is_one_request(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [0.0]
     monkeypatch.setattr("paramserver.cli.signals.time.monotonic", lambda: now[0])
-    requests = StopRequests()
+    requests = SignalDebouncer()
     assert requests.is_new(signal.SIGTERM)
-    now[0] = TOGETHER / 2
+    now[0] = DEBOUNCE_INTERVAL / 2
     assert not requests.is_new(signal.SIGTERM)
     assert requests.is_new(signal.SIGINT)
     assert requests.is_new(signal.SIGINT)
-    now[0] = 2 * TOGETHER
+    now[0] = 2 * DEBOUNCE_INTERVAL
     assert requests.is_new(signal.SIGTERM)
 
 

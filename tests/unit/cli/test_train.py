@@ -6,20 +6,20 @@ from pathlib import Path
 
 import pytest
 
-from nodes.cli.train import _tell
+from nodes.cli.train import _print_result
 from paramserver.training.result import Result
 
 
 def test_a_summary_has_only_what_there_is(capsys: pytest.CaptureFixture[str]) -> None:
-    _tell(Result("a", "digits", "stopped"))
+    _print_result(Result("a", "digits", "stopped"))
     assert capsys.readouterr().out == "stopped before the first step\n"
     result = Result("a", "digits", "stopped", epochs=1, steps=9, seconds=2.0, samples_per_second=70)
-    _tell(result)
+    _print_result(result)
     assert capsys.readouterr().out == (
         "stopped after 1 epoch, 9 steps\n2.0 s of training, 70 examples/s\n"
     )
     result.loss, result.peers, result.device = 0.5, 2, "numpy"
-    _tell(result)
+    _print_result(result)
     assert capsys.readouterr().out == (
         "stopped after 1 epoch, 9 steps, training loss 0.5000\n"
         "2.0 s of training, 70 examples/s on 2 peers (numpy)\n"
@@ -35,7 +35,7 @@ def test_a_model_of_an_earlier_attempt_is_called_one(
     for own in (None, str(model)):
         for _ in range(2):
             result.model_file = own
-            _tell(result)
+            _print_result(result)
             lines.append(capsys.readouterr().out.splitlines()[-1])
             model.touch()
     assert lines == [

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from paramserver.doctor.checks import devices, names, ports, system, versions
-from paramserver.doctor.checks.agreement import disagreements
+from paramserver.doctor.checks.correctness import find_mismatches
 from paramserver.doctor.findings import Findings
 from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.engine.interface import Array
@@ -24,53 +24,53 @@ from paramserver_kernels.reference.engine import NumpyEngine
 
 
 @pytest.fixture
-def said() -> list[str]:
+def printed() -> list[str]:
     return []
 
 
 @pytest.fixture
-def findings(said: list[str]) -> Findings:
-    return Findings(said.append)
+def findings(printed: list[str]) -> Findings:
+    return Findings(printed.append)
 
 
 # What it says
 
 
-def test_without_a_fault_the_end_is_0(findings: Findings, said: list[str]) -> None:
+def test_without_a_fault_the_end_is_0(findings: Findings, printed: list[str]) -> None:
     findings.ok("this")
     findings.note("that")
     assert findings.end() == 0
-    assert said == ["  ok       this", "  note     that", "", "All is well."]
+    assert printed == ["  ok       this", "  note     that", "", "All is well."]
 
 
-def test_the_end_repeats_every_fault_with_its_cure(findings: Findings, said: list[str]) -> None:
-    findings.fault("no wheel", "buy a wheel")
-    findings.fault("no road")
-    del said[:]
+def test_the_end_repeats_every_fault_with_its_cure(findings: Findings, printed: list[str]) -> None:
+    findings.problem("no wheel", "buy a wheel")
+    findings.problem("no road")
+    del printed[:]
     assert findings.end() == 3
-    assert said == ["", "2 faults:", "  1. no wheel", "     buy a wheel", "  2. no road"]
+    assert printed == ["", "2 faults:", "  1. no wheel", "     buy a wheel", "  2. no road"]
 
 
 def test_long_texts_are_wrapped_and_commands_are_not(
-    said: list[str], monkeypatch: pytest.MonkeyPatch
+    printed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "40")
-    findings = Findings(said.append)
+    findings = Findings(printed.append)
     command = "apt-get install " + " ".join(["package-with-a-name"] * 5)
-    findings.fault("one two three four five six seven eight nine ten", command)
-    assert said == ["  fault    one two three four five six", "           seven eight nine ten"]
+    findings.problem("one two three four five six seven eight nine ten", command)
+    assert printed == ["  fault    one two three four five six", "           seven eight nine ten"]
     findings.end()
-    assert f"     {command}" in said
+    assert f"     {command}" in printed
 
 
 def test_a_figure_stands_in_the_column_of_its_unit() -> None:
-    figures = [
+    measurements = [
         Measurement("matmul", "nn/1x2x3", 123.456, "GFLOP/s"),
         Measurement("matmul", "nt/1x2x3", 12.3456, "GFLOP/s"),
         Measurement("optimizer", "adam", 0.12345, "GB/s"),
         Measurement("launch", "pipelined", 1.5, "µs"),
     ]
-    assert devices.figure_rows(figures) == [
+    assert devices.measurement_rows(measurements) == [
         ["family", "case", "GFLOP/s", "GB/s", "µs"],
         ["matmul", "nn/1x2x3", "123", "", ""],
         ["", "nt/1x2x3", "12.3", "", ""],
@@ -82,15 +82,15 @@ def test_a_figure_stands_in_the_column_of_its_unit() -> None:
 # Versions
 
 
-def test_every_version_is_said(findings: Findings, said: list[str]) -> None:
-    versions.examine_versions(findings)
-    first = [line.split()[0] for line in said]
-    assert first == ["Python", "paramserver", *versions.NEEDED, *versions.OPTIONAL]
+def test_every_version_is_said(findings: Findings, printed: list[str]) -> None:
+    versions.check_versions(findings)
+    first = [line.split()[0] for line in printed]
+    assert first == ["Python", "paramserver", *versions.REQUIRED, *versions.OPTIONAL]
     assert findings.end() == 0
 
 
 def test_a_package_that_is_not_there_is_named(
-    findings: Findings, said: list[str], monkeypatch: pytest.MonkeyPatch
+    findings: Findings, printed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def version(name: str) -> str:
         if name in ("aiozk", "uvloop"):
@@ -98,15 +98,15 @@ def test_a_package_that_is_not_there_is_named(
         return "1.0"
 
     monkeypatch.setattr(versions, "version", version)
-    versions.examine_versions(findings)
-    assert [one.what for one in findings.faults] == ["not installed: aiozk"]
-    assert any(line.split()[:2] == ["uvloop", "-"] for line in said)
+    versions.check_versions(findings)
+    assert [one.what for one in findings.problems] == ["not installed: aiozk"]
+    assert any(line.split()[:2] == ["uvloop", "-"] for line in printed)
 
 
 def test_an_old_python_is_a_fault(findings: Findings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "PYTHON", (*sys.version_info[:2], 99))
-    versions.examine_versions(findings)
-    (one,) = findings.faults
+    versions.check_versions(findings)
+    (one,) = findings.problems
     assert "too old" in one.what
 
 
@@ -151,7 +151,7 @@ def test_a_bare_system_lacks_what_links(
 
 def test_a_system_without_dpkg_is_told_debians_name(tools: Path, tmp_path: Path) -> None:
     assert system.missing_packages(tmp_path)[-1] == "libgcc-dev"
-    assert system.how_to_install(["binutils"]).startswith("install what this system's")
+    assert system.install_command(["binutils"]).startswith("install what this system's")
 
 
 @pytest.mark.parametrize("libc", ["usr/lib64/libc.so", "usr/lib/x86_64-linux-gnu/libc.so"])
@@ -168,7 +168,7 @@ def test_one_apt_line_brings_them(
 ) -> None:
     tool(tools, "apt-get")
     monkeypatch.setattr("os.geteuid", lambda: user)
-    assert system.how_to_install(["binutils", "libc6-dev"]) == (
+    assert system.install_command(["binutils", "libc6-dev"]) == (
         f"{sudo}apt-get update && "
         f"{sudo}apt-get install -y --no-install-recommends binutils libc6-dev"
     )
@@ -179,7 +179,7 @@ def test_where_pip_has_no_pocl_nothing_is_asked_for(
     findings: Findings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(system, "pocl_wheel_unavailable", lambda: True)
-    system.examine_system(findings)
+    system.check_system(findings)
     assert findings.end() == 0
 
 
@@ -209,11 +209,11 @@ def test_owning_distribution_is_named(tmp_path: Path) -> None:
 
 
 def test_foreign_node_command_is_only_a_note(
-    findings: Findings, said: list[str], tools: Path
+    findings: Findings, printed: list[str], tools: Path
 ) -> None:
     other = tool(tools, "node", "echo JavaScript")
-    names.examine_names(findings)
-    text = " ".join(" ".join(said).split())
+    names.check_names(findings)
+    text = " ".join(" ".join(printed).split())
     assert f"node on PATH is another program, {other}: run" in text
     assert "`python -m nodes` instead" in text
     assert findings.end() == 0
@@ -232,13 +232,13 @@ def test_own_node_script_is_recognized(tools: Path, tmp_path: Path) -> None:
 
 
 def test_loopback_ports_work_here() -> None:
-    assert ports.try_loopback("127.0.0.1") is None
+    assert ports.check_loopback("127.0.0.1") is None
 
 
 def test_an_address_that_is_not_here_is_a_fault() -> None:
-    fault = ports.try_loopback("192.0.2.1")
-    assert fault is not None
-    assert fault.startswith("cannot listen: ")
+    problem = ports.check_loopback("192.0.2.1")
+    assert problem is not None
+    assert problem.startswith("cannot listen: ")
 
 
 @pytest.fixture
@@ -261,19 +261,19 @@ def no_answer(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 async def test_a_resolver_that_is_silent_is_not_waited_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(ports, "WITHIN", 0.05)
-    assert await ports.look_up("localhost") == []
+    monkeypatch.setattr(ports, "TIMEOUT", 0.05)
+    assert await ports.resolve("localhost") == []
 
 
 async def test_a_localhost_elsewhere_is_noted(
-    findings: Findings, said: list[str], monkeypatch: pytest.MonkeyPatch
+    findings: Findings, printed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def look_up(_: str) -> list[str]:
+    async def resolve(_: str) -> list[str]:
         return ["192.0.2.1"]
 
-    monkeypatch.setattr(ports, "look_up", look_up)
-    await ports.examine_ports(findings)
-    assert any("localhost is 192.0.2.1" in line for line in said)
+    monkeypatch.setattr(ports, "resolve", resolve)
+    await ports.check_ports(findings)
+    assert any("localhost is 192.0.2.1" in line for line in printed)
 
 
 # Devices
@@ -291,8 +291,8 @@ class Wrong(NumpyEngine):
 
 
 def test_a_device_that_computes_wrongly_is_found_out() -> None:
-    assert disagreements(NumpyEngine(numpy_device())) == []
-    assert disagreements(Wrong(numpy_device())) == ["column_sum"]
+    assert find_mismatches(NumpyEngine(numpy_device())) == []
+    assert find_mismatches(Wrong(numpy_device())) == ["column_sum"]
 
 
 def test_without_a_device_it_says_what_hides_them(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from nodes.driver import local_peers
 from nodes.driver.local_peers import max_local_peers, start_peers
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import UserError
-from paramserver.launch.children import Children, core_shares
+from paramserver.launch.children import Children, partition_cores
 from paramserver_kernels.engine.device_info import DeviceInfo
 
 
@@ -53,7 +53,7 @@ def test_each_process_has_cores_of_its_own_if_there_are_enough(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {2, 3, 5, 6, 7})
-    assert core_shares(1) == [{2, 3, 5, 6, 7}]
-    assert core_shares(2) == [{2, 3}, {5, 6, 7}]
-    assert core_shares(5) == [{2}, {3}, {5}, {6}, {7}]
-    assert core_shares(6) == [set()] * 6
+    assert partition_cores(1) == [{2, 3, 5, 6, 7}]
+    assert partition_cores(2) == [{2, 3}, {5, 6, 7}]
+    assert partition_cores(5) == [{2}, {3}, {5}, {6}, {7}]
+    assert partition_cores(6) == [set()] * 6

@@ -5,11 +5,11 @@ import os
 import pytest
 
 from nodes.cli import worker as cli
-from paramserver.cli import live
+from paramserver.cli import run_peer
 
 
 def test_a_peer_on_its_own_keeps_to_its_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "run_peer", lambda *_, **__: None)
+    monkeypatch.setattr(run_peer, "run_peer", lambda *_, **__: None)
     monkeypatch.setattr(cli, "start_logging", lambda verbose: None)
     monkeypatch.setenv("POCL_MAX_PTHREAD_COUNT", "7")
     cli.worker(join="127.0.0.1:1")

@@ -2,7 +2,7 @@
 
 Drivers crash, hang and abort, and PoCL ends its process if it cannot link. So all code that touches a
 device runs in a child, which sends its results as lines of JSON. A child ends with its parent, after
-`LONGEST`, or when the parent ends it.
+`MAX_LIFETIME`, or when the parent ends it.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from typing import IO, Any
 from paramserver.errors import NotReady
 from paramserver.launch.children import safe_path
 
-LONGEST = 120
+MAX_LIFETIME = 120
 """Seconds after which a child ends in any case."""
 
-ENDS_WITHIN = 1.0
+EXIT_TIMEOUT = 1.0
 """Seconds that a child has to end, first by itself and then by a signal."""
 
-LINES = 4
+MAX_STDERR_LINES = 4
 """The most lines of a child's stderr that are shown after it failed."""
 
 
-class TrialProcess:
+class ProbeProcess:
     """The parent's side of a trial: the child process and the documents that it sends.
 
     It has ``timeout`` seconds for all of them; ``errors`` is the file with its stderr.
@@ -43,11 +43,11 @@ class TrialProcess:
     ) -> None:
         self._process = process
         self._errors = errors
-        self._seconds = timeout
-        self._until = asyncio.get_running_loop().time() + timeout
+        self._timeout = timeout
+        self._deadline = asyncio.get_running_loop().time() + timeout
 
     def __repr__(self) -> str:
-        return f"<TrialProcess pid {self._process.pid}, exit {self._process.returncode}>"
+        return f"<ProbeProcess pid {self._process.pid}, exit {self._process.returncode}>"
 
     @property
     def pid(self) -> int:
@@ -62,20 +62,20 @@ class TrialProcess:
         """
         assert self._process.stdout is not None
         try:
-            async with asyncio.timeout_at(self._until):
+            async with asyncio.timeout_at(self._deadline):
                 line = await self._process.stdout.readline()
                 if line.endswith(b"\n"):
                     document: dict[str, Any] = json.loads(line)
                     return document
                 status = await self._process.wait()
         except TimeoutError:
-            raise NotReady(f"no end after {self._seconds:g} s{self._last_words()}") from None
-        raise NotReady(f"{_how_it_ended(status)}{self._last_words()}")
+            raise NotReady(f"no end after {self._timeout:g} s{self._stderr_tail()}") from None
+        raise NotReady(f"{_describe_exit(status)}{self._stderr_tail()}")
 
-    def _last_words(self) -> str:
+    def _stderr_tail(self) -> str:
         self._errors.seek(0)
         lines = self._errors.read().decode(errors="replace").splitlines()
-        words = [line.strip() for line in lines if line.strip()][-LINES:]
+        words = [line.strip() for line in lines if line.strip()][-MAX_STDERR_LINES:]
         return f": {' | '.join(words)}" if words else ""
 
     async def end(self) -> None:
@@ -83,11 +83,11 @@ class TrialProcess:
         assert self._process.stdin is not None
         self._process.stdin.close()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ENDS_WITHIN):
+            async with asyncio.timeout(EXIT_TIMEOUT):
                 await self._process.wait()
         self.kill()
         with contextlib.suppress(TimeoutError):  # a call into a kernel driver may delay it
-            async with asyncio.timeout(ENDS_WITHIN):
+            async with asyncio.timeout(EXIT_TIMEOUT):
                 await self._process.wait()
 
     def kill(self) -> None:
@@ -98,7 +98,7 @@ class TrialProcess:
 
 
 @asynccontextmanager
-async def started(module: str, *arguments: str, timeout: float) -> AsyncIterator[TrialProcess]:
+async def start_probe(module: str, *arguments: str, timeout: float) -> AsyncIterator[ProbeProcess]:
     """Run ``python -m module arguments`` while the context is open, ``timeout`` seconds at most."""
     with TemporaryFile() as errors:
         process = await asyncio.create_subprocess_exec(
@@ -112,17 +112,17 @@ async def started(module: str, *arguments: str, timeout: float) -> AsyncIterator
             stderr=errors,
             start_new_session=True,
         )
-        trial = TrialProcess(process, errors, timeout)
+        probe = ProbeProcess(process, errors, timeout)
         try:
-            yield trial
+            yield probe
         except BaseException:
-            trial.kill()
+            probe.kill()
             raise
         finally:
-            await trial.end()
+            await probe.end()
 
 
-def _how_it_ended(status: int) -> str:
+def _describe_exit(status: int) -> str:
     if status >= 0:
         return f"its process ended with exit code {status}"
     try:
@@ -132,7 +132,7 @@ def _how_it_ended(status: int) -> str:
     return f"its process was ended by {name}"
 
 
-class TrialChannel:
+class ProbeChannel:
     """The child's side: sends documents to the parent, and ends this process in time."""
 
     def __init__(self) -> None:
@@ -141,15 +141,15 @@ class TrialChannel:
         os.dup2(2, 1)
         # The alarm's default action ends the process even if a driver never returns.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(LONGEST)
-        threading.Thread(target=_leave_with_parent, daemon=True).start()
+        signal.alarm(MAX_LIFETIME)
+        threading.Thread(target=_exit_with_parent, daemon=True).start()
 
     def send(self, **document: object) -> None:
         """Send the parent a document of JSON values."""
         print(json.dumps(document), file=self._channel, flush=True)
 
 
-def _leave_with_parent() -> None:
+def _exit_with_parent() -> None:
     """Wait for the end of stdin, which the parent keeps open, then end this process."""
     while os.read(0, 4096):
         continue

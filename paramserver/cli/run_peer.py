@@ -10,11 +10,11 @@ from paramserver.base.identity import PeerId
 from paramserver.base.loop import run_loop
 from paramserver.base.waiting import root_cause
 from paramserver.base.wording import echo
-from paramserver.cli.options import elsewhere, listening
+from paramserver.cli.options import name_listen_in_errors, without_zookeeper
 from paramserver.cli.signals import Signals
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.config.sections import PeerConfig
-from paramserver.launch.lifeline import read_handover, watch_lifeline
+from paramserver.launch.lifeline import read_bootstrap_info, watch_lifeline
 from paramserver.peer.peer import Peer
 from paramserver.peer.role import Role
 from paramserver.peer.watchdog import watch_coordinator
@@ -46,10 +46,10 @@ def run_peer(
         TryAgain: the peer that hosts the coordinator is gone, and no run is under way.
     """
     if lifeline is not None:
-        handover = read_handover(lifeline)
-        join, secret = handover.join, bytes.fromhex(handover.secret)
+        bootstrap = read_bootstrap_info(lifeline)
+        join, secret = bootstrap.join, bytes.fromhex(bootstrap.secret)
     peer = Peer(
-        elsewhere(config) if join is not None or embedded else config,
+        without_zookeeper(config) if join is not None or embedded else config,
         me,
         secret,
         shard=shard,
@@ -59,12 +59,12 @@ def run_peer(
             open_optimizer_device, config.device.select, config.device.target_cpu
         ),
     )
-    with listening(listen):
-        signals = run_loop(live(peer, lifeline=lifeline, embedded=embedded))
+    with name_listen_in_errors(listen):
+        signals = run_loop(_serve(peer, lifeline=lifeline, embedded=embedded))
     signals.reraise()
 
 
-async def live(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
+async def _serve(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
     """Run a peer until a signal or the end of its lifeline asks it to leave.
 
     Raises:
@@ -96,8 +96,10 @@ async def live(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
                 "weights"
             )
         zookeeper = peer.config.cluster.zookeeper.address
-        afar = zookeeper and not all(is_loopback(one) for one, _ in parse_address(zookeeper).hosts)
-        if afar and is_local(peer.address):
+        remote = zookeeper and not all(
+            is_loopback(one) for one, _ in parse_address(zookeeper).hosts
+        )
+        if remote and is_local(peer.address):
             echo(
                 f"warning: peers on other machines cannot reach {peer.address}: give "
                 "--listen 0.0.0.0:PORT, and cluster.advertise if the machine has another name there"
@@ -114,15 +116,15 @@ async def live(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
             try:
                 async with peer.running():
                     ready()
-                    tending = [group.create_task(log_cluster_events(peer))]
+                    monitors = [group.create_task(log_cluster_events(peer))]
                     if peer.join is not None and lifeline is None:
-                        tending.append(group.create_task(watch_coordinator(peer)))
+                        monitors.append(group.create_task(watch_coordinator(peer)))
                     try:
                         await stop.wait()
-                        if signals.got is not None:
+                        if signals.received is not None:
                             await peer.drain()
                     finally:
-                        for task in tending:
+                        for task in monitors:
                             task.cancel()
             finally:
                 if watching is not None:

@@ -1,4 +1,4 @@
-"""The trial process for devices: ``python -m paramserver.doctor.device_trial [SELECT [choose|tune]]``.
+"""The trial process for devices: ``python -m paramserver.doctor.device_probe [SELECT [choose|tune]]``.
 
 Without an argument it sends a list of all devices. With one it opens the device that SELECT selects,
 measures its kernels and compares their results with numpy's. ``choose`` only sends which device that
@@ -11,8 +11,8 @@ import sys
 import time
 from dataclasses import asdict, astuple
 
-from paramserver.doctor.checks.agreement import disagreements
-from paramserver.doctor.trial_process import TrialChannel
+from paramserver.doctor.checks.correctness import find_mismatches
+from paramserver.doctor.probe_process import ProbeChannel
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.errors import KernelError
@@ -20,21 +20,21 @@ from paramserver_kernels.factory import open_engine
 from paramserver_kernels.measure import measure
 
 
-def try_device(select: str, channel: TrialChannel) -> None:
+def check_device(select: str, channel: ProbeChannel) -> None:
     """Open, measure and check one device; send the result of each step, or the error."""
     try:
         start = time.perf_counter()
         engine = open_engine(select)
         channel.send(device=asdict(engine.info), seconds=time.perf_counter() - start)
-        for figure in measure(engine):
-            channel.send(figure=asdict(figure))
-        channel.send(wrong=disagreements(engine))
+        for measurement in measure(engine):
+            channel.send(measurement=asdict(measurement))
+        channel.send(wrong=find_mismatches(engine))
         engine.close()
     except KernelError as error:
         channel.send(error=str(error))
 
 
-def choose_device(select: str, channel: TrialChannel) -> None:
+def choose_device(select: str, channel: ProbeChannel) -> None:
     """Send which device is chosen, or the error."""
     try:
         channel.send(chosen=str(select_device(select)))
@@ -42,7 +42,7 @@ def choose_device(select: str, channel: TrialChannel) -> None:
         channel.send(error=str(error))
 
 
-def tune_device(select: str, channel: TrialChannel) -> None:
+def tune_device(select: str, channel: ProbeChannel) -> None:
     """Search for the tiling of each class of products on one device, keep it, and send the gain."""
     try:
         engine = open_engine(select)
@@ -62,13 +62,13 @@ def tune_device(select: str, channel: TrialChannel) -> None:
 
 def main() -> None:
     """Run the trial that the arguments name."""
-    channel = TrialChannel()
+    channel = ProbeChannel()
     if sys.argv[2:] == ["choose"]:
         choose_device(sys.argv[1], channel)
     elif sys.argv[2:] == ["tune"]:
         tune_device(sys.argv[1], channel)
     elif len(sys.argv) > 1:
-        try_device(sys.argv[1], channel)
+        check_device(sys.argv[1], channel)
     else:
         try:
             channel.send(devices=[asdict(info) for info in devices()])

@@ -20,7 +20,7 @@ from paramserver.errors import NotReady, UserError
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
 
-MEMORY = "paramserver-run"
+MEMFD_NAME = "paramserver-run"
 """The name of the anonymous file, which /proc shows."""
 
 
@@ -35,12 +35,12 @@ class LocalRun:
 
 
 @dataclass(frozen=True, slots=True)
-class Presence:
+class LauncherRef:
     """The place of a `LocalRun`: the launcher's host and process, and its file descriptor there."""
 
     host: str
     pid: int
-    memory: int
+    memfd: int
 
     def read(self) -> LocalRun:
         """Read the run from its launcher's memory.
@@ -49,33 +49,35 @@ class Presence:
             PermissionError: the launcher is another user's.
             OSError, ValueError, TypeError: it has ended.
         """
-        place = Path(f"/proc/{self.pid}/fd/{self.memory}")
-        if not str(place.readlink()).startswith(f"/memfd:{MEMORY}"):
+        place = Path(f"/proc/{self.pid}/fd/{self.memfd}")
+        if not str(place.readlink()).startswith(f"/memfd:{MEMFD_NAME}"):
             raise ValueError(f"process {self.pid} is no launcher")
         return LocalRun(**json.loads(place.read_bytes()))
 
 
 @contextlib.contextmanager
-def announced(run: str, cluster: str, address: str, secret: bytes) -> Iterator[None]:
-    """Let `the_run` find a local run while the context is open.
+def register_local_run(run: str, cluster: str, address: str, secret: bytes) -> Iterator[None]:
+    """Let `find_local_run` find a local run while the context is open.
 
     If the file cannot be written, the run goes on without it.
     """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError, NoWritableDirectory):
-            memory = os.memfd_create(MEMORY)
-            stack.callback(os.close, memory)
+            memfd = os.memfd_create(MEMFD_NAME)
+            stack.callback(os.close, memfd)
             here = LocalRun(run, cluster, address, secret.hex())
-            os.write(memory, json.dumps(asdict(here)).encode())
-            path = _folder() / f"{run}-{os.getpid()}.json"
+            os.write(memfd, json.dumps(asdict(here)).encode())
+            path = _state_dir() / f"{run}-{os.getpid()}.json"
             part = path.with_suffix(".part")
-            part.write_text(json.dumps(asdict(Presence(socket.gethostname(), os.getpid(), memory))))
+            part.write_text(
+                json.dumps(asdict(LauncherRef(socket.gethostname(), os.getpid(), memfd)))
+            )
             part.rename(path)
-            stack.callback(_forget, path)
+            stack.callback(_remove, path)
         yield
 
 
-def the_run(name: str | None) -> LocalRun:
+def find_local_run(name: str | None) -> LocalRun:
     """Return the local run of this name, or the only one; delete the files of runs that have ended.
 
     Raises:
@@ -84,30 +86,30 @@ def the_run(name: str | None) -> LocalRun:
     """
     found: list[LocalRun] = []
     with contextlib.suppress(OSError, NoWritableDirectory):
-        for path in _folder().glob("*.json"):
+        for path in _state_dir().glob("*.json"):
             try:
-                presence = Presence(**json.loads(path.read_text()))
-                if presence.host == socket.gethostname():  # a home folder may be several machines'
-                    found.append(presence.read())
+                launcher = LauncherRef(**json.loads(path.read_text()))
+                if launcher.host == socket.gethostname():  # a home folder may be several machines'
+                    found.append(launcher.read())
             except PermissionError:
                 continue
             except (OSError, ValueError, TypeError):
-                _forget(path)
+                _remove(path)
     names = ", ".join(sorted(one.run for one in found))
-    wanted = [one for one in found if name in (None, one.run)]
-    if len(wanted) > 1:
+    matches = [one for one in found if name in (None, one.run)]
+    if len(matches) > 1:
         raise UserError(f"several local runs are under way: name one with --run: {names}")
-    if not wanted:
+    if not matches:
         here = f"no local run {name} is under way" if name else "no local run is under way"
         others = f"; there are {names}" if found else ""
         raise NotReady(f"{here}{others}: give --join or --zookeeper for a run of another cluster")
-    return wanted[0]
+    return matches[0]
 
 
-def _forget(path: Path) -> None:
+def _remove(path: Path) -> None:
     with contextlib.suppress(OSError):
         path.unlink()
 
 
-def _folder() -> Path:
+def _state_dir() -> Path:
     return user_directory("state", "runs")

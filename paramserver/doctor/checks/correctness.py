@@ -18,13 +18,13 @@ ROWS, COLUMNS, INNER = 70, 33, 130
 """Extents that no tile divides, so that the edges are computed too."""
 
 
-def disagreements(engine: Engine) -> list[str]:
+def find_mismatches(engine: Engine) -> list[str]:
     """Return the operations whose results differ from numpy's; empty if all agree."""
     wrong = []
     reference = NumpyEngine(numpy_device())
-    for (name, got), (_, wanted) in zip(_results(engine), _results(reference), strict=True):
-        largest = float(np.abs(wanted).max())
-        if not np.allclose(got, wanted, rtol=0.0, atol=TOLERANCE * largest):
+    for (name, got), (_, expected) in zip(_results(engine), _results(reference), strict=True):
+        largest = float(np.abs(expected).max())
+        if not np.allclose(got, expected, rtol=0.0, atol=TOLERANCE * largest):
             wrong.append(name)
     return wrong
 
@@ -63,10 +63,10 @@ def _results(engine: Engine) -> Iterator[tuple[str, np.ndarray]]:
     given, total = filled(ROWS, COLUMNS), engine.empty((COLUMNS,))
     reductions.column_sum(engine, given, total)
     yield "column_sum", result(total)
-    delta, stats = engine.empty((ROWS, COLUMNS)), engine.empty((2,))
+    grad_output, stats = engine.empty((ROWS, COLUMNS)), engine.empty((2,))
     labels = put(np.arange(ROWS, dtype=np.int32) % COLUMNS)
     rows = losses.workspace(engine, ROWS)
-    losses.softmax_cross_entropy(engine, given, labels, delta, stats, rows)
-    yield "softmax_cross_entropy", result(delta)
-    losses.mean_squared_error(engine, given, filled(ROWS, COLUMNS), delta, stats, rows)
+    losses.softmax_cross_entropy(engine, given, labels, grad_output, stats, rows)
+    yield "softmax_cross_entropy", result(grad_output)
+    losses.mean_squared_error(engine, given, filled(ROWS, COLUMNS), grad_output, stats, rows)
     yield "mean_squared_error", result(stats)

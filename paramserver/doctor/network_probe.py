@@ -1,4 +1,4 @@
-"""The trial process for the network: ``python -m paramserver.doctor.network_pair served|raw``.
+"""The trial process for the network: ``python -m paramserver.doctor.network_probe served|raw``.
 
 It sends its port, then answers until its parent closes the lifeline: ``served`` through the
 transport that peers use, ``raw`` with blocking calls on a plain socket.
@@ -11,8 +11,8 @@ import socket
 import sys
 
 from paramserver.base.loop import run_loop
-from paramserver.doctor.messages import LARGE, SMALL, Ask, Given
-from paramserver.doctor.trial_process import LONGEST, TrialChannel
+from paramserver.doctor.messages import LARGE, SMALL, BytesReply, BytesRequest
+from paramserver.doctor.probe_process import MAX_LIFETIME, ProbeChannel
 from paramserver.errors import BadMessage
 from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.server import Server
@@ -25,19 +25,19 @@ BODY = bytes(LARGE)
 def answer(request: Request[object]) -> Response:
     """Answer with as many bytes as the request asks for."""
     message = request.message
-    if not isinstance(message, Ask) or not 0 <= message.size <= LARGE:
+    if not isinstance(message, BytesRequest) or not 0 <= message.size <= LARGE:
         raise BadMessage(f"the doctor's pair serves {LARGE} bytes at most")
-    return Response(Given(), [memoryview(BODY)[: message.size]])
+    return Response(BytesReply(), [memoryview(BODY)[: message.size]])
 
 
-async def serve(channel: TrialChannel) -> None:
+async def serve(channel: ProbeChannel) -> None:
     """Serve through the transport until this process is ended."""
     server = Server(IDENTITY, b"", answer)
     channel.send(address=await server.listen("127.0.0.1", 0))
-    await asyncio.sleep(LONGEST)
+    await asyncio.sleep(MAX_LIFETIME)
 
 
-def serve_raw(channel: TrialChannel) -> None:
+def serve_raw(channel: ProbeChannel) -> None:
     """Serve one connection: a request is `SMALL` bytes; its first byte is 1 for a `LARGE` answer."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         channel.send(port=listener.getsockname()[1])
@@ -62,7 +62,7 @@ def receive(source: socket.socket, view: memoryview) -> bool:
 
 def main() -> None:
     """Serve as the argument says."""
-    channel = TrialChannel()
+    channel = ProbeChannel()
     if sys.argv[1] == "raw":
         serve_raw(channel)
     else:

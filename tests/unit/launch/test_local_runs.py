@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.errors import NotReady, UserError
-from paramserver.launch.presence import announced, the_run
+from paramserver.launch.local_runs import find_local_run, register_local_run
 from tests.harness.process import ROOT, Running
 
 
@@ -20,23 +20,23 @@ def _homeless(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_run_is_found_without_a_home(tmp_path: Path) -> None:
     with pytest.raises(NotReady, match="no local run"):
-        the_run(None)
-    with announced("one", "cluster", "127.0.0.1:1", b"secret"):
-        assert the_run(None) == the_run("one")
-        assert the_run(None).secret == b"secret".hex()
+        find_local_run(None)
+    with register_local_run("one", "cluster", "127.0.0.1:1", b"secret"):
+        assert find_local_run(None) == find_local_run("one")
+        assert find_local_run(None).secret == b"secret".hex()
         assert (tmp_path / f"paramserver-{os.geteuid()}").lstat().st_mode & 0o777 == 0o700
         with (
-            announced("two", "cluster", "127.0.0.1:2", b"secret"),
+            register_local_run("two", "cluster", "127.0.0.1:2", b"secret"),
             pytest.raises(UserError, match="several local runs"),
         ):
-            the_run(None)
+            find_local_run(None)
     assert list(tmp_path.rglob("*.json")) == []
 
 
 ANNOUNCES = """
 import time
-from paramserver.launch.presence import announced
-with announced("one", "cluster", "127.0.0.1:1", b"a secret"):
+from paramserver.launch.local_runs import register_local_run
+with register_local_run("one", "cluster", "127.0.0.1:1", b"a secret"):
     time.sleep(60)
 """
 
@@ -50,29 +50,29 @@ def test_the_secret_is_in_no_file_and_is_gone_with_a_launcher_that_was_killed(
     path = f"{ROOT}:{module}"
     with Running("announces", cwd=tmp_path, PYTHONPATH=path) as launcher:
         launcher.wait_until(lambda: any(tmp_path.rglob("*.json")))
-        assert the_run("one").secret == b"a secret".hex()
+        assert find_local_run("one").secret == b"a secret".hex()
         (file,) = tmp_path.rglob("*.json")
         assert b"a secret".hex() not in file.read_text()
         launcher.signal(signal.SIGKILL)
         launcher.process.wait()
     with pytest.raises(NotReady, match="no local run"):
-        the_run("one")
+        find_local_run("one")
     assert not file.exists()
 
 
 def test_a_run_goes_on_where_nothing_can_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", "/proc/nothing")
     with (
-        announced("one", "cluster", "127.0.0.1:1", b"secret"),
+        register_local_run("one", "cluster", "127.0.0.1:1", b"secret"),
         pytest.raises(NotReady, match="no local run is under way"),
     ):
-        the_run(None)
+        find_local_run(None)
 
 
 def test_what_another_user_put_there_is_not_believed(tmp_path: Path) -> None:
-    with announced("one", "cluster", "127.0.0.1:1", b"secret"):
+    with register_local_run("one", "cluster", "127.0.0.1:1", b"secret"):
         private = tmp_path / f"paramserver-{os.geteuid()}"
         private.chmod(0o777)
         with pytest.raises(NotReady, match="no local run"):
-            the_run("one")
+            find_local_run("one")
         private.chmod(0o700)
