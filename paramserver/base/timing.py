@@ -49,6 +49,9 @@ MIN_IDLE_TIMEOUT = 1.0
 MIN_TRANSFER_RATE = 10_000
 """Bytes per second below which a transfer counts as stalled, so that a trickle times out."""
 
+MAX_FAILED_TRANSFERS = 3
+"""Attempts that may fail midway before the progress of further retries stops extending timeouts."""
+
 # Disconnected workers
 
 DISCONNECT_GRACE_HEARTBEATS = 1.5

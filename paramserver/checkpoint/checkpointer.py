@@ -158,7 +158,7 @@ class Checkpointer:
             deadline = now() + 2 * timeout
             return state
 
-        capture = self._client.capture(step, timeout=timeout, overdue=lambda: now() > deadline)
+        capture = self._client.capture(step, overdue=lambda: now() > deadline)
         state, table = await gather_or_cancel([scheduler_state(), capture])
         assert isinstance(state, dict)
         assert isinstance(table, TableState)
@@ -173,7 +173,7 @@ class Checkpointer:
         assert now.state is not None
         # A deposed primary would lack pushes that the scheduler's state counts.
         await self._client.wait_for_chain_version(now.chain_version)
-        table = await self._client.capture(None, timeout=self._spec.recovery_timeout)
+        table = await self._client.capture(None)
         steps = {int(step) for step in table.versions[:, 1]}
         if now.step is None or steps == {now.step}:
             return Snapshot(now.state, table)

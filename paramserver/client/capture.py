@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -10,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import Floats, aligned
-from paramserver.client.retry import send_to_all
+from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import SliceGroup, slice_refs
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import TableEntry
@@ -59,15 +58,13 @@ class CaptureClient(TableClient):
         return 1 + state_count(entry.spec.optimizer.name)
 
     async def capture(
-        self, step: int | None, *, timeout: float, overdue: Callable[[], bool] = lambda: False
+        self, step: int | None, *, overdue: Callable[[], bool] = lambda: False
     ) -> TableState:
         """Take a snapshot of the weights and the optimizer state.
 
         Args:
             step: In BSP, the step at whose start to take the snapshot; the call waits for it as long
                 as the shards respond. If None, each slice is captured in its current state.
-            timeout: Seconds that a transfer may go without progress. Connecting to a shard is limited
-                by the client's own timeout.
             overdue: Returns True once the shards should have reached ``step``. A transfer that is in
                 progress is not interrupted.
 
@@ -82,12 +79,13 @@ class CaptureClient(TableClient):
         state = TableState.empty(self.size, entry.spec.optimizer.name)
         pending = {index for group in groups for index in group.indices}
 
-        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> None:
+        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
             into = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
-            channel = await self._pool.connection(group.member.address, remaining)
-            reply = await channel.request(
+            reply = await self._pool.request(
+                group.member.address,
                 Capture(table=self.name, slices=slice_refs(entry, group), step=step),
-                timeout=timeout,
+                timeout=retry.remaining,
+                on_progress=retry.on_progress,
                 into=into,
                 attempt=entry.attempt,
             )
@@ -101,7 +99,7 @@ class CaptureClient(TableClient):
 
         while pending:
             last_round = overdue()
-            deadline = asyncio.get_running_loop().time() + self._timeout
+            deadline = Deadline(self._timeout)
             await send_to_all(
                 self._router,
                 send_group,
@@ -117,24 +115,22 @@ class CaptureClient(TableClient):
 
         Args:
             state: The snapshot.
-            timeout: Seconds for which failed requests are retried, and a transfer may go without
-                progress.
+            timeout: Seconds without progress for which failed requests are retried.
         """
 
-        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> None:
+        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
             parts = [array[group.start : group.stop].data.cast("B") for array in state.arrays]
             versions = [
                 CapturedVersion(int(n), int(step))
                 for n, step in state.versions[list(group.indices)]
             ]
-            address = group.member.address
-            channel = await self._pool.connection(address, min(remaining, self._timeout))
-            await channel.request(
+            await self._pool.request(
+                group.member.address,
                 Restore(table=self.name, slices=slice_refs(entry, group), versions=versions),
                 parts,
-                timeout=remaining,
+                timeout=min(retry.remaining, self._timeout),
+                on_progress=retry.on_progress,
                 attempt=entry.attempt,
             )
 
-        deadline = asyncio.get_running_loop().time() + timeout
-        await send_to_all(self._router, send_group, deadline)
+        await send_to_all(self._router, send_group, Deadline(timeout))

@@ -146,7 +146,9 @@ class Client:
         try:
             return await self._create(message, value, deadline - ROLLBACK_FRACTION * self._timeout)
         except BaseException:
-            await self._roll_back(name, creation, deadline)
+            # A slow upload may have outlasted the deadline.
+            earliest = asyncio.get_running_loop().time() + ROLLBACK_FRACTION * self._timeout
+            await self._roll_back(name, creation, max(deadline, earliest))
             raise
 
     async def _create(self, message: CreateTable, initial: object, deadline: float) -> TableClient:

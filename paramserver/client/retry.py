@@ -10,7 +10,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from paramserver.base.timing import MAX_RETRY_DELAY, MIN_RETRY_DELAY, POLL_INTERVAL
+from paramserver.base.timing import (
+    MAX_FAILED_TRANSFERS,
+    MAX_RETRY_DELAY,
+    MIN_RETRY_DELAY,
+    POLL_INTERVAL,
+)
 from paramserver.base.waiting import gather_or_cancel
 from paramserver.client.routing import Router, SliceGroup
 from paramserver.cluster.map import TableEntry
@@ -32,14 +37,33 @@ SCHEDULER_UNAVAILABLE = (RequestFailed, NotReady, UnknownTable, Unsupported)
 """The errors that mean a run's scheduler is unreachable or failing over to another peer."""
 
 
-class RetryState:
-    """Exponential backoff for one request, up to a ``deadline`` in event loop time."""
+class Deadline:
+    """The end of an operation's retries: ``timeout`` seconds after its start or last progress."""
 
-    def __init__(self, source: MapSource, deadline: float) -> None:
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self._time = asyncio.get_running_loop().time
+        self.restart()
+
+    def restart(self) -> None:
+        """Move the deadline to ``timeout`` seconds from now."""
+        self._at = self._time() + self._timeout
+
+    @property
+    def remaining(self) -> float:
+        """Seconds until the deadline; negative once it has passed."""
+        return self._at - self._time()
+
+
+class RetryState:
+    """Exponential backoff for one request, up to the ``deadline`` of its operation."""
+
+    def __init__(self, source: MapSource, deadline: Deadline) -> None:
         self._source = source
         self._deadline = deadline
-        self._time = asyncio.get_running_loop().time
         self._delay = MIN_RETRY_DELAY
+        self._progressed = False
+        self._failed_transfers = 0
 
     def __repr__(self) -> str:
         return f"<RetryState, next backoff {self._delay:g} s>"
@@ -47,13 +71,21 @@ class RetryState:
     @property
     def remaining(self) -> float:
         """Seconds until the deadline; at least a millisecond."""
-        return max(self._deadline - self._time(), 0.001)
+        return max(self._deadline.remaining, 0.001)
+
+    def on_progress(self, _: int) -> None:
+        """Restart the deadline, unless `MAX_FAILED_TRANSFERS` attempts have already failed midway."""
+        self._progressed = True
+        if self._failed_transfers < MAX_FAILED_TRANSFERS:
+            self._deadline.restart()
 
     async def backoff(self) -> bool:
         """Wait before the next attempt; return False at once if there is no time left for one.
 
         A newer cluster map ends the wait early.
         """
+        self._failed_transfers += self._progressed
+        self._progressed = False
         if self.remaining < 2 * MIN_RETRY_DELAY:
             return False
         await self._source.wait_for_newer(
@@ -100,7 +132,7 @@ async def retry_until(
     Returns:
         The result of the first successful attempt.
     """
-    retry = RetryState(source, deadline)
+    retry = RetryState(source, Deadline(deadline - asyncio.get_running_loop().time()))
     while True:
         try:
             return await request(retry.remaining)
@@ -109,14 +141,14 @@ async def retry_until(
                 raise
 
 
-Send = Callable[[TableEntry, SliceGroup, float], Coroutine[Any, Any, T]]
-"""Sends one group's request, given the table's entry, the group, and the remaining seconds."""
+Send = Callable[[TableEntry, SliceGroup, RetryState], Coroutine[Any, Any, T]]
+"""Sends one group's request, given the table's entry, the group, and its retry state."""
 
 
 async def send_to_all(
     router: Router,
     send: Send[T],
-    deadline: float,
+    deadline: Deadline,
     select: Callable[[SliceGroup], bool] | None = None,
 ) -> list[T]:
     """Send a request to each group of a table's slices concurrently, retrying failed requests.
@@ -126,7 +158,7 @@ async def send_to_all(
     Args:
         router: Groups the table's slices by primary.
         send: Sends one request. A retry may group the same slices differently.
-        deadline: The event loop time after which nothing is retried.
+        deadline: Nothing is retried after it. Progress of any group restarts it.
         select: If given, only the groups for which it returns True are sent.
 
     Returns:
@@ -149,18 +181,18 @@ async def send_to_all(
 
 
 async def _deliver_all(
-    router: Router, send: Send[T], deadline: float, groups: Sequence[SliceGroup]
+    router: Router, send: Send[T], deadline: Deadline, groups: Sequence[SliceGroup]
 ) -> list[T]:
     replies = await gather_or_cancel(_deliver(router, send, deadline, group) for group in groups)
     return [reply for batch in replies for reply in batch]
 
 
-async def _deliver(router: Router, send: Send[T], deadline: float, group: SliceGroup) -> list[T]:
+async def _deliver(router: Router, send: Send[T], deadline: Deadline, group: SliceGroup) -> list[T]:
     """Retry a group's request until it succeeds; regroup its slices if the cluster map changes."""
     retry = RetryState(router.source, deadline)
     while True:
         try:
-            return [await send(router.route()[0], group, retry.remaining)]
+            return [await send(router.route()[0], group, retry)]
         except (Moved, UnknownTable, WrongAttempt) as rejection:
             if not await retry.backoff():
                 raise DeadlineExceeded(

@@ -16,7 +16,7 @@ import numpy.typing as npt
 from paramserver.base.arrays import aligned
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.client.push_result import PushResult
-from paramserver.client.retry import send_to_all
+from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.values import check_integer, check_scale, flatten, unflatten
 from paramserver.client.vectors import TableVectors
@@ -246,17 +246,17 @@ class TableClient:
         Raises:
             RequestFailed: A primary did not respond.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
+        deadline = Deadline(timeout)
         pending = set(range(self._router.route()[0].slices))
         not_ready = False
 
-        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> bool:
+        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> bool:
             nonlocal not_ready
             reply = await self._pool.request(
                 group.member.address,
                 Pull(table=self.name, slices=slice_refs(entry, group), step=step),
-                timeout=remaining,
+                timeout=retry.remaining,
+                on_progress=retry.on_progress,
                 into=[buffer.buffer_for(group)],
                 attempt=entry.attempt,
             )
@@ -267,7 +267,7 @@ class TableClient:
             return reply.ready
 
         while pending:
-            if loop.time() >= deadline:
+            if deadline.remaining <= 0:
                 return False
             try:
                 await send_to_all(
@@ -296,18 +296,18 @@ class TableClient:
         """
         values = flatten(self.name, weights, self._spec)
 
-        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> int:
+        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> int:
             reply = await self._pool.request(
                 group.member.address,
                 Initialize(table=self.name, slices=slice_refs(entry, group)),
                 [values[group.start : group.stop].data.cast("B")],
-                timeout=remaining,
+                timeout=retry.remaining,
+                on_progress=retry.on_progress,
                 attempt=entry.attempt,
             )
             return reply.initialized
 
-        seconds = timeout if timeout is not None else self._timeout
-        deadline = asyncio.get_running_loop().time() + seconds
+        deadline = Deadline(timeout if timeout is not None else self._timeout)
         return sum(await send_to_all(self._router, send_group, deadline))
 
     async def push(
@@ -354,7 +354,7 @@ class TableClient:
         versions = source.tolist() if source is not None else [0] * table.slices
         sent: set[int] = set()
 
-        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> PushReply:
+        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> PushReply:
             """Send the push. If the shard has no record of this worker, resend it as a first try."""
             is_retry = not sent.isdisjoint(group.indices)  # a retry may regroup the slices
             sent.update(group.indices)
@@ -377,7 +377,8 @@ class TableClient:
                         group.member.address,
                         message,
                         [values[group.start : group.stop].data.cast("B")],
-                        timeout=min(remaining, self._timeout),
+                        timeout=min(retry.remaining, self._timeout),
+                        on_progress=retry.on_progress,
                         attempt=entry.attempt,
                     )
                     break
@@ -392,8 +393,7 @@ class TableClient:
                 )
             return reply
 
-        seconds = timeout if timeout is not None else self._timeout
-        deadline = asyncio.get_running_loop().time() + seconds
+        deadline = Deadline(timeout if timeout is not None else self._timeout)
         result = PushResult()
         try:
             for reply in await send_to_all(self._router, send_group, deadline):
@@ -426,10 +426,9 @@ class TableClient:
             DeadlineExceeded: Other microbatches are still missing. Push this one again: it is not
                 replicated until the step completes, and duplicates are ignored.
         """
-        deadline = asyncio.get_running_loop().time() + self._timeout
-        received = asyncio.Event()
+        deadline, received = Deadline(self._timeout), asyncio.Event()
 
-        async def send() -> PushResult:
+        async def send(deadline: Deadline) -> PushResult:
             try:
                 return await self.send_microbatch(
                     gradient,
@@ -444,14 +443,15 @@ class TableClient:
                     raise
                 return PushResult(committed=False)  # received by all; the step is incomplete
 
-        result = await send()
+        result = await send(deadline)
         while not result.committed:
-            if asyncio.get_running_loop().time() >= deadline:
+            if deadline.remaining <= 0:
                 raise DeadlineExceeded(
                     f"step {step} of table {self.name!r} is still missing microbatches after "
                     f"{self._timeout:g} s: push microbatch {microbatch} again"
                 )
-            result.committed = (await send()).committed
+            # Sending the same gradient again is no progress, so it must not extend `deadline`.
+            result.committed = (await send(Deadline(deadline.remaining))).committed
         return result
 
     async def send_microbatch(
@@ -463,7 +463,7 @@ class TableClient:
         examples: int,
         on_received: Callable[[], None] | None = None,
         into: PulledTable | None = None,
-        deadline: float | None = None,
+        deadline: Deadline | None = None,
     ) -> PushResult:
         """Like `push_microbatch`, but return after one long poll even if the step is incomplete.
 
@@ -475,8 +475,7 @@ class TableClient:
             on_received: Called once every primary has received the microbatch.
             into: Receives the next step's weights with the replies; its ``steps`` show for which
                 slices.
-            deadline: The event loop time at which to give up; defaults to the client's timeout from
-                now.
+            deadline: When to give up; defaults to the client's timeout.
 
         Returns:
             The outcome; ``committed`` is True if the step has completed.
@@ -487,7 +486,7 @@ class TableClient:
         values = flatten(self.name, gradient, self._spec, finite=True)
         missing = set(range(self._router.route()[0].slices))
 
-        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> PushReply:
+        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> PushReply:
             def on_interim(_: object) -> None:
                 missing.difference_update(group.indices)
                 if on_received is not None and not missing:
@@ -506,7 +505,8 @@ class TableClient:
                     return_weights=into is not None,
                 ),
                 [values[group.start : group.stop].data.cast("B")],
-                timeout=remaining,
+                timeout=retry.remaining,
+                on_progress=retry.on_progress,
                 into=None if into is None else [into.buffer_for(group)],
                 attempt=entry.attempt,
                 on_interim=on_interim,
@@ -515,8 +515,7 @@ class TableClient:
                 into.record_versions(group.indices, reply.versions)
             return reply
 
-        if deadline is None:
-            deadline = asyncio.get_running_loop().time() + self._timeout
+        deadline = deadline or Deadline(self._timeout)
         result = PushResult()
         for reply in await send_to_all(self._router, send_group, deadline):
             result.add(reply)

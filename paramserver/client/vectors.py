@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from paramserver.base.arrays import Floats, aligned
-from paramserver.client.retry import send_to_all
+from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.client.values import flatten, unflatten
 from paramserver.cluster.map import TableEntry
@@ -195,7 +195,7 @@ class TableVectors:
         request, dropped = self._request, self._dropped
         parts: dict[int, list[float]] = {}
 
-        async def send_group(entry: TableEntry, group: SliceGroup, remaining: float) -> None:
+        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
             span = slice(group.start, group.stop)
             message = Compute(
                 table=self._table,
@@ -212,13 +212,13 @@ class TableVectors:
                 group.member.address,
                 message,
                 [put[1][span].data.cast("B")] if put is not None else (),
-                timeout=remaining,
+                timeout=retry.remaining,
+                on_progress=retry.on_progress,
                 into=[get[1][span].data.cast("B")] if get is not None else None,
                 attempt=entry.attempt,
             )
             parts.update(zip(group.indices, reply.dots, strict=True))
 
-        deadline = asyncio.get_running_loop().time() + self._timeout
-        await send_to_all(self._router, send_group, deadline)
+        await send_to_all(self._router, send_group, Deadline(self._timeout))
         self._busy = False
         return [parts[index] for index in sorted(parts)]

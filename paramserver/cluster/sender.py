@@ -142,6 +142,7 @@ class ReplicationSender(Generic[S]):
         body: Sequence[Buffer],
         timeout: float,
         attempt: int,
+        on_progress: Callable[[int], None] | None = None,
     ) -> R | None:
         """Send one message to a successor and record the outcome in the link monitor.
 
@@ -149,8 +150,9 @@ class ReplicationSender(Generic[S]):
             link: The successor and the kind of traffic.
             message: The request.
             body: The request's payload.
-            timeout: Request timeout in seconds.
+            timeout: Seconds that the request may go without progress.
             attempt: The attempt number of the table or run.
+            on_progress: Called with a byte count while a slow transfer makes progress.
 
         Returns:
             The reply, or None if the request failed or was rejected.
@@ -161,7 +163,7 @@ class ReplicationSender(Generic[S]):
         try:
             address = self._view.address(link.successor)
             reply = await self._pool.request(
-                address, message, body, timeout=timeout, attempt=attempt
+                address, message, body, timeout=timeout, attempt=attempt, on_progress=on_progress
             )
         except ParamserverError as error:
             log.debug("replication failed on %s: %s", link, error)

@@ -111,9 +111,7 @@ class Peer:
             self._identity, secret, idle_timeout=idle_timeout_for(timeout)
         )
         self.pool = ConnectionPool(self._network)
-        self._probe_pool = ConnectionPool(self._network)  # probes must not queue behind bulk data
-        self.bulk_pool = ConnectionPool(self._network)
-        """Connections for whole-model transfers, so that they do not delay `pool`."""
+        self._probe_pool = ConnectionPool(self._network)  # probes bypass all other traffic
         self.requests = RequestRouter(me, self.roles, self.view, self.pool, timeout=timeout)
         self.store = SliceStore()
         monitor = LinkMonitor(clock)
@@ -212,7 +210,6 @@ class Peer:
         raise_open_file_limit()
         stack.push_async_callback(self.pool.close)
         stack.push_async_callback(self._probe_pool.close)
-        stack.push_async_callback(self.bulk_pool.close)
         if self._applier is not None:
             await self._applier.prepare()
         if self._role is not None:

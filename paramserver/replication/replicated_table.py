@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from paramserver.base.arrays import Floats
 from paramserver.base.clock import Clock
+from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import BadMessage, Moved
@@ -35,6 +37,9 @@ class ReplicatedTable:
         self.name = name
         self.attempt = entry.attempt
         self.slices: dict[int, SliceReplica] = {}
+        self.transferred = 0
+        self.failed_transfers: Counter[PeerId] = Counter()
+        """Consecutive transfers that failed midway, by successor."""
         self._states = state_count(entry.spec.optimizer.name)
         self._bounds = slice_bounds(entry.spec.size)
         self._on_change = on_change

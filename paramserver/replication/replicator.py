@@ -12,7 +12,7 @@ import numpy as np
 
 from paramserver.base.clock import Clock
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import LONG_POLL_FRACTION, POLL_INTERVAL
+from paramserver.base.timing import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, POLL_INTERVAL
 from paramserver.cluster.chain import CatchUpStatus, Position, Replica
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_view import MapView
@@ -46,9 +46,6 @@ from paramserver.wire.messages.replication import (
 )
 
 log = logging.getLogger(__name__)
-
-MIN_SNAPSHOT_BANDWIDTH = 100_000
-"""Lowest bandwidth, in bytes per second, at which a snapshot transfer does not time out."""
 
 
 class ReplicationStream(NamedTuple):
@@ -206,17 +203,30 @@ class Replicator:
         link = ReplicationLink(stream.successor, stream.table, stream.snapshots)
         message = ReplicateSlices(replicated.name, [outgoing.message for outgoing in batches])
         body = [array.data.cast("B") for outgoing in batches for array in outgoing.body]
-        # No commit waits for a snapshot, so it may take as long as a slow link needs.
-        extra = sum(map(len, body)) / MIN_SNAPSHOT_BANDWIDTH if stream.snapshots else 0.0
-        timeout = self._timeout + extra
+        failures, progressed = replicated.failed_transfers, False
+
+        def on_progress(size: int) -> None:
+            """Keep the requests that wait for this commit from timing out."""
+            nonlocal progressed
+            if not stream.snapshots and failures[stream.successor] < MAX_FAILED_TRANSFERS:
+                progressed = True
+                replicated.transferred += size
+                self._applier.published.notify()
+
         try:
-            reply = await self._sender.request(link, message, body, timeout, replicated.attempt)
+            reply = await self._sender.request(
+                link, message, body, self._timeout, replicated.attempt, on_progress
+            )
             acked.update(reply.slices if reply is not None else ())
         finally:
             for outgoing in batches:
                 outgoing.complete(acked=outgoing.message.slice in acked)
             self._applier.published.notify()
-        return len(acked) == len(batches)
+        if len(acked) < len(batches):
+            failures[stream.successor] += progressed
+            return False
+        del failures[stream.successor]
+        return True
 
     async def _report(self) -> None:
         """Report caught-up and unreachable successors to the leader, until cancelled.
@@ -316,5 +326,6 @@ class Replicator:
                 del waiting[index]
             return not waiting
 
-        await self._applier.published.until(collect_acks, wait)
+        published = self._applier.published
+        await request.wait_until(collect_acks, published, wait, lambda: replicated.transferred)
         return Response(ReplicateSlicesReply(acked))

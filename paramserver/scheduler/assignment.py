@@ -8,7 +8,8 @@ pushed again only after the shards have fenced it off.
 
 A slow device or a large task is not a fault. The task timeout is `STRAGGLER_FACTOR` times the
 longest recent task of any worker, and at least the run's timeout. A worker that keeps no other
-worker waiting, such as the only worker, is never a straggler.
+worker waiting, such as the only worker, is never a straggler. Nor is a slow link a fault: while
+heartbeats report that a transfer makes progress, the task timeout starts over.
 """
 
 from __future__ import annotations
@@ -87,6 +88,8 @@ def reassign(run: Run, now: float) -> dict[PeerId, str]:
     for worker in workers:
         elapsed = now - worker.assigned_at if worker.assigned_at is not None else 0.0
         error = worker.transient_error
+        if error is None and worker.transferred_at is not None:
+            elapsed = min(elapsed, now - worker.transferred_at)
         if elapsed > (timeout if error is None else run.spec.timeout):
             reasons[worker.id] = f"no progress for {elapsed:.1f} s{f': {error}' if error else ''}"
             # The worker may just be slow: allow more time next time, so it eventually finishes.

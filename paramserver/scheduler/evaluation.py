@@ -94,7 +94,7 @@ class Evaluations:
         current: The pass in progress. The test pass remains here after it finishes.
         started_at: Start time of the current pass.
         pending_best: ID of the pass whose weights are the best so far, until the driver saves them.
-        pending_since: Time at which `pending_best` was set.
+        pending_since: Time at which `pending_best` was set, or the driver last reported progress.
         incoming_stats: Lease number and evaluation statistics for the report that follows.
     """
 

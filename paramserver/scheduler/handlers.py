@@ -95,7 +95,9 @@ def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested |
         case Heartbeat(preparing=str(activity)):
             run.workers.record_preparing(PeerId(event.worker, event.incarnation), activity, now)
         case Heartbeat():
-            run.workers.record_heartbeat(PeerId(event.worker, event.incarnation), now)
+            run.workers.record_heartbeat(peer := PeerId(event.worker, event.incarnation), now)
+            if event.transferring and peer in run.workers.active:
+                run.workers.active[peer].transferred_at = now
         case Tick():
             _tick(run, now)
         case RequestExpired():
@@ -117,6 +119,8 @@ def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested |
         case PrimaryLost():
             run.step.primary_lost(event.chain_version)
             run.reschedule()
+        case BestModelSaved(in_progress=True):
+            run.evaluations.pending_since = now
         case BestModelSaved():
             run.best_model_saved(event.pass_id, now)
         case SolverStepDone():

@@ -170,6 +170,7 @@ class Worker:
         lease: Its current lease.
         assigned_at: Time at which it last got a task or reported progress; None while it waits for
             a task or for other workers.
+        transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
         task: The BSP microbatches that it is computing.
         push_seconds: Time per push in its last task.
         transient_error: Why its last attempt at a task failed.
@@ -191,6 +192,7 @@ class Worker:
     examples: int = 0
     lease: Lease | None = None
     assigned_at: float | None = None
+    transferred_at: float | None = None
     task: Microbatches | None = None
     push_seconds: float | None = None
     transient_error: str | None = None

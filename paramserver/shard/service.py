@@ -55,6 +55,7 @@ from paramserver_kernels.optimizer import state_count
 MAX_INLINE_NORM_SIZE = 1 << 20
 """Largest array, in elements, whose norm is computed on the event loop (about 0.2 ms)."""
 
+AnyRequest = Request[object]
 Responder = Callable[[bool], HandlerResult]
 """Builds a response, given whether the awaited condition was met before the long poll timed out."""
 
@@ -95,7 +96,7 @@ class Shard:
             self._store.drop(name)
         self._applier.published.notify()
 
-    def _table(self, request: Request[object], name: str) -> ShardTable:
+    def _table(self, request: AnyRequest, name: str) -> ShardTable:
         """Return the table that a request addresses; raise `WrongAttempt` if its attempt differs."""
         table = self._store.table(name)
         if request.attempt != table.attempt:
@@ -106,34 +107,47 @@ class Shard:
         return table
 
     def _find(
-        self, request: Request[object], name: str, refs: Sequence[SliceRef | PushedSlice]
+        self, request: AnyRequest, name: str, refs: Sequence[SliceRef | PushedSlice]
     ) -> tuple[ShardTable, list[Slice]]:
         table = self._table(request, name)
         return table, self._store.find(table, refs)
 
+    async def _wait_for(
+        self, request: AnyRequest, table: ShardTable, ready: Callable[[], bool]
+    ) -> bool:
+        """Wait for ``ready()``; the long-poll timeout starts over while replication progresses."""
+
+        def transferred() -> int:
+            return table.replication.transferred if table.replication is not None else 0
+
+        return await request.wait_until(ready, self._applier.published, self._wait, transferred)
+
     def _reply_when(
-        self, table: ShardTable, ready: Callable[[], bool], reply: Responder
+        self, request: AnyRequest, table: ShardTable, ready: Callable[[], bool], reply: Responder
     ) -> HandlerResult:
         """Reply synchronously if ``ready()`` is True, otherwise after a long poll."""
-        return reply(True) if ready() else self._long_poll(table, ready, reply)
+        return reply(True) if ready() else self._long_poll(request, table, ready, reply)
 
     async def _long_poll(
-        self, table: ShardTable, ready: Callable[[], bool], reply: Responder
+        self, request: AnyRequest, table: ShardTable, ready: Callable[[], bool], reply: Responder
     ) -> Response:
         """Wait for ``ready()`` up to the long-poll timeout, then reply either way.
 
         Raises:
             Rejected: The condition is not met and the table is stopped.
         """
-        published = self._applier.published
-        await published.until(lambda: ready() or table.stopped is not None, self._wait)
+        await self._wait_for(request, table, lambda: ready() or table.stopped is not None)
         is_ready = ready()
         if not is_ready:
             table.raise_if_stopped()
         return await await_response(reply(is_ready))
 
     def _after_commit(
-        self, table: ShardTable, slices: Sequence[Slice], reply: Callable[[], Response]
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        slices: Sequence[Slice],
+        reply: Callable[[], Response],
     ) -> HandlerResult:
         """Reply once the slices' current changes are committed on all replicas."""
         if table.replication is None:
@@ -144,7 +158,7 @@ class Shard:
                 raise NotReady(f"the backups of table {table.name!r} are not responding: retry")
             return reply()
 
-        return self._reply_when(table, table.replication.commit_condition(slices), respond)
+        return self._reply_when(request, table, table.replication.commit_condition(slices), respond)
 
     # Pulls
 
@@ -159,25 +173,29 @@ class Shard:
         def reply(ready: bool) -> HandlerResult:
             if not ready or replication is None or replication.has_read_lease(slices):
                 return _pull_reply(slices if ready else (), message.step, ready=ready)
-            return self._pull_with_lease(replication, slices)
+            return self._pull_with_lease(request, table, replication, slices)
 
         return self._reply_when(
+            request,
             table,
             lambda: all(s.committed is not None and s.committed.step >= step for s in slices),
             reply,
         )
 
     async def _pull_with_lease(
-        self, replication: TableReplication, slices: Sequence[Slice]
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        replication: TableReplication,
+        slices: Sequence[Slice],
     ) -> Response:
         """Reply to a pull once all slices hold a read lease. Stopped tables serve pulls too."""
-        published = self._applier.published
-        ready = await published.until(lambda: replication.has_read_lease(slices), self._wait)
+        ready = await self._wait_for(request, table, lambda: replication.has_read_lease(slices))
         return _pull_reply(slices if ready else (), None, ready=ready)
 
     # Pushes
 
-    def _body(self, request: Request[object], slices: Sequence[Slice]) -> Floats:
+    def _body(self, request: AnyRequest, slices: Sequence[Slice]) -> Floats:
         expected = sum([slice_.size for slice_ in slices]) * 4
         if len(request.body) != expected:
             raise BadMessage(f"the body has {len(request.body)} bytes, expected {expected}")
@@ -190,31 +208,45 @@ class Shard:
         if push.has_job:
             done = self._applier.submit(push, request.keep().release)
             if done.done():
-                return self._applied(push, slices, done)
-            return self._applied_later(push, slices, done)
+                return self._applied(request, push, slices, done)
+            return self._applied_later(request, push, slices, done)
         if not push.in_flight_mask:
-            return self._after_commit(table, slices, lambda: _push_reply(push, committed=True))
+            return self._after_commit(
+                request, table, slices, lambda: _push_reply(push, committed=True)
+            )
         # An earlier attempt is in flight. Once it ends, this retry is either a duplicate or new.
         return self._long_poll(
+            request,
             table,
             push.original_finished,
             lambda ended: self._push(request) if ended else _push_reply(push, committed=False),
         )
 
     async def _applied_later(
-        self, push: SequencedPush, slices: Sequence[Slice], done: asyncio.Future[None]
+        self,
+        request: AnyRequest,
+        push: SequencedPush,
+        slices: Sequence[Slice],
+        done: asyncio.Future[None],
     ) -> Response:
         await asyncio.wait((done,))
-        return await await_response(self._applied(push, slices, done))
+        return await await_response(self._applied(request, push, slices, done))
 
     def _applied(
-        self, push: SequencedPush, slices: Sequence[Slice], done: asyncio.Future[None]
+        self,
+        request: AnyRequest,
+        push: SequencedPush,
+        slices: Sequence[Slice],
+        done: asyncio.Future[None],
     ) -> HandlerResult:
         # Raising the future's own error would form a reference cycle through this frame.
         if isinstance(error := done.exception(), ParamserverError):
             raise self._rejection(str(error)) if isinstance(error, NonFinite) else error.copy()
         return self._after_commit(
-            push.table, slices, lambda: _push_reply(push, committed=not push.in_flight_mask)
+            request,
+            push.table,
+            slices,
+            lambda: _push_reply(push, committed=not push.in_flight_mask),
         )
 
     @handles(PushMicrobatch)
@@ -254,6 +286,7 @@ class Shard:
             else:
                 release()  # it was copied; an earlier microbatch may need the receive buffer
         return self._reply_when(
+            request,
             table,
             lambda: all(
                 s.committed is not None and s.committed.step > message.step for s in slices
@@ -275,7 +308,7 @@ class Shard:
         table, slices = self._find(request, message.table, message.slices)
         count = snapshots.initialize(table, slices, self._body(request, slices))
         self._applier.published.notify()
-        return self._after_commit(table, slices, lambda: Response(InitializeReply(count)))
+        return self._after_commit(request, table, slices, lambda: Response(InitializeReply(count)))
 
     # Vectors
 
@@ -290,7 +323,7 @@ class Shard:
         def reply() -> Response:
             return Response(ComputeReply(work.dots), [a.data.cast("B") for a in work.output])
 
-        return await await_response(self._after_commit(table, slices, reply))
+        return await await_response(self._after_commit(request, table, slices, reply))
 
     # Checkpoints
 
@@ -304,10 +337,14 @@ class Shard:
             if work.has_job:
                 self._applier.submit(work)  # not awaited: it may queue behind a stalled step
             return await self._long_poll(
+                request,
                 table,
                 lambda: all(snapshot.done for snapshot in pending),
                 lambda ready: self._after_commit(
-                    table, slices, lambda: _capture_reply(pending if ready else (), ready=ready)
+                    request,
+                    table,
+                    slices,
+                    lambda: _capture_reply(pending if ready else (), ready=ready),
                 ),
             )
         finally:
@@ -327,7 +364,7 @@ class Shard:
         values = np.frombuffer(request.body, dtype=np.float32).reshape(arrays, size)
         count = snapshots.restore(table, slices, values, message.versions)
         self._applier.published.notify()
-        return self._after_commit(table, slices, lambda: Response(InitializeReply(count)))
+        return self._after_commit(request, table, slices, lambda: Response(InitializeReply(count)))
 
     @handles(Evict)
     def _evict(self, request: Request[Evict]) -> HandlerResult:
@@ -339,7 +376,7 @@ class Shard:
         if table.replication is not None and is_new:
             entry = DedupEntry(message.worker, message.incarnation, EVICTED, 0)
             table.replication.record(slices, entry)
-        return self._after_commit(table, slices, lambda: Response(EvictReply(highest)))
+        return self._after_commit(request, table, slices, lambda: Response(EvictReply(highest)))
 
 
 def _pull_reply(slices: Sequence[Slice], step: int | None, *, ready: bool) -> Response:

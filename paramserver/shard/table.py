@@ -24,6 +24,9 @@ SUBTRACT = OptimizerSpec("sgd")
 class TableReplication(Protocol):
     """The interface through which a shard replicates a table's slices."""
 
+    transferred: int
+    """Running count of the bytes that slow replication transfers have moved."""
+
     def record(self, slices: Iterable[Slice], entry: DedupEntry | None) -> None:
         """Append a change to the slices' replication logs; ``entry`` is None for a BSP step."""
 

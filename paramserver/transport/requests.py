@@ -7,10 +7,11 @@ from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
 from paramserver.base.arrays import Floats
+from paramserver.base.waiting import Notifier
 from paramserver.errors import NotReady, ParamserverError, ProtocolError, Unreachable, from_wire
 from paramserver.transport.receive_budget import RequestBody
 from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.handshake import Failure
+from paramserver.wire.messages.handshake import Failure, Progress
 from paramserver.wire.receiver import BodySink, Discard
 
 Buffer = bytes | bytearray | memoryview
@@ -89,6 +90,36 @@ class Request(Generic[M_co]):
     def interim(self, message: object) -> None:
         """Send an interim reply ahead of the final response."""
         self.connection.send_interim(message, self.number)
+
+    async def wait_until(
+        self,
+        predicate: Callable[[], bool],
+        changes: Notifier,
+        timeout: float,
+        transferred: Callable[[], int],
+    ) -> bool:
+        """Wait for a condition that depends on a transfer, and relay its progress to the requester.
+
+        Args:
+            predicate: The condition.
+            changes: Notified when ``predicate`` or ``transferred`` may have changed.
+            timeout: Seconds to wait without progress.
+            transferred: Returns a running count of transferred bytes.
+
+        Returns:
+            True if the condition holds, False on timeout.
+        """
+        seen = transferred()
+
+        def changed() -> bool:
+            return predicate() or transferred() > seen
+
+        while await changes.until(changed, timeout):
+            if predicate():
+                return True
+            self.interim(Progress(transferred() - seen))
+            seen = transferred()
+        return False
 
     def keep(self) -> BodySink:
         """Take ownership of the body's buffer; the caller must release the returned sink.

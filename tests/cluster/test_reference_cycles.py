@@ -96,7 +96,7 @@ async def bulk_calls(client: Any) -> list[Callable[[], Awaitable[Any]]]:
     return [
         lambda: table.push(array()),
         table.pull,
-        lambda: capturing.capture(None, timeout=5.0),
+        lambda: capturing.capture(None),
         lambda: client.create_table("u", array(), exist_ok=True),
     ]
 

@@ -98,12 +98,12 @@ async def calls_of(client: SnapshotClient) -> dict[str, Callable[[], Awaitable[A
     await client.create_empty("copy")
     capturing, copy = await client.open("t"), await client.open("copy")
     empty = await client.open_table("empty")
-    state = await capturing.capture(None, timeout=5.0)
+    state = await capturing.capture(None)
     return {
         "push": lambda: table.push(ONES),
         "pull": table.pull,
         "initialize": lambda: empty.initialize(ONES),
-        "capture": lambda: capturing.capture(None, timeout=5.0),
+        "capture": lambda: capturing.capture(None),
         "restore": lambda: copy.restore(state, timeout=client._timeout),
         "tables": client.tables,
         "open_table": lambda: client.open_table("t"),

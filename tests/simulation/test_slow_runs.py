@@ -9,14 +9,21 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+import numpy as np
 import pytest
 
+from paramserver.base.identity import Consistency, PeerId
+from paramserver.client.connect import Client
+from paramserver.cluster.map_view import RemoteMap
+from paramserver.errors import RequestFailed
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.transport.pool import ConnectionPool
+from paramserver.wire.handshake import Identity
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.driving import RunOutcome, SimulatedRun
 from tests.harness.simulation.loop import SimulatedLoop
-from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.network import Fabric, SimulatedNetwork
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.world import unwind
 
@@ -40,6 +47,8 @@ def play(
     *,
     work: float = 1.0,
     epochs: int = 100_000,
+    batch_size: int = 8,
+    validation_examples: int = 0,
     bandwidth: float | None = None,
     machines: Sequence[tuple[bool, bool]] = ((True, True),),
 ) -> T:
@@ -55,7 +64,8 @@ def play(
         table=table,
         examples=64,
         epochs=epochs,
-        batch_size=8,
+        validation_examples=validation_examples,
+        batch_size=batch_size,
         timeout=TIMEOUT,
         recovery_timeout=RECOVERY_TIMEOUT,
         min_shards=sum(shard for shard, _ in machines),
@@ -165,3 +175,83 @@ def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_p
     waited = play(tmp_path, first_worker, TableSpec(size=SIZE), work=5 * RECOVERY_TIMEOUT)
     assert waited > 2 * RECOVERY_TIMEOUT
     assert "a worker: peer-0 is compiling kernels" in waits_for
+
+
+# Transfers that take several timeouts
+
+SLOW = SIZE * 4 / (2 * TIMEOUT)
+"""Bytes per second at which the weights take two timeouts, and Adam's full state six."""
+SHARD, WORKER = (True, False), (False, True)
+
+
+@pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
+def test_slow_links_evict_no_worker_and_lose_no_model(
+    consistency: Consistency, tmp_path: Path
+) -> None:
+    async def finish(_: Cluster, __: SimulatedRun, driving: asyncio.Task[RunOutcome]) -> RunOutcome:
+        async with asyncio.timeout(50 * RECOVERY_TIMEOUT):
+            return await driving
+
+    table = TableSpec(
+        size=SIZE,
+        consistency=consistency,
+        microbatches=1,
+        optimizer=Optimizer(learning_rate=1.0),
+    )
+    machines = [SHARD, SHARD, WORKER, WORKER]
+    outcome = play(
+        tmp_path,
+        finish,
+        table,
+        epochs=1,
+        batch_size=32,
+        validation_examples=8,
+        bandwidth=SLOW,
+        machines=machines,
+    )
+    state = outcome.state
+    assert (state["status"], state["repeated_examples"], state["evicted"]) == ("done", 0, {})
+    assert "straggling" not in {event["kind"] for event in state["events"]}
+    assert (tmp_path / "best.safetensors").exists()
+
+
+def with_client(tmp_path: Path, use: Callable[[Cluster, Client], Awaitable[T]]) -> T:
+    """Call ``use`` with a library client of two shards on `SLOW` links."""
+
+    async def run(cluster: Cluster, _: SimulatedRun, driving: asyncio.Task[RunOutcome]) -> T:
+        driving.cancel()
+        me = PeerId("client", 1)
+        identity = Identity("local", *me, "client")
+        network = SimulatedNetwork(cluster.fabric, cluster.host.process, identity, TIMEOUT / 2)
+        pool = ConnectionPool(network)
+        client = Client("local", pool, RemoteMap(pool, [cluster.address]), me, TIMEOUT)
+        await asyncio.sleep(TIMEOUT)
+        context = cluster.host.process.context.copy()
+        return await asyncio.create_task(use(cluster, client), context=context)
+
+    return play(
+        tmp_path, run, TableSpec(size=SIZE), bandwidth=SLOW, machines=[SHARD, SHARD, WORKER]
+    )
+
+
+def test_library_calls_wait_for_slow_transfers_and_slow_replication(tmp_path: Path) -> None:
+    async def use(_: Cluster, client: Client) -> None:
+        ones = np.ones(SIZE, np.float32)
+        table = await client.create_table("t", ones, optimizer=Optimizer(name="adam"))
+        assert not (await table.push(ones)).duplicate
+        assert (await table.pull() < 1).all()
+
+    with_client(tmp_path, use)
+
+
+def test_transfer_that_keeps_breaking_is_not_retried_forever(tmp_path: Path) -> None:
+    async def use(cluster: Cluster, client: Client) -> None:
+        table = await client.create_table("t", np.ones(SIZE, np.float32))
+        push = asyncio.create_task(table.push(np.ones(SIZE, np.float32)))
+        for _ in range(10):
+            await asyncio.wait({push}, timeout=TIMEOUT / 2)
+            for member in cluster.members:
+                cluster.fabric.cut("host", member.name)
+        assert isinstance(push.exception(), RequestFailed)
+
+    with_client(tmp_path, use)

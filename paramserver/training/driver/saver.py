@@ -12,6 +12,7 @@ from typing import Any
 
 from paramserver.base.clock import PauseAwareClock
 from paramserver.base.timing import MIN_RETRY_DELAY
+from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.checkpointer import Checkpointer, Snapshot
 from paramserver.checkpoint.files import CHECKPOINTS_DIR, MODEL_FILE, list_checkpoints
 from paramserver.client.capture import CaptureClient
@@ -49,7 +50,7 @@ class RunSaver:
         self._resume, self._weights = plan.resume, plan.weights
         self._loop = asyncio.get_running_loop()
         self._client = CaptureClient(
-            peer.bulk_pool, peer.maps, spec.table_name, spec.attempt, peer.me, timeout=spec.timeout
+            peer.pool, peer.maps, spec.table_name, spec.attempt, peer.me, timeout=spec.timeout
         )
         self._checkpointer = Checkpointer(
             spec,
@@ -150,8 +151,12 @@ class RunSaver:
         if pass_id == self._best_pass:
             return
         table = PulledTable(self._spec.table.size)
-        if not await self._client.pull_into(table, step=step, timeout=self._spec.timeout):
-            return
+        reporting = asyncio.create_task(self._report_download(pass_id))
+        try:
+            if not await self._client.pull_into(table, step=step, timeout=self._spec.timeout):
+                return
+        finally:
+            await cancel_and_wait(reporting)
         if step is not None and not table.is_at_step(step):
             log.warning("best model not saved: training continued before it was pulled")
             return
@@ -168,6 +173,16 @@ class RunSaver:
         saved = BestModelSaved(self._spec.name, pass_id)
         await self._peer.pool.request(self._scheduler(), saved, timeout=self._spec.timeout)
         self._best_pass = pass_id
+
+    async def _report_download(self, pass_id: int) -> None:
+        """Ask the scheduler to keep training paused for as long as a slow download progresses."""
+        pool, message = self._peer.pool, BestModelSaved(self._spec.name, pass_id, in_progress=True)
+        while True:
+            before = pool.last_progress
+            await asyncio.sleep(self._spec.heartbeat_interval)
+            if pool.last_progress > before:
+                with contextlib.suppress(ParamserverError):
+                    await pool.request(self._scheduler(), message, timeout=self._spec.timeout)
 
     async def save_final(self, result: Result, timeout: Callable[[], float]) -> None:
         """Write the final weights as the run's model and as a checkpoint.

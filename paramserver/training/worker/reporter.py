@@ -210,10 +210,14 @@ class Reporter:
         A failed heartbeat is retried at once, because it has used up much of the eviction timeout.
         """
         delay = interval = self._spec.heartbeat_interval
+        progress = self._pool.last_progress
         while True:
             await asyncio.sleep(delay)
+            transferring, progress = self._pool.last_progress > progress, self._pool.last_progress
             try:
-                await self._request(Heartbeat(self._spec.name, *self._me, self.activity))
+                await self._request(
+                    Heartbeat(self._spec.name, *self._me, self.activity, transferring)
+                )
                 delay = interval
             except (RequestFailed, NotReady) as error:
                 log.debug("heartbeat failed: %s", error)

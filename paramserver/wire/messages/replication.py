@@ -110,6 +110,8 @@ class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
     None.
     """
 
+    control = True  # every reply of the scheduler waits for this message
+
     run: str
     chain_version: int
     prev_index: Count | None

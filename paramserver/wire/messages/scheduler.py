@@ -173,6 +173,8 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
             first of `microbatches`, or after the last of `ranges` was applied.
     """
 
+    control = True  # reports must not queue behind pushes and pulls
+
     run: str
     worker: str
     incarnation: int
@@ -200,12 +202,14 @@ class Heartbeat(RequestMessage[Ack]):
 
     Attributes:
         preparing: What a worker that has not joined the run yet is doing, such as "loading data".
+        transferring: True if a slow transfer made progress since the previous heartbeat.
     """
 
     run: str
     worker: str
     incarnation: int
     preparing: str | None = None
+    transferring: bool = False
 
 
 @message(105)
@@ -440,10 +444,15 @@ class Leave(RequestMessage[Ack]):
 
 @message(118)
 class BestModelSaved(RequestMessage[Ack]):
-    """The driver has saved the best weights, found by validation pass `pass_id`."""
+    """The driver has saved the best weights, found by validation pass `pass_id`.
+
+    Attributes:
+        in_progress: True if the driver is still downloading or writing them: keep waiting.
+    """
 
     run: str
     pass_id: int
+    in_progress: bool = False
 
 
 @message(120)

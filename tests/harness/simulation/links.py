@@ -76,7 +76,8 @@ class End:
             fabric.trace.add(self._loop.time(), f"{self.process.name} loses a message")
             self.link.sever()
             return
-        sent = fabric.sent(self.process, sum(len(one) for one in args if isinstance(one, bytes)))
+        size = sum(len(arg) for arg in args if isinstance(arg, bytes))
+        sent = fabric.sent(self.process, size if self.link.bulk else 0)
         self._arrives = max(self._arrives, sent + fabric.delay())
         if sent > self._loop.time():
             self.body_arrives = self._arrives
@@ -188,6 +189,8 @@ class Link:
     ) -> None:
         self.fabric = fabric
         self.idle_timeout = idle_timeout
+        self.bulk = False
+        """True if the link carries tables. Only these are scaled down with the bandwidth."""
         self.client = ClientEnd(self, process, listener.identity)
         self.server = ServerEnd(self, listener, me)
         self.client.other, self.server.other = self.server, self.client
@@ -248,6 +251,7 @@ class ClientEnd(End):
         if self.closed:
             raise self._lost()
         self.stir()
+        self.link.bulk |= bool(body or into) and not message.control
         self._number = number = self._number + 1
         future = self._loop.create_future()
         alarm = self._loop.call_later(max(timeout, 0), self._late, number, message, timeout)
