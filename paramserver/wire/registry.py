@@ -137,8 +137,8 @@ def _reply_classes(cls: type) -> tuple[type, ...]:
     """Return the reply classes of a request class, or an empty tuple for other messages."""
     for base in getattr(cls, "__orig_bases__", ()):
         if get_origin(base) is RequestMessage:
-            (answer,) = get_args(base)
-            return get_args(answer) or (answer,)
+            (reply,) = get_args(base)
+            return get_args(reply) or (reply,)
     return ()
 
 

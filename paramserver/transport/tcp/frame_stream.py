@@ -166,11 +166,11 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         """
         if self.closed or not (self._reading or self._receiver.stalled or self._can_read()):
             return
-        room = True
+        can_read = True
         try:
-            while room and (frame := self._receiver.next_frame()) is not None:
+            while can_read and (frame := self._receiver.next_frame()) is not None:
                 self._receive(frame)
-                room = self._can_read()
+                can_read = self._can_read()
         except (ProtocolError, VersionMismatch, AuthenticationFailed) as error:
             self._close_with_error(error)
             return
@@ -180,7 +180,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
                 ConnectionLost(f"{type(error).__name__} while reading: see the log")
             )
             return
-        self._update_reading(room)
+        self._update_reading(can_read)
 
     def _send(
         self,
@@ -198,13 +198,13 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         elif on_sent is not None:
             on_sent()
 
-    def _update_reading(self, room: bool) -> None:
+    def _update_reading(self, can_read: bool) -> None:
         """Pause or resume reading; on resuming, process the frames that are already buffered."""
         if self._sender is not None:
             self._sender.release_sent()
         if self.closed or self._transport is None:
             return
-        should_read = room and not self._receiver.stalled
+        should_read = can_read and not self._receiver.stalled
         if should_read != self._reading:
             self._reading = should_read
             if should_read:

@@ -134,10 +134,10 @@ class PendingRequests:
         if pending is None or pending.future.done():
             return Discard(header.body)
         views = () if pending.into is None or header.flags & _INTERIM else pending.into
-        room = sum(map(len, views))
-        if room != header.body:
+        expected = sum(map(len, views))
+        if expected != header.body:
             raise BadMessage(
-                f"the reply of {remote} to {pending.name} has {header.body} bytes, not {room}"
+                f"the reply of {remote} to {pending.name} has {header.body} bytes, not {expected}"
             )
         return RequesterMemory(views)
 

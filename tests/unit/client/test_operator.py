@@ -51,7 +51,7 @@ def wait_for_checkpoint(after_an_hour: Callable[[MapView, Any], None], *progress
 
 
 def finish(view: MapView, state: Any) -> None:
-    state["checkpoint"].update(number=1, folder="/saved")
+    state["checkpoint"].update(number=1, directory="/saved")
 
 
 def test_slow_checkpoint_is_awaited() -> None:
