@@ -1,4 +1,4 @@
-"""Data: reading it, checking it, and the order in which it is trained."""
+"""Dataset loading, validation, preprocessing and shuffling."""
 
 from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset

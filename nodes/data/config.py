@@ -19,9 +19,9 @@ Source = Literal[
 ]
 Task = Literal["classification", "regression"]
 
-Missing = Literal["error", "mean", "drop"]
+MissingPolicy = Literal["error", "mean", "drop"]
 Standardize = bool | Literal["min_max"]
-Shifts = Literal["train", "all"]
+ShiftSplits = Literal["train", "all"]
 
 SUFFIXES: dict[str, Source] = {
     **dict.fromkeys((".csv", ".tsv", ".tab", ".txt", ".data"), "csv"),
@@ -31,24 +31,24 @@ SUFFIXES: dict[str, Source] = {
     **dict.fromkeys((".libsvm", ".svmlight", ".svm"), "libsvm"),
     "": "images",
 }
-FILES = frozenset((*SUFFIXES.values(), "text"))
-"""The sources that are a person's own files."""
-TEXT_VALIDATION = 0.1
-"""The share of a text that validation uses unless it is given."""
+FILE_SOURCES = frozenset((*SUFFIXES.values(), "text"))
+"""The sources that read the user's own files, as opposed to built-in datasets."""
+TEXT_VALIDATION_FRACTION = 0.1
+"""The default of `data.validation` for text."""
 UNSUPPORTED_SUFFIXES = {
     **dict.fromkeys((".xlsx", ".xlsm", ".xls"), "an Excel workbook: save it as CSV"),
     ".ods": "a spreadsheet: save it as CSV",
-    ".zip": "a zip archive: unpack it",
+    ".zip": "a zip archive: extract it",
 }
-"""What files are that hold data and cannot be read, and what to do, by suffix."""
-PACKED = (".gz", ".bz2", ".xz")
+"""Suffixes of unsupported data formats, each with a description and advice for the user."""
+COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz")
 PATH_KEYS = ("path", "root", "test_path", "validation_path")
-"""The keys that say where the data lie."""
+"""The `DataConfig` keys that hold paths."""
 
 
 def _label(value: object) -> object:
     if isinstance(value, bool) or not isinstance(value, str | int) or value == "":
-        raise ValueError(f"must be a column's name or its index from 0, not {value!r}")
+        raise ValueError(f"must be a column name or a zero-based index, not {value!r}")
     return value
 
 
@@ -65,7 +65,7 @@ def _standardize(value: object) -> object:
 
 
 def _columns(value: object) -> object:
-    """Take one column for a list of them, and a text with commas for several."""
+    """Normalize a single column, a comma-separated string or a list to a tuple of columns."""
     if isinstance(value, str):
         value = [parse_column(name.strip()) for name in value.split(",")]
     return tuple(map(_label, value if isinstance(value, list | tuple) else [value]))
@@ -89,44 +89,44 @@ def _delimiter(value: object) -> object:
 
 
 def infer_source(path: Path) -> Source | None:
-    """Return the source that a file's name stands for, None if it stands for none.
+    """Return the `data.source` implied by a path's suffix, or None if the suffix is unknown.
 
-    Text may be packed: rows.csv.gz is CSV.
+    Text formats may be compressed: rows.csv.gz is CSV.
     """
-    if path.suffix.lower() in PACKED:
-        found = SUFFIXES.get(Path(path.stem).suffix.lower())
-        return found if found in ("csv", "jsonl", "libsvm") else None
+    if path.suffix.lower() in COMPRESSED_SUFFIXES:
+        source = SUFFIXES.get(Path(path.stem).suffix.lower())
+        return source if source in ("csv", "jsonl", "libsvm") else None
     return SUFFIXES.get(path.suffix.lower())
 
 
 def parse_column(text: str) -> str | int:
-    """Return the column that a text of the command line names: by its index, or by name."""
+    """Parse a command-line column argument: an index if it is an integer, otherwise a name."""
     return int(text) if text.removeprefix("-").isdecimal() else text
 
 
 def drop_columns_option(columns: Iterable[str | int]) -> str:
-    """Return the option that leaves columns out, as a person types it in a shell."""
-    wanted = tuple(dict.fromkeys(columns))
-    text = ",".join(map(str, wanted))
+    """Return the shell-quoted `--set data.drop=...` option that drops ``columns``."""
+    unique = tuple(dict.fromkeys(columns))
+    text = ",".join(map(str, unique))
     try:
-        plain = _columns(parse_text(text)) == wanted
+        round_trips = _columns(parse_text(text)) == unique
     except ValueError:
-        plain = False
-    if not plain:  # a name has a comma, or could be a number
-        text = json.dumps(wanted, ensure_ascii=False)
+        round_trips = False
+    if not round_trips:  # a name contains a comma or would parse as another type
+        text = json.dumps(unique, ensure_ascii=False)
     return f"--set {shlex.quote(f'data.drop={text}')}"
 
 
 def dataset_name(path: Path) -> str:
-    """Return what a data set is called by its file: "rows" for rows.csv.gz."""
-    return Path(path.stem).stem if path.suffix.lower() in PACKED else path.stem
+    """Return a dataset's name from its path, such as "rows" for rows.csv.gz."""
+    return Path(path.stem).stem if path.suffix.lower() in COMPRESSED_SUFFIXES else path.stem
 
 
-Names = Annotated[tuple[str | int, ...], BeforeValidator(_columns)]
+ColumnList = Annotated[tuple[str | int, ...], BeforeValidator(_columns)]
 
 
 def _size(value: object) -> object:
-    """Take one number for both directions."""
+    """Normalize an image size to (height, width); a single integer means a square."""
     if isinstance(value, int) and not isinstance(value, bool):
         return (value, value)
     if isinstance(value, list | tuple) and len(value) == 2:
@@ -134,45 +134,78 @@ def _size(value: object) -> object:
     raise ValueError(f"must be a number of pixels, or [height, width], not {value!r}")
 
 
-Side = Annotated[int, Field(gt=0, le=1 << 12)]
-Size = Annotated[tuple[Side, Side], Strict(False), BeforeValidator(_size)]
-"""Height and width."""
+ImageSide = Annotated[int, Field(gt=0, le=1 << 12)]
+Size = Annotated[tuple[ImageSide, ImageSide], Strict(False), BeforeValidator(_size)]
+"""An image's (height, width) in pixels."""
 
 
 class DataConfig(Section):
-    """What to train on.
+    """The `data` section of a recipe: what to train on, and how to split and preprocess it.
 
-    ``source`` is one of the data sets known by name, or what ``path`` is: by its suffix unless given,
-    and without one a folder of images. ``path`` is the user's own file or folder, for "mnist" that of
-    its four files.
-    ``root`` is a folder with data sets by name, as the variable PARAMSERVER_DATA names it. Files that
-    are not in the current folder are looked for there.
+    Set `path`, `source` or both. Preprocessing is fitted on the training split only, and is stored
+    in the model file so that prediction applies the same steps.
 
-    For files: ``label`` is the label's column by name or index (negative from the end), ``header``
-    whether a CSV's first line names the columns, ``classes`` how many there are (counted unless
-    given), ``test_path`` a file of test rows, or ``test`` the share of rows to hold out. Of the
-    rows left to train on, ``validation`` is the share to watch training by (none unless given), or
-    ``validation_path`` a file of such rows, for "mnist" a folder or file of images with its labels.
-    Which rows are held out depends on ``split_seed`` alone.
-    ``standardize`` brings each feature to mean 0 and variance 1 over the training rows, or with
-    "min_max" to 0..1, and ``standardize_target`` the numbers that a regression learns; predictions
-    are in the target's own units all the same. ``pixels`` are divided by 255 instead; unless given,
-    these are images whose numbers are whole, from 0 to 255, and not all below 128. ``image_size`` is
-    the height and width to which all images of a folder are brought. ``shifts`` adds each image moved
-    by one pixel up, down, left and right: "train" those to train on, "all" those of validation and
-    test too. With ``reproduce`` a model learns the features themselves instead of the labels, as
-    autoencoders do.
+    Attributes:
+        source: A built-in dataset (`"digits"`, `"iris"`, `"mnist"`) or the format of `path`
+            (`"csv"`, `"jsonl"`, `"parquet"`, `"libsvm"`, `"npz"`, `"images"`, `"text"`). By default
+            it is inferred from the suffix of `path`; no suffix means `"images"`.
+        path: The data file or directory. For `"images"`, a directory with one subdirectory per
+            class. For `"mnist"`, the directory with its four files; by default they are downloaded.
+            For `"text"`, a file or a directory of `.txt` files; by default Tiny Shakespeare is
+            downloaded.
+        root: A directory to search for relative paths that are not in the current directory. Also
+            set by the environment variable `PARAMSERVER_DATA`.
+        label: The label column of a table, by name or zero-based index. Negative indices count from
+            the end.
+        header: Whether the first line of a CSV file has the column names. `"auto"` detects it.
+        classes: The number of classes; by default the number of distinct training labels. If set,
+            integer labels are used as class indices.
+        test: The fraction of rows to hold out for testing, stratified by class. Ignored if the data
+            has its own test split. For text, the end of the text is held out, and the default is 0.
+        test_path: A separate file or directory with the test split.
+        validation: The fraction of the remaining training rows to hold out for validation. For
+            text, a fraction of the whole text, just before the test split; the default is then 0.1.
+        validation_path: A separate file or directory with the validation split. Excludes
+            `validation`. For `"mnist"`, an IDX image file or its directory.
+        split_seed: The seed of the test and validation splits. It is independent of the run's seed,
+            so that runs are compared on the same rows.
+        standardize: `true` scales each feature to mean 0 and variance 1, `"min_max"` to the range 0
+            to 1, and `false` leaves it unchanged. One-hot features are never scaled.
+        rescale_pixels: Divide the features by 255 (`"digits"`: by 16) instead of standardizing
+            them. By default this applies to image datasets, and to `.npz` arrays of images with
+            integer values from 0 to 255 and a maximum above 127.
+        image_size: Resize all images of a directory to `[height, width]`, or to a square. By
+            default all images must have the same size.
+        shift_augmentation: Add four copies of each image, shifted by one pixel up, down, left and
+            right. `"train"` augments the training split, `"all"` every split.
+        reconstruct: Use the preprocessed features as regression targets instead of the labels, to
+            train an autoencoder.
+        columns: The feature columns of a table, by name or index. By default all but the label.
+        drop: Columns of a table to exclude, by name or index.
+        missing: How to handle missing values in a table. `"error"` rejects the file, `"drop"` drops
+            the row, and `"mean"` imputes the column's training mean (all zeros for a categorical
+            column).
+        delimiter: The CSV field delimiter. By default it is detected.
+        decimal: The CSV decimal separator, `"."` or `","`. By default it is detected.
+        encoding: The encoding of a CSV or text file; by default UTF-8. A byte order mark takes
+            precedence.
+        standardize_target: Train on regression targets scaled to mean 0 and variance 1. Predictions
+            are always in the original units.
+        context_length: For text, the number of characters per example; by default 64.
+        windows_per_epoch: For text, the number of examples sampled per epoch. By default the length
+            of the training text divided by `context_length`.
+        task: `"classification"` or `"regression"`.
 
-    For tables: ``columns`` are the features, all but the label unless given, and ``drop`` columns to
-    leave out, both by name or index. ``missing`` says what an empty cell is: an error ("error"), its
-    column's "mean" (in a column of texts, no category), or a reason to leave out ("drop") its row. A
-    CSV's ``delimiter`` and the ``decimal`` mark of its numbers, a point or a comma, are found, and its
-    ``encoding`` is UTF-8 or what its byte order mark says, unless they are given.
-
-    For the source "text", which learns to continue a text: an example is ``context`` characters (64
-    unless given), and an epoch has ``windows`` of them, as many as lie side by side unless given. The
-    last ``validation`` share of the text is held out, a tenth unless given, and behind it that of
-    ``test``, by default none.
+    Examples:
+        ```toml
+        [data]
+        path = "houses.csv"
+        label = "price"
+        task = "regression"
+        drop = ["id"]
+        missing = "mean"
+        validation = 0.1
+        ```
     """
 
     source: Source | None = None
@@ -189,11 +222,11 @@ class DataConfig(Section):
     standardize: Annotated[Standardize, BeforeValidator(_standardize)] = True
     rescale_pixels: bool | None = None
     image_size: Size | None = None
-    shift_augmentation: Shifts | None = None
+    shift_augmentation: ShiftSplits | None = None
     reconstruct: bool = False
-    columns: Names | None = None
-    drop: Names = ()
-    missing: Missing = "error"
+    columns: ColumnList | None = None
+    drop: ColumnList = ()
+    missing: MissingPolicy = "error"
     delimiter: Annotated[str, BeforeValidator(_delimiter)] | None = None
     decimal: Literal[".", ","] | None = None
     encoding: Annotated[str, BeforeValidator(_encoding)] | None = None
@@ -208,66 +241,61 @@ class DataConfig(Section):
         if self.kind == "text":
             self._set_default("test", 0.0)
             if self.validation_path is None:
-                self._set_default("validation", TEXT_VALIDATION)
+                self._set_default("validation", TEXT_VALIDATION_FRACTION)
             if self.test + self.validation >= 1:
-                raise field_error("validation", "leaves no text to train on beside data.test")
-        if self.test_path is not None and self.kind not in FILES:
-            raise field_error("test_path", f"{self.kind} has its own test rows")
+                raise field_error("validation", "must be less than 1 - data.test")
+        if self.test_path is not None and self.kind not in FILE_SOURCES:
+            raise field_error("test_path", f"is not supported for the built-in dataset {self.kind}")
         if self.validation_path is not None:
             if self.validation:
-                raise field_error(
-                    "validation", "give either validation or validation_path, not both"
-                )
+                raise field_error("validation", "cannot be combined with data.validation_path")
             if self.kind in ("digits", "iris"):
                 raise field_error(
-                    "validation_path",
-                    f"{self.kind} comes with the package: set data.validation to hold out rows",
+                    "validation_path", f"is not supported for {self.kind}: set data.validation"
                 )
         if self.task == "regression":
-            if self.kind not in FILES or self.kind in ("images", "text"):
-                raise field_error("task", f"{self.kind} is for classification")
+            if self.kind not in FILE_SOURCES or self.kind in ("images", "text"):
+                raise field_error("task", f"{self.kind} supports only classification")
             if self.classes is not None:
-                raise field_error("classes", "must be left out where data.task is regression")
+                raise field_error("classes", "must not be set for regression")
         if self.kind == "images" and self.rescale_pixels is False:
-            raise field_error("rescale_pixels", "must be left out where the data are images")
+            raise field_error("rescale_pixels", "cannot be false for a directory of images")
         if self.kind != "images" and self.image_size is not None:
-            raise field_error("image_size", f"is for a folder of images, not for {self.kind}")
+            raise field_error("image_size", f"applies only to image directories, not {self.kind}")
         for key in ("context_length", "windows_per_epoch"):
             if self.kind != "text" and getattr(self, key) is not None:
-                raise field_error(key, f'is for data.source = "text", not for {self.kind}')
+                raise field_error(key, f'applies only to data.source = "text", not {self.kind}')
         return self
 
     def _check_path(self) -> None:
-        """Raise the fault of a path that is missing, or that no source reads."""
+        """Raise a field error if `path` is missing, is unsupported or conflicts with `source`."""
         if self.path is None:
             if self.source is None:
                 raise field_error(
-                    "path", "missing: name a file or a folder of images, or give data.source"
+                    "path", "missing: set it to a file or a directory of images, or set data.source"
                 )
-            if self.source in FILES and self.source != "text":
-                raise field_error(
-                    "path", f'missing: data.source "{self.source}" reads a file or folder'
-                )
-        elif self.source is None and (other := UNSUPPORTED_SUFFIXES.get(self.path.suffix.lower())):
-            raise field_error("path", f"{self.path.name} is {other}")
+            if self.source in FILE_SOURCES and self.source != "text":
+                raise field_error("path", f'missing: required for data.source = "{self.source}"')
+        elif self.source is None and (advice := UNSUPPORTED_SUFFIXES.get(self.path.suffix.lower())):
+            raise field_error("path", f"{self.path.name} is {advice}")
         elif self.source is None and infer_source(self.path) is None:
             raise field_error(
                 "path",
-                f"{self.path.name} has none of the suffixes {', '.join(filter(None, SUFFIXES))}: give "
-                "data.source to say what it is",
+                f"cannot infer the format of {self.path.name}: set data.source, or use one of the "
+                f"suffixes {', '.join(filter(None, SUFFIXES))}",
             )
         elif self.source in ("digits", "iris"):
             raise field_error(
                 "path",
-                f"{self.source} comes with the package and is read from no file: "
-                'set data.source to "csv" or another for one of your own',
+                f"{self.source} is a built-in dataset and takes no path: set data.source to your "
+                'file\'s format, such as "csv"',
             )
 
     @property
     def kind(self) -> Source:
-        """The source, by the path's suffix unless it is given."""
+        """The effective source: `source` if set, otherwise inferred from the suffix of `path`."""
         if self.source is not None:
             return self.source
-        found = infer_source(self.path) if self.path is not None else None
-        assert found is not None  # the validator has seen to it
-        return found
+        source = infer_source(self.path) if self.path is not None else None
+        assert source is not None  # checked by _check_path
+        return source

@@ -1,4 +1,4 @@
-"""A data set in memory, and how minibatches are taken from it."""
+"""An in-memory dataset, and minibatch extraction from it."""
 
 from __future__ import annotations
 
@@ -17,18 +17,27 @@ from nodes.data.types import Features, Labels
 from paramserver.base.arrays import Doubles, Floats
 from paramserver.base.wording import pluralize
 
-PIXEL = 1.0 / 255.0
+PIXEL_SCALE = 1.0 / 255.0
 
 
 @dataclass(frozen=True, repr=False, eq=False)
 class Dataset:
-    """Training, validation and test rows, checked: each number finite, each label in range.
+    """Training, validation and test splits in memory. All values are finite and all labels in range.
 
-    ``train_x``, ``validation_x`` and ``test_x`` are [rows, features], and all float32, prepared by
-    the schema's transform, or all uint8, prepared as a minibatch is taken. ``train_y`` and the others
-    are int32 [rows] in 0..outputs-1 in a classification, float32 [rows, outputs] in a regression, on
-    the schema's ``target`` scale. If an example has several ``positions``, it has a label for each.
-    Validation and test may have no rows.
+    Features are [rows, features]. They are either float32 and already preprocessed, or uint8 and
+    preprocessed per minibatch; all splits have the same dtype. Labels are int32 class indices
+    [rows], or [rows, positions] for sequences. Regression targets are float32 [rows, outputs],
+    standardized if `schema.target` is set.
+
+    Attributes:
+        name: The name used in messages.
+        schema: The shapes, class names and preprocessing.
+        train_x: Training features.
+        train_y: Training labels or targets.
+        validation_x: Validation features; may have no rows.
+        validation_y: Validation labels or targets.
+        test_x: Test features; may have no rows.
+        test_y: Test labels or targets.
     """
 
     name: str
@@ -41,74 +50,76 @@ class Dataset:
     test_y: Labels
 
     def __repr__(self) -> str:
-        what = ("class", "classes") if self.task == "classification" else ("target",)
-        held = f"{len(self.test_x):,} test rows"
+        nouns = ("class", "classes") if self.task == "classification" else ("target",)
+        held_out = f"{len(self.test_x):,} test rows"
         if len(self.validation_x):
-            held = f"{len(self.validation_x):,} validation and {held}"
-        between = ", " if len(self.validation_x) else " and "
+            held_out = f"{len(self.validation_x):,} validation and {held_out}"
+        separator = ", " if len(self.validation_x) else " and "
         return (
-            f"<Dataset {self.name}: {len(self.train_x):,} training{between}{held}, "
-            f"{pluralize(self.features, 'feature')}, {pluralize(self.outputs, *what)}>"
+            f"<Dataset {self.name}: {len(self.train_x):,} training{separator}{held_out}, "
+            f"{pluralize(self.features, 'feature')}, {pluralize(self.outputs, *nouns)}>"
         )
 
     @property
     def task(self) -> Task:
-        """What is predicted: classes or numbers."""
+        """Classification or regression."""
         return self.schema.task
 
     @property
     def features(self) -> int:
-        """The number of features of an example."""
+        """The number of features per example."""
         return self.schema.features
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """The shape of an example before it was made flat."""
+        """The shape of one example before flattening."""
         return self.schema.shape
 
     @property
     def outputs(self) -> int:
-        """The number of classes or targets."""
+        """The number of classes or regression targets."""
         return self.schema.outputs
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """What the classes are called; empty if they are numbers from 0."""
+        """The class names; empty if the classes are integers from 0."""
         return self.schema.class_names
 
     @property
     def transform(self) -> Transform:
-        """How raw features are prepared: when read, or if uint8 when a minibatch is taken."""
+        """The feature preprocessing, applied at load time, or per minibatch for uint8 features."""
         return self.schema.transform
 
     @property
     def examples(self) -> int:
-        """The number of examples of an epoch."""
+        """The number of training examples per epoch."""
         return len(self.train_x)
 
     @property
     def test_targets(self) -> Labels | Doubles:
-        """The labels of the test rows, or their targets in their own units."""
+        """The test labels, or the test regression targets in their original units."""
         target = self.schema.target
         return self.test_y if target is None else target.inverse(self.test_y)
 
     @property
     def scale(self) -> float:
-        """The factor that rows have yet to be multiplied by: 1 unless they are uint8."""
+        """The factor applied to the stored features per minibatch; 1 unless they are uint8."""
         return self.transform.scale if self.train_x.dtype == np.uint8 else 1.0
 
     def class_counts(self) -> npt.NDArray[np.int64]:
-        """Return how often each class is the answer in training."""
+        """Return the number of training examples per class."""
         return np.bincount(self.train_y, minlength=self.outputs)
 
     def order(self, seed: int, epoch: int) -> npt.NDArray[np.int64]:
-        """Return the training rows of an epoch in their order, by seed and epoch alone."""
+        """Return an epoch's shuffled training row indices, which depend only on seed and epoch."""
         return permutation(seed, epoch, self.examples)
 
     def buffers(self, rows: int) -> tuple[Floats, Labels]:
-        """Return new arrays that hold a minibatch of ``rows``: inputs and labels or targets.
+        """Allocate zeroed feature and label arrays for a minibatch of ``rows`` examples.
 
-        Labels are int32 [rows], or [rows, positions] if an example has several.
+        Returns:
+            float32 features [rows, features], and labels or targets with the dtype and trailing
+            shape described in `Dataset`.
         """
         x = np.zeros((rows, self.features), np.float32)
         if self.task == "regression":
@@ -117,9 +128,10 @@ class Dataset:
         return x, np.zeros(rows if positions == 1 else (rows, positions), np.int32)
 
     def batch(self, indices: npt.NDArray[np.int64], x: Floats, y: npt.NDArray[Any]) -> None:
-        """Copy the training rows ``indices`` into ``x`` and ``y``, prepared.
+        """Copy the preprocessed training rows ``indices`` into ``x``, and their labels into ``y``.
 
-        Raises IndexError if an index is outside the training rows.
+        Raises:
+            IndexError: An index is out of range.
         """
         np.take(self.train_y, indices, axis=0, out=y)
         if self.train_x.dtype == np.uint8:
@@ -128,12 +140,12 @@ class Dataset:
             np.take(self.train_x, indices, axis=0, out=x)
 
     def validation_batch(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> None:
-        """Copy the validation rows ``[start, stop)`` into ``x`` and ``y``, prepared."""
+        """Copy the preprocessed validation rows ``[start, stop)`` into ``x`` and ``y``."""
         y[...] = self.validation_y[start:stop]
         self._prepare(self.validation_x[start:stop], x)
 
     def test_batch(self, start: int, stop: int, x: Floats, y: npt.NDArray[Any]) -> None:
-        """Copy the test rows ``[start, stop)`` into ``x`` and ``y``, prepared."""
+        """Copy the preprocessed test rows ``[start, stop)`` into ``x`` and ``y``."""
         y[...] = self.test_y[start:stop]
         self._prepare(self.test_x[start:stop], x)
 
@@ -144,7 +156,7 @@ class Dataset:
             x[...] = rows
 
     def fingerprint(self) -> str:
-        """Return a checksum of all that training depends on: equal data, equal text (xxh3-128)."""
+        """Return a hex xxh3-128 hash of all splits, used to check that two runs have the same data."""
         digest = xxhash.xxh3_128()
         digest.update(f"{self.task} {self.outputs} {self.shape} {self.scale!r}".encode())
         for array in (

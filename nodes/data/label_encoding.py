@@ -1,4 +1,4 @@
-"""The names of classes, and their numbers."""
+"""Label encoding: maps class names to class indices."""
 
 from __future__ import annotations
 
@@ -7,35 +7,39 @@ from collections.abc import Collection, Sequence
 
 from nodes.errors import DataError
 
-MAX_COUNTED = 1000
+MAX_INFERRED_CLASSES = 1000
 
-Key = int | str
-"""A class as a file names it: a whole number, or any other text."""
+LabelKey = int | str
+"""A normalized label: an int if the label is an integer, otherwise the string."""
 
-_WHOLE = re.compile(r"(-?(?:0|[1-9][0-9]{0,99}))(?:\.0*)?", re.ASCII)
+_INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,99}))(?:\.0*)?", re.ASCII)
 
 
-def key_of(cell: str) -> Key:
-    """Return the class that a file's text names: "3", "3.0" and " 3" are one.
+def label_key(cell: str) -> LabelKey:
+    """Normalize a label, so that "3", "3.0" and " 3" are the same class.
 
-    Whole numbers are exact, however large. "03", "3E0" and "3_0" are other texts, and so other classes:
-    they may be codes, and keep their names.
+    Large integers stay exact. "03", "3E0" and "3_0" stay distinct strings, since they may be codes.
     """
     cell = cell.strip()
-    match = _WHOLE.fullmatch(cell)
+    match = _INTEGER.fullmatch(cell)
     return int(match[1]) if match is not None else cell
 
 
 class LabelEncoder:
-    """The number of each class by its name.
+    """Maps class names to class indices.
 
-    If ``by_number`` is set, and no name begins with a digit, a class may also be given by its number.
+    Args:
+        names: The class names, in index order.
+        accept_indices: Also accept a class index as a label, unless some name starts with a digit,
+            which would be ambiguous.
     """
 
-    def __init__(self, names: Sequence[str], *, by_number: bool = False) -> None:
+    def __init__(self, names: Sequence[str], *, accept_indices: bool = False) -> None:
         self.names = tuple(names)
-        self._codes: dict[Key, int] = {key_of(name): code for code, name in enumerate(names)}
-        if by_number and not any(name.lstrip("+-.")[:1].isdecimal() for name in names):
+        self._codes: dict[LabelKey, int] = {
+            label_key(name): code for code, name in enumerate(names)
+        }
+        if accept_indices and not any(name.lstrip("+-.")[:1].isdecimal() for name in names):
             self._codes |= {code: code for code in range(len(names))}
 
     def __repr__(self) -> str:
@@ -43,38 +47,53 @@ class LabelEncoder:
 
     @property
     def listed(self) -> str:
-        """The classes for an error's text."""
+        """The class names, abbreviated for an error message."""
         names = self.names
         return ", ".join(names) if len(names) <= 5 else f"{names[0]} to {names[-1]}"
 
-    def find(self, key: Key) -> int | None:
-        """Return a class's number, None if there is no such class."""
+    def find(self, key: LabelKey) -> int | None:
+        """Return the class index of a label, or None if the label is unknown."""
         return self._codes.get(key)
 
 
-def number_classes(found: Collection[Key], what: str, classes: int | None) -> LabelEncoder:
-    """Number the classes of training labels in order: numbers first, then text.
+def fit_label_encoder(
+    labels: Collection[LabelKey], location: str, classes: int | None
+) -> LabelEncoder:
+    """Assign class indices to the training labels in sorted order, integers before strings.
 
-    ``classes`` is data.classes: if it is given, whole numbers are the classes' own numbers. Raises
-    DataError, in which ``what`` names the labels, if these are no classes to tell apart.
+    Args:
+        labels: The labels that occur in the training data.
+        location: The file and the column or array, for error messages.
+        classes: `data.classes`. If set and all labels are integers, each label is its own index.
+
+    Raises:
+        DataError: There are too many or too few classes, or a name is not valid Unicode.
     """
-    keys = sorted(set(found), key=lambda key: (isinstance(key, str), key))
+    keys = sorted(set(labels), key=lambda key: (isinstance(key, str), key))
     if classes is not None and all(isinstance(key, int) for key in keys):
         keys = list(range(classes))
     elif classes is not None and len(keys) > classes:
-        raise DataError(f"{what} has {len(keys)} distinct values, data.classes says {classes}")
-    elif classes is None and len(keys) > MAX_COUNTED:
         raise DataError(
-            f"{what} has {len(keys)} distinct values: give data.classes if these are classes, or set "
-            'data.task = "regression"'
+            f"{location} has {len(keys)} distinct values, but data.classes is {classes}: increase "
+            "data.classes"
+        )
+    elif classes is None and len(keys) > MAX_INFERRED_CLASSES:
+        raise DataError(
+            f"{location} has {len(keys)} distinct values: set data.classes if they are classes, or "
+            'set data.task = "regression"'
         )
     elif classes is None and len(keys) < 2:
-        raise DataError(f"{what} is {keys[0]!r} in every row: are these the labels?")
+        raise DataError(
+            f"{location} is {keys[0]!r} in every row, but classification needs at least 2 classes: "
+            "check that it contains the labels"
+        )
     names = [str(key) for key in keys]
     for name in names:
         try:
             name.encode()
-        except UnicodeEncodeError:  # a folder may be called so, but a model could not be written
-            raise DataError(f"{what}: the class {name!r} is no valid text: rename it") from None
+        except UnicodeEncodeError:  # possible in a directory name, but a model file cannot store it
+            raise DataError(
+                f"{location}: class name {name!r} is not valid Unicode: rename it"
+            ) from None
     names += [f"class {number}" for number in range(len(names), classes or 0)]
     return LabelEncoder(names)

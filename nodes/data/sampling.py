@@ -1,7 +1,7 @@
-"""The order in which examples are trained, and those that are held out.
+"""Deterministic shuffling and train/test splitting.
 
-Orders are made of Philox4x32-10's words alone, never by a library's shuffle: they are the same on every
-machine and with every version of numpy.
+All randomness comes from Philox4x32-10 (Salmon et al. 2011) rather than a library's shuffle, so
+results are identical on every machine and numpy version.
 """
 
 from __future__ import annotations
@@ -11,43 +11,52 @@ import numpy.typing as npt
 
 from paramserver_kernels.engine.philox import counters, philox4x32
 
-# Upper halves of the 128-bit counter, so that no two uses of one seed share words.
-EPOCHS = 1
-SPLIT = 2
+# Stream ids: the top word of the 128-bit counter, so that the streams of one seed never overlap.
+EPOCH_STREAM = 1
+TEST_SPLIT_STREAM = 2
 WEIGHTS_STREAM = 3
-VALIDATION = 4
+VALIDATION_SPLIT_STREAM = 4
 _MASK = 0xFFFFFFFF
 
 
-def random_words(seed: int, use: int, index: int, count: int) -> npt.NDArray[np.uint32]:
-    """Return ``count`` random 32-bit words of one use and index of a seed.
+def random_words(seed: int, stream: int, index: int, count: int) -> npt.NDArray[np.uint32]:
+    """Return ``count`` random 32-bit words.
 
-    Streams are 2³² blocks of four words apart: the counter is (block, index, use), low word first.
+    The Philox counter is (block, index, stream), low word first, so each (stream, index) pair has
+    its own 2³² blocks of four words.
+
+    Args:
+        seed: The Philox key; the low 64 bits are used.
+        stream: One of the `*_STREAM` ids.
+        index: The substream, such as an epoch or a layer.
+        count: The number of words.
     """
     key = (seed & _MASK, seed >> 32 & _MASK)
-    first = (use << 96) | ((index & 0xFFFFFFFFFFFFFFFF) << 32)
+    first = (stream << 96) | ((index & 0xFFFFFFFFFFFFFFFF) << 32)
     blocks = counters(first, -(-count // 4))
     return philox4x32(blocks, key).reshape(-1)[:count]
 
 
 def permutation(seed: int, epoch: int, n: int) -> npt.NDArray[np.int64]:
-    """Return the order in which an epoch trains its ``n`` examples, by seed and epoch alone."""
-    return _shuffle(seed, EPOCHS, epoch, n)
+    """Return an epoch's permutation of ``range(n)``, which depends only on seed and epoch."""
+    return _shuffle(seed, EPOCH_STREAM, epoch, n)
 
 
-def draws(seed: int, epoch: int, n: int, places: int) -> npt.NDArray[np.int64]:
-    """Draw ``n`` of so many places for an epoch, each from all of them, by seed and epoch alone."""
-    return (_keys(seed, EPOCHS, epoch, n) % np.uint64(places)).astype(np.int64)
+def sample_with_replacement(
+    seed: int, epoch: int, n: int, population: int
+) -> npt.NDArray[np.int64]:
+    """Sample ``n`` indices from ``range(population)``; they depend only on seed and epoch."""
+    return (_keys(seed, EPOCH_STREAM, epoch, n) % np.uint64(population)).astype(np.int64)
 
 
-def _shuffle(seed: int, use: int, index: int, n: int) -> npt.NDArray[np.int64]:
-    # 64-bit keys hardly ever tie, and the sort is stable if they do.
-    keys = _keys(seed, use, index, n)
+def _shuffle(seed: int, stream: int, index: int, n: int) -> npt.NDArray[np.int64]:
+    # 64-bit keys almost never tie, and the stable sort keeps ties deterministic.
+    keys = _keys(seed, stream, index, n)
     return np.argsort(keys, kind="stable").astype(np.int64, copy=False)
 
 
-def _keys(seed: int, use: int, index: int, n: int) -> npt.NDArray[np.uint64]:
-    pairs = random_words(seed, use, index, 2 * n).astype(np.uint64)
+def _keys(seed: int, stream: int, index: int, n: int) -> npt.NDArray[np.uint64]:
+    pairs = random_words(seed, stream, index, 2 * n).astype(np.uint64)
     return (pairs[0::2] << np.uint64(32)) | pairs[1::2]
 
 
@@ -55,14 +64,20 @@ def hold_out(
     labels: npt.NDArray[np.integer] | None,
     n: int,
     fraction: float,
-    use: int = SPLIT,
+    stream: int = TEST_SPLIT_STREAM,
     seed: int = 0,
 ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Split ``n`` rows into those to train on and those held out, both ascending.
+    """Split ``n`` rows into a training set and a held-out set.
 
-    With labels the split is stratified: each class gives its share, and keeps one row at least to train
-    on. It does not depend on the seed of a run, so that runs are compared on the same rows, but on one
-    of its own; ``use`` tells splits apart.
+    Args:
+        labels: Class indices [n] to stratify by, or None. Each class keeps at least one training row.
+        n: The number of rows.
+        fraction: The fraction to hold out.
+        stream: Makes the test and validation splits independent.
+        seed: `data.split_seed`. It is not the run's seed, so that runs are compared on the same rows.
+
+    Returns:
+        The training row indices and the held-out row indices, both ascending.
     """
     if labels is None:
         groups = [np.arange(n, dtype=np.int64)]
@@ -70,7 +85,7 @@ def hold_out(
         groups = [np.flatnonzero(labels == label) for label in sorted(set(labels.tolist()))]
     counts = [min(round(len(rows) * fraction), max(len(rows) - 1, 0)) for rows in groups]
     held = [
-        rows[_shuffle(seed, use, index, len(rows))[:count]]
+        rows[_shuffle(seed, stream, index, len(rows))[:count]]
         for index, (rows, count) in enumerate(zip(groups, counts, strict=True))
     ]
     out = np.sort(np.concatenate(held)) if held else np.empty(0, np.int64)

@@ -1,4 +1,4 @@
-"""What a trained model has to know of its training data."""
+"""The description of the training data that is stored with a model."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from nodes.data.transforms.target import TargetScale
 
 @dataclass(frozen=True)
 class InputColumn:
-    """A column of the table that a model was trained on.
+    """A feature column of the table that a model was trained on.
 
-    It is one feature, or one for each of its ``categories``: 1 for the row's own, 0 for the others.
-    ``name`` is empty if the file did not name its columns.
+    Attributes:
+        name: The column name; empty if the file had no header.
+        categories: The one-hot encoded categories in feature order, or None for a numeric column.
     """
 
     name: str
@@ -23,15 +24,17 @@ class InputColumn:
 
     @property
     def width(self) -> int:
-        """How many features the column makes."""
+        """The number of features that the column is encoded as."""
         return 1 if self.categories is None else len(self.categories)
 
 
 @dataclass(frozen=True)
 class TableLayout:
-    """Where a model's columns stood in the table that it was trained on, its label's not counted.
+    """The positions of the feature columns in the training table, not counting the label column.
 
-    ``indices`` has the index of each column, and ``width`` is how many the table had.
+    Attributes:
+        indices: The index of each feature column.
+        width: The number of columns, including dropped ones.
     """
 
     indices: tuple[int, ...]
@@ -40,16 +43,21 @@ class TableLayout:
 
 @dataclass(frozen=True)
 class Schema:
-    """How examples are shaped and prepared, and what is predicted.
+    """The shape and preprocessing of a model's inputs, and the meaning of its outputs.
 
-    ``shape`` is one example's shape before it was made flat, ``outputs`` the number of classes or
-    of targets, ``class_names`` what the classes are called, empty if they are numbers from 0.
-    ``columns`` are those that the features were made of if the data was a table, and ``label`` the
-    name of the label's, if it had one. ``layout`` finds them in a file without names; the models of
-    earlier versions have none. An example of a classification has ``positions`` answers: one, or in a
-    text one for each of its characters.
-    ``target`` is the scale that a regression is trained on, None: the target's own. ``text_labels`` is
-    True if the labels were an array of texts, which may be those of numbers.
+    Attributes:
+        task: Classification or regression.
+        shape: The shape of one example before flattening.
+        outputs: The number of classes or regression targets.
+        class_names: The class names; empty if the classes are integers from 0.
+        transform: The feature preprocessing.
+        columns: The feature columns, if the data was a table.
+        label: The name of the label column, if the table had a header.
+        layout: Locates `columns` in a file without a header.
+        target: The standardization of the regression targets, or None if they are unscaled.
+        positions: The number of labels per example: 1, or the sequence length for text.
+        text_labels: True if the labels were an array of strings, so that "1" is predicted as a
+            string.
     """
 
     task: Task
@@ -62,16 +70,16 @@ class Schema:
     layout: TableLayout | None = field(default=None, compare=False)
     target: TargetScale | None = None
     positions: int = 1
-    text_labels: bool = field(default=False, compare=False)  # earlier models do not say it
+    text_labels: bool = field(default=False, compare=False)
 
     @property
     def features(self) -> int:
-        """The number of features of an example."""
+        """The number of features per example."""
         return math.prod(self.shape)
 
     @property
     def labels(self) -> tuple[str, ...]:
-        """The classes' names in order, numbers if they have no names; empty in a regression."""
+        """The class names in index order, "0", "1", … by default; empty in a regression."""
         if self.task == "regression":
             return ()
         return self.class_names or tuple(str(number) for number in range(self.outputs))

@@ -1,4 +1,4 @@
-"""Types of arrays of data."""
+"""Array types for features and labels."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ Labels = npt.NDArray[np.int32] | npt.NDArray[np.float32]
 
 
 class RawFeatures(Protocol):
-    """Features [rows, features] as data have them: an array, or what makes one when it is asked.
+    """Unpreprocessed features [rows, features]: an array, or a lazy array-like object.
 
-    ``x[rows]`` is the same of some rows; ``numpy.asarray`` makes an array of it.
+    ``x[rows]`` selects rows, and ``numpy.asarray(x)`` materializes the array.
     """
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Rows and features."""
+        """The shape (rows, features)."""
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """The type of the array's numbers."""
+        """The element type."""
 
     def __len__(self) -> int: ...
 

@@ -1,1 +1,1 @@
-"""Prediction with a trained model, and its metrics."""
+"""Prediction, text generation and evaluation metrics for trained models."""

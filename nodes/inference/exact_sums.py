@@ -1,4 +1,4 @@
-"""Sums of float64 numbers without rounding: the same for every order, and every split into parts."""
+"""Exact float64 summation in fixed point, so that sums do not depend on order or partitioning."""
 
 from __future__ import annotations
 
@@ -7,37 +7,37 @@ import numpy as np
 from paramserver.base.arrays import Doubles
 
 FRACTION_BITS = 1126
-"""Binary places of an exact sum: a sum is a whole number of 2**-PLACES, and every float64 is one."""
-_DIGITS = 53
-_HALF = 2.0**27 + 1.0
+"""An exact sum is an integer multiple of 2**-FRACTION_BITS, which can represent any float64."""
+_MANTISSA_BITS = 53
+_DEKKER_SPLITTER = 2.0**27 + 1.0
 
 
 def exact_sum(values: Doubles) -> int:
-    """Return the sum of finite numbers, in units of 2**-PLACES."""
+    """Return the exact sum of finite values, in units of 2**-FRACTION_BITS."""
     mantissas, exponents = np.frexp(values)
-    whole = np.ldexp(mantissas, _DIGITS).astype(np.int64)
+    integers = np.ldexp(mantissas, _MANTISSA_BITS).astype(np.int64)
     total = 0
     for exponent in np.unique(exponents).tolist():
-        some = whole[exponents == exponent]
-        # By halves: 2**31 whole ones would not fit into 64 bits.
-        part = (int((some >> 32).sum()) << 32) + int((some & 0xFFFFFFFF).sum())
-        total += part << (exponent + FRACTION_BITS - _DIGITS)
+        group = integers[exponents == exponent]
+        # Sum the high and low 32 bits separately, so that 2**31 values cannot overflow int64.
+        partial = (int((group >> 32).sum()) << 32) + int((group & 0xFFFFFFFF).sum())
+        total += partial << (exponent + FRACTION_BITS - _MANTISSA_BITS)
     return total
 
 
-def exact_squares(values: Doubles) -> int:
-    """Return the sum of the squares of finite numbers below 1e150, in units of 2**-PLACES.
+def exact_sum_of_squares(values: Doubles) -> int:
+    """Return the exact sum of squares of finite values below 1e150, in units of 2**-FRACTION_BITS.
 
-    Each square is two numbers: the rounded one, and what rounding took (Dekker 1971).
+    Each square is split into its rounded value and its rounding error (Dekker 1971).
     """
     squares = values * values
-    high = values * _HALF
+    high = values * _DEKKER_SPLITTER
     high -= high - values
     low = values - high
-    rest = ((high * high - squares) + 2.0 * high * low) + low * low
-    return exact_sum(squares) + exact_sum(rest)
+    error = ((high * high - squares) + 2.0 * high * low) + low * low
+    return exact_sum(squares) + exact_sum(error)
 
 
 def mean(total: int, count: int) -> float:
-    """Return an exact sum over ``count`` numbers as their mean, rounded once."""
+    """Return the mean of ``count`` values from their exact sum, rounded once."""
     return total / (count << FRACTION_BITS)

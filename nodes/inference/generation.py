@@ -1,4 +1,4 @@
-"""Text from a model of characters: each next one is drawn by its probabilities."""
+"""Samples text from a character-level language model."""
 
 from __future__ import annotations
 
@@ -20,41 +20,51 @@ def generate(
     seed: int = 0,
     forward: Forward | None = None,
 ) -> Iterator[str]:
-    """Yield ``length`` characters that follow ``prompt``.
+    """Generate text one character at a time.
 
-    A ``temperature`` below 1 makes probable characters more probable, and 0 always takes the most
-    probable one. The model sees as many characters as in training, the last ones.
+    The model is conditioned on the last `data.context_length` characters.
+
+    Args:
+        trained: A model trained on text.
+        prompt: The text to continue; at least one character.
+        length: The number of characters to generate.
+        temperature: The softmax temperature. Lower is more deterministic; 0 is greedy decoding.
+        seed: The sampling seed.
+        forward: The forward pass to use; by default numpy on the host.
+
+    Yields:
+        Each generated character, not including the prompt.
 
     Raises:
-        ModelError: the model was not trained on text.
-        DataError: the prompt is empty, or has a character that the training text had not.
+        ModelError: The model was not trained on text.
+        DataError: The prompt is empty or has an out-of-vocabulary character.
     """
     schema = trained.schema
     context = schema.positions
     if context == 1 or schema.features != context:
-        raise ModelError(f"{trained.path}: was not trained on text, so it cannot write any")
+        raise ModelError(f"{trained.path}: cannot generate text: the model was not trained on text")
     codes = {character: code for code, character in enumerate(schema.class_names)}
     unknown = sorted(set(prompt) - codes.keys())
     if unknown or not prompt:
         raise DataError(
-            f"the prompt has {unknown[0]!r}, which the training text had not"
+            f"the prompt contains {unknown[0]!r}, which is not in the training vocabulary"
             if unknown
-            else "the prompt is empty: give at least one character"
+            else "the prompt is empty: pass at least one character"
         )
-    seen = [codes[character] for character in prompt]
+    tokens = [codes[character] for character in prompt]
     rng = np.random.default_rng(seed)
     for _ in range(length):
-        window = seen[-context:]
+        window = tokens[-context:]
         x = np.zeros((1, context), np.float32)
         x[0, : len(window)] = window
-        # What follows the window's end has no influence: the model sees no later characters.
-        scores = trained.run_preprocessed(x, forward).reshape(context, -1)[len(window) - 1]
-        seen.append(_draw(scores, temperature, rng))
-        yield schema.class_names[seen[-1]]
+        # The model is causal, so the padding after the window has no effect.
+        logits = trained.run_preprocessed(x, forward).reshape(context, -1)[len(window) - 1]
+        tokens.append(_sample(logits, temperature, rng))
+        yield schema.class_names[tokens[-1]]
 
 
-def _draw(scores: np.ndarray, temperature: float, rng: np.random.Generator) -> int:
+def _sample(logits: np.ndarray, temperature: float, rng: np.random.Generator) -> int:
     if temperature == 0:
-        return int(scores.argmax())
-    shares = np.exp((scores - scores.max()) / temperature)
-    return int(np.searchsorted(np.cumsum(shares), rng.random() * shares.sum(), side="right"))
+        return int(logits.argmax())
+    weights = np.exp((logits - logits.max()) / temperature)
+    return int(np.searchsorted(np.cumsum(weights), rng.random() * weights.sum(), side="right"))

@@ -1,7 +1,7 @@
-"""What a model's outputs for some rows add to its metrics.
+"""Mergeable metric state, for distributed evaluation.
 
-Tallies of parts make the tally of the whole, and the metrics are the same bits for every split of the
-rows: all of it is whole numbers, exact sums, and the outputs themselves in the order of the rows.
+Workers compute a state for their rows, and the states are merged. A state holds only integers,
+exact sums and the logits in row order, so the metrics are bit-identical for any partitioning.
 """
 
 from __future__ import annotations
@@ -17,38 +17,41 @@ from safetensors.numpy import load, save
 
 from nodes.data.schema import Schema
 from nodes.errors import DataError
-from nodes.inference.exact_sums import exact_squares, exact_sum
+from nodes.inference.exact_sums import exact_sum, exact_sum_of_squares
 from paramserver.base.arrays import Doubles, Floats
 
-TOP = 5
-"""The largest outputs among which the label's may be, for top-k accuracy."""
+TOP_K = 5
+"""The k of top-k accuracy."""
 MAX_SCORES = 1 << 22
-"""Outputs that are kept for ROC-AUC: rows times classes. Beyond it there is none."""
-AT_ONCE = 1 << 22
-"""Outputs that are counted at once."""
-WIDTH = 280
-"""Bytes of an exact sum of up to 2**31 numbers."""
+"""The most logits (rows times classes) stored for ROC AUC. Above this, ROC AUC is not computed."""
+CHUNK_SCORES = 1 << 22
+"""Logits processed at a time, to bound temporary memory."""
+EXACT_SUM_BYTES = 280
+"""The serialized size of an exact sum of up to 2**31 values."""
 
-Whole = npt.NDArray[np.int64]
+Int64Array = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True, eq=False)
 class MetricState:
-    """The sums over ``rows`` rows, from which `nodes.inference.metrics` makes its figures.
+    """The sufficient statistics from which `nodes.inference.metrics.compute_metrics` works.
 
-    In a classification ``sums`` are the exact sum of the losses, and how many labels are among the
-    `TOP` largest outputs. ``pairs`` are the true class times the number of classes plus the predicted
-    one, ascending, and ``counts`` how often each came. ``scores`` are the outputs [rows, classes] and
-    ``labels`` the true classes [rows], both without rows beyond `MAX_SCORES` outputs.
+    The four arrays are empty in a regression.
 
-    In a regression ``sums`` are four exact sums for each target: of the targets and of their squares,
-    of the errors' squares and of their absolute values. The others are empty.
+    Attributes:
+        rows: The number of rows accumulated.
+        sums: In a classification, the exact sum of the losses and the number of top-k hits. In a
+            regression, four exact sums per target: y, y², squared error and absolute error.
+        pairs: The nonzero cells of the confusion matrix as ``true * classes + predicted``, ascending.
+        counts: The number of rows in each of these cells.
+        scores: The logits [rows, classes] for ROC AUC; no rows if they would exceed `MAX_SCORES`.
+        labels: The true classes [rows] that go with ``scores``.
     """
 
     rows: int
     sums: tuple[int, ...]
-    pairs: Whole
-    counts: Whole
+    pairs: Int64Array
+    counts: Int64Array
     scores: Floats
     labels: npt.NDArray[np.int32]
 
@@ -59,63 +62,81 @@ class MetricState:
 def compute_state(
     schema: Schema,
     outputs: npt.NDArray[Any],
-    answers: npt.NDArray[Any],
+    targets: npt.NDArray[Any],
     examples: int | None = None,
 ) -> MetricState:
-    """Count a model's finite outputs [rows, outputs] with labels [rows] or targets [rows, outputs].
+    """Compute the metric state of one batch.
 
-    The outputs of a classification are those before softmax. If its examples have several positions,
-    each is a row. If these are a part, ``examples`` is how many the whole has.
+    Args:
+        schema: The model's schema.
+        outputs: Finite logits or regression outputs [rows, outputs]. For sequences, [rows,
+            positions * outputs]; each position then counts as a row.
+        targets: Class indices [rows] or [rows, positions], or regression targets [rows, outputs].
+        examples: The size of the whole evaluation set, if this batch is only a part of it. It
+            determines whether logits are stored for ROC AUC.
+
+    Returns:
+        The batch's state, for `merge_states` or `compute_metrics`.
     """
     if schema.task == "regression":
-        return merge_states([_targets(outputs.astype(np.float64), answers.astype(np.float64))])
-    whole = outputs.size if examples is None else examples * schema.positions * schema.outputs
-    outputs, answers = outputs.reshape(-1, schema.outputs), answers.reshape(-1)
-    step, keep = max(1, AT_ONCE // schema.outputs), whole <= MAX_SCORES
+        return merge_states(
+            [_regression_state(outputs.astype(np.float64), targets.astype(np.float64))]
+        )
+    total_scores = (
+        outputs.size if examples is None else examples * schema.positions * schema.outputs
+    )
+    outputs, targets = outputs.reshape(-1, schema.outputs), targets.reshape(-1)
+    step, keep_scores = max(1, CHUNK_SCORES // schema.outputs), total_scores <= MAX_SCORES
     return merge_states(
         [
-            _classes(outputs[start : start + step], answers[start : start + step], keep)
+            _classification_state(
+                outputs[start : start + step], targets[start : start + step], keep_scores
+            )
             for start in range(0, max(len(outputs), 1), step)
         ]
     )
 
 
-def merge_states(parts: Sequence[MetricState]) -> MetricState:
-    """Return the tally of all rows from those of parts, which are in the order of the rows."""
-    rows = sum(part.rows for part in parts)
-    pairs, places = np.unique(np.concatenate([part.pairs for part in parts]), return_inverse=True)
+def merge_states(states: Sequence[MetricState]) -> MetricState:
+    """Merge the states of one or more consecutive batches, given in row order."""
+    rows = sum(state.rows for state in states)
+    pairs, inverse = np.unique(
+        np.concatenate([state.pairs for state in states]), return_inverse=True
+    )
     counts = np.zeros(len(pairs), np.int64)
-    np.add.at(counts, places, np.concatenate([part.counts for part in parts]))
-    scores, labels = parts[0].scores[:0], parts[0].labels[:0]
-    kept = all(len(part.labels) == part.rows for part in parts)
-    if kept and rows * scores.shape[1] <= MAX_SCORES:
-        scores = np.concatenate([part.scores for part in parts])
-        labels = np.concatenate([part.labels for part in parts])
-    sums = tuple(map(sum, zip(*(part.sums for part in parts), strict=True)))
+    np.add.at(counts, inverse, np.concatenate([state.counts for state in states]))
+    scores, labels = states[0].scores[:0], states[0].labels[:0]
+    has_scores = all(len(state.labels) == state.rows for state in states)
+    if has_scores and rows * scores.shape[1] <= MAX_SCORES:
+        scores = np.concatenate([state.scores for state in states])
+        labels = np.concatenate([state.labels for state in states])
+    sums = tuple(map(sum, zip(*(state.sums for state in states), strict=True)))
     return MetricState(rows, sums, pairs, counts, scores, labels)
 
 
 def cross_entropy(outputs: npt.NDArray[Any], labels: npt.NDArray[Any]) -> Doubles:
-    """Return the cross-entropy of each row's outputs [rows, classes], before softmax."""
+    """Return the cross-entropy [rows] of logits [rows, classes] against class indices [rows]."""
     shifted = outputs - outputs.max(axis=1, keepdims=True)
     losses: Doubles = np.log(np.exp(shifted).sum(axis=1)) - shifted[np.arange(len(labels)), labels]
     return losses
 
 
-def _classes(outputs: npt.NDArray[Any], labels: npt.NDArray[Any], keep: bool) -> MetricState:
+def _classification_state(
+    outputs: npt.NDArray[Any], labels: npt.NDArray[Any], keep_scores: bool
+) -> MetricState:
     outputs = np.ascontiguousarray(outputs, np.float64)
     rows, classes = outputs.shape
-    own = outputs[np.arange(rows), labels][:, None]
-    # Of equal outputs the first one counts as the larger, as in argmax.
-    before = (outputs == own) & (np.arange(classes) < labels[:, None])
-    near = int((((outputs > own) | before).sum(axis=1) < TOP).sum())
+    true_logit = outputs[np.arange(rows), labels][:, None]
+    # Ties favor the lower class index, as in argmax.
+    tied_ahead = (outputs == true_logit) & (np.arange(classes) < labels[:, None])
+    top_k_hits = int((((outputs > true_logit) | tied_ahead).sum(axis=1) < TOP_K).sum())
     pairs, counts = np.unique(
         labels.astype(np.int64) * classes + outputs.argmax(axis=1), return_counts=True
     )
-    kept = rows if keep else 0
+    kept = rows if keep_scores else 0
     return MetricState(
         rows,
-        (exact_sum(cross_entropy(outputs, labels)), near),
+        (exact_sum(cross_entropy(outputs, labels)), top_k_hits),
         pairs,
         counts.astype(np.int64),
         outputs[:kept].astype(np.float32),
@@ -123,15 +144,15 @@ def _classes(outputs: npt.NDArray[Any], labels: npt.NDArray[Any], keep: bool) ->
     )
 
 
-def _targets(outputs: Doubles, targets: Doubles) -> MetricState:
+def _regression_state(outputs: Doubles, targets: Doubles) -> MetricState:
     errors = outputs - targets
     sums = [
-        one
+        total
         for target, error in zip(targets.T, errors.T, strict=True)
-        for one in (
+        for total in (
             exact_sum(target),
-            exact_squares(target),
-            exact_squares(error),
+            exact_sum_of_squares(target),
+            exact_sum_of_squares(error),
             exact_sum(np.abs(error)),
         )
     ]
@@ -141,12 +162,12 @@ def _targets(outputs: Doubles, targets: Doubles) -> MetricState:
 
 
 def serialize_state(state: MetricState) -> bytes:
-    """Return a tally as bytes, for `deserialize_state`."""
-    sums = b"".join(one.to_bytes(WIDTH, "little", signed=True) for one in state.sums)
+    """Serialize a state in the safetensors format; see `deserialize_state`."""
+    sums = b"".join(total.to_bytes(EXACT_SUM_BYTES, "little", signed=True) for total in state.sums)
     return save(
         {
             "rows": np.array([state.rows], np.int64),
-            "sums": np.frombuffer(sums, np.uint8).reshape(-1, WIDTH),
+            "sums": np.frombuffer(sums, np.uint8).reshape(-1, EXACT_SUM_BYTES),
             "pairs": state.pairs,
             "counts": state.counts,
             "scores": state.scores,
@@ -156,28 +177,28 @@ def serialize_state(state: MetricState) -> bytes:
 
 
 def deserialize_state(data: bytes, schema: Schema) -> MetricState:
-    """Read what `serialize_state` wrote of a model with this schema.
+    """Deserialize and validate a state received from a worker.
 
     Raises:
-        DataError: it is damaged, or of another model.
+        DataError: The bytes are corrupt, or the state does not match ``schema``.
     """
     try:
-        found = load(data)
-        rows, sums = int(found.pop("rows")[0]), found.pop("sums")
+        tensors = load(data)
+        rows, sums = int(tensors.pop("rows")[0]), tensors.pop("sums")
         state = MetricState(
             rows,
-            tuple(int.from_bytes(one.tobytes(), "little", signed=True) for one in sums),
-            **found,
+            tuple(int.from_bytes(total.tobytes(), "little", signed=True) for total in sums),
+            **tensors,
         )
-        fits = _fits(state, schema)
+        fits = _matches_schema(state, schema)
     except (SafetensorError, LookupError, TypeError, ValueError, AttributeError) as error:
-        raise DataError(f"a worker's metrics are damaged: {error!r}") from None
+        raise DataError(f"a worker's metrics are corrupt: {error!r}") from None
     if not fits:
-        raise DataError("a worker's metrics are of another model")
+        raise DataError("a worker's metrics do not match the model's outputs")
     return state
 
 
-def _fits(state: MetricState, schema: Schema) -> bool:
+def _matches_schema(state: MetricState, schema: Schema) -> bool:
     classes = schema.outputs if schema.task == "classification" else 0
     arrays = state.pairs, state.counts, state.labels
     kinds = [array.dtype.str for array in (*arrays, state.scores)]

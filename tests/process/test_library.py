@@ -95,7 +95,7 @@ def test_a_program_trains_in_its_loop_and_with_its_data(tmp_path: Path) -> None:
     assert bogus[0] == "ConfigurationError"
     assert bogus[1].startswith("paramserver.train: no argument bogus")
     assert device[0] == "NotReady"
-    assert data == ["DataError", "data: array 'y' is [5], but there are 300 rows of features"]
+    assert data == ["DataError", "data: array 'y' has shape [5], but the features have 300 rows"]
     assert output[0] == "UserError"
     assert len(list((tmp_path / "runs").iterdir())) == 2, "what was refused leaves no folder"
 

@@ -90,8 +90,8 @@ def test_evaluation_gives_what_the_run_did(
     ("arguments", "says"),
     [
         (["predict", "rows.csv", "MODEL"], "the model comes first, as in `paramserver predict "),
-        (["evaluate", "rows.csv"], "rows.csv: data, not a model: give the folder of a run"),
-        (["predict", "MODEL", "rows.csv"], "rows.csv: has 3 columns, but the model takes 64"),
+        (["evaluate", "rows.csv"], "rows.csv: this is a data file, not a model: pass a run"),
+        (["predict", "MODEL", "rows.csv"], "rows.csv: has 3 columns, but the model expects 64"),
         (["predict", "MODEL", "rows.csv", "-o", "x.txt"], "must end in .csv or .npy"),
         (["evaluate", "OTHER"], "changed since training"),
     ],

@@ -39,7 +39,7 @@ def test_a_csv_trains_without_a_recipe_and_predicts_on_later_files(tmp_path: Pat
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["accuracy"] > 0.9
     assert "classification of column 'kind'" in done.stderr
-    assert done.stderr.count("texts are categories: 'colour' (3)") == 1
+    assert done.stderr.count("one-hot encoding 'colour' (3)") == 1
 
     checked = run("nodes", "config", "show", "run/recipe.toml", cwd=tmp_path)
     assert checked.returncode == 0, checked.stderr
@@ -56,6 +56,6 @@ def test_a_csv_trains_without_a_recipe_and_predicts_on_later_files(tmp_path: Pat
     done = run("nodes", "predict", "run", "less.csv", cwd=tmp_path)
     assert done.returncode == 2
     assert (
-        "less.csv: no column 'width', which the model was trained on: it has 'colour'"
+        "less.csv: missing columns that the model was trained on: 'width' (found 'colour'"
         in done.stderr
     )

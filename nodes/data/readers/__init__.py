@@ -1,1 +1,1 @@
-"""Readers of data, one file a format."""
+"""Data readers, one module per file format."""

@@ -1,4 +1,4 @@
-"""Data that a program holds in memory, as a file that every peer on this machine can read."""
+"""Writes in-memory data to an .npz file, so that every peer on this machine can load it."""
 
 from __future__ import annotations
 
@@ -10,102 +10,111 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.dataset import PIXEL, Dataset
+from nodes.data.dataset import PIXEL_SCALE, Dataset
 from nodes.data.transforms.scaling import Transform
 from nodes.errors import DataError
 from paramserver.errors import NotReady, UserError
 
 ARRAYS_FILE = "data.npz"
-NAMES = ("x", "y", "x_test", "y_test")
+ARRAY_NAMES = ("x", "y", "x_test", "y_test")
 
 InMemoryData = Dataset | Sequence[Any]
-"""A data set, or arrays: (x, y) or (x, y, x_test, y_test), as an .npz file would hold them."""
+"""A `Dataset`, or the arrays (x, y) or (x, y, x_test, y_test)."""
 
 
 def write_arrays(data: InMemoryData, path: Path) -> dict[str, object]:
-    """Write ``data`` as the .npz file ``path``; return the recipe's values for it, by dotted key.
+    """Write in-memory data to a new .npz file.
 
-    A data set's rows are written as a network takes them, so that no reader prepares them again.
+    A `Dataset` is written already preprocessed, and the returned keys disable further preprocessing.
+
+    Args:
+        data: The dataset or arrays.
+        path: The file to create.
+
+    Returns:
+        The recipe values that load the file, by dotted key.
 
     Raises:
-        DataError: these are no arrays of numbers.
-        UserError: there is such a file already.
-        NotReady: the disk is full, or the folder cannot be written to.
+        DataError: ``data`` is a text dataset, or is not arrays of numbers or strings.
+        UserError: The file already exists.
+        NotReady: The disk is full, or the directory is not writable.
     """
     keys: dict[str, object] = {"data.source": "npz", "data.path": str(path)}
     if isinstance(data, Dataset):
         if data.schema.positions > 1:
-            raise DataError("data: a text is read from its file: give data.path, not the Dataset")
-        arrays = _of_dataset(data)
+            raise DataError("data: a text Dataset cannot be passed in memory: set data.path")
+        arrays = _dataset_arrays(data)
         keys["data.task"], keys["data.standardize"] = data.task, False
         keys["data.rescale_pixels"] = arrays["x"].dtype == np.uint8
         keys["data.standardize_target"] = False
         if data.task == "classification":
             keys["data.classes"] = data.outputs
         if not len(data.test_x):
-            keys["data.test"] = 0.0  # by default some would be held out
+            keys["data.test"] = 0.0  # the default would hold out a test split
     else:
-        arrays = _checked(data)
+        arrays = _validate_arrays(data)
     try:
         with path.open("xb") as file:
             np.savez(file, **arrays)  # type: ignore[arg-type]
     except FileExistsError:
-        raise UserError(f"{path} is there already: give the run another folder") from None
+        raise UserError(f"{path} already exists: use another run directory") from None
     except OSError as error:
         path.unlink(missing_ok=True)
-        raise NotReady(f"cannot write {path}: {error.strerror}: free some space there") from error
-    except BaseException:  # as by Ctrl-C
+        raise NotReady(
+            f"cannot write {path}: {error.strerror}: check the free space and permissions"
+        ) from error
+    except BaseException:  # such as KeyboardInterrupt
         path.unlink(missing_ok=True)
         raise
     return keys
 
 
-def _checked(data: Sequence[Any]) -> dict[str, npt.NDArray[Any]]:
+def _validate_arrays(data: Sequence[Any]) -> dict[str, npt.NDArray[Any]]:
     if not isinstance(data, list | tuple) or len(data) not in (2, 4):
         raise DataError(
-            "data: give (x, y), (x, y, x_test, y_test) or a Dataset, "
+            "data: expected (x, y), (x, y, x_test, y_test) or a Dataset, "
             f"not {type(data).__name__}"
             + (f" of {len(data)}" if isinstance(data, list | tuple) else "")
         )
     arrays = {}
-    for name, given in zip(NAMES, data, strict=False):
+    for name, given in zip(ARRAY_NAMES, data, strict=False):
         try:
-            array = unboxed(np.asarray(given))
+            array = infer_objects(np.asarray(given))
         except (TypeError, ValueError) as error:
-            raise DataError(f"data: {name} is no array: {error}") from error
+            raise DataError(f"data: cannot convert {name} to an array: {error}") from error
         if array.dtype.kind not in "buifUS":
-            raise DataError(f"data: {name} holds {array.dtype}, neither numbers nor texts")
+            raise DataError(f"data: {name} has dtype {array.dtype}, expected numbers or strings")
         arrays[name] = array
     return arrays
 
 
-def unboxed(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Return an array of objects as one of numbers or of texts, if it holds nothing else.
+def infer_objects(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Convert an object array to a numeric or string array if its elements allow it.
 
-    pandas makes objects of texts, and of columns whose types differ, such as float64 and bool.
+    pandas produces object arrays for strings and for mixed column dtypes, such as float64 and bool.
     """
-    if array.dtype.kind in "OT" and all(isinstance(one, str) for one in array.flat):
+    if array.dtype.kind in "OT" and all(isinstance(value, str) for value in array.flat):
         return array.astype(str)
-    if array.dtype.kind == "O" and all(isinstance(one, Real | np.bool_) for one in array.flat):
+    if array.dtype.kind == "O" and all(isinstance(value, Real | np.bool_) for value in array.flat):
         return np.array(array.tolist())
     return array
 
 
-def _of_dataset(data: Dataset) -> dict[str, npt.NDArray[Any]]:
-    parts = {
+def _dataset_arrays(data: Dataset) -> dict[str, npt.NDArray[Any]]:
+    splits = {
         "": (data.train_x, data.train_y),
         "_test": (data.test_x, data.test_y),
         "_validation": (data.validation_x, data.validation_y),
     }
     arrays: dict[str, npt.NDArray[Any]] = {}
-    for part, (x, y) in parts.items():
-        if len(x) or not part:
-            arrays[f"x{part}"], arrays[f"y{part}"] = _rows(data, x), y
+    for suffix, (x, y) in splits.items():
+        if len(x) or not suffix:
+            arrays[f"x{suffix}"], arrays[f"y{suffix}"] = _export_features(data, x), y
     return arrays
 
 
-def _rows(data: Dataset, x: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Return features in their own shape; pixels that a reader prepares the same way stay so."""
-    if x.dtype == np.uint8 and data.transform != Transform(scale=PIXEL):
+def _export_features(data: Dataset, x: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Return preprocessed features [rows, *shape]; 8-bit pixels stay raw, as loading rescales them."""
+    if x.dtype == np.uint8 and data.transform != Transform(scale=PIXEL_SCALE):
         x = data.transform.apply(x)
     return x.reshape(len(x), *data.shape)

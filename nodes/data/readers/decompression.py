@@ -1,12 +1,12 @@
-"""How far packed data may grow, so that a small file cannot fill a machine's memory."""
+"""A limit on decompressed size, as protection against decompression bombs."""
 
 from __future__ import annotations
 
-BEST_RATIO = 100
-ALWAYS = 64 << 20
-"""Bytes to which anything may grow: labels in order shrink to almost nothing."""
+MAX_COMPRESSION_RATIO = 100
+MIN_SIZE_LIMIT = 64 << 20
+"""Bytes allowed at any compression ratio, because sorted labels compress extremely well."""
 
 
-def most_unpacked(packed: int) -> int:
-    """Return the most bytes that ``packed`` ones may grow to; large real data shrink less."""
-    return max(packed * BEST_RATIO, ALWAYS)
+def max_decompressed_size(compressed_size: int) -> int:
+    """Return the most bytes that ``compressed_size`` bytes may decompress to."""
+    return max(compressed_size * MAX_COMPRESSION_RATIO, MIN_SIZE_LIMIT)

@@ -1,4 +1,4 @@
-"""Fetch a file over HTTP, and give up a server that falls silent."""
+"""HTTP download with an idle timeout."""
 
 from __future__ import annotations
 
@@ -14,31 +14,36 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 
 from nodes.errors import DataError
 
-PIECE = 1 << 16
-"""Bytes written at once."""
+CHUNK_BYTES = 1 << 16
+"""Bytes per write."""
 
 
-def retrieve(url: str, host: str, target: Path, patience: float) -> None:
-    """Download ``url`` into the file ``target``; ``host`` names the server in errors.
+def download_file(url: str, host: str, target: Path, idle_timeout: float) -> None:
+    """Download ``url`` to ``target``. A failed download leaves a partial file.
 
-    A failed download leaves part of the file there. The download has a thread and an event loop of
-    its own, because name resolution has no timeout.
+    The download runs on its own thread and event loop, because DNS resolution has no timeout.
+
+    Args:
+        url: The URL to fetch.
+        host: The server's name, for error messages.
+        target: The file to write.
+        idle_timeout: Seconds without receiving a byte after which the download fails.
 
     Raises:
-        DataError: the server cannot be reached, refuses, or sends no byte for ``patience`` seconds.
-        OSError: the file cannot be written.
+        DataError: The server is unreachable, returns an HTTP error or times out.
+        OSError: The file cannot be written.
     """
-    heard = time.monotonic()
+    last_progress = time.monotonic()
     done = threading.Event()
     failures: list[Exception] = []
 
-    def hear() -> None:
-        nonlocal heard
-        heard = time.monotonic()
+    def on_progress() -> None:
+        nonlocal last_progress
+        last_progress = time.monotonic()
 
     def work() -> None:
         try:
-            asyncio.run(_fetch(url, target, patience, hear))
+            asyncio.run(_fetch(url, target, idle_timeout, on_progress))
         except Exception as error:
             failures.append(error)
         finally:
@@ -46,45 +51,47 @@ def retrieve(url: str, host: str, target: Path, patience: float) -> None:
 
     # A daemon, so that a hanging resolver does not keep the process alive.
     threading.Thread(target=work, name="download", daemon=True).start()
-    while not done.wait(min(0.1, patience)):
-        if time.monotonic() - heard > patience:
-            raise DataError(f"{host}: silent for {patience:g} s")
+    while not done.wait(min(0.1, idle_timeout)):
+        if time.monotonic() - last_progress > idle_timeout:
+            raise DataError(f"{host}: no data received for {idle_timeout:g} s")
     for error in failures:
         if isinstance(error, OSError) and not isinstance(error, aiohttp.ClientError | TimeoutError):
             raise error
         raise DataError(f"{host}: {_reason(error)}") from error
 
 
-async def _fetch(url: str, target: Path, patience: float, hear: Callable[[], None]) -> None:
-    """Stream the answer into the file, and call ``hear`` for each piece of it."""
-    limits = aiohttp.ClientTimeout(total=None, sock_connect=patience, sock_read=patience)
+async def _fetch(
+    url: str, target: Path, idle_timeout: float, on_progress: Callable[[], None]
+) -> None:
+    """Stream the response to ``target``, calling ``on_progress`` for each chunk."""
+    limits = aiohttp.ClientTimeout(total=None, sock_connect=idle_timeout, sock_read=idle_timeout)
     async with (
         aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(resolver=_OwnThreadResolver()),
+            connector=aiohttp.TCPConnector(resolver=_BlockingResolver()),
             timeout=limits,
             raise_for_status=True,
             trust_env=True,
         ) as session,
-        session.get(url) as answer,
+        session.get(url) as response,
     ):
-        hear()
+        on_progress()
         with target.open("wb") as file:
-            async for piece in answer.content.iter_chunked(PIECE):
-                hear()
-                file.write(piece)
+            async for chunk in response.content.iter_chunked(CHUNK_BYTES):
+                on_progress()
+                file.write(chunk)
 
 
-class _OwnThreadResolver(AbstractResolver):
-    """Resolves names on the download's own thread.
+class _BlockingResolver(AbstractResolver):
+    """Resolves host names with a blocking call on the download thread.
 
-    The event loop's own resolver uses threads that Python joins at its exit, however long they hang.
+    The default resolver uses executor threads, which Python joins at exit even if they hang.
     """
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
         flags = socket.AI_ADDRCONFIG
-        found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=flags)
+        addresses = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=flags)
         return [
             ResolveResult(
                 hostname=host,
@@ -94,23 +101,23 @@ class _OwnThreadResolver(AbstractResolver):
                 proto=protocol,
                 flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
             )
-            for kind, _, protocol, _, address in found
+            for kind, _, protocol, _, address in addresses
         ]
 
     async def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing: the resolver holds no resources."""
 
 
 def _reason(error: Exception) -> str:
-    """Say in a few words why a download failed."""
+    """Return a short description of a download error."""
     match error:
         case aiohttp.ClientResponseError():
-            return f"answered {error.status}"
+            return f"HTTP status {error.status}"
         case TimeoutError():
-            return "no answer in time"
+            return "timed out"
         case aiohttp.ClientConnectionError():
-            return "cannot be reached"
+            return "unreachable"
         case aiohttp.ClientPayloadError():
-            return "broke off in the middle of the file"
+            return "connection closed during the download"
         case _:
             return type(error).__name__

@@ -1,4 +1,4 @@
-"""Packages that some readers need, and only an extra of this package brings along."""
+"""Imports of the optional dependencies that some readers need."""
 
 from __future__ import annotations
 
@@ -8,16 +8,21 @@ from typing import Any
 from paramserver.errors import NotReady
 
 
-def need(module: str, what: str, extra: str) -> Any:
-    """Import ``module``, which reads ``what``.
+def import_optional(module: str, file_type: str, extra: str) -> Any:
+    """Import an optional dependency.
+
+    Args:
+        module: The module to import.
+        file_type: What it reads, such as "images", for the error message.
+        extra: The paramserver extra that installs it.
 
     Raises:
-        NotReady: it is not installed; the text says how to install it.
+        NotReady: The module is not installed. The message has the pip command.
     """
     try:
         return importlib.import_module(module)
     except ImportError:
         package = {"PIL": "Pillow"}.get(root := module.partition(".")[0], root)
         raise NotReady(
-            f'{package} reads {what}, and is not installed: pip install "paramserver[{extra}]"'
+            f'reading {file_type} requires {package}: pip install "paramserver[{extra}]"'
         ) from None

@@ -1,7 +1,8 @@
-"""Read IDX files, the format of MNIST, gzipped or not.
+"""Reads IDX files (the MNIST format), optionally gzipped.
 
-Source: Y. LeCun, "The MNIST database of handwritten digits": a magic number (two zero bytes, a
-type, the number of dimensions), big-endian 32-bit extents, then the elements.
+An IDX file has a magic number (two zero bytes, a type code, the number of dimensions), the
+dimensions as big-endian 32-bit integers, then the elements (Y. LeCun, "The MNIST database of
+handwritten digits").
 """
 
 from __future__ import annotations
@@ -9,88 +10,88 @@ from __future__ import annotations
 import gzip
 import math
 import struct
-import zlib
 from io import BufferedReader, BytesIO
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.readers.decompression import most_unpacked
+from nodes.data.error_messages import translate_file_errors
+from nodes.data.readers.decompression import max_decompressed_size
 from nodes.errors import DataError
 from paramserver.base.files import open_file, regular_file_size
 
-UNSIGNED_BYTES = 0x08
-LARGEST = 4 << 30
+UINT8_TYPE_CODE = 0x08
+MAX_BYTES = 4 << 30
 
 
 def read_idx(path: Path, dimensions: int) -> npt.NDArray[np.uint8]:
-    """Read a file of unsigned bytes with that many dimensions.
+    """Read a uint8 IDX file with ``dimensions`` dimensions.
 
-    The header is checked, and its size against the file's, before memory is taken. Raises
-    DataError, one line that names the file, also if it is truncated or longer than it says.
+    The header is checked against the file size before memory is allocated.
+
+    Raises:
+        DataError: The file is missing, of another type, truncated or longer than its header says.
     """
     gzipped = path.suffix == ".gz"
-    try:
+    with translate_file_errors(path):
         size = regular_file_size(path)
         with open_file(path) as raw, gzip.open(raw) if gzipped else raw as file:
-            return _read(file, path, dimensions, most_unpacked(size) if gzipped else size)
-    except FileNotFoundError:
-        raise DataError(f"{path}: no such file") from None
-    except EOFError:
-        raise DataError(f"{path}: truncated: its gzip stream ends too early") from None
-    except (gzip.BadGzipFile, zlib.error) as error:
-        raise DataError(f"{path}: damaged: {error}") from None
-    except OSError as error:
-        raise DataError(f"{path}: cannot be read: {error.strerror}") from None
+            return _read(file, path, dimensions, max_decompressed_size(size) if gzipped else size)
 
 
-def images_at(path: Path) -> Path:
-    """Return the file of images that a path names: itself, or the one in it if it is a folder.
+def find_images_file(path: Path) -> Path:
+    """Return ``path`` if it is not a directory, otherwise the IDX image file in it.
 
-    MNIST's own folder has two: its test images are taken.
+    If there are several, as in the MNIST directory, the test images (t10k) are preferred.
     """
     if not path.is_dir():
         return path
-    found = sorted(one for one in path.iterdir() if "images" in one.name and "idx3" in one.name)
-    found = [one for one in found if one.name.startswith("t10k")] or found
-    if not found:
-        raise DataError(f"{path}: no IDX file of images in it, such as t10k-images-idx3-ubyte")
-    if len({one.name.removesuffix(".gz") for one in found}) > 1:
-        raise DataError(f"{path}: several IDX files of images in it: name one")
-    return found[0]
+    files = sorted(
+        entry for entry in path.iterdir() if "images" in entry.name and "idx3" in entry.name
+    )
+    files = [entry for entry in files if entry.name.startswith("t10k")] or files
+    if not files:
+        raise DataError(f"{path}: contains no IDX image file, such as t10k-images-idx3-ubyte")
+    if len({entry.name.removesuffix(".gz") for entry in files}) > 1:
+        raise DataError(f"{path}: contains several IDX image files: pass the path of one")
+    return files[0]
 
 
-def labels_beside(images: Path) -> Path:
-    """Return the file of labels that belongs to a file of images by its name."""
+def find_labels_file(images: Path) -> Path:
+    """Return the IDX label file whose name matches that of an IDX image file."""
     name = images.name.removesuffix(".gz").replace("images", "labels").replace("idx3", "idx1")
     for path in (images.with_name(name), images.with_name(f"{name}.gz")):
         if path != images and path.is_file():
             return path
-    raise DataError(f"{images}: no labels beside it, in {name} or {name}.gz")
+    raise DataError(
+        f"{images}: label file not found: expected {name} or {name}.gz in the same directory"
+    )
 
 
 def _read(
-    file: BufferedReader | BytesIO | gzip.GzipFile, path: Path, dimensions: int, most: int
+    file: BufferedReader | BytesIO | gzip.GzipFile, path: Path, dimensions: int, max_size: int
 ) -> npt.NDArray[np.uint8]:
     length = 4 + 4 * dimensions
     header = file.read(length)
     if len(header) < length:
         raise DataError(f"{path}: truncated: {len(header)} bytes, shorter than its header")
     zeros, kind, count = struct.unpack(">HBB", header[:4])
-    if zeros or kind != UNSIGNED_BYTES or count != dimensions:
+    if zeros or kind != UINT8_TYPE_CODE or count != dimensions:
         raise DataError(
             f"{path}: not an IDX file of unsigned bytes with {dimensions} dimensions "
             f"(it starts with {header[:4].hex()})"
         )
     shape = struct.unpack(f">{dimensions}I", header[4:])
     total = math.prod(shape)
-    if total > LARGEST:
-        raise DataError(f"{path}: its header says {total} bytes, over {LARGEST >> 30} GiB")
-    if total + length > most:
-        hint = ": if it is whole, unpack it first" if path.suffix == ".gz" else ""
+    if total > MAX_BYTES:
         raise DataError(
-            f"{path}: truncated: its header says {total} bytes, more than it can hold{hint}"
+            f"{path}: header declares {total} bytes, above the {MAX_BYTES >> 30} GiB limit"
+        )
+    if total + length > max_size:
+        hint = ": if the file is complete, decompress it first" if path.suffix == ".gz" else ""
+        raise DataError(
+            f"{path}: truncated: header declares {total} bytes, more than the file can hold{hint}"
         )
     values = np.empty(total, np.uint8)
     filled, rest = 0, values.data
@@ -100,5 +101,5 @@ def _read(
             raise DataError(f"{path}: truncated: {filled} of {total} bytes")
         filled += got
     if file.read(1):
-        raise DataError(f"{path}: damaged: longer than the {total} bytes that its header says")
+        raise DataError(f"{path}: corrupt: longer than the {total} bytes that its header declares")
     return values.reshape(shape)

@@ -1,4 +1,4 @@
-"""Images in folders by class: photos/cat/1.jpg, photos/dog/1.jpg."""
+"""Reads image directories with one subdirectory per class: photos/cat/1.jpg, photos/dog/1.jpg."""
 
 from __future__ import annotations
 
@@ -11,255 +11,251 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.assemble import Examples, assemble, split
+from nodes.data.assemble import Examples, assemble
 from nodes.data.config import DataConfig
-from nodes.data.dataset import PIXEL, Dataset
-from nodes.data.label_encoding import LabelEncoder, key_of, number_classes
-from nodes.data.readers.extras import need
-from nodes.data.readers.npz import MAX_LISTED, PARTS, TEST, TRAIN, VALIDATION
+from nodes.data.dataset import PIXEL_SCALE, Dataset
+from nodes.data.error_messages import join_first
+from nodes.data.label_encoding import LabelEncoder, fit_label_encoder, label_key
+from nodes.data.readers.extras import import_optional
+from nodes.data.readers.npz import SPLIT_NAMES, TEST, TRAIN, VALIDATION
 from nodes.data.schema import Schema
 from nodes.errors import DataError
 from paramserver.base.files import open_file
 from paramserver.base.wording import echo, pluralize
 
 FORMATS = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM")
-"""What Pillow may read. Others start programs of the system, such as Ghostscript for EPS."""
+"""The formats that Pillow may open. Some others run external programs, such as Ghostscript for EPS."""
 _SUFFIX = re.compile(r"\.(jpe|jpe?g|jfif|png|bmp|gif|tiff?|webp|p[bgp]m)", re.IGNORECASE)
-GREYSCALE = ("1", "L", "LA", "La", "I;16", "I;16B", "I;16L", "I;16N")
-"""Pillow's names of the modes without colours."""
+GRAYSCALE_MODES = ("1", "L", "LA", "La", "I;16", "I;16B", "I;16L", "I;16N")
+"""Pillow's grayscale image modes."""
 MAX_PIXELS = 1 << 27
-"""Of one image: more than nearly all cameras have, and few enough to unpack."""
-LARGEST = 4 << 30
-"""Bytes that all images of a folder may take."""
+"""The pixel limit per image: above nearly all cameras, but small enough to decode safely."""
+MAX_TOTAL_BYTES = 4 << 30
+"""The limit on the total decoded size of a directory's images."""
 
 Mode = Literal["L", "RGB"]
 Size = tuple[int, int]
-"""Height and width."""
+"""An image's (height, width) in pixels."""
 
 
 def load_images(config: DataConfig) -> Dataset:
-    """Read the folders of ``data.path``, one a class.
+    """Load the image directory `data.path`, with one subdirectory per class.
 
-    If they are called train, test and val, these have the folders of the classes. Images become
-    [height, width] if all to train on are greyscale, else [3, height, width]. Raises DataError, one
-    line that names the file, if one is broken, or of another size and there is no ``data.image_size``.
+    The class directories may instead be inside train/, test/ and val/. Examples are [height, width]
+    if all training images are grayscale, otherwise [3, height, width].
+
+    Raises:
+        DataError: An image is corrupt, sizes differ and `data.image_size` is not set, or there are
+            fewer than two classes.
     """
     assert config.path is not None
-    folders = find_parts(config.path)
-    for part, path in ((TEST, config.test_path), (VALIDATION, config.validation_path)):
+    directories = find_splits(config.path)
+    for subset, path in ((TEST, config.test_path), (VALIDATION, config.validation_path)):
         if path is not None:
-            folders[part] = find_parts(path).get(part, path)
-    found = {part: images_by_class(folder) for part, folder in folders.items()}
-    classes = {name: key_of(name) for name, _ in found[TRAIN]}
+            directories[subset] = find_splits(path).get(subset, path)
+    images = {subset: images_by_class(directory) for subset, directory in directories.items()}
+    classes = {name: label_key(name) for name, _ in images[TRAIN]}
     if len(classes) < 2:
         raise DataError(
-            f"{folders[TRAIN]}: images of one class only, {next(iter(classes))!r}: each class has a "
-            "folder of its own"
+            f"{directories[TRAIN]}: found only one class, {next(iter(classes))!r}: put each class "
+            "in its own subdirectory"
         )
-    codes = number_classes(list(classes.values()), str(folders[TRAIN]), config.classes)
+    encoder = fit_label_encoder(list(classes.values()), str(directories[TRAIN]), config.classes)
     size: Size | None = config.image_size
     mode: Mode | None = None
     rows = {}
-    for part in sorted(found):  # the training rows first
-        files = [file for _, file in found[part]]
+    for subset in sorted(images):  # TRAIN sorts first and determines size and mode
+        files = [file for _, file in images[subset]]
         x = read_images(files, size, mode, resize=config.image_size is not None)
-        rows[part] = Examples(x.reshape(len(x), -1), class_numbers(found[part], codes))
-        if part == TRAIN:
+        rows[subset] = Examples(x.reshape(len(x), -1), encode_labels(images[subset], encoder))
+        if subset == TRAIN:
             shape = x.shape[1:]
             size, mode = shape[-2:], "L" if len(shape) == 2 else "RGB"
-    train = rows[TRAIN]
-    if TEST not in rows:
-        train, rows[TEST] = split(train, "classification", config.test, seed=config.split_seed)
+    splits, names = (rows[TRAIN], rows.get(TEST), rows.get(VALIDATION)), encoder.names
+    name, outputs = config.path.name, len(names)
     return assemble(
-        config.path.name,
-        "classification",
-        train,
-        rows[TEST],
-        outputs=len(codes.names),
-        shape=shape,
-        pixels=True,
-        standardize=config.standardize,
-        split_seed=config.split_seed,
-        class_names=codes.names,
-        validation=rows.get(VALIDATION, config.validation),
+        name, config, *splits, outputs=outputs, shape=shape, pixels=True, class_names=names
     )
 
 
-def find_parts(folder: Path) -> dict[str, Path]:
-    """Return the folders of training, test and validation images; the folder itself has the first."""
+def find_splits(directory: Path) -> dict[str, Path]:
+    """Return each split's directory; without train/ in it, ``directory`` is the training split."""
     try:
-        inside = [one for one in folder.iterdir() if one.is_dir() and not _hidden(one.name)]
+        subdirs = [p for p in directory.iterdir() if p.is_dir() and not _is_hidden(p.name)]
     except FileNotFoundError:
-        raise DataError(f"{folder}: no such folder") from None
+        raise DataError(f"{directory}: no such directory") from None
     except NotADirectoryError:
-        raise DataError(
-            f"{folder}: is no folder of images: give data.source to say what it is"
-        ) from None
+        raise DataError(f"{directory}: not a directory: set data.source to its format") from None
     except OSError as error:
-        raise DataError(f"{folder}: cannot be read: {error.strerror}") from None
-    parts = {PARTS.get(one.name.lower(), one.name): one for one in inside}
-    if TRAIN not in parts or not set(parts) <= set(PARTS.values()):
-        return {TRAIN: folder}
-    if len(parts) < len(inside):
-        names = ", ".join(sorted(one.name for one in inside))
-        raise DataError(f"{folder}: two of its folders mean the same part of the data: {names}")
-    return parts
+        raise DataError(f"{directory}: cannot be read: {error.strerror}") from None
+    splits = {SPLIT_NAMES.get(entry.name.lower(), entry.name): entry for entry in subdirs}
+    if TRAIN not in splits or not set(splits) <= set(SPLIT_NAMES.values()):
+        return {TRAIN: directory}
+    if len(splits) < len(subdirs):
+        names = ", ".join(sorted(entry.name for entry in subdirs))
+        raise DataError(f"{directory}: two subdirectories are the same split: keep one ({names})")
+    return splits
 
 
-def images_by_class(folder: Path) -> list[tuple[str, Path]]:
-    """Return each image with its class: the name of the folder in ``folder`` that has it.
+def images_by_class(directory: Path) -> list[tuple[str, Path]]:
+    """Return (class name, path) for each image; the class is its top-level subdirectory.
 
     Raises:
-        DataError: there is none.
+        DataError: No subdirectory contains an image.
     """
-    files = find_files(folder)
-    found = [
-        (file.relative_to(folder).parts[0], file)
+    files = find_files(directory)
+    images = [
+        (file.relative_to(directory).parts[0], file)
         for file in files
-        if file.parent != folder and _SUFFIX.fullmatch(file.suffix)
+        if file.parent != directory and _SUFFIX.fullmatch(file.suffix)
     ]
-    if not found:
+    if not images:
         raise DataError(
-            f"{folder}: no folders of images in it: each class has its own, as in "
-            f"{folder.name}/cat/1.jpg"
+            f"{directory}: no class subdirectories with images: put each class in its own "
+            f"subdirectory, such as {directory.name}/cat/1.jpg"
         )
-    if others := sorted(set(files) - {file for _, file in found}):
-        names = ", ".join(str(file.relative_to(folder)) for file in others[:MAX_LISTED])
+    if skipped := sorted(set(files) - {file for _, file in images}):
+        names = join_first([str(file.relative_to(directory)) for file in skipped])
         echo(
-            f"{folder}: {pluralize(len(others), 'file')} passed over, outside the classes' folders or no "
-            f"images by name: {names}{', …' if len(others) > MAX_LISTED else ''}"
+            f"{directory}: skipped {pluralize(len(skipped), 'file')} without an image suffix or "
+            f"outside the class subdirectories: {names}"
         )
-    return found
+    return images
 
 
-def find_files(folder: Path) -> list[Path]:
-    """Return all files below a folder in the order of their names, but for those that systems hide."""
+def find_files(directory: Path) -> list[Path]:
+    """Return all non-hidden files under a directory, recursively, sorted by path."""
     return [
         file
-        for file in sorted(folder.rglob("*"))
-        if not any(_hidden(part) for part in file.relative_to(folder).parts) and file.is_file()
+        for file in sorted(directory.rglob("*"))
+        if not any(map(_is_hidden, file.relative_to(directory).parts)) and file.is_file()
     ]
 
 
-def _hidden(name: str) -> bool:
+def _is_hidden(name: str) -> bool:
     return name.startswith((".", "__MACOSX"))
 
 
 def list_images(path: Path) -> list[Path]:
-    """Return the images that a path names: one, or all below a folder; else none."""
+    """Return the files with an image suffix under a directory, or ``path`` itself if it has one."""
     files = find_files(path) if path.is_dir() else [path]
     return [file for file in files if _SUFFIX.fullmatch(file.suffix)]
 
 
-def read_as_trained(files: Sequence[Path], schema: Schema) -> npt.NDArray[Any]:
-    """Read images [images, features] in the size and with the colours that a model takes.
+def read_images_for_model(files: Sequence[Path], schema: Schema) -> npt.NDArray[Any]:
+    """Read images as [images, features], converted to a model's size, channels and pixel range.
 
     Raises:
-        DataError: one is broken, or the model was not trained on images of 8 bits.
+        DataError: An image is corrupt, or the model was not trained on images.
     """
     *channels, height, width = (0, *schema.shape)[-3:]
     scale = schema.transform.scale
-    if (
-        schema.columns
-        or len(schema.shape) not in (2, 3)
-        or channels[0] not in (0, 1, 3)
-        or scale == 1.0
-    ):
+    is_image = len(schema.shape) in (2, 3) and channels[0] in (0, 1, 3)
+    if schema.columns or not is_image or scale == 1.0:
         raise DataError(
-            f"{files[0]}: the model was not trained on images like this: give it what it was trained on"
+            f"{files[0]}: the model was not trained on images: pass data in its training format"
         )
     mode: Mode = "RGB" if channels[0] == 3 else "L"
     x = read_images(files, (height, width), mode, resize=True).reshape(len(files), -1)
-    if scale != PIXEL:  # its pixels did not go to 255
-        return x * (PIXEL / scale)
+    if scale != PIXEL_SCALE:  # the training pixels had a maximum other than 255
+        return x * (PIXEL_SCALE / scale)
     return x
 
 
-def class_numbers(images: Sequence[tuple[str, Path]], codes: LabelEncoder) -> npt.NDArray[np.int32]:
-    """Return the class of each image by its number.
+def encode_labels(
+    images: Sequence[tuple[str, Path]], encoder: LabelEncoder
+) -> npt.NDArray[np.int32]:
+    """Return the class index of each (class name, path) pair.
 
     Raises:
-        DataError: a folder is none of the classes.
+        DataError: A directory name is not a known class.
     """
-    numbers = {name: codes.find(key_of(name)) for name, _ in images}
+    indices = {name: encoder.find(label_key(name)) for name, _ in images}
     for name, file in images:
-        if numbers[name] is None:
+        if indices[name] is None:
             raise DataError(
-                f"{file}: its folder {name!r} is none of the {len(codes.names)} classes "
-                f"({codes.listed})"
+                f"{file}: directory name {name!r} is not one of the {len(encoder.names)} classes "
+                f"({encoder.listed})"
             )
-    return np.array([numbers[name] for name, _ in images], np.int32)
+    return np.array([indices[name] for name, _ in images], np.int32)
 
 
 def read_images(
     files: Sequence[Path], size: Size | None, mode: Mode | None, *, resize: bool
 ) -> npt.NDArray[np.uint8]:
-    """Read images as [images, height, width], or if they have colours [images, 3, height, width].
+    """Decode images, applying their EXIF orientation and compositing transparency onto white.
 
-    They are turned as their camera says, and lie on white where they are transparent. ``size`` is the
-    first one's, and ``mode`` RGB if any has colours, unless given. Raises DataError, one line that
-    names the file, if one is broken, or is not ``size`` and not to be resized.
+    Args:
+        files: The image files.
+        size: The required (height, width); by default that of the first image.
+        mode: "L" (grayscale) or "RGB"; by default RGB if any image is in color.
+        resize: Resize images of another size instead of rejecting them.
+
+    Returns:
+        uint8 [images, height, width] for grayscale, or [images, 3, height, width] for RGB.
+
+    Raises:
+        DataError: An image is corrupt or has the wrong size, or the images are too large in total.
     """
-    found: list[npt.NDArray[np.uint8]] = []
+    images: list[npt.NDArray[np.uint8]] = []
     for file in files:
         image = _read(file, size if resize else None, mode)
         height, width = size = size or image.shape[:2]
         if image.shape[:2] != size:
             raise DataError(
-                f"{file}: is {image.shape[0]} pixels high and {image.shape[1]} wide, others are "
-                f"{height} and {width}: set data.image_size, such as [{height}, {width}], to resize all"
+                f"{file}: [height, width] is {list(image.shape[:2])}, but other images are "
+                f"[{height}, {width}]: set data.image_size to resize all images"
             )
-        if len(files) * image.nbytes > LARGEST:
+        if len(files) * image.nbytes > MAX_TOTAL_BYTES:
             raise DataError(
-                f"{pluralize(len(files), 'image')} of {height} by {width} pixels take over "
-                f"{LARGEST >> 30} GiB: set data.image_size to make them smaller"
+                f"{pluralize(len(files), 'image')} of {height}x{width} pixels exceed the "
+                f"{MAX_TOTAL_BYTES >> 30} GiB memory limit: set data.image_size to downscale them"
             )
-        found.append(image)
-    colours = any(image.ndim == 3 for image in found)
-    x = np.empty((len(found), *((3,) if colours else ()), *found[0].shape[:2]), np.uint8)
-    for row, image in enumerate(found):
+        images.append(image)
+    has_color = any(image.ndim == 3 for image in images)
+    x = np.empty((len(images), *((3,) if has_color else ()), *images[0].shape[:2]), np.uint8)
+    for row, image in enumerate(images):
         x[row] = np.moveaxis(image, -1, 0) if image.ndim == 3 else image
     return x
 
 
 def _read(file: Path, size: Size | None, mode: Mode | None) -> npt.NDArray[np.uint8]:
-    """Read one image as [height, width] or [height, width, 3], resized to ``size`` if it is given."""
-    pillow: Any = need("PIL.Image", "images", "images")
-    operations: Any = need("PIL.ImageOps", "images", "images")
+    """Decode one image as [height, width] or [height, width, 3], resized to ``size`` if given."""
+    pillow: Any = import_optional("PIL.Image", "images", "images")
+    operations: Any = import_optional("PIL.ImageOps", "images", "images")
     try:
         with open_file(file) as raw, warnings.catch_warnings():
-            warnings.filterwarnings("ignore", module="PIL")  # its own words on what it makes good
+            warnings.filterwarnings("ignore", module="PIL")  # about defects that it works around
             with pillow.open(raw, formats=FORMATS) as image:
                 if image.width * image.height > MAX_PIXELS:
                     raise DataError(
-                        f"{file}: {image.width:,} by {image.height:,} pixels are more than "
-                        f"{MAX_PIXELS:,}: make it smaller"
+                        f"{file}: {image.width}x{image.height} exceeds the limit of {MAX_PIXELS:,} "
+                        "pixels: downscale the image"
                     )
                 if size is not None:
-                    image.draft(None, (max(size), max(size)))  # a large JPEG is read in part
-                image = _plain(pillow, operations.exif_transpose(image), mode)
+                    image.draft(None, (max(size), max(size)))  # decode a JPEG at reduced scale
+                image = _to_8_bit(pillow, operations.exif_transpose(image), mode)
                 if size is not None:
                     image = image.resize(size[::-1], pillow.Resampling.BILINEAR)
                 return np.asarray(image)
     except DataError:
         raise
     except pillow.UnidentifiedImageError:
-        raise DataError(f"{file}: is no image, or too damaged to tell") from None
-    except Exception as error:  # Pillow's parsers raise whatever they meet in a damaged file
-        why = (isinstance(error, OSError) and error.strerror) or str(error) or type(error).__name__
-        raise DataError(f"{file}: cannot be read: {' '.join(why.split())}") from None
+        raise DataError(f"{file}: corrupt, or not a supported image format") from None
+    except Exception as error:  # Pillow raises arbitrary exception types on corrupt files
+        reason = (isinstance(error, OSError) and error.strerror) or str(error) or repr(error)
+        raise DataError(f"{file}: cannot be read: {' '.join(reason.split())}") from None
 
 
-def _plain(pillow: Any, image: Any, mode: Mode | None) -> Any:
-    """Return an image as 8-bit greyscale or RGB: as ``mode`` says, or as it is."""
+def _to_8_bit(pillow: Any, image: Any, mode: Mode | None) -> Any:
+    """Convert an image to 8-bit ``mode``; if that is None, to grayscale or RGB as the image is."""
     if image.mode in ("I", "F"):
-        raise ValueError("it has 32 bits a pixel: save it with 8 or 16")
+        raise ValueError("32-bit images are not supported: save it as 8-bit or 16-bit")
     if mode is None:
-        mode = "L" if image.mode in GREYSCALE else "RGB"
-    if image.mode.startswith("I;16"):  # Pillow would cut off what is over 255
+        mode = "L" if image.mode in GRAYSCALE_MODES else "RGB"
+    if image.mode.startswith("I;16"):  # Pillow's convert() would clip values above 255
         image = pillow.fromarray((np.asarray(image) >> 8).astype(np.uint8))
     if image.has_transparency_data:
-        image = pillow.alpha_composite(
-            pillow.new("RGBA", image.size, "white"), image.convert("RGBA")
-        )
+        white = pillow.new("RGBA", image.size, "white")
+        image = pillow.alpha_composite(white, image.convert("RGBA"))
     return image.convert(mode)

@@ -1,4 +1,4 @@
-"""A file of LIBSVM or SVMlight, rows of ``label index:value …``, as a table of named columns."""
+"""Reads a LIBSVM (SVMlight) file, with lines ``label index:value …``, as a dense `Table`."""
 
 from __future__ import annotations
 
@@ -15,17 +15,23 @@ from nodes.data.tables.table import NumericColumn, Table
 from nodes.errors import DataError
 
 LABEL = "label"
-LARGEST_INDEX = 1 << 16
-SHARE = 0.25
-"""The most of this machine's memory that a table may take: training makes another one of it."""
+MAX_FEATURE_INDEX = 1 << 16
+MAX_MEMORY_FRACTION = 0.25
+"""The fraction of physical memory that the dense table may use; training makes another copy."""
 
 
 class LibsvmFile:
-    """A file whose features are columns named by their indices, and "label" behind them.
+    """A `TableFile` for LIBSVM, with one column per feature index, followed by "label".
 
-    Indices begin at 1, or at 0 if one is there. What a row does not name is 0. The features of
-    ``known`` are columns too, though no row may name them. Comments (#) and query ids (qid:) are passed
-    over. Raises DataError, one line that names file and line, if it is missing or damaged.
+    Indices are one-based unless index 0 occurs. Omitted features are 0. Comments (#) and query ids
+    (qid:) are ignored.
+
+    Args:
+        path: The file, optionally compressed.
+        known: A model's column names. These become columns even if no row has them.
+
+    Raises:
+        DataError: The file is missing, empty or malformed.
     """
 
     named = True
@@ -37,52 +43,54 @@ class LibsvmFile:
         try:
             with open_text(path, "latin-1") as text:  # comments may be in any encoding
                 for number, line in enumerate(Lines(text), 1):
-                    self._take(number, line.partition("#")[0], indices, values)
+                    self._parse_line(number, line.partition("#")[0], indices, values)
         except UnicodeError:
-            raise DataError(f"{path}: holds zero bytes, so it is no text of LIBSVM") from None
+            raise DataError(f"{path}: not a LIBSVM text file: it contains NUL bytes") from None
         if not self._lines:
-            raise DataError(f"{path}: holds no rows")
+            raise DataError(f"{path}: contains no rows")
         self._indices, self._values = np.array(indices, np.int64), np.array(values)
-        there = {int(name) for name in known if name.isdecimal()} | set(indices)
-        if not there:
-            raise DataError(f"{path}: no row has a feature: rows are `label index:value …`")
-        self.names = (*map(str, range(min(1, *there), max(there) + 1)), LABEL)
+        present = {int(name) for name in known if name.isdecimal()} | set(indices)
+        if not present:
+            raise DataError(f"{path}: no row has a feature: expected `label index:value …`")
+        self.names = (*map(str, range(min(1, *present), max(present) + 1)), LABEL)
 
     def __repr__(self) -> str:
         return f"<LibsvmFile {self.path}: {len(self._lines):,} rows, {len(self.names)} columns>"
 
     def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
-        """Read some of the columns; all are numbers, whatever ``strings`` names.
+        """Read the given columns. All are numeric, so ``strings`` is ignored.
 
         Raises:
-            DataError: they would not fit into memory.
+            DataError: The dense table would not fit in memory.
         """
-        rows, most = len(self._lines), int(_memory() * SHARE)
-        if rows * len(columns) * 8 > most:
+        rows, max_bytes = len(self._lines), int(_physical_memory() * MAX_MEMORY_FRACTION)
+        if rows * len(columns) * 8 > max_bytes:
             raise DataError(
-                f"{self.path}: {rows:,} rows of {len(columns):,} columns take "
-                f"{rows * len(columns) * 8 / 2**30:,.1f} GiB of memory with their zeros, over "
-                f"{most / 2**30:,.1f} GiB: choose features with data.columns"
+                f"{self.path}: {rows:,} rows of {len(columns):,} columns need "
+                f"{rows * len(columns) * 8 / 2**30:,.1f} GiB as a dense array, above the limit of "
+                f"{max_bytes / 2**30:,.1f} GiB: select features with data.columns"
             )
         features = [int(name) for name in columns if name != LABEL]
-        places = np.full(LARGEST_INDEX + 1, -1)
-        places[features] = np.arange(len(features))
+        positions = np.full(MAX_FEATURE_INDEX + 1, -1)
+        positions[features] = np.arange(len(features))
         dense = np.zeros((len(features), rows))
-        place, row = places[self._indices], np.repeat(np.arange(rows), self._widths)
-        wanted = place >= 0
-        dense[place[wanted], row[wanted]] = self._values[wanted]
-        found = {
+        position, row = positions[self._indices], np.repeat(np.arange(rows), self._widths)
+        selected = position >= 0
+        dense[position[selected], row[selected]] = self._values[selected]
+        parsed = {
             str(index): NumericColumn(values) for index, values in zip(features, dense, strict=True)
         }
         labels = NumericColumn(np.array(self._labels))
         return Table(
             self.path,
-            {name: labels if name == LABEL else found[name] for name in columns},
+            {name: labels if name == LABEL else parsed[name] for name in columns},
             lines=self._lines,
         )
 
-    def _take(self, number: int, line: str, indices: array[int], values: array[float]) -> None:
-        """Take the row of a line, if it has one."""
+    def _parse_line(
+        self, number: int, line: str, indices: array[int], values: array[float]
+    ) -> None:
+        """Parse one line and append its row; blank lines are skipped."""
         label, *entries = line.split() or [""]
         if not label:
             return
@@ -94,42 +102,42 @@ class LibsvmFile:
             for entry in entries:
                 index, value = entry.split(":")
                 row[int(index)] = float(value)
-            sound = "_" not in line
+            valid = "_" not in line
         except ValueError:
-            sound = False
-        if not sound or len(row) < len(entries) or (row and not _fits(row)):
-            raise DataError(f"{self.path}: line {number}: {_fault(label, entries)}")
+            valid = False
+        if not valid or len(row) < len(entries) or (row and not _indices_in_range(row)):
+            raise DataError(f"{self.path}: line {number}: {_describe_error(label, entries)}")
         self._lines.append(number)
         self._widths.append(len(row))
         indices.extend(row)
         values.extend(row.values())
 
 
-def _memory() -> int:
-    """Return the bytes of this machine's memory."""
+def _physical_memory() -> int:
+    """Return this machine's physical memory in bytes."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
-def _fits(row: Collection[int]) -> bool:
-    return min(row) >= 0 and max(row) <= LARGEST_INDEX
+def _indices_in_range(row: Collection[int]) -> bool:
+    return min(row) >= 0 and max(row) <= MAX_FEATURE_INDEX
 
 
-def _fault(label: str, entries: list[str]) -> str:
-    """Return what is wrong with a row."""
+def _describe_error(label: str, entries: list[str]) -> str:
+    """Return the description of the first error in a malformed row."""
     if not _is_number(label):
-        return f"the label {label!r:.60} is no number: rows are `label index:value …`"
+        return f"label {label!r:.60} is not a number: expected `label index:value …`"
     seen: set[int] = set()
     for entry in entries:
         index, _, value = entry.partition(":")
         if not index.isdecimal() or not _is_number(value):
-            return f"{entry!r:.60} is no index:value, such as 3:0.5"
-        # Python makes no number of 5,000 digits.
-        if len(index) > 9 or int(index) > LARGEST_INDEX:
-            return f"{entry!r:.60} has an index over {LARGEST_INDEX:,}, the most features that are read"
+            return f"{entry!r:.60} is not an index:value pair, such as 3:0.5"
+        # Check the length first: int() rejects strings of more than 4,300 digits.
+        if len(index) > 9 or int(index) > MAX_FEATURE_INDEX:
+            return f"{entry!r:.60} exceeds the maximum feature index {MAX_FEATURE_INDEX:,}"
         if int(index) in seen:
-            return f"the index {index} comes twice"
+            return f"duplicate feature index {index}"
         seen.add(int(index))
-    return "is no row `label index:value …`"
+    return "invalid row: expected `label index:value …`"
 
 
 def _is_number(text: str) -> bool:
@@ -137,4 +145,4 @@ def _is_number(text: str) -> bool:
         float(text)
     except ValueError:
         return False
-    return "_" not in text  # which Python takes between digits
+    return "_" not in text  # float() accepts underscores between digits

@@ -1,4 +1,4 @@
-"""An .npz file as a data set, with errors that name array and row."""
+"""Loads an .npz file as a dataset. Error messages name the array and the row."""
 
 from __future__ import annotations
 
@@ -11,249 +11,259 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.assemble import Examples, assemble, fits_float32, split
+from nodes.data.assemble import Examples, assemble, fits_float32
 from nodes.data.config import DataConfig
 from nodes.data.dataset import Dataset
-from nodes.data.label_encoding import Key, LabelEncoder, key_of, number_classes
+from nodes.data.error_messages import join_first
+from nodes.data.label_encoding import LabelEncoder, LabelKey, fit_label_encoder, label_key
 from nodes.data.readers.numpy_files import array_names, read_npz
 from nodes.errors import DataError
 from paramserver.base.wording import echo
 
 TRAIN, TEST, VALIDATION = "", "_test", "_validation"
-"""The parts of a data set, by what follows x and y in the roles of their arrays."""
-MAX_LISTED = 10
+"""The split ids: the suffixes of the canonical array names x, x_test and x_validation."""
 
-PARTS = {"train": TRAIN, "test": TEST} | dict.fromkeys(("val", "valid", "validation"), VALIDATION)
-"""What people call them."""
+SPLIT_NAMES = {"train": TRAIN, "test": TEST}
+"""The split id for each name used in array and directory names."""
+SPLIT_NAMES |= dict.fromkeys(("val", "valid", "validation"), VALIDATION)
 
-_NAME = re.compile(rf"(?:({'|'.join(PARTS)})_?)?(\w+?)(?:_?({'|'.join(PARTS)}))?", re.IGNORECASE)
-_WORDS = (
+_ARRAY_NAME = re.compile(
+    rf"(?:({'|'.join(SPLIT_NAMES)})_?)?(\w+?)(?:_?({'|'.join(SPLIT_NAMES)}))?", re.IGNORECASE
+)
+_ARRAY_ALIASES = (
     {"x": "x", "y": "y"},
     dict.fromkeys(("data", "images", "features", "inputs"), "x")
     | dict.fromkeys(("label", "labels", "target", "targets"), "y"),
 )
-"""What arrays are called; the first words win over the others."""
+"""Accepted array names by canonical name. The first mapping takes precedence over the second."""
+_Factorized = tuple[list[LabelKey], npt.NDArray[np.intp]]
 
 
-class Named(NamedTuple):
-    """An array, and what errors call it."""
+class NamedArray(NamedTuple):
+    """An array, and its file and name for error messages."""
 
-    what: str
+    location: str
     values: npt.NDArray[Any]
 
 
 def load_npz(config: DataConfig) -> Dataset:
-    """Read features and labels, and those of test and validation rows if there are any.
+    """Load features and labels from an .npz file, with its test and validation splits if it has any.
 
-    `find_arrays` says by which names. Features are [rows, …] numbers, made flat, with the channels of
-    images before height and width. Labels are [rows] of whole numbers or text in a classification,
-    [rows] or [rows, targets] numbers in a regression. ``data.test_path`` and ``data.validation_path``
-    name files of their own. Raises DataError, one line that names file, array and row.
+    See `find_arrays` for the accepted array names. Features are numeric [rows, …]; channels-last
+    images are converted to channels-first. Class labels are integers or strings [rows], and
+    regression targets are [rows] or [rows, targets].
+
+    Raises:
+        DataError: An array is missing or invalid.
     """
     assert config.path is not None
-    there = {role[1:] for role in find_arrays(config.path)}
-    given = {TRAIN: read_xy(config.path, [TRAIN])}
-    for part, path in ((TEST, config.test_path), (VALIDATION, config.validation_path)):
+    present = {role[1:] for role in find_arrays(config.path)}
+    arrays = {TRAIN: read_xy(config.path, [TRAIN])}
+    for subset, path in ((TEST, config.test_path), (VALIDATION, config.validation_path)):
         if path is not None:
-            given[part] = read_xy(path, [part, TRAIN])
-        elif part in there:
-            given[part] = read_xy(config.path, [part])
-    given = {part: (Named(x.what, channels_first(x.values)), y) for part, (x, y) in given.items()}
-    flat = {part: flat_rows(*x) for part, (x, _) in given.items()}
-    x, y = given[TRAIN]
-    codes = None
+            arrays[subset] = read_xy(path, [subset, TRAIN])
+        elif subset in present:
+            arrays[subset] = read_xy(config.path, [subset])
+    for subset, (x, y) in arrays.items():
+        arrays[subset] = x._replace(values=channels_first(x.values)), y
+    flat = {subset: flatten_rows(*x) for subset, (x, _) in arrays.items()}
+    x, y = arrays[TRAIN]
+    encoder = None
     if config.task == "classification":
-        codes = number_classes(class_keys(*y)[0], y.what, config.classes)
-    rows = {part: labelled(flat[part], y, codes) for part, (_, y) in given.items()}
+        encoder = fit_label_encoder(class_keys(*y)[0], y.location, config.classes)
+    rows = {subset: attach_labels(flat[subset], y, encoder) for subset, (_, y) in arrays.items()}
     train = rows[TRAIN]
-    for part, other in rows.items():
-        what, (_, *shape) = given[part][0].what, given[part][0].values.shape
-        turned = len(shape) == x.values.ndim - 1 and tuple(shape) != x.values.shape[1:]
-        if turned or other.x.shape[1] != train.x.shape[1] or other.y.shape[1:] != train.y.shape[1:]:
-            raise DataError(f"{what}: its rows have another shape than {x.what}")
-    if TEST not in rows:
-        train, rows[TEST] = split(train, config.task, config.test, seed=config.split_seed)
-    pixels = config.rescale_pixels if config.rescale_pixels is not None else holds_pixels(x.values)
-    if pixels and config.rescale_pixels is None:
-        echo(f"{x.what} holds pixels: they are divided by 255, unless data.rescale_pixels = false")
-    names = codes.names if codes is not None else ()
+    for subset, other in rows.items():
+        location, (_, *shape) = arrays[subset][0].location, arrays[subset][0].values.shape
+        reshaped = len(shape) == x.values.ndim - 1 and tuple(shape) != x.values.shape[1:]
+        resized = other.x.shape[1] != train.x.shape[1] or other.y.shape[1:] != train.y.shape[1:]
+        if reshaped or resized:
+            raise DataError(f"{location}: example or target shape differs from {x.location}")
+    pixels = config.rescale_pixels
+    if pixels is None and (pixels := looks_like_pixels(x.values)):
+        echo(f"{x.location} looks like images: dividing by 255 unless data.rescale_pixels = false")
+    names = encoder.names if encoder is not None else ()
     data = assemble(
         config.path.stem,
-        config.task,
+        config,
         train,
-        rows[TEST],
+        rows.get(TEST),
+        rows.get(VALIDATION),
         outputs=len(names) or train.y.shape[1],
         shape=tuple(int(n) for n in x.values.shape[1:]) or (1,),
-        pixels=pixels,
-        standardize=config.standardize,
-        split_seed=config.split_seed,
+        pixels=bool(pixels),
         class_names=() if names == tuple(map(str, range(len(names)))) else names,
-        validation=rows.get(VALIDATION, config.validation),
     )
     return replace(data, schema=replace(data.schema, text_labels=y.values.dtype.kind in "US"))
 
 
 def find_arrays(path: Path) -> dict[str, str]:
-    """Return the names of a file's arrays by role: x, y, x_test, y_test, x_validation, y_validation.
+    """Map the canonical names (x, y, x_test, y_test, x_validation, y_validation) to a file's arrays.
 
-    Features may be called x, data, images, features or inputs, labels y, labels or targets, in any
-    case, with train, test or val before or after it. If numpy.savez was given one or two arrays
-    without names, the first is the features. Raises DataError if two names mean the same.
+    Features may be named x, data, images, features or inputs, and labels y, label(s) or target(s).
+    Names are case-insensitive, and may have train, test or val as a prefix or suffix. The
+    positional arrays of `numpy.savez`, arr_0 and arr_1, are x and y.
+
+    Raises:
+        DataError: Two arrays map to the same canonical name.
     """
     names = array_names(path)
     if sorted(names) in (["arr_0"], ["arr_0", "arr_1"]):
         return dict(zip("xy", sorted(names), strict=False))
-    found: dict[str, str] = {}
-    for words in _WORDS:
-        mine: dict[str, str] = {}
+    by_role: dict[str, str] = {}
+    for aliases in _ARRAY_ALIASES:
+        matches: dict[str, str] = {}
         for name in names:
-            match = _NAME.fullmatch(name)
-            if match is None or match[2].lower() not in words:
+            match = _ARRAY_NAME.fullmatch(name)
+            if match is None or match[2].lower() not in aliases:
                 continue
-            role = words[match[2].lower()] + PARTS[(match[1] or match[3] or "train").lower()]
-            if role in mine:
+            suffix = SPLIT_NAMES[(match[1] or match[3] or "train").lower()]
+            role = aliases[match[2].lower()] + suffix
+            if role in matches:
                 raise DataError(
-                    f"{path}: arrays {mine[role]!r} and {name!r} are the same by their names: "
-                    "leave one out of the file"
+                    f"{path}: arrays {matches[role]!r} and {name!r} are both read as {role}: "
+                    "remove one of them"
                 )
-            mine[role] = name
-        found = mine | found
-    return found
+            matches[role] = name
+        by_role = matches | by_role
+    return by_role
 
 
-def read_xy(path: Path, parts: Sequence[str]) -> tuple[Named, Named]:
-    """Read features and labels of the first of ``parts`` that a file has.
+def read_xy(path: Path, splits: Sequence[str]) -> tuple[NamedArray, NamedArray]:
+    """Read the features and labels of the first of ``splits`` that the file contains.
 
-    Raises DataError, one line that names the arrays that are there, if one of the two is missing.
+    Raises:
+        DataError: The features or the labels are missing. The message lists the file's arrays.
     """
-    x, y = _read(path, parts, "xy")
+    x, y = _read(path, splits, "xy")
     return x, y
 
 
-def read_x(path: Path, parts: Sequence[str]) -> Named:
-    """Read features only; see `read_xy`."""
-    return _read(path, parts, "x")[0]
+def read_x(path: Path, splits: Sequence[str]) -> NamedArray:
+    """Read only the features; see `read_xy`."""
+    return _read(path, splits, "x")[0]
 
 
-def _read(path: Path, parts: Sequence[str], kinds: str) -> list[Named]:
-    found = find_arrays(path)
-    part = next((part for part in parts if f"x{part}" in found), parts[-1])
-    for role in (f"{kind}{part}" for kind in kinds):
-        if role not in found:
-            there = array_names(path)
-            listed = ", ".join(there[:MAX_LISTED]) + (", …" if len(there) > MAX_LISTED else "")
+def _read(path: Path, splits: Sequence[str], kinds: str) -> list[NamedArray]:
+    by_role = find_arrays(path)
+    subset = next((subset for subset in splits if f"x{subset}" in by_role), splits[-1])
+    for role in (f"{kind}{subset}" for kind in kinds):
+        if role not in by_role:
+            listed = join_first(array_names(path))
             raise DataError(
-                f"{path}: no array {role!r} in it, but {listed or 'none'}: save features as x and "
-                "labels as y"
+                f"{path}: no array {role!r} (found: {listed or 'none'}): save the features as x "
+                "and the labels as y"
             )
-    if part != TRAIN and f"x{TRAIN}" in found and TRAIN in parts:
-        echo(f"{path}: array {found[f'x{part}']!r} is taken, not {found['x']!r}")
-    names = [found[f"{kind}{part}"] for kind in kinds]
+    if subset != TRAIN and f"x{TRAIN}" in by_role and TRAIN in splits:
+        echo(f"{path}: using array {by_role['x' + subset]!r} instead of {by_role['x']!r}")
+    names = [by_role[f"{kind}{subset}"] for kind in kinds]
     arrays = read_npz(path, names)
-    return [Named(f"{path}: array {name!r}", arrays[name]) for name in names]
+    return [NamedArray(f"{path}: array {name!r}", arrays[name]) for name in names]
 
 
 def channels_first(x: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Return images of [height, width, channels] as [channels, height, width], others as they are."""
-    colours = (1, 3, 4)
-    if x.ndim == 4 and x.shape[3] in colours and x.shape[1] not in colours:
+    """Convert NHWC images to NCHW; return any other array unchanged."""
+    channel_counts = (1, 3, 4)
+    if x.ndim == 4 and x.shape[3] in channel_counts and x.shape[1] not in channel_counts:
         return np.moveaxis(x, 3, 1)
     return x
 
 
-def as_trained(x: npt.NDArray[Any], shape: tuple[int, ...]) -> npt.NDArray[Any]:
-    """Return images with their channels first if that is the ``shape`` of a model's examples."""
-    turned = channels_first(x)
-    return turned if turned.shape[1:] == shape else x
+def match_channel_order(x: npt.NDArray[Any], shape: tuple[int, ...]) -> npt.NDArray[Any]:
+    """Convert NHWC images to NCHW if that gives a model's example ``shape``; else return ``x``."""
+    converted = channels_first(x)
+    return converted if converted.shape[1:] == shape else x
 
 
-def holds_pixels(x: npt.NDArray[Any]) -> bool:
-    """Return True if these are images of 8 bits: [rows, height, width, …] of whole numbers to 255.
+def looks_like_pixels(x: npt.NDArray[Any]) -> bool:
+    """Return True for 8-bit images: [rows, height, width, …] with integer values from 0 to 255.
 
-    Images that use only the lower half of the range are taken for measurements, such as counts.
+    Arrays with a maximum below 128 are assumed to be measurements, such as counts.
     """
     if x.ndim < 3 or not 127 < x.max() <= 255 or x.min() < 0:
         return False
     return x.dtype.kind != "f" or bool((x == np.floor(x)).all())
 
 
-def labelled(x: npt.NDArray[Any], y: Named, codes: LabelEncoder | None) -> Examples:
-    """Return checked features with labels as ``codes`` number them, or with targets if it is None.
+def attach_labels(x: npt.NDArray[Any], y: NamedArray, encoder: LabelEncoder | None) -> Examples:
+    """Pair validated features with class indices, or with targets if ``encoder`` is None.
 
-    Raises DataError, one line with array and row, if a label does not fit.
+    Raises:
+        DataError: The row counts differ, or a label is invalid or unknown.
     """
     if y.values.ndim < 1 or len(y.values) != len(x):
         raise DataError(
-            f"{y.what} is {list(y.values.shape)}, but there are {len(x)} rows of features"
+            f"{y.location} has shape {list(y.values.shape)}, but the features have {len(x)} rows"
         )
-    if codes is None:
-        return Examples(x, flat_rows(*y).astype(np.float32))
-    keys, places = class_keys(*y)
-    numbers = [codes.find(key) for key in keys]
-    if None in numbers:
-        unknown = numbers.index(None)
-        row = int(np.flatnonzero(places == unknown)[0])
+    if encoder is None:
+        return Examples(x, flatten_rows(*y).astype(np.float32))
+    keys, inverse = class_keys(*y)
+    indices = [encoder.find(key) for key in keys]
+    if None in indices:
+        unknown = indices.index(None)
+        row = int(np.flatnonzero(inverse == unknown)[0])
         raise DataError(
-            f"{y.what}, row {row}: label {keys[unknown]} is none of the {len(codes.names)} classes "
-            f"({codes.listed})"
+            f"{y.location}, row {row}: label {keys[unknown]} is not one of the "
+            f"{len(encoder.names)} classes ({encoder.listed})"
         )
-    return Examples(x, np.array(numbers, np.int32)[places])
+    return Examples(x, np.array(indices, np.int32)[inverse])
 
 
-def flat_rows(what: str, array: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Return an array as [rows, numbers], checked; ``what`` names it in errors.
+def flatten_rows(location: str, array: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Validate an array and reshape it to [rows, values]; ``location`` names it in errors.
 
-    Raises DataError if it holds text, no rows, or a number that is no finite float32.
+    Raises:
+        DataError: The array is empty, or contains strings or a value that is not a finite float32.
     """
     if array.dtype.kind in "US":
-        raise DataError(f"{what} holds text, not numbers")
+        raise DataError(f"{location} contains strings, expected numbers")
     if array.ndim < 1 or not array.size:
-        raise DataError(f"{what} is {list(array.shape)}: it holds no rows")
+        raise DataError(f"{location} has shape {list(array.shape)} and contains no rows")
     fits = fits_float32(array) if array.dtype.kind == "f" else None
     if fits is not None and not fits.all():
         row, *column = np.argwhere(~fits)[0].tolist()
-        place = f", column {column[0] if len(column) == 1 else column}" if column else ""
+        in_column = f", column {column[0] if len(column) == 1 else column}" if column else ""
         raise DataError(
-            f"{what}, row {row}{place}: {array[row, *column]!s} is not a finite float32"
+            f"{location}, row {row}{in_column}: {array[row, *column]!s} is not a finite float32"
         )
     return array.reshape(len(array), -1)
 
 
-def class_keys(what: str, labels: npt.NDArray[Any]) -> tuple[list[Key], npt.NDArray[np.intp]]:
-    """Return the distinct classes of an array of labels, and the index of each row's among them.
+def class_keys(location: str, labels: npt.NDArray[Any]) -> _Factorized:
+    """Return the distinct labels and each row's index into them; ``location`` names the array.
 
-    ``what`` names the array in errors. Raises DataError if it is not [rows], or a label is missing or
-    no class.
+    Raises:
+        DataError: The array is not [rows], or a label is missing or fractional.
     """
     if labels.ndim > 1 and labels.size != len(labels):
         raise DataError(
-            f"{what} is {list(labels.shape)}, not [rows]: if each row has a 1 at its class, save its "
-            "argmax(axis=1)"
+            f"{location} has shape {list(labels.shape)}, expected [rows]: if the labels are "
+            "one-hot, save their argmax(axis=1)"
         )
     if labels.dtype.kind in "US":
-        return _text_keys(what, labels.reshape(-1))
+        return _string_keys(location, labels.reshape(-1))
     if labels.dtype.kind == "f" and np.isnan(labels).any():
-        raise DataError(f"{what}, row {np.argwhere(np.isnan(labels))[0][0]}: the label is missing")
-    column = flat_rows(what, labels)[:, 0]
-    if labels.dtype.kind == "f" and (broken := np.flatnonzero(column != np.floor(column))).size:
+        raise DataError(f"{location}, row {np.isnan(labels).argmax()}: the label is missing")
+    column = flatten_rows(location, labels)[:, 0]
+    if labels.dtype.kind == "f" and (fractional := np.flatnonzero(column != np.floor(column))).size:
         raise DataError(
-            f"{what}, row {broken[0]}: {column[broken[0]]!s} is no class: "
+            f"{location}, row {fractional[0]}: label {column[fractional[0]]!s} is not an integer: "
             'set data.task = "regression" to predict numbers'
         )
-    values, places = np.unique(column, return_inverse=True)
-    return [int(value) for value in values], places
+    values, inverse = np.unique(column, return_inverse=True)
+    return [int(value) for value in values], inverse
 
 
-def _text_keys(what: str, labels: npt.NDArray[Any]) -> tuple[list[Key], npt.NDArray[np.intp]]:
-    values, first, places = np.unique(labels, return_index=True, return_inverse=True)
-    keys: list[Key] = []
+def _string_keys(location: str, labels: npt.NDArray[Any]) -> _Factorized:
+    values, first, inverse = np.unique(labels, return_index=True, return_inverse=True)
+    keys: list[LabelKey] = []
     for value, row in zip(values, first, strict=True):
         try:
             text = value.decode() if isinstance(value, bytes) else str(value)
             text.encode()
         except ValueError:
-            raise DataError(f"{what}, row {row}: the label is no valid text") from None
+            raise DataError(f"{location}, row {row}: the label is not valid Unicode") from None
         if not text.strip():
-            raise DataError(f"{what}, row {row}: the label is missing")
-        keys.append(key_of(text))
-    return keys, places
+            raise DataError(f"{location}, row {row}: the label is missing")
+        keys.append(label_key(text))
+    return keys, inverse

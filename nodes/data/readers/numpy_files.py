@@ -1,7 +1,7 @@
-"""Read .npz and .npy files. Nothing in them is unpickled or evaluated.
+"""Reads untrusted .npz and .npy files without unpickling or evaluating anything.
 
-numpy's own reader takes as much memory as a header asks for, so the header is held against the file's
-size first.
+numpy allocates as much memory as a header declares, so headers are first checked against the file
+size.
 """
 
 from __future__ import annotations
@@ -20,39 +20,41 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib import format as npy
 
-from nodes.data.readers.decompression import most_unpacked
+from nodes.data.error_messages import translate_file_errors
+from nodes.data.readers.decompression import max_decompressed_size
 from nodes.errors import DataError
 from paramserver.base.files import open_file, regular_file_size
 
-MAX_HEADER = 1000
-"""Characters; numpy writes fewer than 800 for numbers in as many dimensions as it can have."""
+MAX_HEADER_CHARS = 1000
+"""The .npy header size limit. numpy writes fewer than 800 characters for any numeric array."""
 
-_KINDS = {"O": "objects", "M": "dates", "m": "durations", "V": "records"}
-"""What is not read; numbers and text are."""
-_MALFORMED = (
+_UNSUPPORTED_KINDS = {"O": "objects", "M": "dates", "m": "durations", "V": "records"}
+"""Descriptions of the unsupported dtype kinds."""
+_HEADER_ERRORS = (
     *(ValueError, TypeError, SyntaxError, tokenize.TokenError),
     *(MemoryError, RecursionError, Warning),
 )
-"""All that numpy makes of a header that is none; warnings only where they are errors."""
+"""The exceptions that numpy raises for an invalid header, including warnings turned into errors."""
 
 
 def array_names(path: Path) -> list[str]:
-    """Return the names of the arrays in an .npz file, as numpy gives them; errors as in `read_npz`."""
-    with _archive(path) as archive:
+    """Return the array names in an .npz file; raises the same errors as `read_npz`."""
+    with _open_archive(path) as archive:
         return [name[:-4] for name in archive.namelist() if name.endswith(".npy")]
 
 
 def read_npz(path: Path, names: Iterable[str]) -> dict[str, npt.NDArray[Any]]:
-    """Read the arrays ``names``: numbers or text.
+    """Read the named numeric or string arrays from an .npz file.
 
-    Raises DataError, one line with file and array, if one is missing, damaged or holds something else.
+    Raises:
+        DataError: The file or an array is missing or corrupt, or has an unsupported dtype.
     """
-    with _archive(path) as archive:
-        return {name: _member(path, archive, name) for name in names}
+    with _open_archive(path) as archive:
+        return {name: _read_member(path, archive, name) for name in names}
 
 
 @contextlib.contextmanager
-def _archive(path: Path) -> Iterator[zipfile.ZipFile]:
+def _open_archive(path: Path) -> Iterator[zipfile.ZipFile]:
     try:
         with open_file(path) as file, zipfile.ZipFile(file) as archive:
             yield archive
@@ -63,70 +65,67 @@ def _archive(path: Path) -> Iterator[zipfile.ZipFile]:
     except (
         *(zipfile.BadZipFile, zlib.error, struct.error, EOFError, KeyError),
         *(RuntimeError, ValueError, OverflowError),
-    ) as error:  # all that zipfile makes of files that are none
-        why = str(error) or "it ends too early"
-        raise DataError(f"{path}: not a whole .npz file: {why}") from None
+    ) as error:  # what zipfile raises for corrupt archives
+        reason = str(error) or "unexpected end of file"
+        raise DataError(f"{path}: corrupt, or not an .npz file: {reason}") from None
 
 
 def read_npy(path: Path) -> npt.NDArray[Any]:
-    """Read a file that holds one array; errors as in `read_npz`."""
-    try:
-        with open_file(path) as file:
-            return _array(str(path), file, regular_file_size(path))
-    except FileNotFoundError:
-        raise DataError(f"{path}: no such file") from None
-    except OSError as error:
-        raise DataError(f"{path}: cannot be read: {error.strerror}") from None
+    """Read an .npy file; raises the same errors as `read_npz`."""
+    with translate_file_errors(path), open_file(path) as file:
+        return _read_array(str(path), file, regular_file_size(path))
 
 
-def _member(path: Path, archive: zipfile.ZipFile, name: str) -> npt.NDArray[Any]:
-    what = f"{path}: array {name!r}"
+def _read_member(path: Path, archive: zipfile.ZipFile, name: str) -> npt.NDArray[Any]:
+    location = f"{path}: array {name!r}"
     info = archive.getinfo(f"{name}.npy")
     if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
         raise DataError(
-            f"{what} is packed in a way that numpy never does: save it with numpy.savez"
+            f"{location} uses an unsupported compression method: save it with numpy.savez"
         )
-    packed = min(info.compress_size, regular_file_size(path))
-    if info.compress_type == zipfile.ZIP_STORED and info.file_size > packed:
+    compressed = min(info.compress_size, regular_file_size(path))
+    if info.compress_type == zipfile.ZIP_STORED and info.file_size > compressed:
         raise DataError(
-            f"{what} is truncated: it says {info.file_size:,} bytes, and has {packed:,}"
+            f"{location} is truncated: expected {info.file_size:,} bytes, found {compressed:,}"
         )
-    if info.file_size > most_unpacked(packed):
+    if info.file_size > max_decompressed_size(compressed):
         raise DataError(
-            f"{what} would grow from {packed:,} bytes to {info.file_size:,}: save it with "
-            "numpy.savez, which does not pack"
+            f"{location} exceeds the decompression limit ({compressed:,} to {info.file_size:,} "
+            "bytes): save it uncompressed with numpy.savez"
         )
     with archive.open(info) as file:
-        return _array(what, file, info.file_size)
+        return _read_array(location, file, info.file_size)
 
 
-def _array(what: str, file: IO[bytes], size: int) -> npt.NDArray[Any]:
-    """Read one array from ``size`` bytes."""
-    shape, dtype = _header(what, file)
+def _read_array(location: str, file: IO[bytes], size: int) -> npt.NDArray[Any]:
+    """Read one array from a stream of ``size`` bytes."""
+    shape, dtype = _read_header(location, file)
     if math.prod(shape) * dtype.itemsize != size - file.tell():
-        raise DataError(f"{what} is {list(shape)} of {dtype}, but not so long")
+        raise DataError(f"{location}: data size does not match the header ({dtype} {list(shape)})")
     file.seek(0)
     try:
-        array: npt.NDArray[Any] = npy.read_array(file, max_header_size=MAX_HEADER)
+        array: npt.NDArray[Any] = npy.read_array(file, max_header_size=MAX_HEADER_CHARS)
     except MemoryError:
-        raise DataError(f"{what} takes {size:,} bytes of memory, more than there is") from None
+        raise DataError(f"{location}: out of memory allocating {size:,} bytes") from None
     except ValueError as error:
-        raise DataError(f"{what} cannot be read: {error}") from None
+        raise DataError(f"{location} cannot be read: {error}") from None
     return array
 
 
-def _header(what: str, file: IO[bytes]) -> tuple[tuple[int, ...], np.dtype[Any]]:
+def _read_header(location: str, file: IO[bytes]) -> tuple[tuple[int, ...], np.dtype[Any]]:
     try:
-        if npy.read_magic(file) != (1, 0):  # later versions are for records, and longer
+        if npy.read_magic(file) != (1, 0):  # only structured dtypes need later versions
             raise ValueError
-        shape, _, dtype = npy.read_array_header_1_0(file, max_header_size=MAX_HEADER)
+        shape, _, dtype = npy.read_array_header_1_0(file, max_header_size=MAX_HEADER_CHARS)
         if any(type(extent) is not int or extent < 0 for extent in shape):
             raise ValueError
-    except _MALFORMED:
-        raise DataError(f"{what}: not a valid .npy header of one array of numbers") from None
+    except _HEADER_ERRORS:
+        raise DataError(f"{location}: invalid .npy header") from None
     if dtype.kind == "c":
-        raise DataError(f"{what} holds complex numbers, not real ones")
-    if dtype.kind in _KINDS:
+        raise DataError(f"{location} contains complex numbers, expected real numbers")
+    if dtype.kind in _UNSUPPORTED_KINDS:
         hint = ": save it with .astype(float), or labels with .astype(str)" * (dtype.kind == "O")
-        raise DataError(f"{what} holds {_KINDS[dtype.kind]}, not numbers{hint}")
+        raise DataError(
+            f"{location} contains {_UNSUPPORTED_KINDS[dtype.kind]}, expected numbers{hint}"
+        )
     return shape, dtype

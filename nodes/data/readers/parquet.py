@@ -1,4 +1,4 @@
-"""A Parquet file as a table of named columns."""
+"""Reads a Parquet file as a `Table`."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from typing import Any
 
 import numpy as np
 
-from nodes.data.readers.decompression import most_unpacked
-from nodes.data.readers.extras import need
+from nodes.data.readers.decompression import max_decompressed_size
+from nodes.data.readers.extras import import_optional
 from nodes.data.tables.column_reader import ColumnReader
-from nodes.data.tables.table import Column, NumericColumn, Table, unreadable
+from nodes.data.tables.table import Column, NumericColumn, Table, unsupported_columns_error
 from nodes.errors import DataError
 from paramserver.base.files import open_file, regular_file_size
 
-BATCH = 1024
-"""Rows that are read together where their size is not known before."""
+BATCH_ROWS = 1024
+"""Rows per read when the decoded size is not known in advance."""
 
 
 class ParquetFile:
-    """A Parquet file of which the schema has been read; an index that pandas wrote is left out.
+    """A `TableFile` for Parquet. The constructor reads only the schema; a pandas index is ignored.
 
     Raises:
-        DataError: it is missing or damaged; one line that names it.
+        DataError: The file is missing or corrupt.
         NotReady: pyarrow is not installed.
     """
 
@@ -34,102 +34,95 @@ class ParquetFile:
         self.path = path
         with self._open() as file:
             schema = file.schema_arrow
-            notes = schema.pandas_metadata
-            index = notes.get("index_columns") if isinstance(notes, dict) else None
-            left_out = index if isinstance(index, list) else ()
-            self.names = tuple(name for name in schema.names if name not in left_out)
-            paths = [file.schema.column(place).path for place in range(len(file.schema))]
-            self._deltas = _delta_encoded(file.metadata)
-            self._flat = tuple(  # no lists, no structs
-                path for path in paths if path in self.names and path not in self._deltas
+            metadata = schema.pandas_metadata
+            index = metadata.get("index_columns") if isinstance(metadata, dict) else None
+            index_columns = index if isinstance(index, list) else ()
+            self.names = tuple(name for name in schema.names if name not in index_columns)
+            paths = [file.schema.column(column).path for column in range(len(file.schema))]
+            self._delta_columns = _delta_encoded(file.metadata)
+            self._dictionary_columns = tuple(  # no lists, no structs
+                path for path in paths if path in self.names and path not in self._delta_columns
             )
         if len(set(self.names)) < len(self.names) or not self.names:
-            raise DataError(f"{path}: has no columns, or two of one name")
+            raise DataError(f"{path}: has no columns, or duplicate column names")
 
     def __repr__(self) -> str:
         return f"<ParquetFile {self.path}: {len(self.names)} columns>"
 
     def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
-        """Read some of the columns; ``strings`` are those that must come as texts if they hold numbers.
+        """Read the given columns; see `TableFile.read`.
 
         Raises:
-            DataError: a column holds neither numbers nor texts, or the file would grow too much.
+            DataError: A column is neither numeric nor strings, or the decompression limit is
+                exceeded.
         """
-        arrow = need("pyarrow", "Parquet files", "parquet")
-        with self._open(self._flat) as file:
+        arrow = import_optional("pyarrow", "Parquet files", "parquet")
+        with self._open(self._dictionary_columns) as file:
             if not file.metadata.num_rows:
-                raise DataError(f"{self.path}: holds no rows")
+                raise DataError(f"{self.path}: contains no rows")
             kinds = {name: file.schema_arrow.field(name).type for name in columns}
             widths = {name: _width(arrow, kind) for name, kind in kinds.items()}
-            self._check_growth(file.metadata, sum(widths.values()))
-            others = {name: str(kinds[name]) for name, width in widths.items() if not width}
-            wanted = [name for name in columns if name not in others]
-            if self._deltas.isdisjoint(wanted):
-                table = file.read(columns=wanted)
+            self._check_declared_size(file.metadata, sum(widths.values()))
+            unsupported = {name: str(kinds[name]) for name, width in widths.items() if not width}
+            selected = [name for name in columns if name not in unsupported]
+            if self._delta_columns.isdisjoint(selected):
+                table = file.read(columns=selected)
             else:
-                table = arrow.Table.from_batches(self._batches(file, wanted))
-            found: dict[str, Column] = {}
+                table = arrow.Table.from_batches(self._batches(file, selected))
+            parsed: dict[str, Column] = {}
             for name in table.column_names:
                 try:
-                    found[name] = _converted(arrow, table.column(name), name in strings)
+                    parsed[name] = _convert_column(arrow, table.column(name), name in strings)
                 except arrow.ArrowException:
-                    others[name] = str(_held(arrow, kinds[name]))
-            if others:
-                raise unreadable(str(self.path), others)
-            return Table(self.path, found)
+                    unsupported[name] = str(_value_type(arrow, kinds[name]))
+            if unsupported:
+                raise unsupported_columns_error(str(self.path), unsupported)
+            return Table(self.path, parsed)
 
     def _batches(self, file: Any, columns: list[str]) -> Iterator[Any]:
-        """Read some rows after the other: what texts with a common beginning take is not known before.
-
-        Raises:
-            DataError: they take too much.
-        """
-        taken = 0
-        for batch in file.iter_batches(BATCH, columns=columns):
-            taken += batch.nbytes
-            self._check(taken)
+        """Yield batches up to the decompression limit; delta-encoded strings have no declared size."""
+        total_bytes = 0
+        for batch in file.iter_batches(BATCH_ROWS, columns=columns):
+            total_bytes += batch.nbytes
+            self._check_size(total_bytes)
             yield batch
 
-    def _check_growth(self, metadata: Any, width: int) -> None:
-        """Check what the file says of its size in memory, where a row takes ``width`` bytes.
-
-        Raises:
-            DataError: a small file would fill the memory.
-        """
-        groups = (metadata.row_group(place) for place in range(metadata.num_row_groups))
+    def _check_declared_size(self, metadata: Any, width: int) -> None:
+        """Check the declared size, at ``width`` bytes per row, against the decompression limit."""
+        groups = (metadata.row_group(index) for index in range(metadata.num_row_groups))
         unpacked = sum(group.total_byte_size for group in groups)
-        self._check(max(unpacked, metadata.num_rows * width))
+        self._check_size(max(unpacked, metadata.num_rows * width))
 
-    def _check(self, grown: int) -> None:
+    def _check_size(self, decoded_size: int) -> None:
         size = regular_file_size(self.path)
-        if grown > most_unpacked(size):
+        if decoded_size > max_decompressed_size(size):
             raise DataError(
-                f"{self.path}: would grow from {size:,} to {grown:,} bytes: save it as .npz if it is "
-                "what you expect"
+                f"{self.path}: exceeds the decompression limit ({size:,} to {decoded_size:,} "
+                "bytes): if you trust the file, convert it to .npz"
             )
 
     @contextlib.contextmanager
-    def _open(self, codes: Collection[str] = ()) -> Iterator[Any]:
-        """Open the file; the texts of the columns in ``codes`` are read as codes."""
-        parquet = need("pyarrow.parquet", "Parquet files", "parquet")
+    def _open(self, dictionary_columns: Collection[str] = ()) -> Iterator[Any]:
+        """Open the file, reading the columns in ``dictionary_columns`` as dictionary arrays."""
+        parquet = import_optional("pyarrow.parquet", "Parquet files", "parquet")
         try:
             with (
                 open_file(self.path) as raw,
-                parquet.ParquetFile(raw, read_dictionary=codes) as file,
+                parquet.ParquetFile(raw, read_dictionary=dictionary_columns) as file,
             ):
                 yield file
         except FileNotFoundError:
             raise DataError(f"{self.path}: no such file") from None
         except (
-            *(need("pyarrow", "Parquet files", "parquet").ArrowException, OSError),
+            *(import_optional("pyarrow", "Parquet files", "parquet").ArrowException, OSError),
             *(ValueError, LookupError, RecursionError),
-        ) as error:  # all that pyarrow makes of damaged files
-            why = (isinstance(error, OSError) and error.strerror) or " ".join(str(error).split())
-            raise DataError(f"{self.path}: cannot be read: {why}") from None
+        ) as error:  # what pyarrow raises for corrupt files
+            reason = (isinstance(error, OSError) and error.strerror) or " ".join(str(error).split())
+            raise DataError(f"{self.path}: cannot be read: {reason}") from None
 
 
 def _delta_encoded(metadata: Any) -> set[str]:
-    """Return the columns whose texts are differences: pyarrow cannot read these as codes."""
+    """Return the delta-encoded string columns, which pyarrow cannot read as dictionary arrays."""
     return {
         column.path_in_schema
         for group in map(metadata.row_group, range(metadata.num_row_groups))
@@ -138,39 +131,41 @@ def _delta_encoded(metadata: Any) -> set[str]:
     }
 
 
-def _converted(arrow: Any, values: Any, text: bool) -> Column:
-    """Return a column as numbers, or as the texts that a CSV file would have."""
-    types, kind = arrow.types, _held(arrow, values.type)
+def _convert_column(arrow: Any, values: Any, text: bool) -> Column:
+    """Convert an Arrow column to numbers, or to the strings that a CSV file would contain."""
+    types, kind = arrow.types, _value_type(arrow, values.type)
     if types.is_floating(kind) or (
         not text and (types.is_integer(kind) or types.is_boolean(kind) or types.is_decimal(kind))
     ):
         numbers = values.cast(arrow.float64(), safe=False).to_numpy()
         return NumericColumn(np.asarray(numbers, np.float64))
     reader = ColumnReader(text=text, decimal=".")
-    reader.take(_cells(arrow, values))
+    reader.append(_to_strings(arrow, values))
     return reader.finish()
 
 
-def _cells(arrow: Any, values: Any) -> list[str]:
-    """Return the texts of a column's cells; those of one code are one object."""
+def _to_strings(arrow: Any, values: Any) -> list[str]:
+    """Return a column's values as strings; equal dictionary values share one string object."""
     if arrow.types.is_dictionary(values.type):
         cells: list[str] = []
         for chunk in values.chunks:
-            known = _cells(arrow, chunk.dictionary)
-            cells += ["" if code is None else known[code] for code in chunk.indices.to_pylist()]
+            dictionary = _to_strings(arrow, chunk.dictionary)
+            cells += [
+                "" if code is None else dictionary[code] for code in chunk.indices.to_pylist()
+            ]
         return cells
-    if not arrow.types.is_boolean(values.type):  # whose texts are True and False in Python
+    if not arrow.types.is_boolean(values.type):  # str() gives "True" and "False" below
         values = values.cast(arrow.string())
     return ["" if value is None else str(value) for value in values.to_pylist()]
 
 
-def _held(arrow: Any, kind: Any) -> Any:
-    """Return the type of a column's values, whether or not they are read as codes."""
+def _value_type(arrow: Any, kind: Any) -> Any:
+    """Return an Arrow type's value type, unwrapping dictionary encoding."""
     return kind.value_type if arrow.types.is_dictionary(kind) else kind
 
 
 def _width(arrow: Any, kind: Any) -> int:
-    """Return the bytes that a cell takes in memory, 8 at least; 0 if none is fixed, as for lists."""
+    """Return the bytes per value in memory, at least 8; 0 for types without a width, such as lists."""
     if (
         arrow.types.is_null(kind)
         or arrow.types.is_string(kind)

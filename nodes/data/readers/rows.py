@@ -1,4 +1,4 @@
-"""Rows for a trained model: raw features, with or without labels."""
+"""Reads input files for prediction and evaluation with a trained model."""
 
 from __future__ import annotations
 
@@ -10,27 +10,10 @@ import numpy.typing as npt
 from nodes.data.assemble import Examples
 from nodes.data.config import DataConfig, infer_source
 from nodes.data.label_encoding import LabelEncoder
+from nodes.data.readers import idx, images, npz
 from nodes.data.readers.csv.dialect import CsvOptions
-from nodes.data.readers.idx import images_at, labels_beside, read_idx
-from nodes.data.readers.images import (
-    class_numbers,
-    find_parts,
-    images_by_class,
-    list_images,
-    read_as_trained,
-)
-from nodes.data.readers.npz import (
-    TEST,
-    TRAIN,
-    Named,
-    as_trained,
-    flat_rows,
-    labelled,
-    read_x,
-    read_xy,
-)
 from nodes.data.readers.numpy_files import read_npy
-from nodes.data.readers.tables import TABLE_SOURCES, kind_by_name, open_table
+from nodes.data.readers.tables import TABLE_SOURCES, infer_table_source, open_table
 from nodes.data.schema import InputColumn, Schema
 from nodes.data.tables.load import read_feature_table, read_labeled_table
 from nodes.data.tables.selection import TableFile
@@ -38,121 +21,140 @@ from nodes.data.text.reader import read_windows
 from nodes.data.types import RawFeatures
 from nodes.errors import DataError
 
-TESTED = (TEST, TRAIN)
-"""A file's test rows are taken if it has some, as of MNIST's own files."""
+PREFERRED_SPLITS = (npz.TEST, npz.TRAIN)
+"""A file's test split is used if it has one, otherwise its only or training arrays."""
 
 
 def read_features(path: Path, schema: Schema, config: DataConfig) -> RawFeatures:
-    """Read raw features [rows, features] from a table, arrays, images or IDX images.
+    """Read raw features for prediction.
 
-    ``config`` says how the file is written if it is a table, whose label column is passed over. Raises
-    DataError, one line that names the file, and the line or row if there is one.
+    Args:
+        path: A table, an .npz or .npy file, an image or image directory, or IDX images. A table's
+            label column is ignored.
+        schema: The model's schema.
+        config: The format options and label column of a table.
+
+    Returns:
+        Features [rows, features], not yet preprocessed.
+
+    Raises:
+        DataError: The file is missing or invalid, or does not match the schema.
     """
-    match _kind(path, schema):
+    match _infer_format(path, schema):
         case "text":
             raise DataError(
-                f"{path}: the model continues texts: `paramserver generate` does that, `paramserver "
-                "evaluate` measures it"
+                f"{path}: a language model cannot predict on a file: "
+                "use `paramserver generate` or `paramserver evaluate`"
             )
         case "table":
             file = _open_table(path, schema, config)
             label = _label(file, schema, config)
-            fill = schema.transform.filling().fill is not None
+            fill = schema.transform.with_imputation().fill is not None
             return read_feature_table(file, _columns(schema), label, schema.layout, fill=fill)
         case ".npz":
-            return _features(*read_x(path, TESTED), schema)
+            return _check_features(*npz.read_x(path, PREFERRED_SPLITS), schema)
         case ".npy":
-            return _features(str(path), read_npy(path), schema)
+            return _check_features(str(path), read_npy(path), schema)
         case "images":
-            return read_as_trained(list_images(path), schema)
+            return images.read_images_for_model(images.list_images(path), schema)
         case _:
-            images = images_at(path)
-            return _features(str(images), read_idx(images, 3), schema)
+            images_file = idx.find_images_file(path)
+            return _check_features(str(images_file), idx.read_idx(images_file, 3), schema)
 
 
 def read_labeled(path: Path, schema: Schema, config: DataConfig) -> Examples:
-    """Read raw features, and labels as the model numbers its classes, or targets.
+    """Read raw features and labels for evaluation.
 
-    From a table with a label column, .npz with ``x`` and ``y``, images in folders by class, IDX images
-    with the labels beside them, or a text if the model was trained on one. A label is a class's name,
-    or if the names are no numbers, also the class's number. Raises DataError as `read_features`.
+    A label is a class name. If the names are not numeric, it may also be a class index.
+
+    Args:
+        path: A table with a label column, an .npz file with x and y, a directory with one
+            subdirectory of images per class, IDX images with a label file, or text.
+        schema: The model's schema.
+        config: The format options and label column of a table.
+
+    Returns:
+        The features, with the model's class indices or with targets in their original units.
+
+    Raises:
+        DataError: The file is missing or invalid, has no labels, or does not match the schema.
     """
-    codes = None
+    encoder = None
     if schema.task == "classification":
-        codes = LabelEncoder(schema.labels, by_number=True)
-    match _kind(path, schema):
+        encoder = LabelEncoder(schema.labels, accept_indices=True)
+    match _infer_format(path, schema):
         case "text":
             return Examples(*read_windows(path, schema, config))
         case "table":
             file = _open_table(path, schema, config)
             columns, label = _columns(schema), _label(file, schema, config)
-            rows = read_labeled_table(file, columns, label, codes, config.missing, schema.layout)
+            rows = read_labeled_table(file, columns, label, encoder, config.missing, schema.layout)
             if rows.y.ndim > 1 and rows.y.shape[1] != schema.outputs:
                 raise DataError(f"{path}: has one target, but the model has {schema.outputs}")
             return rows
         case ".npz":
-            return _labelled(*read_xy(path, TESTED), schema, codes)
+            return _check_examples(*npz.read_xy(path, PREFERRED_SPLITS), schema, encoder)
         case ".npy":
-            raise DataError(
-                f"{path}: holds no labels: give a table, an .npz file or images by class"
-            )
+            raise DataError(f"{path}: has no labels: pass a table, an .npz file or images")
         case "images":
-            if codes is None or not path.is_dir():
-                raise DataError(f"{path}: has no labels: give a folder of images by class")
-            parts = find_parts(path)
-            images = images_by_class(parts.get(TEST, parts[TRAIN]))
-            pixels = read_as_trained([image for _, image in images], schema)
-            return Examples(pixels, class_numbers(images, codes))
+            if encoder is None or not path.is_dir():
+                raise DataError(f"{path}: has no labels: pass a directory of images by class")
+            splits = images.find_splits(path)
+            files = images.images_by_class(splits.get(npz.TEST, splits[npz.TRAIN]))
+            pixels = images.read_images_for_model([file for _, file in files], schema)
+            return Examples(pixels, images.encode_labels(files, encoder))
         case _:
-            pictures = images_at(path)
-            x = Named(str(pictures), read_idx(pictures, 3))
-            numbers = labels_beside(pictures)
-            return _labelled(x, Named(str(numbers), read_idx(numbers, 1)), schema, codes)
+            images_file = idx.find_images_file(path)
+            x = npz.NamedArray(str(images_file), idx.read_idx(images_file, 3))
+            labels_file = idx.find_labels_file(images_file)
+            y = npz.NamedArray(str(labels_file), idx.read_idx(labels_file, 1))
+            return _check_examples(x, y, schema, encoder)
 
 
-def _kind(path: Path, schema: Schema) -> str:
-    """Return what a file is by its name; without a suffix that says it, what the model knows."""
+def _infer_format(path: Path, schema: Schema) -> str:
+    """Return a file's format from its suffix, falling back to the format of the training data."""
     if schema.positions > 1:
         return "text"
     if path.suffix.lower() in (".npz", ".npy"):
         return path.suffix.lower()
     if infer_source(path) in TABLE_SOURCES:
         return "table"
-    if list_images(path):
+    if images.list_images(path):
         return "images"
     return "table" if schema.columns else "idx"
 
 
 def _open_table(path: Path, schema: Schema, config: DataConfig) -> TableFile:
     known = [column.name for column in schema.columns if column.name]
-    return open_table(
-        path, CsvOptions.for_inference(config), known, kind_by_name(path, config.kind)
-    )
+    kind = infer_table_source(path, config.kind)
+    return open_table(path, CsvOptions.for_inference(config), known, kind)
 
 
 def _columns(schema: Schema) -> tuple[InputColumn, ...]:
-    """Return the model's columns; a model that was trained on arrays takes numbers in their order."""
+    """Return the model's columns; a model trained on arrays gets one unnamed column per feature."""
     return schema.columns or (InputColumn(""),) * schema.features
 
 
 def _label(file: TableFile, schema: Schema, config: DataConfig) -> str | int:
-    """Return the label's name if the file can have it, else as the recipe gives it."""
+    """Return the training label's name if the file has a header, otherwise `data.label`."""
     return schema.label if schema.label and file.named else config.label
 
 
-def _features(what: str, array: npt.NDArray[Any], schema: Schema) -> npt.NDArray[Any]:
-    x = flat_rows(what, as_trained(array, schema.shape))
+def _check_features(location: str, array: npt.NDArray[Any], schema: Schema) -> npt.NDArray[Any]:
+    x = npz.flatten_rows(location, npz.match_channel_order(array, schema.shape))
     if x.shape[1] != schema.features:
         raise DataError(
-            f"{what} has {x.shape[1]} features a row, but the model takes {schema.features}"
+            f"{location} has {x.shape[1]} features per row, but the model expects {schema.features}"
         )
     return x
 
 
-def _labelled(x: Named, y: Named, schema: Schema, codes: LabelEncoder | None) -> Examples:
-    rows = labelled(_features(*x, schema), y, codes)
-    if codes is None and rows.y.shape[1] != schema.outputs:
+def _check_examples(
+    x: npz.NamedArray, y: npz.NamedArray, schema: Schema, encoder: LabelEncoder | None
+) -> Examples:
+    rows = npz.attach_labels(_check_features(*x, schema), y, encoder)
+    if encoder is None and rows.y.shape[1] != schema.outputs:
         raise DataError(
-            f"{y.what} has {rows.y.shape[1]} targets, but the model has {schema.outputs}"
+            f"{y.location} has {rows.y.shape[1]} targets, but the model has {schema.outputs}"
         )
     return rows

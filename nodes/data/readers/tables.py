@@ -1,4 +1,4 @@
-"""Files of named columns, whatever their format."""
+"""Opens a tabular file with the reader for its format."""
 
 from __future__ import annotations
 
@@ -19,24 +19,31 @@ TABLE_SOURCES = ("csv", "jsonl", "parquet", "libsvm")
 
 
 def load_table(config: DataConfig) -> Dataset:
-    """Read ``data.path`` and the files of test and validation rows, which may be of other formats."""
-    form = CsvOptions.for_training(config)
+    """Load the table `data.path`, and any test and validation tables, which may be in other formats."""
+    options = CsvOptions.for_training(config)
 
-    def opened(path: Path, known: Collection[str]) -> TableFile:
-        kind = config.kind if path == config.path else kind_by_name(path, config.kind)
-        return open_table(path, form, known, kind)
+    def open_file(path: Path, known: Collection[str]) -> TableFile:
+        kind = config.kind if path == config.path else infer_table_source(path, config.kind)
+        return open_table(path, options, known, kind)
 
-    return load_tables(config, opened)
-
-
-def kind_by_name(path: Path, otherwise: str) -> str:
-    """Return what kind of table a file is by its name, or ``otherwise`` if that does not tell."""
-    found = infer_source(path)
-    return found if found in TABLE_SOURCES else otherwise
+    return load_tables(config, open_file)
 
 
-def open_table(path: Path, form: CsvOptions, known: Collection[str], kind: str) -> TableFile:
-    """Open a table of a ``kind``, CSV if it is none of `TABLE_SOURCES`; ``known`` are a model's columns."""
+def infer_table_source(path: Path, default: str) -> str:
+    """Return the table format implied by a path's suffix, or ``default`` if there is none."""
+    source = infer_source(path)
+    return source if source in TABLE_SOURCES else default
+
+
+def open_table(path: Path, options: CsvOptions, known: Collection[str], kind: str) -> TableFile:
+    """Open a tabular file.
+
+    Args:
+        path: The file.
+        options: The CSV options; ignored by other formats.
+        known: A model's column names, or empty when training.
+        kind: One of `TABLE_SOURCES`; anything else is read as CSV.
+    """
     match kind:
         case "jsonl":
             return JsonLinesFile(path)
@@ -45,4 +52,4 @@ def open_table(path: Path, form: CsvOptions, known: Collection[str], kind: str) 
         case "libsvm":
             return LibsvmFile(path, known)
         case _:
-            return CsvFile(path, form, known)
+            return CsvFile(path, options, known)

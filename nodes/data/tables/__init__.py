@@ -1,1 +1,1 @@
-"""Tables of named columns, and the way from them to features and labels."""
+"""Tabular data: column parsing, missing values, and encoding as features and labels."""

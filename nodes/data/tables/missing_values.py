@@ -1,4 +1,4 @@
-"""What becomes of empty cells: ``data.missing``."""
+"""Applies the `data.missing` policy to a table."""
 
 from __future__ import annotations
 
@@ -6,57 +6,61 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from nodes.data.config import Missing
+from nodes.data.config import MissingPolicy
+from nodes.data.error_messages import join_first
 from nodes.data.tables.table import Table
 from nodes.errors import DataError
 from paramserver.base.wording import echo, pluralize
 
 
-def treat_empty(
-    table: Table, features: Sequence[str], label: str | None, missing: Missing
+def handle_missing(
+    table: Table, features: Sequence[str], label: str | None, missing: MissingPolicy
 ) -> Table:
-    """Return a table whose empty cells may stay, without the rows that ``missing`` "drop" leaves out.
+    """Reject, drop or report the missing values in a table.
 
-    A label is never filled in, so its empty cells are left to `read_labels` unless rows are dropped.
+    With "mean", the values stay missing here and `Transform` imputes them. Labels are never
+    imputed: unless their rows are dropped, `read_labels` rejects missing ones.
+
+    Returns:
+        The table, without incomplete rows if the policy is "drop".
 
     Raises:
-        DataError: an empty cell is refused, or no row is left.
+        DataError: A feature is missing and the policy is "error", or all rows were dropped.
     """
-    empty = {name: table.columns[name].missing for name in features}
-    counts = {name: int(cells.sum()) for name, cells in empty.items() if cells.any()}
+    masks = {name: table.columns[name].missing for name in features}
+    counts = {name: int(cells.sum()) for name, cells in masks.items() if cells.any()}
     if missing == "drop":
         if label is not None:
-            empty[label] = table.columns[label].missing
-        whole = np.flatnonzero(~np.logical_or.reduce(list(empty.values())))
-        if len(whole) == len(table):
+            masks[label] = table.columns[label].missing
+        complete = np.flatnonzero(~np.logical_or.reduce(list(masks.values())))
+        if len(complete) == len(table):
             return table
-        if not len(whole):
+        if not len(complete):
             raise DataError(
-                f'{table.path}: every row has an empty cell, so data.missing = "drop" leaves none: '
-                f"leave out columns with data.drop ({_told(counts)})"
+                f'{table.path}: every row has a missing value, so data.missing = "drop" would drop '
+                f"them all: exclude incomplete columns with data.drop ({_format_counts(counts)})"
             )
-        gone = len(table) - len(whole)
+        dropped = len(table) - len(complete)
         echo(
-            f"{table.path}: {gone:,} of {pluralize(len(table), 'row')} left out, as a cell is empty "
-            f"(data.missing)"
+            f"{table.path}: dropped {dropped:,} of {pluralize(len(table), 'row')} with missing "
+            "values (data.missing)"
         )
-        return table.take(whole)
+        return table.take(complete)
     if counts and missing == "error":
         name = next(iter(counts))
-        row = int(empty[name].argmax())
-        also = f", as in {counts[name]:,} of {len(table):,} rows" if counts[name] > 1 else ""
+        row = int(masks[name].argmax())
+        extent = f" (in {counts[name]:,} of {len(table):,} rows)" if counts[name] > 1 else ""
         raise DataError(
-            f"{table.at(row)}: {table.describe_column(name)} is empty{also}: fill it in, or train with "
-            'data.missing = "mean" (of its column) or "drop" (the row)'
+            f"{table.locate_row(row)}: missing value in {table.describe_column(name)}{extent}: "
+            'fill it in, or train with data.missing = "mean" or "drop"'
         )
     if counts:
-        cells = pluralize(sum(counts.values()), "empty cell")
-        mean = "mean (data.missing)" if label is not None else "mean in training"
-        echo(f"{table.path}: {cells} ({_told(counts)}) count as their column's {mean}")
+        cells = pluralize(sum(counts.values()), "missing value")
+        mean = "mean (data.missing)" if label is not None else "mean"
+        echo(f"{table.path}: imputed {cells} ({_format_counts(counts)}) with the training {mean}")
     return table
 
 
-def _told(counts: dict[str, int], most: int = 5) -> str:
-    ordered = sorted(counts.items(), key=lambda one: -one[1])
-    more = f" and {len(counts) - most} more" if len(counts) > most else ""
-    return ", ".join(f"{name!r} {count:,}" for name, count in ordered[:most]) + more
+def _format_counts(counts: dict[str, int]) -> str:
+    ordered = sorted(counts.items(), key=lambda item: -item[1])
+    return join_first([f"{name!r}: {count:,}" for name, count in ordered], 5)

@@ -1,4 +1,4 @@
-"""Which columns of a file are features, and which one is the label."""
+"""Selects the feature columns and the label column of a table."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 from nodes.data.config import DataConfig
+from nodes.data.error_messages import join_first
 from nodes.data.schema import InputColumn, TableLayout
 from nodes.data.tables.table import Table
 from nodes.errors import DataError
@@ -15,83 +16,87 @@ from paramserver.base.wording import echo, pluralize
 
 
 class TableFile(Protocol):
-    """A file of named columns that is open: its names are known before anything is read.
-
-    If the file does not name them, ``named`` is False and the names are their indices from 0.
-    """
+    """An open tabular file whose column names are available before its rows are read."""
 
     @property
     def path(self) -> Path:
-        """The file, as errors name it."""
+        """The file's path, for error messages."""
 
     @property
     def names(self) -> Sequence[str]:
-        """The columns' names, in their order."""
+        """The column names in file order; "0", "1", … if the file has no header."""
 
     @property
     def named(self) -> bool:
-        """True if the file gives the names."""
+        """True if the file has a header."""
 
     def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
-        """Read some of the columns; ``strings`` are those that must come as texts even if they hold
-        numbers, since these may be codes such as 007."""
+        """Read the given columns.
+
+        Args:
+            columns: The names of the columns to read.
+            strings: The columns to keep as strings even if they look numeric, such as codes like 007.
+        """
 
 
-def find_column(file: TableFile, wanted: str | int, key: str) -> str:
-    """Return the name of a column that a ``key`` of the recipe names, by name or index.
+def find_column(file: TableFile, column: str | int, key: str) -> str:
+    """Resolve a column name or index to the column's name.
 
-    A name may be a number, such as a year, and then comes before the index.
+    Args:
+        file: The table.
+        column: A name or index. A numeric name, such as a year, takes precedence over an index.
+        key: The configuration key that selected the column, for error messages.
 
     Raises:
-        DataError: there is none.
+        DataError: There is no such column.
     """
-    if file.named and str(wanted) in file.names:
-        return str(wanted)
-    if isinstance(wanted, int):
-        if not -len(file.names) <= wanted < len(file.names):
+    if file.named and str(column) in file.names:
+        return str(column)
+    if isinstance(column, int):
+        if not -len(file.names) <= column < len(file.names):
             raise DataError(
-                f"{file.path}: has {pluralize(len(file.names), 'column')}, none with the index {wanted} "
-                f"that {key} names"
+                f"{file.path}: column index {column} in {key} is out of range: the file has "
+                f"{pluralize(len(file.names), 'column')}"
             )
-        return file.names[wanted]
+        return file.names[column]
     if not file.named:
         raise DataError(
-            f"{file.path}: {key} names the column {wanted!r}, but its first line has no names: give "
-            "the column's index, from 0"
+            f"{file.path}: {key} refers to column {column!r}, but the file has no header: use a "
+            "zero-based column index"
         )
-    close = difflib.get_close_matches(wanted, file.names, n=1)
+    close = difflib.get_close_matches(column, file.names, n=1)
     hint = f" (did you mean {close[0]!r}?)" if close else f": it has {list_names(file.names)}"
-    raise DataError(f"{file.path}: no column named {wanted!r}{hint}")
+    raise DataError(f"{file.path}: no column named {column!r}{hint}")
 
 
 def choose_features(file: TableFile, label: str, config: DataConfig) -> list[str]:
-    """Return the names of the feature columns: all but the label, as ``data`` chooses.
+    """Return the feature columns: `data.columns` (by default all), minus `data.drop` and the label.
 
     Raises:
-        DataError: ``data.columns`` or ``data.drop`` names a column that is not there, or none is left.
+        DataError: A configured column does not exist, the label is dropped, or no feature remains.
     """
     names = list(file.names)
     if config.columns is not None:
-        names = [find_column(file, one, "data.columns") for one in config.columns]
-    dropped = {find_column(file, one, "data.drop") for one in config.drop}
+        names = [find_column(file, column, "data.columns") for column in config.columns]
+    dropped = {find_column(file, column, "data.drop") for column in config.drop}
     if label in dropped:
-        raise DataError(f"{file.path}: data.drop leaves out {label!r}, which is the label")
+        raise DataError(f"{file.path}: data.drop includes the label column {label!r}")
     chosen = [name for name in dict.fromkeys(names) if name != label and name not in dropped]
     if not chosen:
-        alone = len(file.names) == 1
+        single_column = len(file.names) == 1
         raise DataError(
-            f"{file.path}: only one column: are its cells separated by data.delimiter?"
-            if alone
-            else f"{file.path}: no column is left to learn from: see data.columns and data.drop"
+            f"{file.path}: found only one column: check data.delimiter"
+            if single_column
+            else f"{file.path}: no feature columns remain: check data.columns and data.drop"
         )
     return chosen
 
 
-def lay_out(file: TableFile, features: Sequence[str], label: str) -> TableLayout:
-    """Return where a file has the columns that a model is trained on."""
+def table_layout(file: TableFile, features: Sequence[str], label: str) -> TableLayout:
+    """Return the positions of the feature columns in a training file."""
     others = [name for name in file.names if name != label]
-    places = {name: place for place, name in enumerate(others)}
-    return TableLayout(tuple(places[name] for name in features), len(others))
+    indices = {name: index for index, name in enumerate(others)}
+    return TableLayout(tuple(indices[name] for name in features), len(others))
 
 
 def match_features(
@@ -100,69 +105,64 @@ def match_features(
     label: str | int,
     layout: TableLayout | None = None,
 ) -> tuple[list[str], str | None]:
-    """Return what a model's columns are called in a file, and the label's name, None without one.
+    """Find a model's feature columns and the label column in a file.
 
-    Names are matched; other columns are passed over, and named. If the model or the file has no names,
-    columns are taken by their places in the ``layout`` of training, or without one in their order; the
-    label's column may be there or not.
+    Columns are matched by name, and extra columns are ignored with a warning. If the model or the
+    file has no column names, they are matched by position in ``layout``, or else in order.
+
+    Returns:
+        The file's name for each of ``columns``, and its label column, or None if it has none.
 
     Raises:
-        DataError: a column is missing, by name or by number.
+        DataError: A column is missing, or a file without a header has the wrong number of columns.
     """
-    wanted = [column.name for column in columns]
-    if file.named and all(wanted):
-        there, known = set(file.names), set(wanted)
-        missing = [name for name in wanted if name not in there]
+    expected = [column.name for column in columns]
+    if file.named and all(expected):
+        present, known = set(file.names), set(expected)
+        missing = [name for name in expected if name not in present]
         if not missing:
-            place = _place(file, label)
-            others = [name for name in file.names if name not in known and name != place]
+            label_name = _find_label(file, label)
+            others = [name for name in file.names if name not in known and name != label_name]
             if others:
-                echo(
-                    f"{file.path}: passed over, as the model does not know them: {list_names(others)}"
-                )
-            return wanted, place if place not in known else None
-        if not _only_counts(file.names):
+                echo(f"{file.path}: ignoring columns not used in training: {list_names(others)}")
+            return expected, label_name if label_name not in known else None
+        if not _is_range_index(file.names):
             raise DataError(
-                f"{file.path}: no column {list_names(missing)}, which the model was trained on: it has "
-                f"{list_names(file.names)}"
+                f"{file.path}: missing columns that the model was trained on: "
+                f"{list_names(missing)} (found {list_names(file.names)})"
             )
-    if layout is None or len(file.names) == len(wanted):
-        layout = TableLayout(tuple(range(len(wanted))), len(wanted))
+    if layout is None or len(file.names) == len(expected):
+        layout = TableLayout(tuple(range(len(expected))), len(expected))
     if len(file.names) not in (layout.width, layout.width + 1):
-        also = ", those that training left out among them" if layout.width > len(wanted) else ""
+        note = " (including those dropped in training)" if layout.width > len(expected) else ""
         raise DataError(
-            f"{file.path}: has {pluralize(len(file.names), 'column')}, but the model takes "
-            f"{layout.width}{also}, with or without a label column"
+            f"{file.path}: has {pluralize(len(file.names), 'column')}, but the model expects "
+            f"{layout.width}{note}, plus an optional label column"
         )
-    place = find_column(file, label, "data.label") if len(file.names) > layout.width else None
-    others = [name for name in file.names if name != place]
-    found = [others[one] for one in layout.indices]
-    if all(wanted):
+    label_name = find_column(file, label, "data.label") if len(file.names) > layout.width else None
+    others = [name for name in file.names if name != label_name]
+    matched = [others[index] for index in layout.indices]
+    if all(expected):
+        echo(f"{file.path}: no column names; assuming the training order ({list_names(expected)})")
+    if len(matched) < len(others):
         echo(
-            f"{file.path}: does not name its columns: they are taken in the order of training "
-            f"({list_names(wanted)})"
+            f"{file.path}: using columns {', '.join(matched)} of {len(file.names)}, as in training"
         )
-    if len(found) < len(others):
-        echo(
-            f"{file.path}: of its {pluralize(len(file.names), 'column')}, the model takes those with the "
-            f"indices {', '.join(found)}, as they stood in training"
-        )
-    return found, place
+    return matched, label_name
 
 
-def _place(file: TableFile, label: str | int) -> str | None:
-    """Return the label's name in a file as `find_column` does, None if it has no such column."""
+def _find_label(file: TableFile, label: str | int) -> str | None:
+    """Resolve the label column like `find_column`, but return None if it does not exist."""
     if isinstance(label, str) or str(label) in file.names:
         return str(label) if str(label) in file.names else None
     return file.names[label] if -len(file.names) <= label < len(file.names) else None
 
 
-def _only_counts(names: Sequence[str]) -> bool:
-    """Return True if names are those that pandas gives to columns without one."""
+def _is_range_index(names: Sequence[str]) -> bool:
+    """Return True for pandas' default column names 0, 1, 2, …."""
     return list(names) == [str(number) for number in range(len(names))]
 
 
-def list_names(names: Sequence[str], most: int = 10) -> str:
-    """Return columns' names for an error's text, the first ones if there are many."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(map(repr, names[:most])) + more
+def list_names(names: Sequence[str]) -> str:
+    """Format column names for a message, abbreviating a long list."""
+    return join_first([repr(name) for name in names])

@@ -1,4 +1,4 @@
-"""A table of named columns in memory, whatever file it came from."""
+"""An in-memory table of named columns, independent of the file format."""
 
 from __future__ import annotations
 
@@ -15,13 +15,17 @@ from nodes.errors import DataError
 from paramserver.base.arrays import Doubles
 
 UNNAMED_PREFIX = "Unnamed: "
-EMPTY = -1
-"""The code of an empty cell in a column of texts."""
+MISSING_CODE = -1
+"""The code of a missing value in a `StringColumn`."""
 
 
 @dataclass(frozen=True, eq=False)
 class NumericColumn:
-    """A column of numbers: float64 [rows], NaN where a cell is empty."""
+    """A numeric column.
+
+    Attributes:
+        values: float64 [rows], with NaN for missing values.
+    """
 
     values: Doubles
 
@@ -30,19 +34,21 @@ class NumericColumn:
 
     @property
     def missing(self) -> npt.NDArray[np.bool_]:
-        """For each row True if its cell is empty."""
+        """A mask [rows] of the missing values."""
         return np.isnan(self.values)
 
     def take(self, rows: npt.NDArray[np.int64]) -> NumericColumn:
-        """Return the column of some of the rows."""
+        """Return a column with only the given rows."""
         return NumericColumn(self.values[rows])
 
 
 @dataclass(frozen=True, eq=False)
 class StringColumn:
-    """A column of texts: ``codes`` has each row's place in ``strings``, `EMPTY` for an empty cell.
+    """A dictionary-encoded string column.
 
-    ``strings`` are all different.
+    Attributes:
+        codes: Each row's index into ``strings``, or `MISSING_CODE`.
+        strings: The distinct values.
     """
 
     codes: npt.NDArray[np.int32]
@@ -53,12 +59,12 @@ class StringColumn:
 
     @property
     def missing(self) -> npt.NDArray[np.bool_]:
-        """For each row True if its cell is empty."""
-        missing: npt.NDArray[np.bool_] = self.codes == EMPTY
+        """A mask [rows] of the missing values."""
+        missing: npt.NDArray[np.bool_] = self.codes == MISSING_CODE
         return missing
 
     def take(self, rows: npt.NDArray[np.int64]) -> StringColumn:
-        """Return the column of some of the rows; a text that none of them has stays known."""
+        """Return a column with only the given rows; ``strings`` is unchanged."""
         return StringColumn(self.codes[rows], self.strings)
 
 
@@ -66,25 +72,28 @@ Column = NumericColumn | StringColumn
 
 
 def unique_names(cells: Sequence[str]) -> tuple[str, ...]:
-    """Return names for columns: a missing one and a second of one name are named as pandas does."""
-    found: dict[str, int] = {}
-    for place, cell in enumerate(cells):
-        name = stem = cell.strip() or f"{UNNAMED_PREFIX}{place}"
+    """Make header names unique as pandas does: "Unnamed: 3" for a blank, "a.1" for a duplicate."""
+    names: dict[str, int] = {}
+    for index, cell in enumerate(cells):
+        name = stem = cell.strip() or f"{UNNAMED_PREFIX}{index}"
         number = 0
-        while name in found:
+        while name in names:
             number += 1
             name = f"{stem}.{number}"
-        found[name] = place
-    return tuple(found)
+        names[name] = index
+    return tuple(names)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Table:
-    """The columns of a file by name, in its order, all equally long.
+    """Named columns of equal length, read from a file.
 
-    If the file does not name its columns, ``named`` is False and the names are their indices from 0.
-    ``lines`` has the number of each row's line in the file, if it has lines, and ``decimal`` is what
-    stands there before a number's fraction.
+    Attributes:
+        path: The file, for messages.
+        columns: The columns by name.
+        named: False if the file has no header; the names are then "0", "1", ….
+        lines: The line number of each row, if the format has lines.
+        decimal: The file's decimal separator.
     """
 
     path: Path
@@ -100,29 +109,29 @@ class Table:
         return len(next(iter(self.columns.values())))
 
     def take(self, rows: npt.NDArray[np.int64]) -> Table:
-        """Return the table of some of the rows."""
+        """Return a table with only the given rows."""
         columns = {name: column.take(rows) for name, column in self.columns.items()}
         lines = array("q", (self.lines[row] for row in rows)) if self.lines is not None else None
         return replace(self, columns=columns, lines=lines)
 
-    def at(self, row: int) -> str:
-        """Name a row in an error."""
-        place = f"line {self.lines[row]}" if self.lines is not None else f"row {row}"
-        return f"{self.path}: {place}"
+    def locate_row(self, row: int) -> str:
+        """Return "file: line N" (or "file: row N") for an error message."""
+        position = f"line {self.lines[row]}" if self.lines is not None else f"row {row}"
+        return f"{self.path}: {position}"
 
     def describe_column(self, name: str) -> str:
-        """Name a column in an error."""
+        """Return "column 'name'" (or "column N") for a message."""
         return f"column {name!r}" if self.named else f"column {name}"
 
     def key(self, name: str) -> str | int:
-        """Return a column as a key of the recipe names it."""
+        """Return a column as a configuration value: its name, or its index if there is no header."""
         return name if self.named else int(name)
 
 
-def unreadable(where: str, kinds: Mapping[str, str]) -> DataError:
-    """Return the error for columns that hold neither numbers nor texts, but values of other kinds."""
-    held = ", ".join(f"column {name!r} holds {kind}" for name, kind in kinds.items())
+def unsupported_columns_error(location: str, kinds: Mapping[str, str]) -> DataError:
+    """Return the error for columns of unsupported types; ``kinds`` describes each column's type."""
+    problems = ", ".join(f"column {name!r} contains {kind}" for name, kind in kinds.items())
     return DataError(
-        f"{where}: {held}, neither a number nor a text: leave {'it' if len(kinds) == 1 else 'them'} "
-        f"out with {drop_columns_option(kinds)}"
+        f"{location}: {problems}, expected numbers or strings: drop "
+        f"{'it' if len(kinds) == 1 else 'them'} with {drop_columns_option(kinds)}"
     )

@@ -1,1 +1,1 @@
-"""Texts as data: windows of characters, to learn how a text goes on."""
+"""Text datasets for character-level language modeling."""

@@ -1,1 +1,1 @@
-"""Transforms of features."""
+"""Preprocessing and augmentation of features and targets."""

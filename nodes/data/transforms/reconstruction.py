@@ -1,4 +1,4 @@
-"""Data whose answers are the examples themselves."""
+"""Reconstruction targets for autoencoders."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from nodes.errors import DataError
 from paramserver.base.arrays import Floats
 
 
-def reproducing(dataset: Dataset) -> Dataset:
-    """Return a regression whose targets are the prepared features of each example.
+def with_reconstruction_targets(dataset: Dataset) -> Dataset:
+    """Return a regression dataset whose targets are its own preprocessed features.
 
     Raises:
-        DataError: an example is a text.
+        DataError: The dataset is a text.
     """
     if dataset.schema.positions != 1:
-        raise DataError(f"{dataset.name}: data.reconstruct is not for texts, which learn to go on")
+        raise DataError(f"{dataset.name}: data.reconstruct is not supported for text")
 
-    def prepared(x: Features) -> Floats:
+    def preprocessed(x: Features) -> Floats:
         return dataset.transform.apply(x) if x.dtype == "u1" else x  # type: ignore[return-value]
 
     schema = replace(
@@ -28,7 +28,7 @@ def reproducing(dataset: Dataset) -> Dataset:
     return replace(
         dataset,
         schema=schema,
-        train_y=prepared(dataset.train_x),
-        validation_y=prepared(dataset.validation_x),
-        test_y=prepared(dataset.test_x),
+        train_y=preprocessed(dataset.train_x),
+        validation_y=preprocessed(dataset.validation_x),
+        test_y=preprocessed(dataset.test_x),
     )

@@ -1,4 +1,4 @@
-"""The transform from raw features to a network's input, the same in training and in prediction."""
+"""Feature scaling and imputation, applied identically in training and prediction."""
 
 from __future__ import annotations
 
@@ -13,19 +13,24 @@ from nodes.data.config import Standardize
 from nodes.data.types import RawFeatures
 from paramserver.base.arrays import Doubles, Floats
 
-BLOCK = 8192
-"""The rows that are prepared at once, so that a large table has no second copy in float64."""
-ROUNDING = 16
-"""A column whose values differ by fewer units of rounding is taken for constant."""
+BLOCK_ROWS = 8192
+"""Rows processed at a time, to avoid a float64 copy of a whole table."""
+CONSTANT_TOLERANCE_EPS = 16
+"""A feature is treated as constant if its range is at most this many epsilons of its magnitude."""
 
 
 @dataclass(frozen=True, eq=False)
 class Transform:
-    """Multiplies by ``scale`` in float32, or brings each feature to mean 0 and variance 1.
+    """Feature preprocessing: optional imputation, then standardization or rescaling.
 
-    With ``mean`` and ``factor`` (float64 [features]) it is the second: ``(x - mean) * factor`` in
-    float64, rounded to float32 once. With ``fill`` (float64 [features]) that value first takes the
-    place of NaN, which stands for an empty cell.
+    If ``mean`` and ``factor`` are set, the result is ``(x - mean) * factor``, computed in float64
+    and rounded once to float32. Otherwise it is ``x * scale``, computed in float32.
+
+    Attributes:
+        scale: The factor for features that are not standardized, such as 1/255 for pixels.
+        mean: float64 [features]: the mean, or the minimum for min-max scaling.
+        factor: float64 [features]: the reciprocal of the standard deviation or of the range.
+        fill: float64 [features]: the values that replace NaN before scaling.
     """
 
     scale: float = 1.0
@@ -50,13 +55,16 @@ class Transform:
         *,
         standardize: Standardize = True,
         fill: bool = False,
-        marks: npt.NDArray[np.bool_] | None = None,
+        one_hot: npt.NDArray[np.bool_] | None = None,
     ) -> Transform:
-        """Return the transform for the features of training rows.
+        """Fit a transform to the training features, ignoring NaN.
 
-        ``standardize`` brings them to mean 0 and variance 1, or with "min_max" to 0..1; constant ones
-        become 0. ``fill`` puts the mean in place of NaN. Features for which ``marks`` is True, such
-        as those of categories, stay as they are.
+        Args:
+            x: Training features [rows, features].
+            standardize: True scales to mean 0 and variance 1, "min_max" to the range 0 to 1. Either
+                maps constant features to 0.
+            fill: Impute NaN with the feature's mean.
+            one_hot: A mask [features] of the features to leave unscaled.
         """
         if not standardize and not fill:
             return cls()
@@ -66,32 +74,37 @@ class Transform:
             return cls(fill=filled)
         if standardize == "min_max":
             mean, std = np.where(constant, mean, low), high - low
-        plain = constant | (marks if marks is not None else False)
-        factor = 1.0 / np.where(plain, 1.0, std)
-        return cls(mean=mean if marks is None else mean * ~marks, factor=factor, fill=filled)
+        unscaled = constant | (one_hot if one_hot is not None else False)
+        factor = 1.0 / np.where(unscaled, 1.0, std)
+        return cls(mean=mean if one_hot is None else mean * ~one_hot, factor=factor, fill=filled)
 
-    def filling(self) -> Transform:
-        """Return the transform for rows whose cells may be empty though none was in training.
+    def with_imputation(self) -> Transform:
+        """Return this transform with ``fill`` defaulting to ``mean``.
 
-        A standardized feature's mean takes their place; without one they stay as they are.
+        Used for prediction, where values can be missing even if none was in training.
         """
         return replace(self, fill=self.mean) if self.fill is None else self
 
     def is_unscaled(self, features: npt.NDArray[np.intp]) -> bool:
-        """Return True if the features of these indices are not standardized."""
+        """Return True if none of the features with these indices is standardized."""
         if self.mean is None or self.factor is None:
             return True
         return bool((self.mean[features] == 0).all() and (self.factor[features] == 1).all())
 
     def apply(self, x: RawFeatures, out: Floats | None = None) -> Floats:
-        """Return raw features [rows, features] of any real type as the network takes them.
+        """Preprocess raw features.
 
-        ``out``, if given, is float32 [rows, features] and takes the result.
+        Args:
+            x: Features [rows, features] of any real dtype.
+            out: An optional float32 [rows, features] array for the result.
+
+        Returns:
+            float32 [rows, features].
         """
         if out is None:
             out = np.empty(x.shape, np.float32)
         for start, block in _blocks(x):
-            self._apply(block, out[start : start + BLOCK])
+            self._apply(block, out[start : start + BLOCK_ROWS])
         return out
 
     def _apply(self, x: npt.NDArray[Any], out: Floats) -> None:
@@ -106,54 +119,50 @@ class Transform:
 
 
 def _blocks(x: RawFeatures) -> Iterator[tuple[int, npt.NDArray[Any]]]:
-    for start in range(0, len(x), BLOCK):
-        yield start, np.asarray(x[start : start + BLOCK])
+    for start in range(0, len(x), BLOCK_ROWS):
+        yield start, np.asarray(x[start : start + BLOCK_ROWS])
 
 
-def _moments(
-    x: RawFeatures,
-) -> tuple[Doubles, Doubles, Doubles, Doubles, npt.NDArray[np.bool_]]:
-    """Return each feature's mean, deviation, least and largest, and if it is constant.
+def _moments(x: RawFeatures) -> tuple[Doubles, Doubles, Doubles, Doubles, npt.NDArray[np.bool_]]:
+    """Return each feature's mean, standard deviation, minimum, maximum and whether it is constant.
 
-    NaN does not count.
-
-    The mean of a constant is the constant itself: a sum's rounding error must not look like a
-    deviation from it.
+    NaN is ignored. A constant feature's mean is its midrange, so that the rounding error of the sum
+    does not show up as variance.
     """
     count = np.zeros(x.shape[1])
     low, high = np.full(x.shape[1], np.inf), np.full(x.shape[1], -np.inf)
     total: Doubles | None = None
     for _, block in _blocks(x):
-        there = ~np.isnan(block)
-        count += there.sum(axis=0)
+        present = ~np.isnan(block)
+        count += present.sum(axis=0)
         low = np.fmin(low, np.fmin.reduce(block, axis=0))
         high = np.fmax(high, np.fmax.reduce(block, axis=0))
-        total = _add(total, np.where(there, block, 0.0))
-    assert total is not None  # there are rows
+        total = _accumulate(total, np.where(present, block, 0.0))
+    assert total is not None  # x is not empty
     count = np.maximum(count, 1.0)
     mean = total / count
     squares: Doubles | None = None
     for _, block in _blocks(x):
-        squares = _add(squares, np.square(np.where(np.isnan(block), 0.0, block - mean)))
+        squares = _accumulate(squares, np.square(np.where(np.isnan(block), 0.0, block - mean)))
     assert squares is not None
     kind = x.dtype if x.dtype.kind == "f" else np.dtype(np.float64)
-    nothing = low > high
-    low[nothing] = high[nothing] = 0.0
+    all_missing = low > high
+    low[all_missing] = high[all_missing] = 0.0
     unit = float(np.finfo(kind).eps) * np.maximum(np.abs(low), np.abs(high))
-    constant = high - low <= ROUNDING * unit
+    constant = high - low <= CONSTANT_TOLERANCE_EPS * unit
     mean = np.where(constant, low + (high - low) / 2, mean)
     return mean, np.sqrt(squares / count), low, high, constant
 
 
-def _add(total: Doubles | None, rows: npt.NDArray[Any]) -> Doubles:
-    """Add rows to their sum one after the other, so that the size of a block changes no bit."""
+def _accumulate(total: Doubles | None, rows: npt.NDArray[Any]) -> Doubles:
+    """Add rows to a running total in order, so that the result is independent of the block size."""
     if total is not None:
         rows = np.concatenate([total[None], rows])
     added: Doubles = rows.sum(axis=0, dtype=np.float64)
     return added
 
 
-def _equal(one: Doubles | None, other: Doubles | None) -> bool:
-    if one is None or other is None:
-        return one is other
-    return bool(np.array_equal(one, other))
+def _equal(left: Doubles | None, right: Doubles | None) -> bool:
+    if left is None or right is None:
+        return left is right
+    return bool(np.array_equal(left, right))

@@ -1,4 +1,4 @@
-"""Images moved by a pixel, as further examples."""
+"""Data augmentation with one-pixel image shifts."""
 
 from __future__ import annotations
 
@@ -8,45 +8,49 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.data.config import Shifts
+from nodes.data.config import ShiftSplits
 from nodes.data.dataset import Dataset
 from nodes.errors import DataError
 
-WAYS = ((-1, 0), (1, 0), (0, -1), (0, 1))
-"""Up, down, left and right."""
+OFFSETS = ((-1, 0), (1, 0), (0, -1), (0, 1))
+"""The (row, column) offsets for up, down, left and right."""
 
 
-def add_shifts(dataset: Dataset, which: Shifts) -> Dataset:
-    """Add each image moved by one pixel up, down, left and right, behind all others.
+def add_shifts(dataset: Dataset, which: ShiftSplits) -> Dataset:
+    """Append four copies of each image, shifted by one pixel up, down, left and right.
 
-    ``which`` is "train" for those to train on, or "all"; a copy stays on its image's side of the
-    split. The edge that is left free is 0.
+    Copies stay in the split of their original. The vacated edge is filled with 0.
+
+    Args:
+        dataset: Images of shape [height, width] or [channels, height, width].
+        which: "train" augments the training split, "all" every split.
 
     Raises:
-        DataError: the examples are no images [height, width] or [channels, height, width].
+        DataError: The examples are not images.
     """
     if len(dataset.shape) not in (2, 3):
         raise DataError(
-            f"{dataset.name}: data.shift_augmentation moves images, but an example is {list(dataset.shape)}"
+            f"{dataset.name}: data.shift_augmentation requires images, but examples have shape "
+            f"{list(dataset.shape)}"
         )
-    parts = ("train", "validation", "test") if which == "all" else ("train",)
+    splits = ("train", "validation", "test") if which == "all" else ("train",)
     changed: dict[str, Any] = {}
-    for part in parts:
-        x, y = getattr(dataset, f"{part}_x"), getattr(dataset, f"{part}_y")
-        changed[f"{part}_x"] = _with_shifts(x, dataset.shape)
-        changed[f"{part}_y"] = np.concatenate([y] * (1 + len(WAYS)))
+    for split in splits:
+        x, y = getattr(dataset, f"{split}_x"), getattr(dataset, f"{split}_y")
+        changed[f"{split}_x"] = _with_shifts(x, dataset.shape)
+        changed[f"{split}_y"] = np.concatenate([y] * (1 + len(OFFSETS)))
     return replace(dataset, **changed)
 
 
 def _with_shifts(x: npt.NDArray[Any], shape: tuple[int, ...]) -> npt.NDArray[Any]:
     height, width = shape[-2:]
     images = x.reshape(len(x), *shape)
-    found = np.zeros((1 + len(WAYS), *images.shape), x.dtype)
-    found[0] = images
-    for moved, (down, right) in zip(found[1:], WAYS, strict=True):
+    augmented = np.zeros((1 + len(OFFSETS), *images.shape), x.dtype)
+    augmented[0] = images
+    for shifted, (down, right) in zip(augmented[1:], OFFSETS, strict=True):
         rows = slice(max(down, 0), height + min(down, 0))
         columns = slice(max(right, 0), width + min(right, 0))
-        back = slice(max(-down, 0), height + min(-down, 0))
-        aside = slice(max(-right, 0), width + min(-right, 0))
-        moved[..., rows, columns] = images[..., back, aside]
-    return found.reshape(-1, x.shape[1])
+        source_rows = slice(max(-down, 0), height + min(-down, 0))
+        source_columns = slice(max(-right, 0), width + min(-right, 0))
+        shifted[..., rows, columns] = images[..., source_rows, source_columns]
+    return augmented.reshape(-1, x.shape[1])

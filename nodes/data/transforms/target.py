@@ -1,4 +1,4 @@
-"""The scale on which a regression is trained, and the way back to the target's own units."""
+"""Standardization of regression targets, and its inverse."""
 
 from __future__ import annotations
 
@@ -13,25 +13,30 @@ from paramserver.base.arrays import Doubles, Floats
 
 @dataclass(frozen=True, slots=True)
 class TargetScale:
-    """Brings each target to mean 0 and variance 1: ``(target - mean) / deviation``."""
+    """Standardizes regression targets as ``(y - mean) / std``.
+
+    Attributes:
+        mean: The training mean of each target.
+        std: The training standard deviation of each target; 1 for a constant target.
+    """
 
     mean: tuple[float, ...]
     std: tuple[float, ...]
 
     @classmethod
     def fit(cls, y: npt.NDArray[Any]) -> TargetScale:
-        """Return the scale of training targets [rows, targets]; a constant one becomes exactly 0."""
+        """Fit the scale to training targets [rows, targets]; a constant target maps to exactly 0."""
         low, constant = y.min(axis=0), y.min(axis=0) == y.max(axis=0)
         mean = np.where(constant, low, y.mean(axis=0, dtype=np.float64))
         std = np.where(constant, 1.0, y.std(axis=0, dtype=np.float64))
         return cls(tuple(mean.tolist()), tuple(std.tolist()))
 
     def apply(self, y: npt.NDArray[Any]) -> Floats:
-        """Return targets in their own units as the network learns them."""
+        """Standardize targets [rows, targets]."""
         scaled: Floats = ((y - np.array(self.mean)) / np.array(self.std)).astype(np.float32)
         return scaled
 
     def inverse(self, outputs: npt.NDArray[Any]) -> Doubles:
-        """Return a network's outputs, or targets that `apply` returned, in the target's own units."""
-        own: Doubles = outputs * np.array(self.std) + np.array(self.mean)
-        return own
+        """Convert standardized outputs or targets [rows, targets] back to the original units."""
+        original: Doubles = outputs * np.array(self.std) + np.array(self.mean)
+        return original

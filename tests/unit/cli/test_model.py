@@ -29,7 +29,7 @@ def test_arguments_in_the_wrong_order_get_the_right_command(
                 f"my rows.csv is no model, but {model} is: the model comes first, as in "
                 f"`paramserver {name} {model} 'my rows.csv'`"
             )
-        with pytest.raises(ModelError, match=r"^my rows\.csv: data, not a model: give the folder"):
+        with pytest.raises(ModelError, match=r"^my rows\.csv: this is a data file, not a model"):
             command(rows, rows)
 
 

@@ -1,4 +1,4 @@
-"""Arrays as people save them: under many names, in every type, with labels of every kind."""
+"""Arrays in .npz files and in memory: accepted names, dtypes and kinds of labels."""
 
 from pathlib import Path
 from typing import Any
@@ -35,7 +35,7 @@ def load(path: Path, arrays: dict[str, Any], **keys: object) -> Dataset:
     return load_dataset(DataConfig.model_validate({"path": path, **keys}))
 
 
-def fault(path: Path, arrays: dict[str, Any], **keys: object) -> str:
+def load_error(path: Path, arrays: dict[str, Any], **keys: object) -> str:
     with pytest.raises(DataError) as caught:
         load(path, arrays, **keys)
     assert caught.value.exit_code == 2
@@ -58,7 +58,7 @@ def fault(path: Path, arrays: dict[str, Any], **keys: object) -> str:
         (("x", "y"), ("x_test", "y_test")),
     ],
 )
-def test_arrays_go_by_their_usual_names(
+def test_common_array_names_are_accepted(
     path: Path, x: np.ndarray, y: np.ndarray, names: tuple[str, ...], test_names: tuple[str, ...]
 ) -> None:
     arrays = dict(zip((*names, *test_names), (x, y, x[:7], y[:7]), strict=False))
@@ -67,16 +67,16 @@ def test_arrays_go_by_their_usual_names(
     assert len(data.test_x) == (7 if test_names else 9)
 
 
-def test_arrays_of_other_names_are_listed(path: Path, x: np.ndarray, y: np.ndarray) -> None:
-    assert fault(path, {"pictures": x, "kinds": y}) == (
-        "no array 'x' in it, but pictures, kinds: save features as x and labels as y"
+def test_unknown_array_names_are_listed(path: Path, x: np.ndarray, y: np.ndarray) -> None:
+    assert load_error(path, {"pictures": x, "kinds": y}) == (
+        "no array 'x' (found: pictures, kinds): save the features as x and the labels as y"
     )
-    assert "but x, z: save" in fault(path, {"x": x, "z": y})
-    assert "arrays 'x' and 'x_train' are the same by their names" in fault(
+    assert "(found: x, z): save" in load_error(path, {"x": x, "z": y})
+    assert "arrays 'x' and 'x_train' are both read as x" in load_error(
         path, {"x": x, "y": y, "x_train": x, "y_train": y}
     )
     names = {f"arr_{number}": array for number, array in enumerate((x, x, y, y))}
-    assert "but arr_0, arr_1, arr_2, arr_3: save" in fault(path, names)
+    assert "(found: arr_0, arr_1, arr_2, arr_3): save" in load_error(path, names)
 
 
 @pytest.mark.parametrize(
@@ -91,62 +91,60 @@ def test_arrays_of_other_names_are_listed(path: Path, x: np.ndarray, y: np.ndarr
         ([0, 1, 2], ()),
     ],
 )
-def test_classes_are_the_labels_that_there_are(
+def test_classes_are_the_distinct_labels(
     path: Path, x: np.ndarray, y: np.ndarray, labels: list[Any], names: tuple[str, ...]
 ) -> None:
     data = load(path, {"x": x, "y": np.array(labels)[y]}, test=0.0)
     assert (data.outputs, data.class_names) == (3, names)
-    told = np.array(
+    expected = np.array(
         [str(label.decode() if isinstance(label, bytes) else label) for label in labels]
     )
     if names:
-        assert [name.removesuffix(".0") for name in told[y]] == [names[n] for n in data.train_y]
+        assert [name.removesuffix(".0") for name in expected[y]] == [names[n] for n in data.train_y]
 
 
-def test_a_label_that_training_rows_lack_is_refused(
-    path: Path, x: np.ndarray, y: np.ndarray
-) -> None:
+def test_label_unseen_in_training_is_rejected(path: Path, x: np.ndarray, y: np.ndarray) -> None:
     arrays = {"x": x, "y": y, "x_test": x[:3], "y_test": np.array([0, 7, 1])}
-    assert fault(path, arrays) == (
-        "array 'y_test', row 1: label 7 is none of the 3 classes (0, 1, 2)"
+    assert load_error(path, arrays) == (
+        "array 'y_test', row 1: label 7 is not one of the 3 classes (0, 1, 2)"
     )
     assert load(path, arrays, classes=8).outputs == 8
 
 
 @pytest.mark.parametrize("kind", [np.float16, np.float32, np.float64, np.longdouble])
-def test_no_float_type_lets_infinity_pass(
+def test_infinity_is_rejected_in_every_float_dtype(
     path: Path, x: np.ndarray, y: np.ndarray, kind: type[np.floating]
 ) -> None:
     features = x.astype(kind)
     assert load(path, {"x": features, "y": y.astype(kind)}).train_x.dtype == np.float32
     features[5, 2] = -np.inf
-    assert "array 'x', row 5, column 2: -inf is not a finite" in fault(
+    assert "array 'x', row 5, column 2: -inf is not a finite" in load_error(
         path, {"x": features, "y": y}
     )
     labels = y.astype(kind)
     labels[9] = np.inf
-    assert "array 'y', row 9: inf is not a finite" in fault(path, {"x": x, "y": labels})
+    assert "array 'y', row 9: inf is not a finite" in load_error(path, {"x": x, "y": labels})
 
 
-def test_equal_numbers_are_treated_alike_in_every_type(
+def test_preprocessing_does_not_depend_on_dtype(
     path: Path, x: np.ndarray, y: np.ndarray, rng: np.random.Generator
 ) -> None:
     images = rng.integers(0, 256, (ROWS, 4, 4))
     counts = rng.integers(0, 17, (ROWS, 4, 4))
     for numbers, pixels in ((x, False), (images, True), (counts, False)):
-        found = []
+        results = []
         for kind in (np.uint8, np.int64, np.float32):
             data = load(path, {"x": numbers.astype(kind), "y": y}, test=0.0)
             batch = data.buffers(ROWS)
             data.batch(np.arange(ROWS), *batch)
-            found.append(batch[0])
+            results.append(batch[0])
             assert (data.transform.mean is None) == pixels
-        np.testing.assert_array_equal(found[0], found[1])
-        np.testing.assert_array_equal(found[0], found[2])
-        assert found[0].std() == pytest.approx(0.29 if pixels else 1.0, abs=0.02)
+        np.testing.assert_array_equal(results[0], results[1])
+        np.testing.assert_array_equal(results[0], results[2])
+        assert results[0].std() == pytest.approx(0.29 if pixels else 1.0, abs=0.02)
 
 
-def test_a_recipe_says_what_are_pixels(path: Path, x: np.ndarray, y: np.ndarray) -> None:
+def test_rescale_pixels_overrides_detection(path: Path, x: np.ndarray, y: np.ndarray) -> None:
     numbers = x.astype(np.uint8)
     assert load(path, {"x": numbers, "y": y}, rescale_pixels=True).transform.scale == 1 / 255
     plain = load(path, {"x": numbers, "y": y}, rescale_pixels=False, standardize=False, test=0.0)
@@ -155,26 +153,26 @@ def test_a_recipe_says_what_are_pixels(path: Path, x: np.ndarray, y: np.ndarray)
     assert load(path, {"x": images, "y": y}, rescale_pixels=False).transform.mean is not None
 
 
-def test_a_program_may_give_classes_by_name(path: Path, x: np.ndarray, y: np.ndarray) -> None:
+def test_in_memory_string_labels(path: Path, x: np.ndarray, y: np.ndarray) -> None:
     names = np.array(["a", "b", "c"], dtype=object)[y]
     keys = write_arrays((x, names), path)
     data = load_dataset(DataConfig.model_validate({key[5:]: value for key, value in keys.items()}))
     assert data.class_names == ("a", "b", "c")
     path.unlink()
     names[3] = None
-    with pytest.raises(DataError, match="data: y holds object, neither numbers nor texts"):
+    with pytest.raises(DataError, match="data: y has dtype object, expected numbers or strings"):
         write_arrays((x, names), path)
 
 
-def test_a_program_may_give_numbers_of_mixed_types(path: Path) -> None:
-    x = np.array([[0.5, True], [2, np.True_], [3, False]], object)  # as pandas.get_dummies has them
+def test_in_memory_mixed_numeric_types(path: Path) -> None:
+    x = np.array([[0.5, True], [2, np.True_], [3, False]], object)  # as from pandas.get_dummies
     write_arrays((x, np.array([1, 0, 1], object), x, np.array([True, False, True], object)), path)
     with np.load(path) as file:
         assert file["x"].tolist() == [[0.5, 1], [2, 1], [3, 0]]
         assert [file[name].dtype.kind for name in ("x", "y", "y_test")] == ["f", "i", "b"]
 
 
-def test_images_may_have_their_channels_last(path: Path, rng: np.random.Generator) -> None:
+def test_channels_last_images_are_converted(path: Path, rng: np.random.Generator) -> None:
     images, y = rng.integers(0, 256, (ROWS, 3, 5, 6), np.uint8), np.arange(ROWS) % 2
     first = load(path, {"x": images, "y": y}, test=0.0)
     last = load(path, {"x": images.transpose(0, 2, 3, 1), "y": y}, test=0.0)
@@ -183,15 +181,15 @@ def test_images_may_have_their_channels_last(path: Path, rng: np.random.Generato
     np.testing.assert_array_equal(x, last.train_x)
 
 
-def test_a_data_set_in_memory_gives_validation_rows_if_they_are_asked_for(path: Path) -> None:
+def test_in_memory_dataset_supports_validation_split(path: Path) -> None:
     iris = load_dataset(DataConfig(source="iris", test=0.0))
     recipe: dict[str, Any] = {"data": {"source": "iris"}, "model": {"layers": [{}]}}
     flags = {"data.validation": 0.2, **write_arrays(iris, path)}
-    found = load_dataset(load_recipe(recipe, flags=flags, environ={}).config.data)
-    assert (len(found.train_x), len(found.validation_x), len(found.test_x)) == (120, 30, 0)
+    results = load_dataset(load_recipe(recipe, flags=flags, environ={}).config.data)
+    assert (len(results.train_x), len(results.validation_x), len(results.test_x)) == (120, 30, 0)
 
 
-def test_data_in_memory_that_are_not_written_whole_leave_no_file(
+def test_interrupted_write_leaves_no_file(
     path: Path, x: np.ndarray, y: np.ndarray, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(*_: object, **__: object) -> None:

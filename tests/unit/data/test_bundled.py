@@ -11,7 +11,7 @@ from nodes.data import DataConfig, load_dataset
 from nodes.data.sampling import hold_out
 
 
-def test_digits_are_scikit_learns() -> None:
+def test_digits_matches_scikit_learn() -> None:
     data = load_dataset(DataConfig(source="digits"))
     images, labels = load_digits(return_X_y=True)
     assert (len(data.train_x), len(data.test_x)) == (1438, 359)
@@ -25,7 +25,7 @@ def test_digits_are_scikit_learns() -> None:
     np.testing.assert_allclose(shares, 0.2, atol=0.005)
 
 
-def test_irises_are_scikit_learns() -> None:
+def test_iris_matches_scikit_learn() -> None:
     data = load_dataset(DataConfig(source="iris", standardize=False))
     features, labels = load_iris(return_X_y=True)
     assert (len(data.train_x), len(data.test_x), data.outputs) == (120, 30, 3)
@@ -39,14 +39,14 @@ def test_irises_are_scikit_learns() -> None:
 
 
 @pytest.mark.parametrize("name", ["digits.csv.gz", "iris.csv"])
-def test_the_files_are_scikit_learns_with_a_licence_beside_them(name: str) -> None:
-    folder = resources.files("nodes.data") / "bundled"
+def test_bundled_files_match_scikit_learn_and_have_licenses(name: str) -> None:
+    directory = resources.files("nodes.data") / "bundled"
     theirs = resources.files("sklearn.datasets") / "data" / name
-    assert (folder / name).read_bytes() == theirs.read_bytes()
-    text = (folder / f"{name.partition('.')[0]}.license.txt").read_text(encoding="utf-8")
+    assert (directory / name).read_bytes() == theirs.read_bytes()
+    text = (directory / f"{name.partition('.')[0]}.license.txt").read_text(encoding="utf-8")
     assert name in text
     assert "CC BY 4.0" in text
-    assert "Redistribution" in (folder / "scikit-learn.license.txt").read_text(encoding="utf-8")
+    assert "Redistribution" in (directory / "scikit-learn.license.txt").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize(
@@ -58,8 +58,8 @@ def test_the_files_are_scikit_learns_with_a_licence_beside_them(name: str) -> No
         (DataConfig(source="iris", validation=0.1), "ea41131ce1bdf1e3726c68064d756ff5"),
     ],
 )
-def test_their_fingerprints_stay(config: DataConfig, fingerprint: str) -> None:
-    """A checkpoint goes on with the data of this fingerprint only."""
+def test_fingerprints_are_stable(config: DataConfig, fingerprint: str) -> None:
+    """Resuming from a checkpoint requires the same fingerprint."""
     assert load_dataset(config).fingerprint() == fingerprint
 
 
@@ -72,7 +72,7 @@ def test_scikit_learn_is_not_needed() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_a_batch_is_copied_into_place() -> None:
+def test_batch_fills_the_given_buffers() -> None:
     data = load_dataset(DataConfig(source="digits"))
     x, y = data.buffers(8)
     rows = np.array([5, 0, 700])
@@ -87,7 +87,7 @@ def test_a_batch_is_copied_into_place() -> None:
         data.batch(np.array([1438]), x[:1], y[:1])
 
 
-def test_a_fingerprint_tells_data_apart() -> None:
+def test_fingerprint_depends_on_the_split() -> None:
     digits = DataConfig(source="digits")
     assert load_dataset(digits).fingerprint() == load_dataset(digits).fingerprint()
     other = load_dataset(DataConfig(source="digits", test=0.3))
@@ -95,23 +95,23 @@ def test_a_fingerprint_tells_data_apart() -> None:
 
 
 @pytest.mark.parametrize(
-    ("values", "word"),
+    ("values", "message"),
     [
-        ({}, "name a file or a folder of images"),
-        ({"source": "csv"}, "reads a file"),
-        ({"path": "x.doc"}, "x.doc has none of the suffixes .csv, "),
-        ({"source": "digits", "path": "x.csv"}, "comes with the package"),
-        ({"source": "iris", "test_path": "x.csv"}, "has its own test rows"),
-        ({"source": "iris", "task": "regression"}, "is for classification"),
-        ({"path": "x.csv", "task": "regression", "classes": 3}, "must be left out"),
-        ({"path": "x.csv", "label": True}, "a column's name or its index"),
+        ({}, "set it to a file or a directory of images"),
+        ({"source": "csv"}, "required for data.source"),
+        ({"path": "x.doc"}, "format of x.doc: set data.source, .* suffixes .csv, "),
+        ({"source": "digits", "path": "x.csv"}, "is a built-in dataset"),
+        ({"source": "iris", "test_path": "x.csv"}, "is not supported for the built-in dataset"),
+        ({"source": "iris", "task": "regression"}, "supports only classification"),
+        ({"path": "x.csv", "task": "regression", "classes": 3}, "must not be set"),
+        ({"path": "x.csv", "label": True}, "a column name or a zero-based index"),
         ({"path": "x.csv", "header": "yes"}, 'true, false or "auto"'),
         ({"path": "x.csv", "test": 1.0}, "less than 1"),
-        ({"source": "iris", "validation_path": "x.csv"}, "set data.validation to hold out rows"),
-        ({"path": "x.csv", "validation": 0.1, "validation_path": "y.csv"}, "not both"),
+        ({"source": "iris", "validation_path": "x.csv"}, "iris: set data.validation"),
+        ({"path": "x.csv", "validation": 0.1, "validation_path": "y.csv"}, "cannot be combined"),
         ({"path": "x.csv", "classes": 1}, "greater than 1"),
     ],
 )
-def test_keys_that_do_not_fit_are_refused(values: dict[str, object], word: str) -> None:
-    with pytest.raises(ValidationError, match=word):
+def test_invalid_config_is_rejected(values: dict[str, object], message: str) -> None:
+    with pytest.raises(ValidationError, match=message):
         DataConfig.model_validate(values)

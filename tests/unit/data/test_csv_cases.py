@@ -1,4 +1,4 @@
-"""CSV files as people have them: constants, odd labels, columns in another order, other encodings."""
+"""Real-world CSV files: constant columns, unusual labels, headers, delimiters and encodings."""
 
 import bz2
 import gzip
@@ -14,35 +14,33 @@ from nodes.errors import DataError
 
 ROWS = 30
 COLOURS = ("red", "green", "blue")
-CHANCE = np.random.default_rng(5)
-NUMBERS = np.round(CHANCE.normal(size=(ROWS, 3)) + np.arange(ROWS)[:, None] % 3, 3)
+RNG = np.random.default_rng(5)
+NUMBERS = np.round(RNG.normal(size=(ROWS, 3)) + np.arange(ROWS)[:, None] % 3, 3)
 
 
-def table(labels: tuple[str, ...] = COLOURS, header: str = "a,b,c,colour", by: str = ",") -> str:
-    """Return three numbers and a label a row, as a spreadsheet would save them."""
-    rows = [header.replace(",", by)] if header else []
-    rows += [by.join([*map(str, row), labels[i % len(labels)]]) for i, row in enumerate(NUMBERS)]
+def table(labels: tuple[str, ...] = COLOURS, header: str = "a,b,c,colour", sep: str = ",") -> str:
+    """Return CSV text with three numbers and a label per row."""
+    rows = [header.replace(",", sep)] if header else []
+    rows += [sep.join([*map(str, row), labels[i % len(labels)]]) for i, row in enumerate(NUMBERS)]
     return "\n".join(rows) + "\n"
 
 
-def load(folder: Path, content: str | bytes, name: str = "mine.csv", **keys: object) -> Dataset:
-    path = folder / name
+def load(directory: Path, content: str | bytes, name: str = "mine.csv", **keys: object) -> Dataset:
+    path = directory / name
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
     return load_dataset(DataConfig.model_validate({"path": path, **keys}))
 
 
 @pytest.mark.parametrize("constant", [14.62, 0.1, -3.7e-5, 1e9 + 0.1, 3e38, 0.0])
 @pytest.mark.parametrize("rows", [2, 1000, 20_001])
-def test_a_constant_column_is_0_and_stays_near_it(
-    tmp_path: Path, constant: float, rows: int
-) -> None:
+def test_constant_column_standardizes_to_zero(tmp_path: Path, constant: float, rows: int) -> None:
     data = load(tmp_path, "".join(f"{constant!r},{i % 7},{i % 2}\n" for i in range(rows)), test=0.0)
     assert not data.train_x[:, 0].any()
     assert data.transform.factor is not None
     assert data.transform.factor[0] == 1.0
 
 
-def test_a_column_that_differs_by_rounding_only_is_constant(tmp_path: Path) -> None:
+def test_rounding_noise_counts_as_constant(tmp_path: Path) -> None:
     values = [14.62, np.nextafter(14.62, 15), 14.62 * (1 + 1e-15)] * 10
     data = load(tmp_path, "".join(f"{x!r},{i % 7},{i % 2}\n" for i, x in enumerate(values)))
     assert data.transform.factor is not None
@@ -66,7 +64,7 @@ def test_a_column_that_differs_by_rounding_only_is_constant(tmp_path: Path) -> N
         (("True", "False"), ("False", "True")),
     ],
 )
-def test_a_class_keeps_its_name(
+def test_class_names_are_preserved(
     tmp_path: Path, labels: tuple[str, ...], names: tuple[str, ...]
 ) -> None:
     data = load(tmp_path, table(labels), test=0.0)
@@ -76,9 +74,9 @@ def test_a_class_keeps_its_name(
 
 
 @pytest.mark.parametrize("missing", ["", "nan", "NA", "?"])
-def test_a_missing_label_is_told_with_its_line(tmp_path: Path, missing: str) -> None:
+def test_missing_label_error_names_the_line(tmp_path: Path, missing: str) -> None:
     text = table(("0.0", "1.0", "2.0")) + f"1,2,3,{missing}\n"
-    with pytest.raises(DataError, match=r"line 32: the label, column 'colour', is missing"):
+    with pytest.raises(DataError, match=r"line 32: missing label in column 'colour'"):
         load(tmp_path, text)
     assert len(load(tmp_path, text, missing="drop", test=0.0).train_x) == ROWS
 
@@ -94,26 +92,26 @@ def test_a_missing_label_is_told_with_its_line(tmp_path: Path, missing: str) -> 
         ("", False),
     ],
 )
-def test_a_header_is_no_row(
+def test_header_detection(
     tmp_path: Path, header: str, named: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data = load(tmp_path, table(("0", "1", "2"), header), test=0.0)
     assert (len(data.train_x), data.outputs) == (ROWS, 3)
     assert bool(data.schema.label) is named
-    told = "data.header = false" in capsys.readouterr().err
-    assert told is any(part.isdecimal() for part in header.split(","))
+    warned = "data.header = false" in capsys.readouterr().err
+    assert warned is any(part.isdecimal() for part in header.split(","))
     if header == "0,1,2,3":
         text = table(("0", "1", "2"), header)
         assert len(load(tmp_path, text, header=False, classes=9, test=0.0).train_x) == ROWS + 1
 
 
-def test_an_index_column_is_told_and_can_be_dropped(
+def test_index_column_warns_and_can_be_dropped(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lines = table().splitlines()
     text = "".join(f"{i - 1 if i else ''},{line}\n" for i, line in enumerate(lines))
     assert load(tmp_path, text).features == 4
-    assert "'Unnamed: 0' only counts the rows" in capsys.readouterr().err
+    assert "'Unnamed: 0' looks like a row index" in capsys.readouterr().err
     for drop in ("Unnamed: 0", 0, ["Unnamed: 0"]):
         assert load(tmp_path, text, drop=drop).features == 3
     assert not capsys.readouterr().err
@@ -125,21 +123,21 @@ def test_an_index_column_is_told_and_can_be_dropped(
         ("mine.csv", gzip.compress(table().encode()), {}),
         ("mine.csv.gz", gzip.compress(table().encode()), {}),
         ("mine.csv.bz2", bz2.compress(table().encode()), {}),
-        ("mine.tsv.xz", lzma.compress(table(by="\t").encode()), {}),
-        ("mine.tsv", table(by="\t").encode(), {}),
-        ("mine.txt", table(by=" ").encode(), {}),
-        ("mine.csv", table(by=";").encode(), {}),
-        ("mine.csv", table(by="|").encode(), {}),
-        ("mine.csv", table(by="~").encode(), {"delimiter": "~"}),
-        ("mine.csv", ("sep=;\n" + table(by=";")).encode(), {}),
-        ("mine.csv", table(by=";").replace(".", ",").encode(), {}),  # 1,5 as in Europe
+        ("mine.tsv.xz", lzma.compress(table(sep="\t").encode()), {}),
+        ("mine.tsv", table(sep="\t").encode(), {}),
+        ("mine.txt", table(sep=" ").encode(), {}),
+        ("mine.csv", table(sep=";").encode(), {}),
+        ("mine.csv", table(sep="|").encode(), {}),
+        ("mine.csv", table(sep="~").encode(), {"delimiter": "~"}),
+        ("mine.csv", ("sep=;\n" + table(sep=";")).encode(), {}),
+        ("mine.csv", table(sep=";").replace(".", ",").encode(), {}),  # 1,5 as in Europe
         ("mine.csv", table().replace("\n", "\r\n").encode("utf-16"), {}),
         ("mine.csv", table().replace("\n", "\r").encode("utf-8-sig"), {}),
         ("mine.csv", table().encode("utf-16-le"), {"encoding": "utf-16-le"}),
         ("mine.csv", (table() + ",,,\n\n , , ,\n").encode(), {}),  # empty rows of a spreadsheet
     ],
 )
-def test_a_file_is_read_as_it_comes(
+def test_delimiter_encoding_and_compression_are_detected(
     tmp_path: Path, name: str, content: bytes, keys: dict[str, object]
 ) -> None:
     data = load(tmp_path, content, name, standardize=False, test=0.0, **keys)
@@ -152,7 +150,7 @@ def test_a_file_is_read_as_it_comes(
 
 
 @pytest.mark.parametrize("lines", [2, 20, 150])
-def test_the_lines_of_a_text_in_a_cell_are_no_rows(tmp_path: Path, lines: int) -> None:
+def test_multiline_fields_do_not_confuse_detection(tmp_path: Path, lines: int) -> None:
     text = "\n".join(["my pump leaks, please help"] * lines)
     rows = "".join(f'{i * 3 % 7},{i % 5},"{text}",{"xy"[i % 2]}\n' for i in range(ROWS))
     for content in (f"id,a,body,y\n{rows}", rows):
@@ -160,10 +158,10 @@ def test_the_lines_of_a_text_in_a_cell_are_no_rows(tmp_path: Path, lines: int) -
         assert (len(data.train_x), data.schema.columns[2].categories) == (ROWS, (text,))
 
 
-def test_another_encoding_is_named_and_can_be_given(tmp_path: Path) -> None:
+def test_wrong_encoding_error_and_override(tmp_path: Path) -> None:
     text = table(("groß", "klein")).encode("cp1252")
     with pytest.raises(
-        DataError, match=r'line 2: byte 0xdf is not UTF-8 .* data\.encoding, such as "cp'
+        DataError, match=r'line 2: byte 0xdf is not valid UTF-8: .* data\.encoding, such as "cp'
     ):
         load(tmp_path, text)
     assert load(tmp_path, text, encoding="cp1252").class_names == ("groß", "klein")
@@ -173,7 +171,7 @@ def test_another_encoding_is_named_and_can_be_given(tmp_path: Path) -> None:
         load(tmp_path, b"PK\x03\x04" + bytes(100))
 
 
-def test_numbers_among_categories_are_known_again_with_a_decimal_comma(tmp_path: Path) -> None:
+def test_numeric_categories_with_decimal_commas(tmp_path: Path) -> None:
     rows = "".join(
         f"{('1,5', '2,5', 'large')[i % 3]};{i % 7},25;{'xy'[i % 2]}\n" for i in range(60)
     )
@@ -185,7 +183,7 @@ def test_numbers_among_categories_are_known_again_with_a_decimal_comma(tmp_path:
     np.testing.assert_array_equal(np.asarray(again)[:3, :3], np.eye(3))
 
 
-def test_decimal_commas_may_come_late(tmp_path: Path) -> None:
+def test_decimal_commas_after_the_sample(tmp_path: Path) -> None:
     rows = "".join(
         f"{i % 9};{'0' if i < 150 else f'{i % 7},2'};{'xy'[i % 2]}\n" for i in range(200)
     )
@@ -193,25 +191,25 @@ def test_decimal_commas_may_come_late(tmp_path: Path) -> None:
     np.testing.assert_allclose(data.train_x[[0, 149, 150, 199], 1], [0, 0, 3.2, 3.2])
 
 
-def test_a_key_says_that_commas_before_three_digits_are_decimal_ones(tmp_path: Path) -> None:
+def test_decimal_key_resolves_ambiguous_commas(tmp_path: Path) -> None:
     prices = "".join(f"1,{300 + i};{i % 5};{'xy'[i % 2]}\n" for i in range(ROWS))
-    with pytest.raises(DataError, match="write numbers without signs"):
+    with pytest.raises(DataError, match="remove the symbols and separators"):
         load(tmp_path, f"price;size;label\n{prices}")
     data = load(tmp_path, f"price;size;label\n{prices}", decimal=",", standardize=False, test=0.0)
     np.testing.assert_allclose(data.train_x[:3, 0], [1.3, 1.301, 1.302], rtol=1e-6)
 
 
-def test_a_text_lists_columns_by_their_indices_too(tmp_path: Path) -> None:
+def test_drop_accepts_comma_separated_indices(tmp_path: Path) -> None:
     data = load(tmp_path, table(header=""), drop="0, 2")
     assert data.features == 1
     assert load(tmp_path, table(header="a,2020,c,colour"), drop="2020", header=True).features == 2
 
 
-def test_names_of_which_one_is_a_number_are_told_if_they_are_taken_for_a_row(
+def test_ambiguous_header_read_as_data_warns(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rows = "".join(f"{i % 7}.5,{i % 5},{'xy'[i % 2]}\n" for i in range(ROWS))
     load(tmp_path, f"width,2024,kind\n{rows}", classes=3)
-    assert "(width, 2024, kind) is taken for a row: if that is wrong, set data.header = true" in (
+    assert "(width, 2024, kind) as data; if that is wrong, set data.header = true" in (
         capsys.readouterr().err
     )

@@ -34,31 +34,31 @@ def small() -> dict[str, bytes]:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    place = tmp_path / "mnist"
-    place.mkdir()
+def directory(tmp_path: Path) -> Path:
+    served = tmp_path / "mnist"
+    served.mkdir()
     for name, data in small().items():
-        (place / name).write_bytes(data)
-    return place
+        (served / name).write_bytes(data)
+    return served
 
 
-def test_a_folder_is_read_raw_or_gzipped(folder: Path) -> None:
-    raw = load_dataset(DataConfig(source="mnist", path=folder))
+def test_reads_raw_and_gzipped_files(directory: Path) -> None:
+    raw = load_dataset(DataConfig(source="mnist", path=directory))
     assert (len(raw.train_x), len(raw.test_x), raw.shape, raw.outputs) == (20, 5, (4, 3), 10)
-    for path in folder.iterdir():
+    for path in directory.iterdir():
         Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes()))
         path.unlink()
-    zipped = load_dataset(DataConfig(source="mnist", root=folder.parent))
+    zipped = load_dataset(DataConfig(source="mnist", root=directory.parent))
     assert zipped.fingerprint() == raw.fingerprint()
 
 
-def test_validation_images_have_their_labels_beside_them(folder: Path, tmp_path: Path) -> None:
+def test_validation_labels_are_found_by_file_name(directory: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.mkdir()
     images = other / "mine.images.idx3-ubyte"
     images.write_bytes(small()["train-images-idx3-ubyte"])
-    config = DataConfig(source="mnist", path=folder, validation_path=other)
-    with pytest.raises(DataError, match=r"no labels beside it, in mine\.labels\.idx1-ubyte"):
+    config = DataConfig(source="mnist", path=directory, validation_path=other)
+    with pytest.raises(DataError, match=r"label file not found: expected mine\.labels\.idx1-ubyte"):
         load_dataset(config)
     labels = gzip.compress(small()["train-labels-idx1-ubyte"])
     (other / "mine.labels.idx1-ubyte.gz").write_bytes(labels)
@@ -66,14 +66,14 @@ def test_validation_images_have_their_labels_beside_them(folder: Path, tmp_path:
         data = load_dataset(config.model_copy(update={"validation_path": path}))
         np.testing.assert_array_equal(data.validation_x, data.train_x)
         np.testing.assert_array_equal(data.validation_y, data.train_y)
-    # MNIST's own folder has two files of images: the test images are meant.
-    data = load_dataset(config.model_copy(update={"validation_path": folder}))
+    # The MNIST directory has two image files, of which the test images are used.
+    data = load_dataset(config.model_copy(update={"validation_path": directory}))
     np.testing.assert_array_equal(data.validation_x, data.test_x)
     images.write_bytes(idx(np.zeros((20, 3, 3))))
-    with pytest.raises(DataError, match="of another size than the training images"):
+    with pytest.raises(DataError, match="image size differs from the training images"):
         load_dataset(config)
     (other / "other.images.idx3-ubyte").write_bytes(b"")
-    with pytest.raises(DataError, match="several IDX files of images"):
+    with pytest.raises(DataError, match="several IDX image files"):
         load_dataset(config)
 
 
@@ -82,84 +82,84 @@ def truncated(data: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("name", "change", "word"),
+    ("name", "change", "message"),
     [
         ("train-images-idx3-ubyte", lambda _: b"", "truncated: 0 bytes, shorter than its header"),
-        ("train-images-idx3-ubyte", truncated, "truncated: its header says 240 bytes"),
-        ("train-images-idx3-ubyte", lambda data: data + b"x", "damaged: longer than the 240 bytes"),
+        ("train-images-idx3-ubyte", truncated, "truncated: header declares 240 bytes"),
+        ("train-images-idx3-ubyte", lambda data: data + b"x", "corrupt: longer than the 240 bytes"),
         ("train-images-idx3-ubyte", lambda data: b"PNG!" + data[4:], "not an IDX file"),
         ("train-images-idx3-ubyte", lambda data: b"\0\0\x0d\x03" + data[4:], "not an IDX file"),
-        ("train-labels-idx1-ubyte", lambda _: idx(np.arange(19) % 10), "but 19 labels beside it"),
+        ("train-labels-idx1-ubyte", lambda _: idx(np.arange(19) % 10), "label file has 19 labels"),
         ("train-labels-idx1-ubyte", lambda _: idx(np.full(20, 10)), "label 10 of image 0"),
         ("t10k-images-idx3-ubyte", lambda _: idx(np.zeros((5, 3, 3))), "differ in size"),
         (
             "train-images-idx3-ubyte",
             lambda _: struct.pack(">HBB3I", 0, 8, 3, 60000, 28, 28) + b"x",
-            "truncated: its header says 47040000 bytes, more than it can hold",
+            "truncated: header declares 47040000 bytes, more than the file can hold",
         ),
         (
             "train-images-idx3-ubyte",
             lambda _: struct.pack(">HBB3I", 0, 8, 3, *[2**32 - 1] * 3),
-            "over 4 GiB",
+            "above the 4 GiB limit",
         ),
     ],
 )
-def test_a_damaged_file_is_one_line(folder: Path, name: str, change: object, word: str) -> None:
-    path = folder / name
+def test_corrupt_file_errors(directory: Path, name: str, change: object, message: str) -> None:
+    path = directory / name
     assert callable(change)
     path.write_bytes(change(path.read_bytes()))
     with pytest.raises(DataError) as caught:
-        load_dataset(DataConfig(source="mnist", path=folder))
-    assert word in str(caught.value)
+        load_dataset(DataConfig(source="mnist", path=directory))
+    assert message in str(caught.value)
     assert len(str(caught.value).splitlines()) == 1
 
 
 @pytest.mark.parametrize(
-    ("cut", "word"),
+    ("cut", "message"),
     [
         (lambda data: data[:-10], "truncated"),
         (lambda data: data[: len(data) // 2], "truncated"),
-        (lambda data: b"no" + data[2:], "damaged"),
-        (lambda data: data[:40] + b"\xff\xff\xff" + data[43:], "damaged"),
+        (lambda data: b"no" + data[2:], "corrupt"),
+        (lambda data: data[:40] + b"\xff\xff\xff" + data[43:], "corrupt"),
         (lambda data: gzip.compress(gzip.decompress(data)[:100]), "truncated: 84 of 240 bytes"),
         (
             lambda _: gzip.compress(struct.pack(">HBB3I", 0, 8, 3, 100_000, 28, 28)),
-            "truncated: its header says 78400000 bytes, more than it can hold: if it is whole, ",
+            "truncated: header declares 78400000 bytes, more than the file can hold: if the file",
         ),
     ],
 )
-def test_a_damaged_archive_is_one_line(folder: Path, cut: object, word: str) -> None:
-    path = folder / "train-images-idx3-ubyte"
+def test_corrupt_gzip_errors(directory: Path, cut: object, message: str) -> None:
+    path = directory / "train-images-idx3-ubyte"
     archive = Path(f"{path}.gz")
     assert callable(cut)
     archive.write_bytes(cut(gzip.compress(path.read_bytes())))
     with pytest.raises(DataError) as caught:
         read_idx(archive, 3)
-    assert str(caught.value).startswith(f"{archive}: {word}")
+    assert str(caught.value).startswith(f"{archive}: {message}")
 
 
-def test_a_missing_file_names_all_four(folder: Path) -> None:
-    (folder / "t10k-labels-idx1-ubyte").unlink()
+def test_missing_file_error(directory: Path) -> None:
+    (directory / "t10k-labels-idx1-ubyte").unlink()
     with pytest.raises(DataError, match=r"t10k-labels-idx1-ubyte: no such file, with or without"):
-        load_dataset(DataConfig(source="mnist", path=folder))
+        load_dataset(DataConfig(source="mnist", path=directory))
 
 
-# Download: a mirror on loopback stands for the real ones, with checksums of its own
+# Download: a loopback server with its own checksums replaces the real mirrors
 
 
 @pytest.fixture
 def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    place = tmp_path / "mirror"
-    place.mkdir()
+    served = tmp_path / "mirror"
+    served.mkdir()
     files = small()
     for name, data in files.items():
-        (place / f"{name}.gz").write_bytes(gzip.compress(data))
+        (served / f"{name}.gz").write_bytes(gzip.compress(data))
     checksums = {name: hashlib.sha256(data).hexdigest() for name, data in files.items()}
     monkeypatch.setattr(mnist_module, "CHECKSUMS", checksums)
 
     class Handler(http.server.SimpleHTTPRequestHandler):
         def __init__(self, *args: object) -> None:
-            super().__init__(*args, directory=str(place))  # type: ignore[arg-type]
+            super().__init__(*args, directory=str(served))  # type: ignore[arg-type]
 
         def log_message(self, *args: object) -> None:
             pass
@@ -172,9 +172,9 @@ def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         thread.join(5)
 
 
-def test_a_download_is_kept(tmp_path: Path, mirror: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_download_is_cached(tmp_path: Path, mirror: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = tmp_path / "cache"
-    monkeypatch.setattr(mnist_module, "cache_folder", lambda: cache)
+    monkeypatch.setattr(mnist_module, "cache_directory", lambda: cache)
     monkeypatch.setattr(mnist_module, "MIRRORS", (mirror,))
     assert mnist_module.download(cache, (mirror,)) == cache
     assert sorted(path.name for path in cache.iterdir()) == sorted(small())
@@ -182,36 +182,36 @@ def test_a_download_is_kept(tmp_path: Path, mirror: str, monkeypatch: pytest.Mon
     assert len(load_dataset(DataConfig(source="mnist")).train_x) == 20
 
 
-def test_a_whole_download_need_not_be_written_again(
-    tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_complete_cache_need_not_be_writable(
+    tmp_path: Path, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kept = tmp_path / "paramserver" / "mnist"
-    kept.parent.mkdir()
-    folder.rename(kept)
+    cached = tmp_path / "paramserver" / "mnist"
+    cached.parent.mkdir()
+    directory.rename(cached)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(mnist_module, "user_directory", lambda *_: tmp_path / "elsewhere")
-    assert mnist_module.cache_folder() == kept
-    next(kept.iterdir()).unlink()
-    assert mnist_module.cache_folder() == tmp_path / "elsewhere"
+    assert mnist_module.cache_directory() == cached
+    next(cached.iterdir()).unlink()
+    assert mnist_module.cache_directory() == tmp_path / "elsewhere"
 
 
-def test_a_mirror_with_other_content_is_refused_and_the_next_asked(
+def test_checksum_mismatch_is_rejected(
     tmp_path: Path, mirror: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wrong = dict.fromkeys(small(), "0" * 64)
     monkeypatch.setattr(mnist_module, "CHECKSUMS", wrong)
-    with pytest.raises(DataError, match="another checksum") as caught:
+    with pytest.raises(DataError, match="failed checksum verification") as caught:
         mnist_module.download(tmp_path / "cache", (mirror,))
     assert "data.path" in str(caught.value)
     assert not list((tmp_path / "cache").iterdir())
 
 
-def test_a_mirror_that_fails_is_followed_by_the_next(tmp_path: Path, mirror: str) -> None:
+def test_failed_mirror_falls_back_to_the_next(tmp_path: Path, mirror: str) -> None:
     cache = mnist_module.download(tmp_path / "cache", (f"{mirror}none/", mirror))
     assert len(list(cache.iterdir())) == 4
 
 
-def test_no_network_is_one_line_that_names_both_ways(tmp_path: Path) -> None:
+def test_offline_error_suggests_both_fixes(tmp_path: Path) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         closed = f"http://127.0.0.1:{unused.getsockname()[1]}/"
@@ -220,20 +220,20 @@ def test_no_network_is_one_line_that_names_both_ways(tmp_path: Path) -> None:
     message = str(caught.value)
     assert len(message.splitlines()) == 1
     assert "set data.path (or PARAMSERVER_DATA" in message
-    assert "or download it" in message
-    assert "cannot be reached" in message
+    assert "retry with network access" in message
+    assert "unreachable" in message
 
 
-def test_a_silent_mirror_is_given_up(tmp_path: Path) -> None:
+def test_unresponsive_mirror_times_out(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"http://127.0.0.1:{silent.getsockname()[1]}/"
         start = time.monotonic()
-        with pytest.raises(DataError, match=r"silent for 0\.3 s|no answer in time"):
-            mnist_module.download(tmp_path / "cache", (address,), patience=0.3)
+        with pytest.raises(DataError, match=r"no data received for 0\.3 s|timed out"):
+            mnist_module.download(tmp_path / "cache", (address,), idle_timeout=0.3)
         assert time.monotonic() - start < 5
 
 
-def test_a_resolver_that_hangs_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_dns_lookup_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hung = threading.Event()
 
     def getaddrinfo(*_: object, **__: object) -> list[object]:
@@ -242,22 +242,22 @@ def test_a_resolver_that_hangs_is_given_up(tmp_path: Path, monkeypatch: pytest.M
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     try:
-        with pytest.raises(DataError, match=r"mirror\.invalid: silent for 0\.3 s"):
-            mnist_module.download(tmp_path / "cache", ("http://mirror.invalid/",), patience=0.3)
+        with pytest.raises(DataError, match=r"mirror\.invalid: no data received for 0\.3 s"):
+            mnist_module.download(tmp_path / "cache", ("http://mirror.invalid/",), idle_timeout=0.3)
     finally:
         hung.set()
 
 
-def test_an_unknown_host_cannot_be_reached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_host_is_unreachable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def getaddrinfo(*_: object, **__: object) -> list[object]:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    with pytest.raises(DataError, match=r"mirror\.invalid: cannot be reached"):
+    with pytest.raises(DataError, match=r"mirror\.invalid: unreachable"):
         mnist_module.download(tmp_path / "cache", ("http://mirror.invalid/",))
 
 
-def test_a_connection_that_breaks_off_leaves_no_part_of_a_file(tmp_path: Path, mirror: str) -> None:
+def test_interrupted_download_leaves_no_partial_file(tmp_path: Path, mirror: str) -> None:
     cache = tmp_path / "cache"
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -274,7 +274,7 @@ def test_a_connection_that_breaks_off_leaves_no_part_of_a_file(tmp_path: Path, m
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         broken = f"http://127.0.0.1:{server.server_address[1]}/"
-        with pytest.raises(DataError, match="broke off in the middle of the file"):
+        with pytest.raises(DataError, match="connection closed during the download"):
             mnist_module.download(cache, (broken,))
         assert not list(cache.iterdir())
         mnist_module.download(cache, (broken, mirror))
@@ -283,7 +283,7 @@ def test_a_connection_that_breaks_off_leaves_no_part_of_a_file(tmp_path: Path, m
     assert sorted(path.name for path in cache.iterdir()) == sorted(small())
 
 
-def test_a_disk_that_is_full_is_not_the_mirrors_fault(
+def test_full_disk_is_reported_as_a_write_error(
     tmp_path: Path, mirror: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def open_full(path: Path, mode: str) -> object:
@@ -294,7 +294,7 @@ def test_a_disk_that_is_full_is_not_the_mirrors_fault(
         mnist_module.download(tmp_path / "cache", (mirror,))
 
 
-def test_a_cache_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
+def test_unwritable_cache_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(DataError, match="cannot be written"):
         mnist_module.download(tmp_path / "file" / "cache", ("http://127.0.0.1:1/",))

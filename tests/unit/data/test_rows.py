@@ -1,4 +1,4 @@
-"""Rows for a trained model, in each form that a person may bring them."""
+"""Reading prediction and evaluation inputs in each supported format."""
 
 import gzip
 import struct
@@ -13,7 +13,7 @@ from nodes.errors import DataError
 
 SCHEMA = Schema("classification", (2, 2), 3, ("red", "green", "blue"))
 NUMBERED = Schema("classification", (2, 2), 3, ("7", "8", "10"))
-NUMBERS = Schema("regression", (2, 2), 1)
+REGRESSION = Schema("regression", (2, 2), 1)
 X = np.arange(12.0).reshape(3, 4)
 LAST = DataConfig(source="digits")
 BY_NAME = DataConfig(source="digits", label="k")
@@ -43,13 +43,13 @@ def lines(*rows: object) -> str:
         ),
     ],
 )
-def test_a_csv_may_have_its_label_or_not(tmp_path: Path, text: str, columns: DataConfig) -> None:
+def test_csv_label_column_is_optional(tmp_path: Path, text: str, columns: DataConfig) -> None:
     path = tmp_path / "rows.csv"
     path.write_text(text)
     np.testing.assert_array_equal(read_features(path, SCHEMA, columns), X)
 
 
-def test_arrays_are_made_flat(tmp_path: Path) -> None:
+def test_arrays_are_flattened(tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", X.reshape(3, 2, 2))
     np.savez(tmp_path / "x.npz", x=X.astype(np.uint8))
     for name in ("x.npy", "x.npz"):
@@ -65,7 +65,7 @@ def test_arrays_are_made_flat(tmp_path: Path) -> None:
         (Schema("classification", (4,), 3), [2, 0, 1]),
     ],
 )
-def test_a_label_is_a_class_s_name_or_its_number(
+def test_label_is_a_class_name_or_index(
     tmp_path: Path, schema: Schema, labels: list[object]
 ) -> None:
     path = tmp_path / "rows.csv"
@@ -79,51 +79,61 @@ def test_a_label_is_a_class_s_name_or_its_number(
         assert again.y.tolist() == [2, 0, 1]
 
 
-def test_idx_images_have_their_labels_beside_them(tmp_path: Path) -> None:
+def test_idx_labels_are_found_by_file_name(tmp_path: Path) -> None:
     images = struct.pack(">HBB3I", 0, 8, 3, 3, 2, 2) + X.astype(np.uint8).tobytes()
     path = tmp_path / "t10k-images-idx3-ubyte.gz"
     path.write_bytes(gzip.compress(images))
     labels = struct.pack(">HBBI", 0, 8, 1, 3) + bytes([10, 7, 8])
     (tmp_path / "t10k-labels-idx1-ubyte").write_bytes(labels)
-    for place in (path, tmp_path):
-        rows = read_labeled(place, NUMBERED, LAST)
+    for source in (path, tmp_path):
+        rows = read_labeled(source, NUMBERED, LAST)
         np.testing.assert_array_equal(rows.x, X)
         assert rows.y.tolist() == [2, 0, 1]
-        np.testing.assert_array_equal(read_features(place, NUMBERED, LAST), X)
+        np.testing.assert_array_equal(read_features(source, NUMBERED, LAST), X)
 
 
-def test_targets(tmp_path: Path) -> None:
+def test_regression_targets(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     path.write_text(lines("0,1,2,3,0.5", "4,5,6,7,-1"))
-    assert read_labeled(path, NUMBERS, LAST).y.tolist() == [[0.5], [-1.0]]
+    assert read_labeled(path, REGRESSION, LAST).y.tolist() == [[0.5], [-1.0]]
     np.savez(tmp_path / "rows.npz", x=X, y=np.ones((3, 2)))
     with pytest.raises(DataError, match="'y' has 2 targets, but the model has 1"):
-        read_labeled(tmp_path / "rows.npz", NUMBERS, LAST)
+        read_labeled(tmp_path / "rows.npz", REGRESSION, LAST)
     with pytest.raises(DataError, match="has one target, but the model has 2"):
         read_labeled(path, Schema("regression", (4,), 2), LAST)
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "schema", "says"),
+    ("name", "content", "schema", "message"),
     [
-        ("r.csv", "1,2,3\n", SCHEMA, "has 3 columns, but the model takes 4"),
+        ("r.csv", "1,2,3\n", SCHEMA, "has 3 columns, but the model expects 4"),
         ("r.csv", "1,2,3,4\n", SCHEMA, "has no label column"),
-        ("r.csv", "1,2,3,4,red\n1,2,3,4,pink\n", SCHEMA, "line 2: label 'pink' is none of the 3"),
-        ("r.csv", "1,2,3,4,0\n", NUMBERED, "line 1: label '0' is none of the 3 classes (7, 8, 10)"),
-        ("r.csv", "1,nan,3,4,red\n", SCHEMA, "line 1: column 1 is empty: fill it in"),
-        ("r.npy", X, SCHEMA, "holds no labels"),
-        ("r.npz", {"x": X}, SCHEMA, "no array 'y' in it"),
-        ("r.npz", {"y": X}, SCHEMA, "no array 'x' in it"),
-        ("r.npz", {"x": X[:, :3], "y": [0, 1, 2]}, SCHEMA, "'x' has 3 features a row"),
-        ("r.npz", {"x": X, "y": [0, 1]}, SCHEMA, "'y' is [2], but there are 3 rows"),
-        ("r.npz", {"x": X, "y": [0, 1, 3]}, SCHEMA, "'y', row 2: label 3 is none of the 3"),
-        ("r.npz", {"x": X, "y": [0, 1, 1.5]}, SCHEMA, "'y', row 2: 1.5 is no class"),
-        ("r.npz", "PK", SCHEMA, "not a whole .npz file"),
+        (
+            "r.csv",
+            "1,2,3,4,red\n1,2,3,4,pink\n",
+            SCHEMA,
+            "line 2: label 'pink' is not one of the 3",
+        ),
+        (
+            "r.csv",
+            "1,2,3,4,0\n",
+            NUMBERED,
+            "line 1: label '0' is not one of the 3 classes (7, 8, 10)",
+        ),
+        ("r.csv", "1,nan,3,4,red\n", SCHEMA, "line 1: missing value in column 1: fill it in"),
+        ("r.npy", X, SCHEMA, "has no labels"),
+        ("r.npz", {"x": X}, SCHEMA, "no array 'y' ("),
+        ("r.npz", {"y": X}, SCHEMA, "no array 'x' ("),
+        ("r.npz", {"x": X[:, :3], "y": [0, 1, 2]}, SCHEMA, "'x' has 3 features per row"),
+        ("r.npz", {"x": X, "y": [0, 1]}, SCHEMA, "'y' has shape [2], but the features have 3 rows"),
+        ("r.npz", {"x": X, "y": [0, 1, 3]}, SCHEMA, "'y', row 2: label 3 is not one of the 3"),
+        ("r.npz", {"x": X, "y": [0, 1, 1.5]}, SCHEMA, "'y', row 2: label 1.5 is not an integer"),
+        ("r.npz", "PK", SCHEMA, "corrupt, or not an .npz file"),
         ("r.idx", "1 2 3 4\n" * 9, SCHEMA, "not an IDX file"),
     ],
 )
-def test_each_fault_is_one_line(
-    tmp_path: Path, name: str, content: object, schema: Schema, says: str
+def test_error_messages(
+    tmp_path: Path, name: str, content: object, schema: Schema, message: str
 ) -> None:
     path = tmp_path / name
     if isinstance(content, dict):
@@ -135,26 +145,26 @@ def test_each_fault_is_one_line(
     with pytest.raises(DataError) as caught:
         read_labeled(path, schema, LAST)
     assert str(caught.value).startswith(str(path))
-    assert says in str(caught.value)
+    assert message in str(caught.value)
     assert len(str(caught.value).splitlines()) == 1
 
 
 @pytest.mark.parametrize("name", ["no.csv", "no.npz", "no.npy", "no", "."])
-def test_what_is_not_there_is_named(tmp_path: Path, name: str) -> None:
-    with pytest.raises(DataError, match="no such file|no IDX file of images"):
+def test_missing_file_error(tmp_path: Path, name: str) -> None:
+    with pytest.raises(DataError, match="no such file|no IDX image file"):
         read_features(tmp_path / name, SCHEMA, LAST)
 
 
-def test_a_damaged_npy_is_named(tmp_path: Path) -> None:
+def test_corrupt_npy_error(tmp_path: Path) -> None:
     path = tmp_path / "x.npy"
     np.save(path, X)
-    whole = path.read_bytes()
-    for data, says in (
-        (whole[:-8], "but not so long"),
-        (b"nonsense", "not a valid .npy header"),
-        (b"", "not a valid .npy header"),
+    original = path.read_bytes()
+    for data, message in (
+        (original[:-8], "does not match the header"),
+        (b"nonsense", "invalid .npy header"),
+        (b"", "invalid .npy header"),
     ):
         path.write_bytes(data)
         with pytest.raises(DataError) as caught:
             read_features(path, SCHEMA, LAST)
-        assert says in str(caught.value)
+        assert message in str(caught.value)

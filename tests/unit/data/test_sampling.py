@@ -3,19 +3,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.data.sampling import EPOCHS, SPLIT, hold_out, permutation, random_words
+from nodes.data.sampling import EPOCH_STREAM, TEST_SPLIT_STREAM, hold_out, permutation, random_words
 
 
 @given(st.integers(0, 2**63 - 1), st.integers(0, 10_000), st.integers(0, 300))
 @settings(max_examples=50)
-def test_a_permutation_holds_every_position_once(seed: int, epoch: int, n: int) -> None:
+def test_permutation_contains_every_index_once(seed: int, epoch: int, n: int) -> None:
     order = permutation(seed, epoch, n)
     assert order.dtype == np.int64
     assert sorted(order.tolist()) == list(range(n))
     np.testing.assert_array_equal(order, permutation(seed, epoch, n))
 
 
-def test_seeds_and_epochs_give_other_orders() -> None:
+def test_order_depends_on_seed_and_epoch() -> None:
     orders = {
         tuple(permutation(seed, epoch, 50).tolist())
         for seed in (0, 1, 1 << 40)
@@ -25,18 +25,20 @@ def test_seeds_and_epochs_give_other_orders() -> None:
 
 
 def test_the_order_is_the_same_on_every_machine() -> None:
-    """Checkpoints and clusters of several machines rest on these very numbers."""
+    """Checkpoints and multi-machine runs depend on exactly this order."""
     assert permutation(7, 3, 10).tolist() == [0, 6, 9, 8, 4, 7, 2, 1, 3, 5]
 
 
-def test_uses_and_indices_share_no_words() -> None:
+def test_random_streams_do_not_overlap() -> None:
     streams = [
-        random_words(5, use, index, 64) for use in (EPOCHS, SPLIT) for index in (0, 1, 2**33)
+        random_words(5, stream_id, index, 64)
+        for stream_id in (EPOCH_STREAM, TEST_SPLIT_STREAM)
+        for index in (0, 1, 2**33)
     ]
     assert len({word for stream in streams for word in stream.tolist()}) > 6 * 64 - 3
 
 
-def test_a_stratified_split_takes_each_class_its_share() -> None:
+def test_stratified_split_preserves_class_proportions() -> None:
     labels = np.repeat(np.arange(3, dtype=np.int32), [100, 50, 10])
     kept, held = hold_out(labels, 160, 0.2)
     assert np.bincount(labels[held]).tolist() == [20, 10, 2]
@@ -46,13 +48,13 @@ def test_a_stratified_split_takes_each_class_its_share() -> None:
 
 
 @pytest.mark.parametrize("fraction", [0.2, 0.6, 0.95])
-def test_a_class_keeps_a_row_to_train_on(fraction: float) -> None:
+def test_every_class_keeps_a_training_row(fraction: float) -> None:
     labels = np.array([0, 1, 1, 2, 2, 2, 2, 2], np.int32)
     kept, _ = hold_out(labels, 8, fraction)
     assert set(labels[kept]) == {0, 1, 2}
 
 
 @pytest.mark.parametrize(("fraction", "count"), [(0.0, 0), (0.3, 30)])
-def test_a_plain_split(fraction: float, count: int) -> None:
+def test_unstratified_split(fraction: float, count: int) -> None:
     kept, held = hold_out(None, 100, fraction)
     assert (len(kept), len(held)) == (100 - count, count)

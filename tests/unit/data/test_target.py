@@ -1,4 +1,4 @@
-"""A regression's target: standardized to train on, and in its own units for people."""
+"""Regression targets are standardized for training and reported in their original units."""
 
 from pathlib import Path
 
@@ -13,32 +13,33 @@ from nodes.models.config import ModelConfig
 from nodes.models.file import write_model
 
 
-def prices(folder: Path, **keys: object) -> Dataset:
-    """Rows whose targets lie around 250,000 with a deviation of some 50,000, and another target."""
-    chance = np.random.default_rng(1)
-    x = chance.normal(size=(50, 3))
+def prices(directory: Path, **keys: object) -> Dataset:
+    """Return a dataset with one target of mean 250,000 and std 50,000, and one constant target."""
+    rng = np.random.default_rng(1)
+    x = rng.normal(size=(50, 3))
     y = np.column_stack([250_000 + 50_000 * x[:, 0], np.full(50, 14.62)])
-    np.savez(folder / "prices.npz", x=x, y=y)
-    config = {"path": folder / "prices.npz", "task": "regression", "validation": 0.2, **keys}
+    np.savez(directory / "prices.npz", x=x, y=y)
+    config = {"path": directory / "prices.npz", "task": "regression", "validation": 0.2, **keys}
     return load_dataset(DataConfig.model_validate(config))
 
 
-def test_targets_are_standardized_by_the_training_rows(tmp_path: Path) -> None:
+def test_targets_are_standardized_with_training_statistics(tmp_path: Path) -> None:
     data, plain = prices(tmp_path), prices(tmp_path, standardize_target=False)
     assert data.train_y[:, 0].mean() == pytest.approx(0, abs=1e-6)
     assert data.train_y[:, 0].std() == pytest.approx(1)
     assert not data.train_y[:, 1].any(), "a constant is exactly 0"
     assert data.schema.target is not None
-    for ours, own in ((data.train_y, plain.train_y), (data.validation_y, plain.validation_y)):
-        np.testing.assert_allclose(data.schema.target.inverse(ours), own, rtol=1e-6)
+    for scaled, original in (
+        (data.train_y, plain.train_y),
+        (data.validation_y, plain.validation_y),
+    ):
+        np.testing.assert_allclose(data.schema.target.inverse(scaled), original, rtol=1e-6)
     np.testing.assert_allclose(data.test_targets, plain.test_y, rtol=1e-6)
     assert plain.schema.target is None
     assert data.fingerprint() != plain.fingerprint()
 
 
-def test_a_model_s_file_keeps_the_scale_and_predictions_are_in_the_target_s_units(
-    tmp_path: Path,
-) -> None:
+def test_predictions_are_in_original_units(tmp_path: Path) -> None:
     data = prices(tmp_path)
     model = Model.for_dataset(ModelConfig.model_validate({"layers": [{}]}), data)
     weights = np.zeros(model.size, np.float32)
@@ -50,7 +51,7 @@ def test_a_model_s_file_keeps_the_scale_and_predictions_are_in_the_target_s_unit
         np.testing.assert_allclose(loaded.predict(arrays["x"]), arrays["y"], rtol=0.02)
 
 
-def test_a_scale_can_be_undone_at_any_size() -> None:
+def test_inverse_round_trips_at_any_magnitude() -> None:
     for size in (1e-30, 1.0, 1e30):
         y = (np.array([[1.0], [2.0], [4.0]]) * size).astype(np.float32)
         scale = TargetScale.fit(y)

@@ -1,4 +1,4 @@
-"""Texts as windows of characters."""
+"""Text datasets: character windows for language modeling."""
 
 from pathlib import Path
 
@@ -17,47 +17,47 @@ from paramserver.config.error_messages import format_first_error
 TEXT = "The quick brown fox,\nthe lazy dog.\n" * 40
 
 
-def written(folder: Path, text: str | bytes = TEXT, name: str = "a.txt") -> Path:
-    path = folder / name
+def write_text(directory: Path, text: str | bytes = TEXT, name: str = "a.txt") -> Path:
+    path = directory / name
     path.write_bytes(text if isinstance(text, bytes) else text.encode())
     return path
 
 
 def load(path: Path, **keys: object) -> TextDataset:
-    found = load_dataset(DataConfig.model_validate({"source": "text", "path": path, **keys}))
-    assert isinstance(found, TextDataset)
-    return found
+    data = load_dataset(DataConfig.model_validate({"source": "text", "path": path, **keys}))
+    assert isinstance(data, TextDataset)
+    return data
 
 
 def as_text(data: TextDataset, row: np.ndarray) -> str:
     return "".join(data.class_names[int(code)] for code in row)
 
 
-def test_each_character_is_answered_by_the_next(tmp_path: Path) -> None:
-    data = load(written(tmp_path), context_length=8)
+def test_target_is_the_next_character(tmp_path: Path) -> None:
+    data = load(write_text(tmp_path), context_length=8)
     assert data.class_names == tuple(sorted(set(TEXT)))
     assert (data.shape, data.outputs, data.schema.positions) == ((8,), len(set(TEXT)), 8)
     x, y = data.buffers(3)
     assert (x.dtype, x.shape, y.dtype, y.shape) == (np.float32, (3, 8), np.int32, (3, 8))
     starts = data.order(1, 0)[:3]
     data.batch(starts, x, y)
-    for start, window, answers in zip(starts, x, y, strict=True):
+    for start, window, targets in zip(starts, x, y, strict=True):
         assert as_text(data, window) == TEXT[start : start + 8]
-        assert as_text(data, answers) == TEXT[start + 1 : start + 9]
+        assert as_text(data, targets) == TEXT[start + 1 : start + 9]
 
 
-def test_the_last_tenth_is_held_out_in_order(tmp_path: Path) -> None:
-    data, end = load(written(tmp_path), context_length=8), int(len(TEXT) * 0.9)
+def test_last_tenth_is_the_validation_split(tmp_path: Path) -> None:
+    data, end = load(write_text(tmp_path), context_length=8), int(len(TEXT) * 0.9)
     assert (len(data.test_x), len(data.validation_x)) == (0, (len(TEXT) - end - 1) // 8)
     x, y = data.buffers(2)
     data.validation_batch(1, 3, x, y)
     assert as_text(data, x.reshape(-1)) == TEXT[end + 8 : end + 24]
     assert as_text(data, y.reshape(-1)) == TEXT[end + 9 : end + 25]
-    assert data.order(5, 3).max() + 8 < end  # an answer is no character that is held out
+    assert data.order(5, 3).max() + 8 < end  # no training target is in the held-out text
 
 
-def test_an_epoch_draws_windows_by_seed_and_epoch_alone(tmp_path: Path) -> None:
-    path = written(tmp_path)
+def test_window_sampling_depends_only_on_seed_and_epoch(tmp_path: Path) -> None:
+    path = write_text(tmp_path)
     data, again = (
         load(path, context_length=8, windows_per_epoch=500),
         load(path, context_length=8, windows_per_epoch=500),
@@ -67,18 +67,18 @@ def test_an_epoch_draws_windows_by_seed_and_epoch_alone(tmp_path: Path) -> None:
     assert (data.order(1, 2) != data.order(1, 3)).any()
     assert (data.order(1, 2) != data.order(2, 2)).any()
     every = np.concatenate([data.order(1, epoch) for epoch in range(40)])
-    assert len(np.unique(every)) == len(data.train_x)  # each place has its turn
+    assert len(np.unique(every)) == len(data.train_x)  # every offset is sampled
     assert load(path, context_length=8).examples == (int(len(TEXT) * 0.9) - 1) // 8
     assert data.fingerprint() == again.fingerprint() != load(path, context_length=8).fingerprint()
 
 
-def test_other_data_keep_their_order() -> None:
+def test_non_text_datasets_use_a_permutation() -> None:
     data = load_dataset(DataConfig(source="iris"))
     assert (data.order(7, 3) == permutation(7, 3, len(data.train_x))).all()
 
 
-def test_a_long_text_is_in_memory_once(tmp_path: Path) -> None:
-    data = load(written(tmp_path, TEXT * 100), context_length=64)
+def test_windows_are_views_of_one_copy(tmp_path: Path) -> None:
+    data = load(write_text(tmp_path, TEXT * 100), context_length=64)
     text = data.train_x.base
     while text is not None and text.base is not None:
         text = text.base
@@ -87,57 +87,59 @@ def test_a_long_text_is_in_memory_once(tmp_path: Path) -> None:
     assert data.class_counts().sum() == len(data.train_x)
 
 
-def test_a_folder_is_its_texts_in_order_of_names(tmp_path: Path) -> None:
-    written(tmp_path, "b" * 100, "2.txt")
-    written(tmp_path, "a" * 100 + "é\n", "1.txt")
-    written(tmp_path, b"\xff", "notes.md")
+def test_directory_is_concatenated_by_file_name(tmp_path: Path) -> None:
+    write_text(tmp_path, "b" * 100, "2.txt")
+    write_text(tmp_path, "a" * 100 + "é\n", "1.txt")
+    write_text(tmp_path, b"\xff", "notes.md")
     data = load(tmp_path, context_length=4, validation=0.0)
     assert data.class_names == ("\n", "a", "b", "é")
     assert (data.train_x[0][0], data.train_y[-1][-1]) == (1, 2)
 
 
-def test_texts_of_their_own_validate_and_test(tmp_path: Path) -> None:
-    path, other = written(tmp_path), written(tmp_path, TEXT[:100], "b.txt")
+def test_separate_validation_and_test_files(tmp_path: Path) -> None:
+    path, other = write_text(tmp_path), write_text(tmp_path, TEXT[:100], "b.txt")
     data = load(path, context_length=8, validation_path=other, test_path=other)
     assert len(data.validation_x) == len(data.test_x) == 99 // 8
     assert len(data.train_x) == len(TEXT) - 8
-    strange = written(tmp_path, TEXT[:100] + "\nTür", "c.txt")
-    with pytest.raises(DataError, match=r"c\.txt: line 7: 'ü' is none of the \d+ characters"):
-        load(path, context_length=8, test_path=strange)
+    unknown = write_text(tmp_path, TEXT[:100] + "\nTür", "c.txt")
+    with pytest.raises(
+        DataError, match=r"c\.txt: line 7: character 'ü' is not in the training vocabulary"
+    ):
+        load(path, context_length=8, test_path=unknown)
 
 
-def test_a_model_reads_other_texts_by_its_own_vocabulary(tmp_path: Path) -> None:
-    data = load(written(tmp_path), context_length=8)
-    other, config = written(tmp_path, TEXT[50:80], "b.txt"), DataConfig(source="digits")
+def test_evaluation_uses_the_training_vocabulary(tmp_path: Path) -> None:
+    data = load(write_text(tmp_path), context_length=8)
+    other, config = write_text(tmp_path, TEXT[50:80], "b.txt"), DataConfig(source="digits")
     rows = read_labeled(other, data.schema, config)
     assert as_text(data, np.asarray(rows.x).reshape(-1)) == TEXT[50:74]
     assert as_text(data, rows.y.reshape(-1)) == TEXT[51:75]
     with pytest.raises(DataError, match="paramserver generate"):
         read_features(other, data.schema, config)
-    with pytest.raises(DataError, match=r"b\.txt: has 8 characters, too few for a window of 8"):
-        read_labeled(written(tmp_path, TEXT[:8], "b.txt"), data.schema, config)
+    with pytest.raises(DataError, match=r"b\.txt: has 8 characters, but a context length of 8"):
+        read_labeled(write_text(tmp_path, TEXT[:8], "b.txt"), data.schema, config)
 
 
 @pytest.mark.parametrize(
-    ("text", "fault"),
+    ("text", "message"),
     [
         (b"", r"a\.txt: is empty$"),
-        (b"one\ntwo \xe9", r"a\.txt: line 2: byte 0xe9 is not UTF-8 text: .* data\.encoding"),
+        (b"one\ntwo \xe9", r"a\.txt: line 2: byte 0xe9 is not valid UTF-8: .* data\.encoding"),
         (
             b"too short",
-            r"training text has 8 characters, too few for a window of 64 .* data\.context",
+            r"training text has 8 characters, but a context length of 64 .* data\.context",
         ),
-        (b"longer" * 20, r"validation text has 12 characters, too few for a window of 64"),
+        (b"longer" * 20, r"validation text has 12 characters, but a context length of 64"),
     ],
 )
-def test_a_text_that_cannot_be_used_is_named(tmp_path: Path, text: bytes, fault: str) -> None:
-    with pytest.raises(DataError, match=fault) as caught:
-        load(written(tmp_path, text))
+def test_error_messages(tmp_path: Path, text: bytes, message: str) -> None:
+    with pytest.raises(DataError, match=message) as caught:
+        load(write_text(tmp_path, text))
     assert "\n" not in str(caught.value)
 
 
-def test_a_text_is_sent_to_its_recipe(tmp_path: Path) -> None:
-    path = written(tmp_path, "Oh, a table,\nit is not,\nsaid he, and she, and it.\n")
+def test_plain_text_error_suggests_a_language_model(tmp_path: Path) -> None:
+    path = write_text(tmp_path, "Oh, a table,\nit is not,\nsaid he, and she, and it.\n")
     command = f"`paramserver train charlm-transformer --data {path}`"
     with pytest.raises(DataError, match="if this is plain text") as caught:
         load_recipe(path)
@@ -148,20 +150,17 @@ def test_a_text_is_sent_to_its_recipe(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("keys", "fault"),
+    ("keys", "message"),
     [
-        (
-            {"validation": 0.6, "test": 0.5},
-            "validation: leaves no text to train on beside data.test",
-        ),
-        ({"task": "regression"}, "task: text is for classification"),
+        ({"validation": 0.6, "test": 0.5}, "validation: must be less than 1 - data.test"),
+        ({"task": "regression"}, "task: text supports only classification"),
         (
             {"source": "csv", "context_length": 8},
-            'context_length: is for data.source = "text", not for csv',
+            'context_length: applies only to data.source = "text", not csv',
         ),
     ],
 )
-def test_keys_that_do_not_fit_are_named(keys: dict[str, object], fault: str) -> None:
+def test_invalid_config_is_rejected(keys: dict[str, object], message: str) -> None:
     with pytest.raises(ValidationError) as caught:
         DataConfig.model_validate({"source": "text", "path": "a.txt", **keys})
-    assert format_first_error(caught.value, DataConfig) == fault
+    assert format_first_error(caught.value, DataConfig) == message

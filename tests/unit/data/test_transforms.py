@@ -1,4 +1,4 @@
-"""Transforms that make other examples: moved images, and answers that are the examples."""
+"""Shift augmentation and reconstruction targets."""
 
 from __future__ import annotations
 
@@ -10,26 +10,28 @@ from nodes.data.config import DataConfig
 from nodes.errors import DataError
 
 
-def test_images_are_moved_by_a_pixel_on_their_side_of_the_split() -> None:
+def test_shift_augmentation_stays_within_each_split() -> None:
     plain = load_dataset(DataConfig(source="digits", validation=0.1))
-    moved = load_dataset(DataConfig(source="digits", validation=0.1, shift_augmentation="all"))
-    few = load_dataset(DataConfig(source="digits", validation=0.1, shift_augmentation="train"))
-    for part in ("train", "validation", "test"):
-        x, y = getattr(plain, f"{part}_x"), getattr(plain, f"{part}_y")
-        found = getattr(moved, f"{part}_x").reshape(5, -1, 8, 8)
+    shifted = load_dataset(DataConfig(source="digits", validation=0.1, shift_augmentation="all"))
+    train_only = load_dataset(
+        DataConfig(source="digits", validation=0.1, shift_augmentation="train")
+    )
+    for split in ("train", "validation", "test"):
+        x, y = getattr(plain, f"{split}_x"), getattr(plain, f"{split}_y")
+        copies = getattr(shifted, f"{split}_x").reshape(5, -1, 8, 8)
         images = x.reshape(-1, 8, 8)
-        np.testing.assert_array_equal(found[0], images)
-        np.testing.assert_array_equal(found[1, :, :-1], images[:, 1:])  # up
-        np.testing.assert_array_equal(found[4, :, :, 1:], images[:, :, :-1])  # right
-        assert not found[1, :, -1].any()
-        assert not found[4, :, :, 0].any()
-        np.testing.assert_array_equal(getattr(moved, f"{part}_y"), np.tile(y, 5))
-        assert len(getattr(few, f"{part}_x")) == len(x) * (5 if part == "train" else 1)
-    with pytest.raises(DataError, match="data.shift_augmentation moves images"):
+        np.testing.assert_array_equal(copies[0], images)
+        np.testing.assert_array_equal(copies[1, :, :-1], images[:, 1:])  # up
+        np.testing.assert_array_equal(copies[4, :, :, 1:], images[:, :, :-1])  # right
+        assert not copies[1, :, -1].any()
+        assert not copies[4, :, :, 0].any()
+        np.testing.assert_array_equal(getattr(shifted, f"{split}_y"), np.tile(y, 5))
+        assert len(getattr(train_only, f"{split}_x")) == len(x) * (5 if split == "train" else 1)
+    with pytest.raises(DataError, match="data.shift_augmentation requires images"):
         load_dataset(DataConfig(source="iris", shift_augmentation="all"))
 
 
-def test_an_autoencoder_s_answers_are_its_prepared_examples() -> None:
+def test_reconstruction_targets_are_the_preprocessed_features() -> None:
     data = load_dataset(DataConfig(source="digits", reconstruct=True))
     assert (data.task, data.outputs, data.class_names) == ("regression", 64, ())
     x, y = data.buffers(5)

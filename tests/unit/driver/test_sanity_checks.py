@@ -51,8 +51,8 @@ def test_a_quantity_taken_for_classes_is_said(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("y", "task", "says"),
     [
-        ([0] * 10, "classification", "array 'y' is 0 in every row: are these the labels"),
-        ([3] * 10, "classification", "array 'y' is 3 in every row: are these the labels"),
+        ([0] * 10, "classification", "array 'y' is 0 in every row, but classification needs"),
+        ([3] * 10, "classification", "array 'y' is 3 in every row, but classification needs"),
         (
             [14.62] * 10,
             "regression",

@@ -79,7 +79,9 @@ def test_validation_rows_from_a_file_of_their_own(tmp_path: Path, write: object)
 
 
 def test_a_share_that_holds_out_nothing_is_refused() -> None:
-    with pytest.raises(DataError, match=r"data\.validation = 0\.001 holds out no row"):
+    with pytest.raises(
+        DataError, match=r"data\.validation = 0\.001 gives an empty validation split"
+    ):
         load_dataset(DataConfig(source="iris", validation=0.001))
 
 

@@ -1,4 +1,4 @@
-"""A model that was trained on a table finds its columns in later files, by their names."""
+"""A model trained on a table matches its columns in prediction inputs by name or position."""
 
 import json
 from pathlib import Path
@@ -16,13 +16,13 @@ from nodes.inference.trained import TrainedModel
 from nodes.models import Model, ModelConfig
 from nodes.models.file import write_model
 from nodes.reports.evaluation import data_layout
-from tests.unit.inference.test_trained import changed
+from tests.unit.inference.test_trained import rewrite
 
 ROWS = 120
-CHANCE = np.random.default_rng(4)
+RNG = np.random.default_rng(4)
 TABLE = {
-    "a": np.round(CHANCE.normal(size=ROWS), 3).tolist(),
-    "b": np.round(CHANCE.normal(5, 2, size=ROWS), 3).tolist(),
+    "a": np.round(RNG.normal(size=ROWS), 3).tolist(),
+    "b": np.round(RNG.normal(5, 2, size=ROWS), 3).tolist(),
     "size": ["S", "M", "L", "XL"] * 30,
     "new": ["True", "False", "False"] * 40,
     "colour": ["red", "green", "blue"] * 40,
@@ -35,40 +35,40 @@ def text(table: dict[str, list[object]], *, header: bool = True) -> str:
     return "".join(",".join(map(str, row)) + "\n" for row in rows)
 
 
-def model_of(folder: Path, content: str, **data: object) -> TrainedModel:
-    """Write a model with random weights for a table, as a run does, and load it."""
-    path = folder / "train.csv"
+def build_model(directory: Path, content: str, **data: object) -> TrainedModel:
+    """Save a randomly initialized model for a table, as training would, and load it."""
+    path = directory / "train.csv"
     path.write_text(content)
     config = DataConfig.model_validate({"path": path, **data})
     dataset = load_dataset(config)
     model = Model.for_dataset(ModelConfig.model_validate({"layers": [{"units": 5}, {}]}), dataset)
     recipe = json.dumps({"data": {**config.model_dump(mode="json"), "path": None, "source": "csv"}})
-    place = folder / "model.safetensors"
-    write_model(place, model.initial_weights(3), model, dataset.schema, recipe)
-    return nodes.load(place)
+    model_file = directory / "model.safetensors"
+    write_model(model_file, model.initial_weights(3), model, dataset.schema, recipe)
+    return nodes.load(model_file)
 
 
 @pytest.fixture
 def model(tmp_path: Path) -> TrainedModel:
-    return model_of(tmp_path, text(TABLE), label="colour")
+    return build_model(tmp_path, text(TABLE), label="colour")
 
 
-def predict(model: TrainedModel, folder: Path, content: str) -> np.ndarray:
-    (folder / "new.csv").write_text(content)
-    return model.predict(read_features(folder / "new.csv", *data_layout(model, None, None)))
+def predict(model: TrainedModel, directory: Path, content: str) -> np.ndarray:
+    (directory / "new.csv").write_text(content)
+    return model.predict(read_features(directory / "new.csv", *data_layout(model, None, None)))
 
 
-def test_columns_are_found_by_name_in_any_order(
+def test_columns_are_matched_by_name_in_any_order(
     tmp_path: Path, model: TrainedModel, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    wanted = predict(model, tmp_path, text(TABLE))
-    assert wanted.shape == (ROWS, 3)
+    expected = predict(model, tmp_path, text(TABLE))
+    assert expected.shape == (ROWS, 3)
     assert not capsys.readouterr().err
     reordered = {name: TABLE[name] for name in ("new", "size", "b", "a")}
-    np.testing.assert_array_equal(predict(model, tmp_path, text(reordered)), wanted)
+    np.testing.assert_array_equal(predict(model, tmp_path, text(reordered)), expected)
     more = {"id": range(ROWS), **reordered, "colour": TABLE["colour"], "note": ["x"] * ROWS}
-    np.testing.assert_array_equal(predict(model, tmp_path, text(more)), wanted)
-    assert "passed over, as the model does not know them: 'id', 'note'" in capsys.readouterr().err
+    np.testing.assert_array_equal(predict(model, tmp_path, text(more)), expected)
+    assert "ignoring columns not used in training: 'id', 'note'" in capsys.readouterr().err
     columns = [column.name for column in model.schema.columns]
     assert (columns, model.schema.label) == (["a", "b", "size", "new"], "colour")
 
@@ -77,80 +77,80 @@ def test_columns_are_found_by_name_in_any_order(
     ("names", "missing"),
     [(("e", "f", "g", "h"), "'a', 'b', 'size', 'new'"), (("a", "b"), "'size', 'new'")],
 )
-def test_a_missing_column_is_refused_by_name(
+def test_missing_column_error_names_it(
     tmp_path: Path, model: TrainedModel, names: tuple[str, ...], missing: str
 ) -> None:
     table = dict(zip(names, TABLE.values(), strict=False))
     with pytest.raises(
-        DataError, match=f"no column {missing}, which the model was trained on: it has"
+        DataError, match=rf"missing columns that the model was trained on: {missing} \(found"
     ):
         predict(model, tmp_path, text(table))
 
 
-def test_a_file_without_names_is_taken_in_order(
+def test_headerless_file_uses_the_training_order(
     tmp_path: Path, model: TrainedModel, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    wanted = predict(model, tmp_path, text(TABLE))
+    expected = predict(model, tmp_path, text(TABLE))
     features = {name: TABLE[name] for name in ("a", "b", "size", "new")}
-    found = predict(model, tmp_path, text(features, header=False))
-    np.testing.assert_array_equal(found, wanted)
+    actual = predict(model, tmp_path, text(features, header=False))
+    np.testing.assert_array_equal(actual, expected)
     numbered = dict(zip("0123", features.values(), strict=True))
-    np.testing.assert_array_equal(predict(model, tmp_path, text(numbered)), wanted)
-    assert capsys.readouterr().err.count("taken in the order of training ('a', 'b'") == 2
-    with pytest.raises(DataError, match="has 3 columns, but the model takes 4"):
+    np.testing.assert_array_equal(predict(model, tmp_path, text(numbered)), expected)
+    assert capsys.readouterr().err.count("assuming the training order ('a', 'b'") == 2
+    with pytest.raises(DataError, match="has 3 columns, but the model expects 4"):
         predict(model, tmp_path, text({"0": TABLE["a"], "1": TABLE["b"], "2": TABLE["size"]}))
 
 
 @pytest.mark.parametrize(("label", "dropped"), [("a", "new"), ("colour", "b"), ("size", "a")])
-def test_columns_without_names_are_taken_by_their_places_in_training(
+def test_headerless_columns_are_matched_by_training_position(
     tmp_path: Path, label: str, dropped: str
 ) -> None:
-    places = {name: place for place, name in enumerate(TABLE)}
-    keys = {"label": places[label], "drop": places[dropped], "classes": ROWS}
+    positions = {name: position for position, name in enumerate(TABLE)}
+    keys = {"label": positions[label], "drop": positions[dropped], "classes": ROWS}
     whole = text(TABLE, header=False)
     (tmp_path / "test.csv").write_text(whole)
-    model = model_of(tmp_path, whole, test_path=tmp_path / "test.csv", **keys)
-    wanted = read_features_of(model, tmp_path, whole)
-    assert wanted.shape[1] == model.schema.features
+    model = build_model(tmp_path, whole, test_path=tmp_path / "test.csv", **keys)
+    expected = read_features_of(model, tmp_path, whole)
+    assert expected.shape[1] == model.schema.features
     features = {name: column for name, column in TABLE.items() if name != label}
-    found = read_features_of(model, tmp_path, text(features, header=False))
-    np.testing.assert_array_equal(found, wanted)
+    actual = read_features_of(model, tmp_path, text(features, header=False))
+    np.testing.assert_array_equal(actual, expected)
     del features[dropped]
     alone = read_features_of(model, tmp_path, text(features, header=False))
-    np.testing.assert_array_equal(alone, wanted)
-    with pytest.raises(DataError, match="the model takes 4, those that training left out among"):
+    np.testing.assert_array_equal(alone, expected)
+    with pytest.raises(DataError, match=r"expects 4 \(including those dropped in training"):
         predict(model, tmp_path, "1,2\n")
 
 
-def test_a_short_file_has_the_decimal_commas_of_training(tmp_path: Path) -> None:
+def test_short_file_uses_the_training_decimal_separator(tmp_path: Path) -> None:
     rows = "".join(f"{i % 9},5;{i % 7},25;{'xy'[i % 2]}\n" for i in range(60))
-    model = model_of(tmp_path, f"a;b;label\n{rows}", decimal=",")
+    model = build_model(tmp_path, f"a;b;label\n{rows}", decimal=",")
     assert read_features_of(model, tmp_path, "a;b\n1,125;1,500\n").tolist() == [[1.125, 1.5]]
 
 
-def test_an_unknown_category_is_told_and_counts_as_none(
+def test_unknown_category_warns_and_encodes_as_zeros(
     tmp_path: Path, model: TrainedModel, capsys: pytest.CaptureFixture[str]
 ) -> None:
     table = {**TABLE, "size": ["XXL", *TABLE["size"][1:]]}
     features = read_features_of(model, tmp_path, text(table))
     assert features[0, 2:6].tolist() == [0, 0, 0, 0]
     assert features[1, 2:6].tolist() == [0, 1, 0, 0]  # L, M, S, XL
-    assert "'size' has 1 row of a category that the model does not know, such as 'XXL'" in (
+    assert "'size' has 1 row with a category not seen in training, such as 'XXL'" in (
         capsys.readouterr().err
     )
 
 
-def read_features_of(model: TrainedModel, folder: Path, content: str) -> np.ndarray:
-    (folder / "new.csv").write_text(content)
-    return np.asarray(read_features(folder / "new.csv", *data_layout(model, None, None)))
+def read_features_of(model: TrainedModel, directory: Path, content: str) -> np.ndarray:
+    (directory / "new.csv").write_text(content)
+    return np.asarray(read_features(directory / "new.csv", *data_layout(model, None, None)))
 
 
-def test_labels_are_found_by_name_too(tmp_path: Path, model: TrainedModel) -> None:
+def test_label_column_is_matched_by_name(tmp_path: Path, model: TrainedModel) -> None:
     path = tmp_path / "new.csv"
     path.write_text(text({name: TABLE[name] for name in reversed(TABLE)}))
     rows = read_labeled(path, *data_layout(model, None, None))
     assert [model.class_names[code] for code in rows.y] == TABLE["colour"]
-    for name in ("truth", "2024"):  # a name that is a number comes before an index
+    for name in ("truth", "2024"):  # a numeric name takes precedence over an index
         path.write_text(text({**TABLE, "colour": TABLE["size"], name: TABLE["colour"]}))
         rows = read_labeled(path, *data_layout(model, name, True))
         assert [model.class_names[code] for code in rows.y] == TABLE["colour"]
@@ -159,66 +159,71 @@ def test_labels_are_found_by_name_too(tmp_path: Path, model: TrainedModel) -> No
         read_labeled(path, *data_layout(model, None, None))
 
 
-def test_empty_cells_take_the_mean_of_training(tmp_path: Path) -> None:
-    holes = {**TABLE, "b": ["", *TABLE["b"][1:]], "size": ["", *TABLE["size"][1:]]}
+def test_missing_values_use_the_training_mean(tmp_path: Path) -> None:
+    incomplete = {**TABLE, "b": ["", *TABLE["b"][1:]], "size": ["", *TABLE["size"][1:]]}
     for standardize in (True, False):
-        model = model_of(
-            tmp_path, text(holes), label="colour", missing="mean", standardize=standardize, test=0.0
+        model = build_model(
+            tmp_path,
+            text(incomplete),
+            label="colour",
+            missing="mean",
+            standardize=standardize,
+            test=0.0,
         )
         mean = float(np.mean(TABLE["b"][1:]))
         given = {"a": 1.0, "b": mean, "size": "", "new": True}
-        wanted = model.predict(given)
-        np.testing.assert_allclose(model.predict({**given, "b": None}), wanted, rtol=1e-5)
-        found = predict(model, tmp_path, "a,b,size,new\n1,,,True\n1,NA,,True\n")
-        np.testing.assert_allclose(found, np.repeat(wanted, 2, axis=0), rtol=1e-5)
+        expected = model.predict(given)
+        np.testing.assert_allclose(model.predict({**given, "b": None}), expected, rtol=1e-5)
+        actual = predict(model, tmp_path, "a,b,size,new\n1,,,True\n1,NA,,True\n")
+        np.testing.assert_allclose(actual, np.repeat(expected, 2, axis=0), rtol=1e-5)
 
 
-def test_a_model_that_had_no_empty_cells_takes_the_mean_and_says_so(
+def test_imputation_warns_if_training_had_no_missing_values(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    model = model_of(tmp_path, text(TABLE), label="colour", test=0.0)
-    wanted = model.predict([[1, float(np.mean(TABLE["b"])), "M", True]])
+    model = build_model(tmp_path, text(TABLE), label="colour", test=0.0)
+    expected = model.predict([[1, float(np.mean(TABLE["b"])), "M", True]])
     capsys.readouterr()
-    found = predict(model, tmp_path, "a,b,size,new\n1,,M,True\n")
-    np.testing.assert_allclose(found, wanted, rtol=1e-5)
-    said = capsys.readouterr().err
-    assert "new.csv: 1 empty cell ('b' 1) count as their column's mean in training" in said
-    one = {"a": 1, "size": "M", "new": True}
+    actual = predict(model, tmp_path, "a,b,size,new\n1,,M,True\n")
+    np.testing.assert_allclose(actual, expected, rtol=1e-5)
+    stderr = capsys.readouterr().err
+    assert "new.csv: imputed 1 missing value ('b': 1) with the training mean" in stderr
+    single = {"a": 1, "size": "M", "new": True}
     for empty in (None, np.nan, np.array([NotAvailable()])):
-        np.testing.assert_array_equal(model.predict({**one, "b": empty}), found)
-        assert "mean in training stands for 1 empty cell\n" in capsys.readouterr().err
-    np.testing.assert_array_equal(model.predict([[1, np.nan, "M", True]]), found)
+        np.testing.assert_array_equal(model.predict({**single, "b": empty}), actual)
+        assert "imputed 1 missing value with the training mean\n" in capsys.readouterr().err
+    np.testing.assert_array_equal(model.predict([[1, np.nan, "M", True]]), actual)
 
 
-def test_a_row_of_numbers_may_have_an_empty_cell(tmp_path: Path) -> None:
+def test_numeric_array_may_contain_nan(tmp_path: Path) -> None:
     numbers = {name: TABLE[name] for name in ("a", "b", "colour")}
-    model = model_of(tmp_path, text(numbers), label="colour")
-    wanted = model.predict({"a": 1, "b": None})
-    np.testing.assert_array_equal(model.predict(np.array([[1, np.nan]])), wanted)
+    model = build_model(tmp_path, text(numbers), label="colour")
+    expected = model.predict({"a": 1, "b": None})
+    np.testing.assert_array_equal(model.predict(np.array([[1, np.nan]])), expected)
 
 
-def test_empty_cells_are_refused_by_a_model_that_knows_no_means(tmp_path: Path) -> None:
-    model = model_of(tmp_path, text(TABLE), label="colour", standardize=False)
-    with pytest.raises(DataError, match=r"new\.csv: line 2: column 'b' is empty"):
+def test_missing_values_are_rejected_without_stored_means(tmp_path: Path) -> None:
+    model = build_model(tmp_path, text(TABLE), label="colour", standardize=False)
+    with pytest.raises(DataError, match=r"new\.csv: line 2: missing value in column 'b'"):
         predict(model, tmp_path, "a,b,size,new\n1,,M,True\n")
-    with pytest.raises(DataError, match="column 'b' is empty"):
+    with pytest.raises(DataError, match="missing value in column 'b'"):
         model.predict({"a": 1, "b": np.array([NotAvailable()]), "size": "M", "new": True})
 
 
-def test_a_program_gives_columns_by_name(tmp_path: Path, model: TrainedModel) -> None:
-    wanted = predict(model, tmp_path, text(TABLE))
-    np.testing.assert_array_equal(model.predict({**TABLE, "more": 1}), wanted)
-    one = {name: column[7] for name, column in TABLE.items()}
-    np.testing.assert_array_equal(model.predict(one), wanted[7:8])
-    assert model.predict_classes(one).tolist() == [model.class_names[wanted[7].argmax()]]
-    with pytest.raises(DataError, match="no column 'b'"):
+def test_predict_accepts_a_dict(tmp_path: Path, model: TrainedModel) -> None:
+    expected = predict(model, tmp_path, text(TABLE))
+    np.testing.assert_array_equal(model.predict({**TABLE, "more": 1}), expected)
+    single = {name: column[7] for name, column in TABLE.items()}
+    np.testing.assert_array_equal(model.predict(single), expected[7:8])
+    assert model.predict_classes(single).tolist() == [model.class_names[expected[7].argmax()]]
+    with pytest.raises(DataError, match="missing columns .*: 'b'"):
         model.predict({"a": 1, "size": "M", "new": True})
-    with pytest.raises(DataError, match="not equally long: 'a' 2, 'b' 1"):
-        model.predict({**one, "a": [1, 2]})
+    with pytest.raises(DataError, match=r"different lengths \('a': 2, 'b': 1"):
+        model.predict({**single, "a": [1, 2]})
 
 
 class NotAvailable:
-    """Compares as pandas.NA does."""
+    """Mimics the comparison behavior of pandas.NA."""
 
     def __ne__(self, other: object) -> Any:
         return self
@@ -227,50 +232,58 @@ class NotAvailable:
         raise TypeError("boolean value of NA is ambiguous")
 
 
-def test_what_a_program_gives_may_be_no_column(model: TrainedModel) -> None:
-    one = {name: column[7] for name, column in TABLE.items()}
+def test_invalid_column_values_are_rejected(model: TrainedModel) -> None:
+    single = {name: column[7] for name, column in TABLE.items()}
     for odd, text in (
-        ([[1.0], [2.0, 3.0]], "column 'b' must be one value a row"),
-        (np.array(["2024-01-31"], "M8[ns]"), "column 'b' holds datetime64"),
+        ([[1.0], [2.0, 3.0]], "column 'b' must have one value per row"),
+        (np.array(["2024-01-31"], "M8[ns]"), "column 'b' has dtype datetime64"),
     ):
         with pytest.raises(DataError, match=text):
-            model.predict({**one, "b": odd})
+            model.predict({**single, "b": odd})
 
 
-def test_a_model_of_arrays_has_no_names(tmp_path: Path) -> None:
-    model = model_of(tmp_path, text(TABLE, header=False).replace("True", "1").replace("False", "0"))
+def test_model_without_column_names_rejects_a_dict(tmp_path: Path) -> None:
+    model = build_model(
+        tmp_path, text(TABLE, header=False).replace("True", "1").replace("False", "0")
+    )
     assert [column.name for column in model.schema.columns] == [""] * 4
-    with pytest.raises(DataError, match="trained without columns' names"):
+    with pytest.raises(DataError, match="trained without column names"):
         model.predict({"a": 1})
 
 
 def test_model_without_column_metadata_reads_columns_in_order(tmp_path: Path) -> None:
     numbers = {"a": TABLE["a"], "b": TABLE["b"], "colour": TABLE["colour"]}
-    new = model_of(tmp_path, text(numbers), label="colour")
+    new = build_model(tmp_path, text(numbers), label="colour")
     with safe_open(new.path, "numpy") as file:
-        facts = json.loads(file.metadata()["model"])
-    facts |= {"columns": [], "label": "", "layout": None}
-    changed(new.path, {"model": json.dumps(facts), "checksum": None})
+        metadata = json.loads(file.metadata()["model"])
+    metadata |= {"columns": [], "label": "", "layout": None}
+    rewrite(new.path, {"model": json.dumps(metadata), "checksum": None})
     old = nodes.load(new.path)
     assert old.schema.columns == ()
-    found = predict(old, tmp_path, text(numbers))
-    np.testing.assert_array_equal(found, new.predict(numbers))
+    actual = predict(old, tmp_path, text(numbers))
+    np.testing.assert_array_equal(actual, new.predict(numbers))
 
 
 FEATURES = ("a", "b", "size", "new")
 
 
-def test_a_program_gives_rows_in_the_order_of_training(tmp_path: Path, model: TrainedModel) -> None:
-    wanted = predict(model, tmp_path, text(TABLE))
+def test_predict_accepts_rows_in_training_order(tmp_path: Path, model: TrainedModel) -> None:
+    expected = predict(model, tmp_path, text(TABLE))
     rows = [list(row) for row in zip(*(TABLE[name] for name in FEATURES), strict=True)]
-    truth = [[*row[:3], row[3] == "True"] for row in rows]
-    for given in (rows, truth, list(map(tuple, truth)), np.array(truth, object), np.array(rows)):
-        np.testing.assert_array_equal(model.predict(given), wanted)
-    assert model.predict_classes(truth[:1]).tolist() == [model.class_names[wanted[0].argmax()]]
+    booleans = [[*row[:3], row[3] == "True"] for row in rows]
+    for given in (
+        rows,
+        booleans,
+        list(map(tuple, booleans)),
+        np.array(booleans, object),
+        np.array(rows),
+    ):
+        np.testing.assert_array_equal(model.predict(given), expected)
+    assert model.predict_classes(booleans[:1]).tolist() == [model.class_names[expected[0].argmax()]]
 
 
 class Frame:
-    """Has of a pandas.DataFrame what a model needs: columns by name, which are arrays."""
+    """A minimal stand-in for pandas.DataFrame: named columns that are arrays."""
 
     def __init__(self, **columns: object) -> None:
         self._columns = {name: np.array(column) for name, column in columns.items()}
@@ -282,38 +295,38 @@ class Frame:
         return self._columns[name]
 
 
-def test_a_program_gives_a_data_frame(tmp_path: Path, model: TrainedModel) -> None:
-    wanted = predict(model, tmp_path, text(TABLE))
-    truth = [value == "True" for value in TABLE["new"]]
-    np.testing.assert_array_equal(model.predict(Frame(**{**TABLE, "new": truth})), wanted)
+def test_predict_accepts_a_data_frame(tmp_path: Path, model: TrainedModel) -> None:
+    expected = predict(model, tmp_path, text(TABLE))
+    booleans = [value == "True" for value in TABLE["new"]]
+    np.testing.assert_array_equal(model.predict(Frame(**{**TABLE, "new": booleans})), expected)
 
 
 @pytest.mark.parametrize(
-    ("given", "fault"),
+    ("given", "message"),
     [
         (
             [[1, 2, "M"]],
-            "row 0 has 3 values, but the model takes 4 values: 'a', 'b', 'size', 'new'",
+            "row 0 has 3 values, but the model expects 4 values: 'a', 'b', 'size', 'new'",
         ),
-        ([[1, 2]], "row 0 has 2 values, but the model takes 4 values: 'a', 'b', 'size', 'new'"),
-        ([[1, 2, "M", True], [1]], "row 1 has 1 value, but the model takes 4 values: 'a'"),
-        ([1, 2, "M", True], "give a list of rows, each of 4 values: 'a', 'b', 'size', 'new'"),
-        (5, "give a list of rows"),
-        ([], "give a list of rows"),
+        ([[1, 2]], "row 0 has 2 values, but the model expects 4 values: 'a', 'b', 'size', 'new'"),
+        ([[1, 2, "M", True], [1]], "row 1 has 1 value, but the model expects 4 values: 'a'"),
+        ([1, 2, "M", True], "expected a list of rows, each with 4 values: 'a', 'b', 'size', 'new'"),
+        (5, "expected a list of rows"),
+        ([], "expected a list of rows"),
     ],
 )
-def test_rows_of_another_width_are_told_the_columns(
-    model: TrainedModel, given: Any, fault: str
+def test_wrong_row_width_error_lists_the_columns(
+    model: TrainedModel, given: Any, message: str
 ) -> None:
-    with pytest.raises(DataError, match=fault):
+    with pytest.raises(DataError, match=message):
         model.predict(given)
 
 
-def test_truth_among_categories_is_found_however_it_is_written(tmp_path: Path) -> None:
+def test_python_booleans_match_lowercase_categories(tmp_path: Path) -> None:
     words = ["true", "false", "unknown", "true"] * 30
-    model = model_of(tmp_path, text({**TABLE, "new": words}), label="colour")
-    one = {"a": 1, "b": 2, "size": "M"}
+    model = build_model(tmp_path, text({**TABLE, "new": words}), label="colour")
+    single = {"a": 1, "b": 2, "size": "M"}
     np.testing.assert_array_equal(
-        model.predict({**one, "new": True}), model.predict({**one, "new": "true"})
+        model.predict({**single, "new": True}), model.predict({**single, "new": "true"})
     )
     assert (model.predict([[1, 2, "M", True]]) != model.predict([[1, 2, "M", False]])).any()

@@ -1,4 +1,4 @@
-"""Metrics against scikit-learn's, and the same bits for every split of the rows."""
+"""Metrics match scikit-learn's, and are bit-identical for any partitioning of the rows."""
 
 from dataclasses import replace
 from fractions import Fraction
@@ -22,7 +22,7 @@ from nodes.data import Schema
 from nodes.data.transforms.target import TargetScale
 from nodes.errors import DataError
 from nodes.inference import metric_state
-from nodes.inference.exact_sums import FRACTION_BITS, exact_squares, exact_sum
+from nodes.inference.exact_sums import FRACTION_BITS, exact_sum, exact_sum_of_squares
 from nodes.inference.metric_state import (
     compute_state,
     deserialize_state,
@@ -36,80 +36,80 @@ def measure(schema: Schema, outputs: np.ndarray, targets: np.ndarray) -> Any:
     return compute_metrics(schema, compute_state(schema, outputs, targets))
 
 
-def chances(outputs: np.ndarray) -> Any:
+def softmax(outputs: np.ndarray) -> Any:
     return np.exp(outputs) / np.exp(outputs).sum(axis=1, keepdims=True)
 
 
-def test_a_classification_is_measured_as_scikit_learn_does(rng: np.random.Generator) -> None:
-    # Within bounds: scikit-learn takes a chance below 2e-16 for 2e-16, we do not.
+def test_classification_metrics_match_scikit_learn(rng: np.random.Generator) -> None:
+    # Bounded logits, because scikit-learn clips probabilities at 2e-16 and we do not.
     outputs = rng.uniform(-5, 5, size=(200, 7)).astype(np.float32).astype(np.float64)
     labels = rng.integers(0, 6, 200).astype(np.int32)  # no row of the last class
-    outputs[:, 1] -= 11  # no row taken for the second
-    found = measure(Schema("classification", (2,), 7, tuple("abcdefg")), outputs, labels)
-    chosen = outputs.argmax(axis=1)
+    outputs[:, 1] -= 11  # the second class is never predicted
+    result = measure(Schema("classification", (2,), 7, tuple("abcdefg")), outputs, labels)
+    predicted = outputs.argmax(axis=1)
     classes = range(7)
-    assert found["accuracy"] == pytest.approx((chosen == labels).mean())
+    assert result["accuracy"] == pytest.approx((predicted == labels).mean())
     share = np.bincount(labels).max() / 200
     name = "abcdefg"[int(np.bincount(labels).argmax())]
-    assert found["majority"] == {"name": name, "accuracy": pytest.approx(share)}
-    assert found["loss"] == pytest.approx(
-        log_loss(labels, chances(outputs), labels=classes), rel=1e-6
+    assert result["majority"] == {"name": name, "accuracy": pytest.approx(share)}
+    assert result["loss"] == pytest.approx(
+        log_loss(labels, softmax(outputs), labels=classes), rel=1e-6
     )
-    assert found["top_5"] == top_k_accuracy_score(labels, outputs, k=5, labels=classes)
-    assert found["mcc"] == pytest.approx(matthews_corrcoef(labels, chosen))
-    assert found["confusion"] == confusion_matrix(labels, chosen, labels=classes).tolist()
-    wanted = precision_recall_fscore_support(labels, chosen, labels=classes, zero_division=0)
-    for code, (one, name) in enumerate(zip(found["classes"], "abcdefg", strict=True)):
-        assert one["name"] == name
-        numbers = [one["precision"], one["recall"], one["f1"], one["rows"]]
-        assert numbers == pytest.approx([column[code] for column in wanted])
+    assert result["top_5"] == top_k_accuracy_score(labels, outputs, k=5, labels=classes)
+    assert result["mcc"] == pytest.approx(matthews_corrcoef(labels, predicted))
+    assert result["confusion"] == confusion_matrix(labels, predicted, labels=classes).tolist()
+    expected = precision_recall_fscore_support(labels, predicted, labels=classes, zero_division=0)
+    for code, (entry, name) in enumerate(zip(result["classes"], "abcdefg", strict=True)):
+        assert entry["name"] == name
+        numbers = [entry["precision"], entry["recall"], entry["f1"], entry["rows"]]
+        assert numbers == pytest.approx([column[code] for column in expected])
     for average in ("macro", "micro"):
-        means = precision_recall_fscore_support(labels, chosen, average=average, zero_division=0)
-        assert list(found[average].values()) == pytest.approx(means[:3])
+        means = precision_recall_fscore_support(labels, predicted, average=average, zero_division=0)
+        assert list(result[average].values()) == pytest.approx(means[:3])
 
 
-def test_areas_are_scikit_learns_with_ties(rng: np.random.Generator) -> None:
+def test_roc_auc_with_ties_matches_scikit_learn(rng: np.random.Generator) -> None:
     labels = rng.integers(0, 4, 300).astype(np.int32)
     outputs = np.round(rng.normal(size=(300, 4)) + 0.5 * np.eye(4)[labels], 0)
-    found = measure(Schema("classification", (2,), 4), outputs, labels)
-    wanted = roc_auc_score(labels, chances(outputs).round(12), multi_class="ovr")
-    assert found["roc_auc"] == pytest.approx(wanted, abs=1e-3)  # its ties come by rounding
+    result = measure(Schema("classification", (2,), 4), outputs, labels)
+    expected = roc_auc_score(labels, softmax(outputs).round(12), multi_class="ovr")
+    assert result["roc_auc"] == pytest.approx(expected, abs=1e-3)  # rounding changes ties
     by_hand = []
     for code in range(4):
-        score = chances(outputs)[:, code]
+        score = softmax(outputs)[:, code]
         apart = score[labels == code][:, None] - score[labels != code]
         by_hand.append(((apart > 1e-9) + 0.5 * (abs(apart) <= 1e-9)).mean())
-    assert found["roc_auc"] == pytest.approx(np.mean(by_hand), abs=1e-3)
+    assert result["roc_auc"] == pytest.approx(np.mean(by_hand), abs=1e-3)
     two = labels > 1
-    found = measure(Schema("classification", (2,), 2), outputs[:, :2], two.astype(np.int32))
-    assert found["roc_auc"] == pytest.approx(roc_auc_score(two, outputs[:, 1] - outputs[:, 0]))
-    one = measure(Schema("classification", (2,), 2), outputs[:, :2], np.zeros(300, np.int32))
-    assert (one["roc_auc"], one["mcc"], one["top_5"]) == (None, 0.0, None)
+    result = measure(Schema("classification", (2,), 2), outputs[:, :2], two.astype(np.int32))
+    assert result["roc_auc"] == pytest.approx(roc_auc_score(two, outputs[:, 1] - outputs[:, 0]))
+    entry = measure(Schema("classification", (2,), 2), outputs[:, :2], np.zeros(300, np.int32))
+    assert (entry["roc_auc"], entry["mcc"], entry["top_5"]) == (None, 0.0, None)
 
 
 def test_the_loss_of_a_confident_error_is_finite() -> None:
     outputs = np.array([[1000.0, 0.0]])
-    found = measure(Schema("classification", (1,), 2), outputs, np.array([1], np.int32))
-    assert (found["loss"], found["accuracy"]) == (1000.0, 0.0)
+    result = measure(Schema("classification", (1,), 2), outputs, np.array([1], np.int32))
+    assert (result["loss"], result["accuracy"]) == (1000.0, 0.0)
 
 
-def test_many_classes_have_no_matrix() -> None:
+def test_no_confusion_matrix_for_many_classes() -> None:
     labels = np.array([3, 60_000], np.int32)
     outputs = np.zeros((2, 65_536))
     outputs[0, 3] = 1
-    found = measure(Schema("classification", (1,), 65_536), outputs, labels)
-    assert found["confusion"] is None
-    assert found["accuracy"] == 0.5
-    assert found["classes"][60_000]["recall"] == 0.0
+    result = measure(Schema("classification", (1,), 65_536), outputs, labels)
+    assert result["confusion"] is None
+    assert result["accuracy"] == 0.5
+    assert result["classes"][60_000]["recall"] == 0.0
 
 
-def test_a_regression_is_measured_as_scikit_learn_does(rng: np.random.Generator) -> None:
+def test_regression_metrics_match_scikit_learn(rng: np.random.Generator) -> None:
     targets = rng.normal(size=(50, 2)).astype(np.float32)
     outputs = targets + rng.normal(size=(50, 2)) * [0.1, 2.0]
     schema = Schema("regression", (3,), 2)
-    found = measure(schema, outputs, targets)
-    of_each = found.pop("targets")
-    assert found == pytest.approx(
+    result = measure(schema, outputs, targets)
+    per_target = result.pop("targets")
+    assert result == pytest.approx(
         {
             "loss": mean_squared_error(targets, outputs),
             "mse": mean_squared_error(targets, outputs),
@@ -117,9 +117,9 @@ def test_a_regression_is_measured_as_scikit_learn_does(rng: np.random.Generator)
             "r2": r2_score(targets, outputs),
         }
     )
-    for target, one in enumerate(of_each):
+    for target, entry in enumerate(per_target):
         pair = targets[:, target], outputs[:, target]
-        assert one == pytest.approx(
+        assert entry == pytest.approx(
             {
                 "mse": mean_squared_error(*pair),
                 "mae": mean_absolute_error(*pair),
@@ -130,43 +130,43 @@ def test_a_regression_is_measured_as_scikit_learn_does(rng: np.random.Generator)
     loss = (mean_squared_error(targets, outputs, multioutput="raw_values") / [4, 16]).mean()
     assert measure(scaled, outputs, targets)["loss"] == pytest.approx(loss)
     targets[:, 1] = 3.3
-    found = measure(schema, outputs, targets)
-    assert (found["r2"], found["targets"][1]["r2"]) == (None, None)
-    assert found["targets"][0]["r2"] is not None
+    result = measure(schema, outputs, targets)
+    assert (result["r2"], result["targets"][1]["r2"]) == (None, None)
+    assert result["targets"][0]["r2"] is not None
 
 
-def test_a_small_spread_far_from_zero_is_exact(rng: np.random.Generator) -> None:
+def test_r2_is_accurate_with_a_large_offset(rng: np.random.Generator) -> None:
     targets = 1e9 + rng.normal(size=(100, 1))
     outputs = targets + rng.normal(size=(100, 1)) * 0.1
-    found = measure(Schema("regression", (3,), 1), outputs, targets)
-    assert found["r2"] == pytest.approx(r2_score(targets, outputs), rel=1e-6)
+    result = measure(Schema("regression", (3,), 1), outputs, targets)
+    assert result["r2"] == pytest.approx(r2_score(targets, outputs), rel=1e-6)
 
 
 @pytest.mark.parametrize("classes", [0, 2, 3, 10, 65])
-def test_every_split_of_the_rows_gives_the_same_bits(
+def test_metrics_are_bit_identical_for_any_partitioning(
     classes: int, rng: np.random.Generator
 ) -> None:
     rows = 500
     if classes:
         schema = Schema("classification", (1,), classes)
         outputs = rng.normal(size=(rows, classes)).astype(np.float32) * 9
-        answers: np.ndarray = rng.integers(0, classes, rows).astype(np.int32)
+        truth: np.ndarray = rng.integers(0, classes, rows).astype(np.int32)
     else:
         schema = Schema("regression", (1,), 3)
         outputs = rng.normal(size=(rows, 3)) * [1e-20, 1.0, 1e20]
-        answers = rng.normal(size=(rows, 3)) * [1e-20, 1.0, 1e20]
-    whole = measure(schema, outputs, answers)
+        truth = rng.normal(size=(rows, 3)) * [1e-20, 1.0, 1e20]
+    whole = measure(schema, outputs, truth)
     for parts in (2, 7, 100):
         cuts = np.sort(rng.integers(0, rows + 1, parts - 1))
-        pieces = zip(np.split(outputs, cuts), np.split(answers, cuts), strict=True)
-        found = [
+        pieces = zip(np.split(outputs, cuts), np.split(truth, cuts), strict=True)
+        result = [
             deserialize_state(serialize_state(compute_state(schema, *piece, examples=rows)), schema)
             for piece in pieces
         ]
-        assert compute_metrics(schema, merge_states(found)) == whole
+        assert compute_metrics(schema, merge_states(result)) == whole
 
 
-def test_more_outputs_than_are_kept_have_no_area(
+def test_roc_auc_is_skipped_above_max_scores(
     monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator
 ) -> None:
     monkeypatch.setattr(metric_state, "MAX_SCORES", 300)
@@ -182,11 +182,11 @@ def test_more_outputs_than_are_kept_have_no_area(
     assert compute_metrics(schema, merge_states(parts)) == whole
 
 
-def test_each_position_of_an_example_is_a_row(rng: np.random.Generator) -> None:
+def test_each_sequence_position_counts_as_a_row(rng: np.random.Generator) -> None:
     outputs, labels = rng.normal(size=(6, 4 * 3)), rng.integers(0, 3, (6, 4)).astype(np.int32)
-    found = measure(Schema("classification", (4,), 3, positions=4), outputs, labels)
+    result = measure(Schema("classification", (4,), 3, positions=4), outputs, labels)
     flat = measure(Schema("classification", (4,), 3), outputs.reshape(24, 3), labels.reshape(24))
-    assert found == flat
+    assert result == flat
 
 
 def test_sums_are_exact(rng: np.random.Generator) -> None:
@@ -195,10 +195,10 @@ def test_sums_are_exact(rng: np.random.Generator) -> None:
     assert Fraction(exact_sum(values), 1 << FRACTION_BITS) == sum(map(Fraction, values.tolist()))
     few = values[np.abs(np.log2(np.abs(values) + 1e-300)) < 400]
     squares = sum(Fraction(value) ** 2 for value in few.tolist())
-    assert Fraction(exact_squares(few), 1 << FRACTION_BITS) == squares
+    assert Fraction(exact_sum_of_squares(few), 1 << FRACTION_BITS) == squares
 
 
-def test_damaged_tallies_are_refused(rng: np.random.Generator) -> None:
+def test_corrupt_state_is_rejected(rng: np.random.Generator) -> None:
     schema = Schema("classification", (1,), 3)
     good = compute_state(schema, rng.normal(size=(9, 3)), rng.integers(0, 3, 9).astype(np.int32))
     for other in (
@@ -208,7 +208,7 @@ def test_damaged_tallies_are_refused(rng: np.random.Generator) -> None:
         serialize_state(replace(good, labels=good.labels + 3)),
         serialize_state(replace(good, sums=good.sums[:1])),
     ):
-        with pytest.raises(DataError, match="a worker's metrics are"):
+        with pytest.raises(DataError, match="a worker's metrics (are corrupt|do not match)"):
             deserialize_state(other, schema)
-    with pytest.raises(DataError, match="of another model"):
+    with pytest.raises(DataError, match="do not match the model"):
         deserialize_state(serialize_state(good), Schema("classification", (1,), 2))

@@ -1,4 +1,4 @@
-"""A model's file, and predictions from it."""
+"""The model file, and predictions with a loaded model."""
 
 import json
 import os
@@ -42,8 +42,8 @@ def network(schema: Schema, *activations: str) -> Model:
     return Model(config, schema.shape, schema.outputs)
 
 
-def written(folder: Path, schema: Schema, *activations: str) -> Path:
-    path = folder / "model.safetensors"
+def save_model(directory: Path, schema: Schema, *activations: str) -> Path:
+    path = directory / "model.safetensors"
     model = network(schema, *activations)
     weights = np.random.default_rng(5).normal(size=model.size).astype(np.float32)
     write_model(path, weights, model, schema, RECIPE)
@@ -57,20 +57,20 @@ def standardized(tmp_path: Path) -> Dataset:
     return load_dataset(DataConfig(path=path, test=0.5))
 
 
-def test_a_model_predicts_what_training_computed(tmp_path: Path, standardized: Dataset) -> None:
-    path = written(tmp_path, standardized.schema, "relu", "tanh", "sigmoid")
+def test_predictions_match_the_training_loss(tmp_path: Path, standardized: Dataset) -> None:
+    path = save_model(tmp_path, standardized.schema, "relu", "tanh", "sigmoid")
     model = nodes.load(tmp_path)
     rows = [line.split(",") for line in iris_text().splitlines()]
     raw = np.array([row[:3] for row in rows], np.float64)
     names = [row[3] for row in rows]
-    chances = model.predict(raw)
-    assert (chances.dtype, chances.shape) == (np.float32, (60, 3))
-    np.testing.assert_allclose(chances.sum(axis=1), 1, rtol=1e-6)
+    probabilities = model.predict(raw)
+    assert (probabilities.dtype, probabilities.shape) == (np.float32, (60, 3))
+    np.testing.assert_allclose(probabilities.sum(axis=1), 1, rtol=1e-6)
     assert model.class_names == ("a", "b", "c")
     assert model.predict_classes(raw).tolist() == [
-        model.class_names[i] for i in chances.argmax(axis=1)
+        model.class_names[i] for i in probabilities.argmax(axis=1)
     ]
-    # The learner, on the rows that the data set prepared: one half of the file each.
+    # Compare with the learner's loss on the two preprocessed splits, which cover the file.
     learner = Learner(open_engine("numpy"), model.model, 60)
     total = 0.0
     for x, y in (
@@ -78,15 +78,15 @@ def test_a_model_predicts_what_training_computed(tmp_path: Path, standardized: D
         (standardized.test_x, standardized.test_y),
     ):
         total += learner.evaluate(model.weights, x, y).sums["loss"]  # type: ignore[arg-type]
-    picked = chances[np.arange(60), ["abc".index(name) for name in names]]
+    picked = probabilities[np.arange(60), ["abc".index(name) for name in names]]
     assert -np.log(picked.astype(np.float64)).sum() == pytest.approx(total, rel=1e-5)
     assert model.schema == standardized.schema
     assert repr(model) == f"<TrainedModel {path}: 3 features, 3 classes, 129 parameters>"
 
 
-def test_a_row_s_prediction_depends_on_no_other_row(tmp_path: Path) -> None:
+def test_prediction_does_not_depend_on_the_batch(tmp_path: Path) -> None:
     schema = load_dataset(DataConfig(source="digits")).schema
-    model = nodes.load(written(tmp_path, schema, "relu"))
+    model = nodes.load(save_model(tmp_path, schema, "relu"))
     x = np.random.default_rng(1).integers(0, 17, (1500, 8, 8)).astype(np.uint8)
     whole = model.predict(x)
     np.testing.assert_array_equal(model.predict(x[1400:1401].reshape(1, 64)), whole[1400:1401])
@@ -95,28 +95,28 @@ def test_a_row_s_prediction_depends_on_no_other_row(tmp_path: Path) -> None:
     assert model.predict_classes(x).dtype == np.int64
 
 
-def test_a_model_takes_arrays_as_training_does(tmp_path: Path) -> None:
+def test_arrays_are_preprocessed_as_in_training(tmp_path: Path) -> None:
     rng = np.random.default_rng(1)
     for x in (rng.integers(0, 256, (40, 8, 8, 3)), rng.random((40, 8, 8, 1)), rng.random(40)):
         np.savez(tmp_path / "mine.npz", x=x, y=np.arange(40) % 2)
         data = load_dataset(DataConfig(path=tmp_path / "mine.npz", test=0.0))
-        model = nodes.load(written(tmp_path, data.schema, "relu"))
+        model = nodes.load(save_model(tmp_path, data.schema, "relu"))
         prepared, y = data.buffers(40)
         data.batch(np.arange(40), prepared, y)
         np.testing.assert_array_equal(model.compute_outputs(x), model.run_preprocessed(prepared))
 
 
 @pytest.mark.parametrize("kind", [int, str, "S1"])
-def test_classes_are_of_the_kind_that_the_labels_were(tmp_path: Path, kind: Any) -> None:
+def test_predicted_classes_keep_the_label_type(tmp_path: Path, kind: Any) -> None:
     x, y = np.random.default_rng(1).random((40, 3)), (np.arange(40) % 2).astype(kind)
     keys = write_arrays((x, y), tmp_path / "mine.npz")
     data = load_dataset(DataConfig(path=Path(str(keys["data.path"]))))
-    found = nodes.load(written(tmp_path, data.schema)).predict_classes(x)
-    assert set(found.tolist()) <= ({0, 1} if kind is int else {"0", "1"})
+    actual = nodes.load(save_model(tmp_path, data.schema)).predict_classes(x)
+    assert set(actual.tolist()) <= ({0, 1} if kind is int else {"0", "1"})
 
 
 class Frame:
-    """Has of a pandas.DataFrame what numpy makes an array of."""
+    """A minimal stand-in for pandas.DataFrame that converts to an array."""
 
     def __init__(self, rows: np.ndarray) -> None:
         self._rows = rows
@@ -128,67 +128,67 @@ class Frame:
         return self._rows
 
 
-def test_a_model_of_arrays_takes_a_frame_s_values(tmp_path: Path) -> None:
-    model = nodes.load(written(tmp_path, Schema("regression", (3,), 2)))
+def test_array_model_accepts_a_data_frame(tmp_path: Path) -> None:
+    model = nodes.load(save_model(tmp_path, Schema("regression", (3,), 2)))
     x = np.random.default_rng(1).normal(size=(5, 3))
     np.testing.assert_array_equal(model.predict(Frame(x)), model.predict(x))
-    with pytest.raises(DataError, match="trained without columns' names"):
+    with pytest.raises(DataError, match="trained without column names"):
         model.predict({"a": 1, "b": 2, "c": 3})
 
 
-def test_a_model_that_has_predicted_goes_to_other_processes(tmp_path: Path) -> None:
-    model = nodes.load(written(tmp_path, Schema("regression", (3,), 2), "relu"))
-    found = model.predict(np.eye(3))
-    np.testing.assert_array_equal(pickle.loads(pickle.dumps(model)).predict(np.eye(3)), found)
+def test_model_can_be_pickled_after_predicting(tmp_path: Path) -> None:
+    model = nodes.load(save_model(tmp_path, Schema("regression", (3,), 2), "relu"))
+    actual = model.predict(np.eye(3))
+    np.testing.assert_array_equal(pickle.loads(pickle.dumps(model)).predict(np.eye(3)), actual)
 
 
 @pytest.mark.parametrize("device", [str(info.index) for info in devices()])
-def test_a_device_computes_the_same(tmp_path: Path, device: str) -> None:
+def test_device_outputs_match_numpy(tmp_path: Path, device: str) -> None:
     schema = load_dataset(DataConfig(source="digits")).schema
-    model = nodes.load(written(tmp_path, schema, "relu", "tanh"))
+    model = nodes.load(save_model(tmp_path, schema, "relu", "tanh"))
     x = np.random.default_rng(1).integers(0, 17, (1500, 64))
     engine = open_engine(device)
-    found = model.compute_outputs(x, EngineForward(engine, model.model, model.weights))
-    np.testing.assert_allclose(found, model.compute_outputs(x), rtol=1e-5, atol=1e-5)
+    actual = model.compute_outputs(x, EngineForward(engine, model.model, model.weights))
+    np.testing.assert_allclose(actual, model.compute_outputs(x), rtol=1e-5, atol=1e-5)
     engine.close()
 
 
-def test_a_regression_gives_numbers(tmp_path: Path) -> None:
+def test_regression_predictions(tmp_path: Path) -> None:
     schema = Schema("regression", (3,), 2)
-    model = nodes.load(written(tmp_path, schema))
+    model = nodes.load(save_model(tmp_path, schema))
     x = np.random.default_rng(1).normal(size=(5, 3))
     tensors = load_file(tmp_path / "model.safetensors")
-    wanted = x @ tensors["layers.0.weight"] + tensors["layers.0.bias"]
-    np.testing.assert_allclose(model.predict(x), wanted, rtol=1e-5)
+    expected = x @ tensors["layers.0.weight"] + tensors["layers.0.bias"]
+    np.testing.assert_allclose(model.predict(x), expected, rtol=1e-5)
     assert model.class_names == ()
-    with pytest.raises(ModelError, match="a regression has no classes"):
+    with pytest.raises(ModelError, match="a regression model has no classes"):
         model.predict_classes(x)
 
 
-def test_numbers_may_come_as_objects(tmp_path: Path) -> None:
-    model = nodes.load(written(tmp_path, Schema("regression", (3,), 1)))
+def test_object_arrays_of_numbers_are_accepted(tmp_path: Path) -> None:
+    model = nodes.load(save_model(tmp_path, Schema("regression", (3,), 1)))
     rows = np.array([[0.5, 1, True], [2.0, 7, False]], object)
     np.testing.assert_array_equal(model.predict(rows), model.predict([[0.5, 1, 1], [2, 7, 0]]))
 
 
-def test_plain_safetensors_reads_all_that_it_takes(tmp_path: Path, standardized: Dataset) -> None:
-    path = written(tmp_path, standardized.schema, "relu")
+def test_file_is_usable_with_plain_safetensors(tmp_path: Path, standardized: Dataset) -> None:
+    path = save_model(tmp_path, standardized.schema, "relu")
     with safe_open(path, "numpy") as file:
-        facts = json.loads(file.metadata()["model"])
+        stored = json.loads(file.metadata()["model"])
         t = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         assert json.loads(file.metadata()["recipe"]) == json.loads(RECIPE)
     raw = np.array([[0.3, -20.0, 0.004]])
     x = (raw - t["input.mean"]) * t["input.factor"]
-    for index, layer in enumerate(facts["network"]["layers"]):
+    for index, layer in enumerate(stored["network"]["layers"]):
         x = x @ t[f"layers.{index}.weight"] + t[f"layers.{index}.bias"]
         x = np.maximum(x, 0) if layer["activation"] == "relu" else x
-    chances = np.exp(x) / np.exp(x).sum()
-    np.testing.assert_allclose(nodes.load(path).predict(raw), chances, rtol=1e-5)
-    assert (facts["task"], facts["class_names"]) == ("classification", ["a", "b", "c"])
+    probabilities = np.exp(x) / np.exp(x).sum()
+    np.testing.assert_allclose(nodes.load(path).predict(raw), probabilities, rtol=1e-5)
+    assert (stored["task"], stored["class_names"]) == ("classification", ["a", "b", "c"])
 
 
 def test_loading_and_predicting_need_no_opencl(tmp_path: Path) -> None:
-    path = written(tmp_path, Schema("classification", (4,), 3), "relu")
+    path = save_model(tmp_path, Schema("classification", (4,), 3), "relu")
     code = (
         "import sys; import nodes; assert 'numpy' not in sys.modules; "
         f"model = nodes.load({str(path)!r}); model.predict([[1, 2, 3, 4]]); "
@@ -198,50 +198,50 @@ def test_loading_and_predicting_need_no_opencl(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("x", "says"),
+    ("x", "message"),
     [
         (
             np.zeros((2, 3)),
-            "the features are [2, 3], but the model takes [rows, 4] or [rows, 2, 2]",
+            "the features have shape [2, 3], but the model expects [rows, 4] or [rows, 2, 2]",
         ),
-        (np.zeros(4), "the features are [4], but"),
-        (np.zeros((1, 4, 1)), "the features are [1, 4, 1], but"),
+        (np.zeros(4), "the features have shape [4], but"),
+        (np.zeros((1, 4, 1)), "the features have shape [1, 4, 1], but"),
         ([[0, 1, np.nan, 2]], "row 0, feature 2: nan is not a finite float32"),
         ([[0, 1, 2, 3], [0, 1e39, 2, 3]], "row 1, feature 1: 1e+39 is not a finite float32"),
-        ([["a", "b", "c", "d"]], "not numbers"),
-        ([[1, 2], [3]], "the features are no array"),
+        ([["a", "b", "c", "d"]], "expected numbers"),
+        ([[1, 2], [3]], "cannot convert the features to an array"),
     ],
 )
-def test_features_that_do_not_fit_are_refused(tmp_path: Path, x: Any, says: str) -> None:
-    model = nodes.load(written(tmp_path, Schema("classification", (2, 2), 3)))
+def test_invalid_features_are_rejected(tmp_path: Path, x: Any, message: str) -> None:
+    model = nodes.load(save_model(tmp_path, Schema("classification", (2, 2), 3)))
     with pytest.raises(DataError) as caught:
         model.predict(x)
-    assert says in str(caught.value)
+    assert message in str(caught.value)
     assert len(str(caught.value).splitlines()) == 1
 
 
-def changed(path: Path, metadata: dict[str, str | None], **tensors: Any) -> None:
-    """Write a file anew with other tensors or metadata, as a tool would; None takes away."""
+def rewrite(path: Path, metadata: dict[str, str | None], **tensors: Any) -> None:
+    """Rewrite a model file with other tensors or metadata; a value of None removes the entry."""
     with safe_open(path, "numpy") as file:
-        facts = {**file.metadata(), **metadata}
+        stored = {**file.metadata(), **metadata}
     values = {**load_file(path), **tensors}
     save_file(
         {name: value for name, value in values.items() if value is not None},
         path,
-        metadata={key: value for key, value in facts.items() if value is not None},
+        metadata={key: value for key, value in stored.items() if value is not None},
     )
 
 
-def flipped(path: Path, at: int) -> None:
+def flip_bit(path: Path, at: int) -> None:
     data = bytearray(path.read_bytes())
     data[at] ^= 1
     path.write_bytes(data)
 
 
-def card(path: Path, **values: Any) -> None:
+def edit_metadata(path: Path, **values: Any) -> None:
     with safe_open(path, "numpy") as file:
-        facts = json.loads(file.metadata()["model"])
-    changed(path, {"model": json.dumps({**facts, **values}), "checksum": None})
+        stored = json.loads(file.metadata()["model"])
+    rewrite(path, {"model": json.dumps({**stored, **values}), "checksum": None})
 
 
 WEIGHT = np.zeros((4, 3), np.float32)
@@ -253,72 +253,78 @@ CONVNET = {
 
 
 @pytest.mark.parametrize(
-    ("damage", "says"),
+    ("corrupt", "message"),
     [
         (lambda path: path.unlink(), "no such file"),
         (lambda path: (path.unlink(), os.mkfifo(path)), "it is a pipe, not a file"),
         (lambda path: path.write_bytes(b""), "corrupt, or not a safetensors file"),
         (lambda path: path.write_text("x,y\n1,2\n"), "corrupt, or not a safetensors file"),
         (lambda path: path.write_bytes(path.read_bytes()[:-1]), "corrupt, or not a safetensors"),
-        (lambda path: flipped(path, -1), "corrupt"),
-        (lambda path: flipped(path, -40), "checksum mismatch"),
-        (lambda path: changed(path, {"recipe": "{}"}), "checksum mismatch"),
+        (lambda path: flip_bit(path, -1), "corrupt"),
+        (lambda path: flip_bit(path, -40), "checksum mismatch"),
+        (lambda path: rewrite(path, {"recipe": "{}"}), "checksum mismatch"),
         (lambda path: save_file({"w": WEIGHT}, path), "not a paramserver model"),
-        (lambda path: changed(path, {"format": "paramserver-model/6"}), "unsupported model format"),
-        (lambda path: changed(path, {"model": None}), "metadata model: "),
-        (lambda path: changed(path, {"model": "{}"}), "metadata model.task: "),
-        (lambda path: card(path, scale="1"), "metadata model.scale"),
-        (lambda path: card(path, class_names=["a"]), "1 names for 3 classes"),
-        (lambda path: card(path, outputs=4), "but the data has 4 classes"),
-        (lambda path: card(path, task="regression"), "cannot use the loss cross_entropy"),
-        (lambda path: card(path, shape=[5]), "layers.0.weight is F32 [4, 3], not F32 [5, 3]"),
-        (lambda path: card(path, network=CONVNET), "metadata model.layers.0: a window of 9 x 9"),
-        (lambda path: changed(path, {}, **{"layers.0.bias": None}), "layers.0.bias is missing"),
-        (lambda path: changed(path, {}, other=WEIGHT), "unexpected tensor other"),
-        (lambda path: changed(path, {}, **{"input.mean": WEIGHT[:, 0]}), "input.factor is missing"),
-        (lambda path: changed(path, {}, **{"layers.0.weight": WEIGHT * np.nan}), "not finite"),
+        (lambda path: rewrite(path, {"format": "paramserver-model/6"}), "unsupported model format"),
+        (lambda path: rewrite(path, {"model": None}), "metadata model: "),
+        (lambda path: rewrite(path, {"model": "{}"}), "metadata model.task: "),
+        (lambda path: edit_metadata(path, scale="1"), "metadata model.scale"),
+        (lambda path: edit_metadata(path, class_names=["a"]), "1 names for 3 classes"),
+        (lambda path: edit_metadata(path, outputs=4), "but the data has 4 classes"),
+        (lambda path: edit_metadata(path, task="regression"), "cannot use the loss cross_entropy"),
+        (
+            lambda path: edit_metadata(path, shape=[5]),
+            "layers.0.weight is F32 [4, 3], not F32 [5, 3]",
+        ),
+        (
+            lambda path: edit_metadata(path, network=CONVNET),
+            "metadata model.layers.0: a window of 9 x 9",
+        ),
+        (lambda path: rewrite(path, {}, **{"layers.0.bias": None}), "layers.0.bias is missing"),
+        (lambda path: rewrite(path, {}, other=WEIGHT), "unexpected tensor other"),
+        (lambda path: rewrite(path, {}, **{"input.mean": WEIGHT[:, 0]}), "input.factor is missing"),
+        (lambda path: rewrite(path, {}, **{"layers.0.weight": WEIGHT * np.nan}), "not finite"),
     ],
 )
-def test_a_file_that_is_no_whole_model_is_one_line(tmp_path: Path, damage: Any, says: str) -> None:
-    path = written(tmp_path, Schema("classification", (4,), 3))
-    damage(path)
+def test_invalid_model_file_errors(tmp_path: Path, corrupt: Any, message: str) -> None:
+    path = save_model(tmp_path, Schema("classification", (4,), 3))
+    corrupt(path)
     with pytest.raises(ModelError) as caught:
         nodes.load(path)
     assert str(caught.value).startswith(f"{path}: ")
-    assert says in str(caught.value)
+    assert message in str(caught.value)
     assert len(str(caught.value).splitlines()) == 1
     assert caught.value.exit_code == 2
 
 
-def test_a_file_that_a_tool_changed_is_read_without_its_checksum(tmp_path: Path) -> None:
-    path = written(tmp_path, Schema("classification", (4,), 3))
-    changed(path, {"checksum": None}, **{"layers.0.weight": WEIGHT, "layers.0.bias": WEIGHT[0]})
+def test_edited_file_loads_without_a_checksum(tmp_path: Path) -> None:
+    path = save_model(tmp_path, Schema("classification", (4,), 3))
+    rewrite(path, {"checksum": None}, **{"layers.0.weight": WEIGHT, "layers.0.bias": WEIGHT[0]})
     np.testing.assert_allclose(nodes.load(path).predict(np.ones((1, 4))), 1 / 3, rtol=1e-6)
 
 
-def test_an_output_beyond_float32_is_told(tmp_path: Path) -> None:
-    path = written(tmp_path, Schema("regression", (4,), 3))
-    changed(path, {"checksum": None}, **{"layers.0.weight": WEIGHT + 10})
+def test_output_overflow_is_an_error(tmp_path: Path) -> None:
+    path = save_model(tmp_path, Schema("regression", (4,), 3))
+    rewrite(path, {"checksum": None}, **{"layers.0.weight": WEIGHT + 10})
     x = np.ones((1500, 4))
     x[1400] = 1e38
-    with pytest.raises(ModelError, match="row 1400: the model's output for it is no finite"):
+    with pytest.raises(ModelError, match="row 1400: the model's output is not a finite"):
         nodes.load(path).predict(x)
 
 
-def test_a_folder_without_a_model_says_what_to_give(tmp_path: Path) -> None:
-    with pytest.raises(ModelError, match=r"no model\.safetensors in it: give the folder"):
+def test_directory_without_a_model_error(tmp_path: Path) -> None:
+    with pytest.raises(ModelError, match=r"contains no model\.safetensors: pass the directory"):
         nodes.load(tmp_path)
 
 
-def test_a_path_in_a_home_that_is_none_is_one_line() -> None:
+def test_unknown_home_directory_error() -> None:
     with pytest.raises(
         ModelError, match="cannot expand ~, the home directory is unknown: use an absolute path"
     ):
         nodes.load("~nobody-of-this-name/runs/one")
 
 
-def test_a_model_is_whole_or_absent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = written(tmp_path, Schema("classification", (4,), 3))
+def test_model_write_is_atomic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = save_model(tmp_path, Schema("classification", (4,), 3))
     before = path.read_bytes()
 
     def full(_: int) -> None:
@@ -326,12 +332,12 @@ def test_a_model_is_whole_or_absent(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr("os.fsync", full)
     with pytest.raises(Exception, match="No space left on device"):
-        written(tmp_path, Schema("classification", (9,), 3))
+        save_model(tmp_path, Schema("classification", (9,), 3))
     assert path.read_bytes() == before
-    assert [one.name for one in tmp_path.iterdir()] == ["model.safetensors"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["model.safetensors"]
 
 
-PACKING = """
+WRITE_MODEL_SCRIPT = """
 import sys
 from pathlib import Path
 import numpy as np
@@ -349,22 +355,22 @@ write_model(Path("model.safetensors"), model.initial_weights(3), model, data.sch
 """
 
 
-def test_equal_runs_write_equal_files_wherever_and_on_whatever_they_ran(tmp_path: Path) -> None:
+def test_model_file_does_not_depend_on_directory_or_cluster(tmp_path: Path) -> None:
     files = set()
     for number, given in enumerate([[], ["cluster.peers=3", "device.cores=1"]]):
-        folder = tmp_path / str(number)
-        folder.mkdir()
-        (folder / "mine.csv").write_text(iris_text())
-        (folder / "mine.toml").write_text('model.layers = [{}]\ndata.path = "mine.csv"\n')
+        directory = tmp_path / str(number)
+        directory.mkdir()
+        (directory / "mine.csv").write_text(iris_text())
+        (directory / "mine.toml").write_text('model.layers = [{}]\ndata.path = "mine.csv"\n')
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": str(number)}
-        command = [sys.executable, "-c", PACKING, *given]
-        subprocess.run(command, cwd=folder, env=environment, check=True)
-        files.add((folder / "model.safetensors").read_bytes())
+        command = [sys.executable, "-c", WRITE_MODEL_SCRIPT, *given]
+        subprocess.run(command, cwd=directory, env=environment, check=True)
+        files.add((directory / "model.safetensors").read_bytes())
     assert len(files) == 1
     assert str(tmp_path).encode() not in files.pop()
 
 
-def test_the_data_of_a_model_are_found_by_its_run_s_result(tmp_path: Path) -> None:
+def test_training_data_is_found_via_the_run_directory(tmp_path: Path) -> None:
     csv = tmp_path / "mine.csv"
     csv.write_text(iris_text())
     data = load_dataset(DataConfig(path=csv))

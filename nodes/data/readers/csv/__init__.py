@@ -1,1 +1,1 @@
-"""CSV files: text in any common encoding, delimiter and packing, with or without names."""
+"""The CSV reader, which detects the delimiter, header, decimal separator and compression."""

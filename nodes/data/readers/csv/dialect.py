@@ -1,4 +1,4 @@
-"""The form of a CSV file by its first lines: what parts cells and fractions, and where rows begin."""
+"""Detects a CSV file's delimiter, decimal separator and header from its first lines."""
 
 from __future__ import annotations
 
@@ -11,26 +11,30 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from nodes.data.config import DataConfig
-from nodes.data.tables.cell_parsing import is_empty, number_of
+from nodes.data.tables.cell_parsing import is_missing_token, parse_number
 
 if TYPE_CHECKING:
     from _csv import Reader
 
 DELIMITERS = ("\t", ";", "|", ",", " ")
-"""The first of them that parts most lines alike is taken. Commas stand late, as they may be decimal
-ones, and spaces last, as they follow commas."""
-FEWEST_IN_ORDER = 4
+"""Candidate delimiters; ties go to the earliest. The comma comes late because it may be a
+decimal separator, and the space last because it often follows a comma.
+"""
+MIN_ASCENDING_RUN = 4
 
-_FRACTION = re.compile(r"[+-]?\d*,\d+")
+_DECIMAL_COMMA = re.compile(r"[+-]?\d*,\d+")
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")
 
 
 @dataclass(frozen=True)
 class CsvOptions:
-    """What is known of a file before it is read: ``header`` says if its first line has names.
+    """What is known about a CSV file's format before reading it.
 
-    The first of ``encodings`` that fits is taken, and the best of ``delimiters``. ``decimal`` is None
-    if the file shall tell what stands before a number's fraction.
+    Attributes:
+        header: Whether the first line has the column names; "auto" detects it.
+        delimiters: The candidate delimiters.
+        encodings: The encodings to try, in order.
+        decimal: The decimal separator, or None to detect it.
     """
 
     header: bool | Literal["auto"] = "auto"
@@ -40,13 +44,13 @@ class CsvOptions:
 
     @classmethod
     def for_training(cls, config: DataConfig) -> CsvOptions:
-        """Return the format of the files to train on."""
+        """Return the options for training files: only the configured delimiter and encoding."""
         delimiters = (config.delimiter,) if config.delimiter is not None else DELIMITERS
         return cls(config.header, delimiters, (config.encoding or "utf-8",), config.decimal)
 
     @classmethod
     def for_inference(cls, config: DataConfig) -> CsvOptions:
-        """Return the format of later files, which another program may have written than the first."""
+        """Return the options for prediction inputs, whose delimiter and encoding may differ."""
         delimiter, encoding = config.delimiter, config.encoding
         return cls(
             config.header,
@@ -57,151 +61,167 @@ class CsvOptions:
 
 
 class CsvDialect(NamedTuple):
-    """What the first lines of a file tell: its rows have ``width`` cells, and begin after ``skipped``
-    lines.
+    """The detected format of a CSV file.
 
-    ``header`` has the columns' names, or is None. There may be fewer columns than cells: a delimiter at
-    the end of each line makes no column. ``doubtful`` is the first line if it may be a row, or not.
+    Attributes:
+        delimiter: The field delimiter.
+        decimal: The decimal separator.
+        width: The number of fields per row.
+        columns: The number of columns: ``width``, minus one if lines end with a delimiter.
+        skip_lines: The number of lines before the first data row.
+        header: The column names, or None.
+        ambiguous_row: The first row, if it is unclear whether it is a header or data.
     """
 
     delimiter: str
     decimal: str
     width: int
     columns: int
-    skipped: int
+    skip_lines: int
     header: Sequence[str] | None
-    doubtful: Sequence[str] | None
+    ambiguous_row: Sequence[str] | None
 
 
 def read_rows(lines: Iterable[str], delimiter: str, *, strict: bool = True) -> Reader:
-    """Return a reader of rows; if it is ``strict``, it raises an error for a quote without an end."""
+    """Return a `csv.reader`; if ``strict``, it raises `csv.Error` on an unclosed quote."""
     if delimiter == " ":
         lines = (line.rstrip() for line in lines)
     return csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=strict)
 
 
-def find_form(lines: Sequence[str], known: CsvOptions, names: Collection[str]) -> CsvDialect | None:
-    """Return the form of a file by its first lines, None if there is no row in them.
+def sniff_dialect(
+    lines: Sequence[str], options: CsvOptions, names: Collection[str]
+) -> CsvDialect | None:
+    """Detect the dialect from a file's first lines; return None if they contain no row.
 
-    ``names`` are those that a model expects.
+    ``names`` are the column names that a model expects, if any.
     """
-    skipped = 0
+    skip_lines = 0
     if lines and lines[0].lower().startswith("sep=") and len(lines[0].rstrip()) == 5:
-        delimiter, skipped = lines[0][4], 1  # Excel's own way to say it
+        delimiter, skip_lines = lines[0][4], 1  # Excel's delimiter declaration
     else:
-        delimiter = _find_delimiter(lines, known.delimiters)
+        delimiter = _find_delimiter(lines, options.delimiters)
     width, _ = _common_width(lines, delimiter)
-    while lines[skipped:] and lines[skipped].startswith("#"):
-        if len(next(read_rows(lines[skipped:], delimiter, strict=False))) == width:
-            break  # names, as numpy.savetxt writes them
-        skipped += 1
-    reader = read_rows(lines[skipped:], delimiter, strict=False)
-    first = next(filter(is_filled, reader), None)
+    while lines[skip_lines:] and lines[skip_lines].startswith("#"):
+        if len(next(read_rows(lines[skip_lines:], delimiter, strict=False))) == width:
+            break  # a commented header, as numpy.savetxt writes it
+        skip_lines += 1
+    reader = read_rows(lines[skip_lines:], delimiter, strict=False)
+    first = next(filter(has_content, reader), None)
     if first is None:
         return None
-    after = skipped + reader.line_num
-    below = [row for row in reader if len(row) == width and is_filled(row)]
-    open_end = bool(below) and not any(row[-1].strip() for row in below)
+    after = skip_lines + reader.line_num
+    below = [row for row in reader if len(row) == width and has_content(row)]
+    trailing_delimiter = bool(below) and not any(row[-1].strip() for row in below)
     if len(first) == width - 1 and below:
-        first = [*first, ""] if open_end else ["", *first]  # or rows have names, as R writes them
-    named, doubtful = known.header is True, False
-    if known.header == "auto":
-        named, doubtful = holds_names(first, below, names)
-    columns = len(first) - (open_end and not first[-1].strip())
+        first = [*first, ""] if trailing_delimiter else ["", *first]  # else: R's row names
+    named, ambiguous_row = options.header is True, False
+    if options.header == "auto":
+        named, ambiguous_row = detect_header(first, below, names)
+    columns = len(first) - (trailing_delimiter and not first[-1].strip())
     return CsvDialect(
         delimiter,
-        known.decimal or _find_decimal(below or [first], delimiter),
+        options.decimal or _find_decimal(below or [first], delimiter),
         max(width, len(first)),
         columns,
-        after if named else skipped,
+        after if named else skip_lines,
         [first[0].removeprefix("# "), *first[1:columns]] if named else None,
-        first if doubtful else None,
+        first if ambiguous_row else None,
     )
 
 
-def is_filled(row: Sequence[str]) -> bool:
-    """Return True if a row has a cell that is not empty."""
+def has_content(row: Sequence[str]) -> bool:
+    """Return True if a row has at least one non-blank field."""
     return any(cell.strip() for cell in row)
 
 
-def _find_delimiter(lines: Sequence[str], among: Sequence[str]) -> str:
-    """Return the delimiter that parts most lines into equally many cells, at least two."""
-    rows = [_common_width(lines, delimiter)[1] for delimiter in among]
-    return among[rows.index(max(rows))] if any(rows) or len(among) == 1 else ","
+def _find_delimiter(lines: Sequence[str], candidates: Sequence[str]) -> str:
+    """Return the delimiter that splits the most lines into the same number (2 or more) of fields."""
+    rows = [_common_width(lines, delimiter)[1] for delimiter in candidates]
+    return candidates[rows.index(max(rows))] if any(rows) or len(candidates) == 1 else ","
 
 
 def _common_width(lines: Sequence[str], delimiter: str) -> tuple[int, int]:
-    """Return the number of cells that most lines have, if over one, and how many lines those are.
+    """Return the most common field count above 1, and the number of lines that have it.
 
-    A row counts for each line that it spans: the lines of a text in a cell may look like rows too.
+    A row is weighted by the lines it spans, because the lines of a multiline field can look like
+    rows under another delimiter.
     """
     reader, widths, before = read_rows(lines, delimiter, strict=False), Counter[int](), 0
     try:
         for row in reader:
             widths[len(row)] += reader.line_num - before
             before = reader.line_num
-    except csv.Error:  # a cell is too long to be one
+    except csv.Error:  # a field exceeds the size limit
         return 1, 0
     del widths[0], widths[1]
     return widths.most_common(1)[0] if widths else (1, 0)
 
 
 def _find_decimal(rows: Iterable[Sequence[str]], delimiter: str) -> str:
-    """Return what stands before a number's fraction: a comma only if the rows leave no doubt."""
+    """Return the decimal separator: a comma only if some field is unambiguous evidence for it."""
     cells = [cell.strip() for row in rows for cell in row] if delimiter != "," else []
-    return "," if has_fractions(cells) else "."
+    return "," if has_decimal_comma(cells) else "."
 
 
-def has_fractions(cells: Iterable[str]) -> bool:
-    """Return True if a cell surely has a comma before its fraction; in 1,234 it may part thousands."""
-    return any(_FRACTION.fullmatch(cell) and not _THOUSANDS.fullmatch(cell) for cell in cells)
+def has_decimal_comma(cells: Iterable[str]) -> bool:
+    """Return True if some field must have a decimal comma; 1,234 could be a thousands separator."""
+    return any(_DECIMAL_COMMA.fullmatch(cell) and not _THOUSANDS.fullmatch(cell) for cell in cells)
 
 
-def holds_names(
+def detect_header(
     first: Sequence[str], below: Sequence[Sequence[str]], known: Collection[str] = ()
 ) -> tuple[bool, bool]:
-    """Return if the first row names the columns, and if that is in doubt.
+    """Guess whether the first row is a header.
 
-    ``known`` are the names that a model expects. Names are words above numbers, or words that do
-    not come again below. They may also be numbers: those that pandas gives to columns without a name,
-    or years, which rise from column to column while those of the rows below do not.
+    A header has non-numeric fields above numeric columns, or fields that do not recur below. It can
+    also be numeric: pandas' default names 0, 1, 2, …, or years that ascend across the row when the
+    data rows do not.
+
+    Args:
+        first: The first row.
+        below: The other sampled rows.
+        known: The column names that a model expects.
+
+    Returns:
+        Whether the row is a header, and whether that guess is uncertain.
     """
     if known and set(known) <= set(first):
         return True, False
     columns = list(zip(*(row for row in below if len(row) == len(first)), strict=True))
-    words = [place for place, cell in enumerate(first) if number_of(cell) is None]
-    words = [place for place in words if not is_empty(first[place])]
-    numbers = [cell for cell in first if number_of(cell) is not None]
+    words = [index for index, cell in enumerate(first) if parse_number(cell) is None]
+    words = [index for index in words if not is_missing_token(first[index])]
+    numbers = [cell for cell in first if parse_number(cell) is not None]
     if not columns:
         return not numbers, False
     above_numbers = any(
-        all(number_of(cell) is not None or is_empty(cell) for cell in columns[place])
-        for place in words
+        all(parse_number(cell) is not None or is_missing_token(cell) for cell in columns[index])
+        for index in words
     )
-    again = any(first[place] in columns[place] for place in words)
+    recurs = any(first[index] in columns[index] for index in words)
     if not numbers:
-        return above_numbers or not again, again and not above_numbers
-    if not _in_order(numbers) or sum(map(_rises, below)) * 2 > len(below):
+        return above_numbers or not recurs, recurs and not above_numbers
+    if not _is_ascending(numbers) or sum(map(_row_ascends, below)) * 2 > len(below):
         return False, above_numbers
     if words:
-        return above_numbers or not again, True
+        return above_numbers or not recurs, True
     fractions = any("." in cell for column in columns for cell in column)
-    named = _counts(numbers) and (fractions or len(numbers) > FEWEST_IN_ORDER)
+    named = _is_consecutive(numbers) and (fractions or len(numbers) > MIN_ASCENDING_RUN)
     return named, named
 
 
-def _rises(row: Sequence[str]) -> bool:
-    return _in_order([cell for cell in row if number_of(cell) is not None])
+def _row_ascends(row: Sequence[str]) -> bool:
+    return _is_ascending([cell for cell in row if parse_number(cell) is not None])
 
 
-def _in_order(numbers: Sequence[str]) -> bool:
-    """Return True if numbers count on by one, or if there are many and each is over the one before."""
-    values = [number_of(text) or 0.0 for text in numbers]
-    rising = all(one < other for one, other in pairwise(values))
-    return _counts(numbers) or (rising and len(numbers) >= FEWEST_IN_ORDER)
+def _is_ascending(numbers: Sequence[str]) -> bool:
+    """Return True for consecutive integers, or for at least `MIN_ASCENDING_RUN` ascending numbers."""
+    values = [parse_number(text) or 0.0 for text in numbers]
+    rising = all(left < right for left, right in pairwise(values))
+    return _is_consecutive(numbers) or (rising and len(numbers) >= MIN_ASCENDING_RUN)
 
 
-def _counts(numbers: Sequence[str]) -> bool:
+def _is_consecutive(numbers: Sequence[str]) -> bool:
     if not all(text.strip().isdecimal() for text in numbers):
         return False
     values = [int(text) for text in numbers]
