@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.zookeeper.jars import NoZooKeeper
+from tests.harness.zookeeper.jars import ZooKeeperNotInstalled
 from tests.harness.zookeeper.server import LocalEnsemble
 
 
@@ -17,7 +17,7 @@ def _run_ensemble(directory: Path, servers: int) -> Iterator[str]:
     try:
         with LocalEnsemble(directory, servers, tick=200) as running:
             yield running.address
-    except NoZooKeeper as error:
+    except ZooKeeperNotInstalled as error:
         pytest.skip(f"NO ZOOKEEPER: {error}")
 
 

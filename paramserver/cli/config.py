@@ -37,7 +37,7 @@ def get(
     target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
     cluster = target.cluster
 
-    from paramserver.coordination.connecting import looking_in
+    from paramserver.coordination.connecting import connect_observer
     from paramserver.coordination.layout import is_name
     from paramserver.transport.tcp.network import TcpNetwork
     from paramserver.wire.handshake import Identity
@@ -46,7 +46,7 @@ def get(
         me = new_identity(None)
         identity = Identity(cluster.name, me.name, me.incarnation, "client")
         network = TcpNetwork(identity, target.secret)
-        async with looking_in(cluster, target.join, network) as coordinator:
+        async with connect_observer(cluster, target.join, network) as coordinator:
             names = sorted(filter(is_name, await coordinator.records.configs()))
             if run is None or run not in names:
                 return names, None

@@ -10,7 +10,7 @@ from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.config.sections import ClusterConfig
-from paramserver.coordination.connecting import looking_in
+from paramserver.coordination.connecting import connect_observer
 from paramserver.coordination.coordinator import MemberInfo
 from paramserver.errors import NotReady
 from paramserver.transport.tcp.network import TcpNetwork
@@ -140,7 +140,7 @@ async def list_members(cluster: ClusterConfig, join: str | None, secret: bytes) 
     """
     me = new_identity(None)
     identity = Identity(cluster.name, me.name, me.incarnation, "client")
-    async with looking_in(cluster, join, TcpNetwork(identity, secret)) as coordinator:
+    async with connect_observer(cluster, join, TcpNetwork(identity, secret)) as coordinator:
         members = await coordinator.members.read()
     if not members:
         raise NotReady(f"cluster {cluster.name} has no peers")

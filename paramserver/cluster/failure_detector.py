@@ -127,7 +127,7 @@ class FailureDetector:
             known = set(watched)
         addresses = {peer: self._watched[peer][0] for peer in known}
         hosts = {peer: address.rpartition(":")[0] for peer, address in addresses.items()}
-        mine = self._coordinator.members.mine
+        mine = self._coordinator.members.own_info
         own_host = mine.address.rpartition(":")[0] if mine is not None else None
         # In a single-host cluster, each peer is its own failure domain.
         domains = {peer: host for peer, host in hosts.items() if host != own_host} or addresses

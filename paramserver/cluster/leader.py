@@ -31,7 +31,7 @@ from paramserver.cluster.view import LeaderView, Registration, is_registered
 from paramserver.coordination.coordinator import ABSENT, Coordinator
 from paramserver.coordination.layout import is_name
 from paramserver.coordination.members import MemberInfo
-from paramserver.coordination.store.interface import LARGEST_VALUE
+from paramserver.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.errors import (
     BadVersion,
     Fenced,
@@ -49,7 +49,7 @@ from paramserver.wire.messages.scheduler import WatchRun
 
 log = logging.getLogger(__name__)
 
-MAX_TABLES_BYTES = LARGEST_VALUE - 64 * 1024
+MAX_TABLES_BYTES = MAX_ZNODE_BYTES - 64 * 1024
 """Maximum map size in bytes after adding a client table; the rest is reserved for a run's table."""
 
 
@@ -136,7 +136,7 @@ class Leader:
     async def _reconcile(self) -> None:
         async with self._lock:
             members = self._coordinator.members
-            if members.mine is None or members.mine.name not in members.current:
+            if members.own_info is None or members.own_info.name not in members.current:
                 return  # the member list is not loaded yet
             view, version = await self._read_view()
             if await self._step_down_if_partitioned(view):
@@ -151,7 +151,7 @@ class Leader:
                     log.warning("the coordinator lost the cluster map: restoring it from this peer")
                 await self._write_decision(decision.map, version)
             for run in decision.expired_outcomes:  # last, so that a failure blocks nothing
-                await self._coordinator.records.drop_outcome(run, leading=True)
+                await self._coordinator.records.delete_outcome(run, as_leader=True)
 
     async def _step_down_if_partitioned(self, view: LeaderView) -> bool:
         """Step down, once per peer, if this leader cannot reach the last replica of a chain.
@@ -189,7 +189,7 @@ class Leader:
             return
         if not is_registered(view, spec.driver) and spec.driver not in view.awaited:
             log.warning("withdrawing run %s: its driver %s is gone", spec.name, spec.driver[0])
-            await self._coordinator.records.drop_config(spec.name, leading=True)
+            await self._coordinator.records.delete_config(spec.name, as_leader=True)
 
     async def create_table(
         self, name: str, spec: TableSpec, *, creation: int, exist_ok: bool
@@ -397,7 +397,7 @@ class Leader:
                 may still rejoin.
         """
         members = self._coordinator.members
-        await self._fetch_maps([m for m in members.current.values() if m != members.mine])
+        await self._fetch_maps([m for m in members.current.values() if m != members.own_info])
         if self._view.map.serial:
             self.wake()
             raise BadVersion("the coordinator lost the cluster map; recovered it from other peers")
@@ -416,7 +416,9 @@ class Leader:
         while True:
             known = self._view.map.serial
             current, members = self._members_by_id(), self._coordinator.members
-            others = {peer: member for peer, member in current.items() if member != members.mine}
+            others = {
+                peer: member for peer, member in current.items() if member != members.own_info
+            }
             new = [member for peer, member in others.items() if peer not in self._queried]
             responded = await self._fetch_maps(new)
             self._queried = self._queried & current.keys() | responded
@@ -426,7 +428,7 @@ class Leader:
                 not known and len(responded) == len(new) and self._clock() >= self._rejoin_deadline
             ):
                 with contextlib.suppress(StoreError):
-                    await self._coordinator.records.begin_map(initial_map(time.time()).dump())
+                    await self._coordinator.records.create_map(initial_map(time.time()).dump())
             await asyncio.sleep(POLL_INTERVAL)
 
     def _members_by_id(self) -> dict[PeerId, MemberInfo]:

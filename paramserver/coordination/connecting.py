@@ -20,12 +20,12 @@ async def open_store(
     join: str | None,
     network: Network,
     *,
-    make: bool = True,
+    create_chroot: bool = True,
     clock: Clock = time.monotonic,
 ) -> CoordinationStore:
     """Connect to the coordinator of another process: at ``join``, else the ZooKeeper configured.
 
-    If ``make``, the path of ZooKeeper's address is made in case it is missing.
+    If ``create_chroot``, the path of ZooKeeper's address is made in case it is missing.
 
     Raises:
         NotReady: it cannot be reached within the timeout, or refuses this peer.
@@ -36,7 +36,9 @@ async def open_store(
             # Its import would take a tenth of the start of peers that meet without a ZooKeeper.
             from paramserver.coordination.store.ensemble import open_zookeeper
 
-            return await open_zookeeper(cluster, timeout=cluster.timeout, make=make, clock=clock)
+            return await open_zookeeper(
+                cluster, timeout=cluster.timeout, create_chroot=create_chroot, clock=clock
+            )
         return await open_remote(
             join,
             network,
@@ -49,7 +51,7 @@ async def open_store(
 
 
 @contextlib.asynccontextmanager
-async def looking_in(
+async def connect_observer(
     cluster: ClusterConfig, join: str | None, network: Network
 ) -> AsyncIterator[Coordinator]:
     """Read a cluster's coordinator without being a member.
@@ -59,7 +61,7 @@ async def looking_in(
         AuthenticationFailed: it does not take the secret, or the credentials.
     """
     try:
-        store = await open_store(cluster, join, network, make=False)
+        store = await open_store(cluster, join, network, create_chroot=False)
         coordinator = Coordinator(store, cluster=cluster.name, generation=cluster.generation)
         try:
             if not await coordinator.records.exist():

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from paramserver.base.waiting import Notifier, root_cause
 from paramserver.coordination.documents import ABSENT, Documents
 from paramserver.coordination.election import Election, LeaderInfo
-from paramserver.coordination.layout import Folders, Layout
+from paramserver.coordination.layout import Layout, ParentNodes
 from paramserver.coordination.members import MemberInfo, Members
 from paramserver.coordination.node_data import NodeReader
 from paramserver.coordination.records import Records
 from paramserver.coordination.removal import Removals
 from paramserver.coordination.store.interface import CoordinationStore, StoreSession
-from paramserver.coordination.watching import Watching
+from paramserver.coordination.watching import WatchSet
 
 __all__ = ["ABSENT", "Coordinator", "LeaderInfo", "MemberInfo"]
 
@@ -30,13 +30,13 @@ class Coordinator:
     def __init__(self, store: CoordinationStore, *, cluster: str, generation: int = 1) -> None:
         self._store = store
         self._layout = Layout(cluster, generation)
-        self._folders = Folders(store, self._layout)
-        self._watching = Watching(store)
+        self._parents = ParentNodes(store, self._layout)
+        self._watches = WatchSet(store)
         self.changes = Notifier()
         self._reader = reader = NodeReader()
-        self.members = Members(store, self._layout, self._folders, reader)
-        self.election = Election(store, self._layout, self._folders, reader)
-        self.documents = Documents(store, self._folders, reader)
+        self.members = Members(store, self._layout, self._parents, reader)
+        self.election = Election(store, self._layout, self._parents, reader)
+        self.documents = Documents(store, self._parents, reader)
         self.records = Records(self.documents, self._layout, self.election, reader)
         self.removals = Removals(self.members, self.election, self.changes)
 
@@ -71,50 +71,50 @@ class Coordinator:
         Raises:
             NodeExists: in a new session a living peer holds this peer's name.
         """
-        leave: list[Callable[[], None]] = [
-            self.members.changes.subscribe(self.removals.forget_the_living),
+        subscriptions: list[Callable[[], None]] = [
+            self.members.changes.subscribe(self.removals.clear_reregistered),
             self.members.changes.subscribe(self.changes.notify),
             self.election.changes.subscribe(self.changes.notify),
             self._store.session.changes.subscribe(self.changes.notify),
         ]
         if candidate:
-            leave.append(self.members.changes.subscribe(self._stand))
-            self._stand()
+            subscriptions.append(self.members.changes.subscribe(self._join_election))
+            self._join_election()
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.members.run())
                 group.create_task(self.election.run())
-                group.create_task(self._keep_looking())
+                group.create_task(self._watch_runs())
         except BaseExceptionGroup as several:
             raise root_cause(several) from several
         finally:
-            for end in leave:
-                end()
+            for unsubscribe in subscriptions:
+                unsubscribe()
 
     async def close(self) -> None:
         """Leave the cluster: this peer's nodes go at once. Takes less than two seconds."""
         self.removals.close()
         await self._store.close()
 
-    def _stand(self) -> None:
-        if self.members.mine is not None:
-            self.election.stand(self.members.mine)
+    def _join_election(self) -> None:
+        if self.members.own_info is not None:
+            self.election.join(self.members.own_info)
 
-    async def _keep_looking(self) -> None:
+    async def _watch_runs(self) -> None:
         """Tell of new configurations and outcomes, until cancelled or closed."""
-        await self._watching.keep_looking(
-            self._look,
-            wiped=self._folders.forget,
-            closed=lambda why: self._reader.report(
+        await self._watches.refresh_loop(
+            self._refresh,
+            on_missing_parent=self._parents.invalidate_cache,
+            on_denied=lambda why: self._reader.report(
                 self._layout.base, {self._layout.base: f"it is closed to this peer: {why}"}
             ),
         )
 
-    async def _look(self) -> None:
-        await self._folders.ready()
+    async def _refresh(self) -> None:
+        await self._parents.ensure()
         self._reader.report(self._layout.base, {})
-        self._watching.arm(self._layout.configs, "children")
-        self._watching.arm(self._layout.outcomes, "children")
+        self._watches.arm(self._layout.configs, "children")
+        self._watches.arm(self._layout.outcomes, "children")
         self.changes.notify()
 
     # For the status document

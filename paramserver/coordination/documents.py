@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from paramserver.base.timing import STORE_RETRY_DELAY, STORE_RETRY_SESSIONS
-from paramserver.coordination.layout import Folders
+from paramserver.coordination.layout import ParentNodes
 from paramserver.coordination.node_data import NodeReader, encode
 from paramserver.coordination.store.interface import (
     ANY,
@@ -25,7 +25,12 @@ from paramserver.coordination.store.interface import (
     SessionState,
     Set,
 )
-from paramserver.coordination.watching import INTERRUPTIONS, Watching, patiently, try_again
+from paramserver.coordination.watching import (
+    CONNECTION_ERRORS,
+    WatchSet,
+    wait_to_retry,
+    with_retries,
+)
 from paramserver.errors import (
     BadVersion,
     Forbidden,
@@ -42,7 +47,7 @@ ABSENT = -1
 """The version of a document that does not exist."""
 
 
-Through = Callable[[Sequence[Op]], Awaitable[list[OpResult]]]
+Commit = Callable[[Sequence[Op]], Awaitable[list[OpResult]]]
 """Carries out operations, all or none: a store's ``multi`` or an election's ``fenced``."""
 
 
@@ -70,9 +75,9 @@ class Document:
 class Documents:
     """Reads, writes and follows documents by path."""
 
-    def __init__(self, store: CoordinationStore, folders: Folders, reader: NodeReader) -> None:
+    def __init__(self, store: CoordinationStore, parents: ParentNodes, reader: NodeReader) -> None:
         self._store = store
-        self._folders = folders
+        self._parents = parents
         self._reader = reader
 
     def __repr__(self) -> str:
@@ -84,23 +89,23 @@ class Documents:
         Raises:
             Unavailable: the store could not be reached for two session timeouts.
         """
-        return await patiently(self._store.session, path, lambda: self._read(path))
+        return await with_retries(self._store.session, path, lambda: self._read(path))
 
     async def names(self, folder: str) -> list[str]:
         """Return the names of the documents right below ``folder``, sorted; see `get`."""
         try:
-            return await patiently(
+            return await with_retries(
                 self._store.session, folder, lambda: self._store.children(folder)
             )
         except NoNode:
             return []
 
-    async def swap(
-        self, path: str, value: object, version: int, *, through: Through | None = None
+    async def compare_and_set(
+        self, path: str, value: object, version: int, *, commit: Commit | None = None
     ) -> int:
         """Write a document if it still has ``version`` (`ABSENT`: if there is none).
 
-        Returns its new version. ``through`` carries out the write; a leader gives its
+        Returns its new version. ``commit`` carries out the write; a leader gives its
         `paramserver.coordination.election.Election.fenced`.
 
         Raises:
@@ -108,67 +113,67 @@ class Documents:
             OutcomeUnknown: this value may have been written before another one was.
             Unavailable: not written; the store could not be reached for two session timeouts.
             ValueTooLarge
-            Fenced: not written; ``through`` refused.
+            Fenced: not written; ``commit`` refused.
         """
         request = uuid.uuid4().hex
         data = encode({"request": request, "value": value})
         op: Op = Create(path, data) if version == ABSENT else Set(path, data, version)
-        write = through if through is not None else self._store.multi
-        end = self._store.session.clock() + STORE_RETRY_SESSIONS * self._store.session.timeout
+        write = commit if commit is not None else self._store.multi
+        deadline = self._store.session.clock() + STORE_RETRY_SESSIONS * self._store.session.timeout
         while True:
             try:
-                await self._folders.ready()
+                await self._parents.ensure()
                 return _version(await write([op]))
             except (NodeExists, NoNode, BadVersion) as error:
                 raise BadVersion(f"{path} is not at version {version} any more: {error}") from error
             except (Unavailable, SessionExpired) as error:
-                if not await try_again(self._store.session, end):
+                if not await wait_to_retry(self._store.session, deadline):
                     raise Unavailable(f"{path} was not written: {error}") from error
             except OutcomeUnknown as lost:
-                written = await self._find_outcome(path, request, version, end, lost)
+                written = await self._find_outcome(path, request, version, deadline, lost)
                 if written is not None:
                     return written
 
-    async def put(self, path: str, value: object, *, through: Through | None = None) -> int:
-        """Write a document over any value, also over one that this peer may not read; see `swap`.
+    async def put(self, path: str, value: object, *, commit: Commit | None = None) -> int:
+        """Write a document over any value, also over one that this peer may not read; see `compare_and_set`.
 
         Returns its new version.
         """
-        end = self._store.session.clock() + STORE_RETRY_SESSIONS * self._store.session.timeout
+        deadline = self._store.session.clock() + STORE_RETRY_SESSIONS * self._store.session.timeout
         while True:
             document = await self.get(path)
             version = document.version if document is not None else ABSENT
             if document is not None and version == ABSENT:  # the node is closed, and not its folder
-                await self.drop(path, through=through)
+                await self.delete(path, commit=commit)
             try:
-                return await self.swap(path, value, version, through=through)
+                return await self.compare_and_set(path, value, version, commit=commit)
             except BadVersion:
-                if self._store.session.clock() >= end:
+                if self._store.session.clock() >= deadline:
                     raise
 
-    async def drop(self, path: str, *, through: Through | None = None) -> None:
-        """Delete a document, if there is one. ``through`` is as in `swap`.
+    async def delete(self, path: str, *, commit: Commit | None = None) -> None:
+        """Delete a document, if there is one. ``commit`` is as in `compare_and_set`.
 
         Raises:
             Unavailable: the store could not be reached for two session timeouts.
-            Fenced: ``through`` refused.
+            Fenced: ``commit`` refused.
         """
-        write = through if through is not None else self._store.multi
+        write = commit if commit is not None else self._store.multi
 
-        async def delete() -> None:
+        async def attempt() -> None:
             await write([Delete(path, ANY)])
 
         try:
-            await patiently(self._store.session, path, delete)
+            await with_retries(self._store.session, path, attempt)
         except NoNode:
             return
 
-    def follow(self, path: str) -> Following:
+    def watch(self, path: str) -> DocumentWatcher:
         """Follow a document: as it is now, None if it is absent, and at each change.
 
         A burst of changes may show only the last one.
         """
-        return Following(self._store, path, self._read)
+        return DocumentWatcher(self._store, path, self._read)
 
     async def _read(self, path: str) -> Document | None:
         try:
@@ -187,20 +192,20 @@ class Documents:
         return Document(value, stat.version, request, stat.mzxid)
 
     async def _find_outcome(
-        self, path: str, request: str, version: int, end: float, lost: OutcomeUnknown
+        self, path: str, request: str, version: int, deadline: float, lost: OutcomeUnknown
     ) -> int | None:
         """Find out if a write without an answer was done: return its version, or None if not."""
         while True:
-            if not await try_again(self._store.session, end):
+            if not await wait_to_retry(self._store.session, deadline):
                 raise lost
             try:
                 await self._store.sync(path)
-                found = await self._read(path)
-            except INTERRUPTIONS:
+                document = await self._read(path)
+            except CONNECTION_ERRORS:
                 continue
-            now = found.version if found is not None else ABSENT
-            if found is not None and found.request == request:
-                return found.version
+            now = document.version if document is not None else ABSENT
+            if document is not None and document.request == request:
+                return document.version
             if now == version:
                 return None
             if now == version + 1:
@@ -211,7 +216,7 @@ class Documents:
             ) from lost
 
 
-class Following:
+class DocumentWatcher:
     """An endless iterator over a document's versions; it ends when the store is closed."""
 
     def __init__(
@@ -220,45 +225,45 @@ class Following:
         self._store = store
         self._path = path
         self._read = read
-        self._watching = Watching(store)
+        self._watches = WatchSet(store)
         self._first = True
-        self._shown: tuple[int, str] | None = None
+        self._last_write_id: tuple[int, str] | None = None
 
     def __repr__(self) -> str:
-        return f"<Following {self._path}>"
+        return f"<DocumentWatcher {self._path}>"
 
-    def __aiter__(self) -> Following:
+    def __aiter__(self) -> DocumentWatcher:
         return self
 
     async def __anext__(self) -> Document | None:
         session = self._store.session
-        unlisten = session.changes.subscribe(self._watching.look_again)
+        unsubscribe = session.changes.subscribe(self._watches.invalidate)
         try:
             while session.state is not SessionState.CLOSED:
-                await self._watching.stale()
+                await self._watches.wait_until_stale()
                 if session.state is not SessionState.CONNECTED:
                     continue
                 try:
-                    self._watching.arm(self._path, "data")
-                    found = await self._read(self._path)
-                except INTERRUPTIONS:
-                    self._watching.look_again()
+                    self._watches.arm(self._path, "data")
+                    document = await self._read(self._path)
+                except CONNECTION_ERRORS:
+                    self._watches.invalidate()
                     await asyncio.sleep(STORE_RETRY_DELAY)
                     continue
-                written = found.written if found is not None else None
-                if self._first or written != self._shown:
+                written = document.written if document is not None else None
+                if self._first or written != self._last_write_id:
                     self._first = False
-                    self._shown = written
-                    return found
+                    self._last_write_id = written
+                    return document
             raise StopAsyncIteration
         except (asyncio.CancelledError, StopAsyncIteration, StoreError):
-            self._watching.close()
+            self._watches.close()
             raise
         finally:
-            unlisten()
+            unsubscribe()
 
 
 def _version(results: list[OpResult]) -> int:
-    made = results[0]
-    assert made is not None
-    return made.stat.version
+    written = results[0]
+    assert written is not None
+    return written.stat.version

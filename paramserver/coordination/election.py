@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from paramserver.base.identity import PeerId
 from paramserver.base.waiting import Notifier
-from paramserver.coordination.layout import Folders, Layout
+from paramserver.coordination.layout import Layout, ParentNodes
 from paramserver.coordination.members import MemberInfo
 from paramserver.coordination.node_data import NodeReader, encode
 from paramserver.coordination.store.interface import (
@@ -32,7 +32,7 @@ from paramserver.coordination.store.interface import (
     SessionState,
     Stat,
 )
-from paramserver.coordination.watching import Watching
+from paramserver.coordination.watching import WatchSet
 from paramserver.errors import BadVersion, Fenced, Forbidden, InvalidDocument, NoNode
 
 log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 _CANDIDATE = re.compile(rf"[0-9a-f]{{32}}-[0-9]{{{SEQUENCE_DIGITS}}}\Z")
 """The name of a candidate's node: its GUID and its place in the queue."""
 
-UNREAD = Stat(czxid=0, mzxid=0, version=ANY, owner=0)
+UNREADABLE_STAT = Stat(czxid=0, mzxid=0, version=ANY, owner=0)
 """Stands for the properties of a node that this peer may not read."""
 
 
@@ -94,24 +94,24 @@ class _Candidate:
 
 
 class Election:
-    """The election as one peer sees it; the peer is a candidate once `stand` was called.
+    """The election as one peer sees it; the peer is a candidate once `join` was called.
 
     ``changes`` is notified when the term held here, or the leader seen, changes.
     """
 
     def __init__(
-        self, store: CoordinationStore, layout: Layout, folders: Folders, reader: NodeReader
+        self, store: CoordinationStore, layout: Layout, parents: ParentNodes, reader: NodeReader
     ) -> None:
         self.changes = Notifier()
         self._store = store
         self._layout = layout
-        self._folders = folders
+        self._parents = parents
         self._reader = reader
-        self._watching = Watching(store)
+        self._watches = WatchSet(store)
         self._guid = uuid.uuid4().hex
-        self._standing: bytes | None = None
+        self._candidate_data: bytes | None = None
         self._held: tuple[Term, _Candidate] | None = None
-        self._over: Stat | None = None
+        self._ended_stat: Stat | None = None
         self._leader: LeaderInfo | None = None
 
     def __repr__(self) -> str:
@@ -132,25 +132,27 @@ class Election:
         """The leader last seen, None if there was none."""
         return self._leader
 
-    def stand(self, info: MemberInfo) -> None:
+    def join(self, info: MemberInfo) -> None:
         """Become a candidate at the next look."""
-        standing = encode(
+        candidate_data = encode(
             {"name": info.name, "incarnation": info.incarnation, "address": info.address}
         )
-        if standing != self._standing:
-            self._standing = standing
-            self._watching.look_again()
+        if candidate_data != self._candidate_data:
+            self._candidate_data = candidate_data
+            self._watches.invalidate()
 
     async def run(self) -> None:
         """Look at the election until cancelled or the store is closed."""
-        unlisten = self._store.session.changes.subscribe(self._session_moved)
+        unsubscribe = self._store.session.changes.subscribe(self._on_session_change)
         try:
-            await self._watching.keep_looking(
-                self._look, wiped=self._folders.forget, closed=self._closed
+            await self._watches.refresh_loop(
+                self._refresh,
+                on_missing_parent=self._parents.invalidate_cache,
+                on_denied=self._on_denied,
             )
         finally:
-            unlisten()
-            self._hold(None)
+            unsubscribe()
+            self._set_term(None)
 
     async def fenced(self, ops: Sequence[Op]) -> list[OpResult]:
         """Carry out ``ops``, all or none, if this peer still leads.
@@ -169,7 +171,7 @@ class Election:
             if error.detail.get("op") != 0:
                 error.detail["op"] -= 1
                 raise
-            self._end(node)
+            self._end_term(node)
             raise Fenced(f"term {term} is over: another candidate deposed this peer") from error
         return results[1:]
 
@@ -180,12 +182,15 @@ class Election:
             Fenced: this peer is no candidate.
             Unavailable, OutcomeUnknown, SessionExpired: look again, and try again if need be.
         """
-        mine = await self._own()
-        if mine is None:
+        own_node = await self._find_own_node()
+        if own_node is None:
             raise Fenced("this peer is no candidate: it cannot depose the leader")
-        if mine.path == leader.path:
+        if own_node.path == leader.path:
             return False
-        ops: list[Op] = [Check(mine.path, mine.stat.version), Delete(leader.path, leader.version)]
+        ops: list[Op] = [
+            Check(own_node.path, own_node.stat.version),
+            Delete(leader.path, leader.version),
+        ]
         try:
             await self._store.multi(ops)
         except (NoNode, BadVersion) as error:
@@ -193,7 +198,7 @@ class Election:
                 raise Fenced("this peer is no candidate any more") from error
             return False
         finally:
-            self._watching.look_again()
+            self._watches.invalidate()
         log.debug("deposed %s, whose term was %s", leader.name, leader.term)
         return True
 
@@ -203,26 +208,26 @@ class Election:
         Raises:
             Unavailable, OutcomeUnknown, SessionExpired: look again, and try again if need be.
         """
-        others = len((await self._nodes())[0]) > 1
+        others = len((await self._list_candidates())[0]) > 1
         if self._held is None or not others:
             return False
         _, node = self._held
-        self._hold(None)
+        self._set_term(None)
         try:
             await self._delete(node.path)
-            self._end(node)
+            self._end_term(node)
         finally:
-            self._watching.look_again()
+            self._watches.invalidate()
         return True
 
-    async def nodes_of(self, name: str, incarnation: int) -> list[Delete]:
+    async def delete_ops(self, name: str, incarnation: int) -> list[Delete]:
         """Return the operations that remove a peer from the election.
 
         Raises:
             Unavailable, SessionExpired
         """
         found: list[Delete] = []
-        for path in (await self._nodes())[0]:
+        for path in (await self._list_candidates())[0]:
             node = await self._read(path)
             if node is not None and node.info is not None and node.info.id == (name, incarnation):
                 found.append(Delete(path, node.stat.version))
@@ -230,40 +235,46 @@ class Election:
 
     # Looking
 
-    def _closed(self, why: str) -> None:
+    def _on_denied(self, why: str) -> None:
         """Hold no term, and see no leader: the store does not let this peer look."""
         folder = self._layout.election
         self._reader.report(folder, {folder: f"this peer sees no leader: {why}"})
-        self._hold(None)
-        self._see(None)
+        self._set_term(None)
+        self._set_leader(None)
 
-    async def _look(self) -> None:
-        await self._folders.ready()
-        mine, barred = await self._own(), ""
-        if self._standing is not None and (mine is None or mine.data != self._standing):
+    async def _refresh(self) -> None:
+        await self._parents.ensure()
+        own_node, denial = await self._find_own_node(), ""
+        if self._candidate_data is not None and (
+            own_node is None or own_node.data != self._candidate_data
+        ):
             try:
-                if mine is not None:
-                    await self._delete(mine.path)
+                if own_node is not None:
+                    await self._delete(own_node.path)
                 prefix = f"{self._layout.election}/{self._guid}-"
-                await self._store.create(prefix, self._standing, ephemeral=True, sequential=True)
+                await self._store.create(
+                    prefix, self._candidate_data, ephemeral=True, sequential=True
+                )
             except Forbidden as error:
-                barred = f"this peer cannot stand for election: {error}"
-            mine = await self._own()
-        if mine is None:
-            self._watching.arm(self._layout.election, "children")
+                denial = f"this peer cannot stand for election: {error}"
+            own_node = await self._find_own_node()
+        if own_node is None:
+            self._watches.arm(self._layout.election, "children")
         else:
-            self._watching.arm(mine.path, "data")  # the leader may delete it by mistake
-        queue, faults = await self._nodes()
-        if barred:
-            faults[self._layout.election] = barred
-        position = queue.index(mine.path) if mine is not None and mine.path in queue else -1
+            self._watches.arm(own_node.path, "data")  # the leader may delete it by mistake
+        queue, faults = await self._list_candidates()
+        if denial:
+            faults[self._layout.election] = denial
+        position = (
+            queue.index(own_node.path) if own_node is not None and own_node.path in queue else -1
+        )
         if position > 0:
-            self._watching.arm(queue[position - 1], "data")
+            self._watches.arm(queue[position - 1], "data")
         first: _Candidate | None = None
         for path in queue:
             node = await self._read(path)
             if node is None:
-                self._watching.look_again()
+                self._watches.invalidate()
                 break
             if node.info is not None:
                 first = node
@@ -271,12 +282,12 @@ class Election:
             faults[path] = f"it is no candidate: {node.fault}"
         self._reader.report(self._layout.election, faults)
         if first is not None:
-            self._watching.arm(first.path, "data")
-        leads = first is not None and mine is not None and first.path == mine.path
-        self._hold(mine if leads else None)
-        self._see(first)
+            self._watches.arm(first.path, "data")
+        leads = first is not None and own_node is not None and first.path == own_node.path
+        self._set_term(own_node if leads else None)
+        self._set_leader(first)
 
-    async def _nodes(self) -> tuple[list[str], dict[str, str]]:
+    async def _list_candidates(self) -> tuple[list[str], dict[str, str]]:
         """Return the paths of the candidates, oldest first, and what is wrong with other nodes."""
         names = await self._store.children(self._layout.election)
         queue = [name for name in names if _CANDIDATE.match(name)]
@@ -288,10 +299,10 @@ class Election:
         }
         return [f"{self._layout.election}/{name}" for name in queue], others
 
-    async def _own(self) -> _Candidate | None:
+    async def _find_own_node(self) -> _Candidate | None:
         """Find this candidate's node by its GUID; delete those of its dead sessions."""
         own: _Candidate | None = None
-        for path in (await self._nodes())[0]:
+        for path in (await self._list_candidates())[0]:
             if not path.startswith(f"{self._layout.election}/{self._guid}-"):
                 continue
             node = await self._read(path)
@@ -300,7 +311,7 @@ class Election:
             if own is None and node.stat.owner == self._store.session.id:
                 own = node
             else:
-                if node.stat is UNREAD:
+                if node.stat is UNREADABLE_STAT:
                     log.warning("standing again, since this peer's node was closed: %s", node.fault)
                 await self._delete(path)
         return own
@@ -311,7 +322,7 @@ class Election:
         except NoNode:
             return None
         except Forbidden as error:
-            return _Candidate(path, UNREAD, b"", None, str(error))
+            return _Candidate(path, UNREADABLE_STAT, b"", None, str(error))
         try:
             return _Candidate(path, stat, data, MemberInfo.read(self._reader, data, stat))
         except InvalidDocument as error:
@@ -325,23 +336,23 @@ class Election:
 
     # The term and the leader
 
-    def _session_moved(self) -> None:
+    def _on_session_change(self) -> None:
         if self._store.session.state is not SessionState.CONNECTED:
-            self._hold(None)
+            self._set_term(None)
 
-    def _end(self, node: _Candidate) -> None:
+    def _end_term(self, node: _Candidate) -> None:
         """Hold the term of ``node`` no longer, though a look that is under way saw the node."""
-        self._over = node.stat
-        self._hold(None)
-        self._watching.look_again()
+        self._ended_stat = node.stat
+        self._set_term(None)
+        self._watches.invalidate()
 
-    def _hold(self, node: _Candidate | None) -> None:
+    def _set_term(self, node: _Candidate | None) -> None:
         """Hold the term of ``node``, or none."""
         session = self._store.session
         if node is not None and (
             session.state is not SessionState.CONNECTED
             or node.stat.owner != session.id
-            or node.stat == self._over
+            or node.stat == self._ended_stat
         ):
             node = None
         before = self.term
@@ -362,7 +373,7 @@ class Election:
             and session.leased
         )
 
-    def _see(self, node: _Candidate | None) -> None:
+    def _set_leader(self, node: _Candidate | None) -> None:
         """Note the leader."""
         seen: LeaderInfo | None = None
         if node is not None and node.info is not None:

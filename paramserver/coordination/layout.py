@@ -18,7 +18,7 @@ class Layout:
     """The paths of one cluster."""
 
     def __init__(self, cluster: str, generation: int = 1) -> None:
-        self.cluster = _checked(cluster, "cluster")
+        self.cluster = _validate_name(cluster, "cluster")
         self.generation = generation
         self.base = f"/{cluster}/{generation}"
         self.members = f"{self.base}/members"
@@ -33,43 +33,43 @@ class Layout:
 
     def member(self, name: str) -> str:
         """Return the path of a member."""
-        return f"{self.members}/{_checked(name, 'peer')}"
+        return f"{self.members}/{_validate_name(name, 'peer')}"
 
     def config(self, run: str) -> str:
         """Return the path of a run's configuration."""
-        return f"{self.configs}/{_checked(run, 'run')}"
+        return f"{self.configs}/{_validate_name(run, 'run')}"
 
     def outcome(self, run: str) -> str:
         """Return the path of a run's outcome."""
-        return f"{self.outcomes}/{_checked(run, 'run')}"
+        return f"{self.outcomes}/{_validate_name(run, 'run')}"
 
 
-class Folders:
+class ParentNodes:
     """The folders that the recipes need, made by the first peer."""
 
     def __init__(self, store: CoordinationStore, layout: Layout) -> None:
         self._store = store
         self._layout = layout
         self._session: int | None = None
-        self._making = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     def __repr__(self) -> str:
-        return f"<Folders of {self._layout.base}>"
+        return f"<ParentNodes of {self._layout.base}>"
 
-    def forget(self) -> None:
+    def invalidate_cache(self) -> None:
         """Note that folders may have been deleted."""
         self._session = None
 
-    async def ready(self) -> None:
+    async def ensure(self) -> None:
         """Make the folders that are missing, once a session for all recipes.
 
         Raises:
             Unavailable, SessionExpired: the store cannot be reached now.
         """
-        async with self._making:
-            await self._make()
+        async with self._lock:
+            await self._create_missing()
 
-    async def _make(self) -> None:
+    async def _create_missing(self) -> None:
         session = self._store.session.id
         if self._session == session:
             return
@@ -97,7 +97,7 @@ def is_name(name: str) -> bool:
     return _NAME.match(name) is not None
 
 
-def _checked(name: str, what: str) -> str:
+def _validate_name(name: str, what: str) -> str:
     if not is_name(name):
         raise ConfigurationError(
             f"{name!r} cannot name a {what}: use up to 128 letters, digits, dots, dashes or _"

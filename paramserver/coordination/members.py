@@ -17,10 +17,15 @@ from paramserver.base.timing import PREDECESSOR_POLL_FRACTION, PREDECESSOR_WAIT_
 from paramserver.base.waiting import Notifier
 from paramserver.config.address import is_peer_address
 from paramserver.config.untrusted import parse_strict
-from paramserver.coordination.layout import Folders, Layout, is_name
+from paramserver.coordination.layout import Layout, ParentNodes, is_name
 from paramserver.coordination.node_data import NodeReader, encode
 from paramserver.coordination.store.interface import ANY, CoordinationStore, Delete, Stat
-from paramserver.coordination.watching import INTERRUPTIONS, Watching, patiently, try_again
+from paramserver.coordination.watching import (
+    CONNECTION_ERRORS,
+    WatchSet,
+    wait_to_retry,
+    with_retries,
+)
 from paramserver.errors import (
     BadVersion,
     Forbidden,
@@ -32,7 +37,7 @@ from paramserver.errors import (
 
 log = logging.getLogger(__name__)
 
-LARGEST = 16 * 1024
+MAX_MEMBER_BYTES = 16 * 1024
 """The most bytes of a member's node: the status page shows what is in it."""
 
 
@@ -74,7 +79,9 @@ class MemberInfo:
         """
         if not stat.owner:
             raise InvalidDocument("no session holds it, so no peer made it")
-        return cls(**parse_strict(_Described, reader.decode(data, LARGEST)).model_dump())
+        return cls(
+            **parse_strict(_MemberSchema, reader.decode(data, MAX_MEMBER_BYTES)).model_dump()
+        )
 
 
 def _address(text: str) -> str:
@@ -83,7 +90,7 @@ def _address(text: str) -> str:
     return text
 
 
-class _Described(BaseModel):
+class _MemberSchema(BaseModel):
     """The keys of a member's document, as they must be."""
 
     name: str
@@ -116,28 +123,28 @@ class Members:
     """
 
     def __init__(
-        self, store: CoordinationStore, layout: Layout, folders: Folders, reader: NodeReader
+        self, store: CoordinationStore, layout: Layout, parents: ParentNodes, reader: NodeReader
     ) -> None:
         self.current: dict[str, MemberInfo] = {}
         self.changes = Notifier()
         self._store = store
         self._layout = layout
-        self._folders = folders
+        self._parents = parents
         self._reader = reader
-        self._watching = Watching(store)
-        self._mine: MemberInfo | None = None
+        self._watches = WatchSet(store)
+        self._own_info: MemberInfo | None = None
         self._nodes: dict[str, _Node] = {}
-        self._unread: set[str] = set()
-        self._registered_in = 0
+        self._dirty: set[str] = set()
+        self._registered_session = 0
         self._registering = asyncio.Lock()
 
     def __repr__(self) -> str:
         return f"<Members {sorted(self.current)}>"
 
     @property
-    def mine(self) -> MemberInfo | None:
+    def own_info(self) -> MemberInfo | None:
         """What this peer registered, None if it did not."""
-        return self._mine
+        return self._own_info
 
     async def register(self, info: MemberInfo) -> None:
         """Register this peer, or what has changed of it, and again in each new session from now on.
@@ -149,11 +156,11 @@ class Members:
             Unavailable: the store could not be reached in that time.
             Forbidden: the store does not let this peer register.
         """
-        if self._mine is not None:
-            self._mine = info  # else a look in between would take the new node for damaged
-        await self._put(info)
-        self._mine = info
-        self._watching.look_again()
+        if self._own_info is not None:
+            self._own_info = info  # else a look in between would take the new node for damaged
+        await self._create_znode(info)
+        self._own_info = info
+        self._watches.invalidate()
         self.changes.notify()
 
     async def run(self) -> None:
@@ -163,10 +170,10 @@ class Members:
             NodeExists: in a new session a living peer holds this peer's name.
         """
         folder = self._layout.members
-        await self._watching.keep_looking(
-            self._look,
-            wiped=self._folders.forget,
-            closed=lambda why: self._reader.report(
+        await self._watches.refresh_loop(
+            self._refresh,
+            on_missing_parent=self._parents.invalidate_cache,
+            on_denied=lambda why: self._reader.report(
                 folder, {folder: f"the members stay as they were: {why}"}
             ),
         )
@@ -178,15 +185,15 @@ class Members:
             Unavailable: the store could not be reached for two session timeouts.
         """
 
-        async def look() -> list[_Node | None]:
-            await self._folders.ready()
+        async def read_all() -> list[_Node | None]:
+            await self._parents.ensure()
             names = await self._store.children(self._layout.members)
             return [await self._read(name) for name in names]
 
-        found = await patiently(self._store.session, self._layout.members, look)
-        return [node.info for node in found if node is not None and node.info is not None]
+        nodes = await with_retries(self._store.session, self._layout.members, read_all)
+        return [node.info for node in nodes if node is not None and node.info is not None]
 
-    async def nodes_of(self, name: str, incarnation: int) -> list[Delete]:
+    async def delete_ops(self, name: str, incarnation: int) -> list[Delete]:
         """Return the operations that remove a peer from the members.
 
         Raises:
@@ -198,63 +205,67 @@ class Members:
         except NoNode:
             return []
         known = self._nodes.get(name)
-        info = self._describe(name, data, stat, known).info
-        here = info is not None and info.incarnation == incarnation
-        return [Delete(path, stat.version)] if here else []
+        info = self._parse_node(name, data, stat, known).info
+        matches = info is not None and info.incarnation == incarnation
+        return [Delete(path, stat.version)] if matches else []
 
     # The view
 
-    async def _look(self) -> None:
-        await self._folders.ready()
-        mine, watching = self._mine, self._watching
-        if mine is not None and not self._shows(mine):  # it may have registered what has changed
-            self._nodes[mine.name] = await self._read(mine.name) or _Node(0, None)
-        watching.arm(self._layout.members, "children")
+    async def _refresh(self) -> None:
+        await self._parents.ensure()
+        own_info, watches = self._own_info, self._watches
+        if own_info is not None and not self._view_matches(
+            own_info
+        ):  # it may have registered what has changed
+            self._nodes[own_info.name] = await self._read(own_info.name) or _Node(0, None)
+        watches.arm(self._layout.members, "children")
         names = await self._store.children(self._layout.members)
-        if mine is not None and (
-            mine.name not in names
-            or self._registered_in != self._store.session.id
-            or not self._shows(mine)
+        if own_info is not None and (
+            own_info.name not in names
+            or self._registered_session != self._store.session.id
+            or not self._view_matches(own_info)
         ):
-            if self._registered_in == self._store.session.id:
-                log.warning("the node of %s was deleted or changed: registering again", mine.name)
-            await self._put(mine)
-            self._unread.add(mine.name)
-            names = sorted({*names, mine.name})
-        found: dict[str, _Node] = {}
+            if self._registered_session == self._store.session.id:
+                log.warning(
+                    "the node of %s was deleted or changed: registering again", own_info.name
+                )
+            await self._create_znode(own_info)
+            self._dirty.add(own_info.name)
+            names = sorted({*names, own_info.name})
+        nodes: dict[str, _Node] = {}
         for name in names:
             path = f"{self._layout.members}/{name}"
             known = self._nodes.get(name)
-            if is_name(name) and watching.arm(path, "data"):
-                self._unread.add(name)
-            if name in self._unread or known is None:
+            if is_name(name) and watches.arm(path, "data"):
+                self._dirty.add(name)
+            if name in self._dirty or known is None:
                 known = await self._read(name)
             if known is not None:
-                found[name] = known
+                nodes[name] = known
         for name in sorted(self._nodes.keys() - set(names)):
-            watching.disarm(f"{self._layout.members}/{name}", "data")
+            watches.disarm(f"{self._layout.members}/{name}", "data")
         # Only now: if a read fails, those before it are repeated.
-        self._unread.clear()
-        self._nodes = found
-        if mine is not None and not self._shows(mine):
-            watching.look_again()
+        self._dirty.clear()
+        self._nodes = nodes
+        if own_info is not None and not self._view_matches(own_info):
+            watches.invalidate()
         self._reader.report(
             self._layout.members,
             {
                 f"{self._layout.members}/{name}": f"it is no member: {node.fault}"
-                for name, node in found.items()
+                for name, node in nodes.items()
                 if node.fault
             },
         )
-        current = {name: node.info for name, node in found.items() if node.info is not None}
+        current = {name: node.info for name, node in nodes.items() if node.info is not None}
         if current != self.current:
             self.current = current
             self.changes.notify()
 
-    def _shows(self, mine: MemberInfo) -> bool:
+    def _view_matches(self, own_info: MemberInfo) -> bool:
         """Return False if this peer's node was seen with another content."""
-        node = self._nodes.get(mine.name)
-        return node is None or (node.info == mine and not node.fault)
+        node = self._nodes.get(own_info.name)
+        return node is None or (node.info == own_info and not node.fault)
 
     async def _read(self, name: str) -> _Node | None:
         """Read a node among the members, None if it is gone."""
@@ -267,9 +278,9 @@ class Members:
         except Forbidden as error:
             before = self._nodes.get(name, _Node(0, None))
             return replace(before, fault=str(error))
-        return self._describe(name, data, stat, self._nodes.get(name))
+        return self._parse_node(name, data, stat, self._nodes.get(name))
 
-    def _describe(self, name: str, data: bytes, stat: Stat, before: _Node | None) -> _Node:
+    def _parse_node(self, name: str, data: bytes, stat: Stat, before: _Node | None) -> _Node:
         try:
             info = MemberInfo.read(self._reader, data, stat)
             if info.name != name:
@@ -281,68 +292,68 @@ class Members:
 
     # This peer's own node
 
-    async def _put(self, info: MemberInfo) -> None:
+    async def _create_znode(self, info: MemberInfo) -> None:
         """Make this peer's node in this session; replace that of a dead incarnation."""
         async with self._registering:
             session = self._store.session
             seconds = PREDECESSOR_WAIT_SESSIONS * session.timeout
-            end = session.clock() + seconds
+            deadline = session.clock() + seconds
             while True:
                 try:
-                    await self._folders.ready()
-                    done, owner = await self._try_put(info)
-                except INTERRUPTIONS as error:
-                    if not await try_again(session, end):
+                    await self._parents.ensure()
+                    done, owner = await self._try_create_znode(info)
+                except CONNECTION_ERRORS as error:
+                    if not await wait_to_retry(session, deadline):
                         raise Unavailable(
                             f"cannot register {info.name} after {seconds:.1f} s: {error}"
                         ) from error
                     continue
                 if done:
                     return
-                if owner is not None and session.clock() >= end:
+                if owner is not None and session.clock() >= deadline:
                     raise NodeExists(
                         f"the name {info.name!r} belongs to a living peer: {owner.name} "
                         f"#{owner.incarnation} at {owner.address}; choose another name or stop "
                         "that peer"
                     )
 
-    async def _try_put(self, info: MemberInfo) -> tuple[bool, MemberInfo | None]:
+    async def _try_create_znode(self, info: MemberInfo) -> tuple[bool, MemberInfo | None]:
         """Try once to make the node; return True if made, else False and the name's owner if any."""
         store, path = self._store, self._layout.member(info.name)
         session = store.session.id
         data = _encode(info)
         # Watched before the attempt: the owner may go in between.
-        gone = store.watch(path, "data")
+        changed = store.watch(path, "data")
         try:
             with contextlib.suppress(NodeExists):
                 _, stat = await store.create(path, data, ephemeral=True)
-                self._registered_in = stat.owner
+                self._registered_session = stat.owner
                 return True, None
             try:
-                held, stat = await store.get(path)
+                existing, stat = await store.get(path)
             except Forbidden:
-                if self._registered_in != session:
+                if self._registered_session != session:
                     raise
                 await store.delete(path, ANY)  # it is this peer's own: somebody has closed it
                 return False, None
-            node = self._describe(info.name, held, stat, None)
+            node = self._parse_node(info.name, existing, stat, None)
             if stat.owner == session:
                 if node.info != info:
                     await store.set(path, data, stat.version)
-                self._registered_in = session
+                self._registered_session = session
                 return True, None
             if not stat.owner or stat.owner in store.session.past:
                 await store.delete(path, stat.version)
                 return False, None
-            await asyncio.wait([gone], timeout=PREDECESSOR_POLL_FRACTION * store.session.timeout)
+            await asyncio.wait([changed], timeout=PREDECESSOR_POLL_FRACTION * store.session.timeout)
             return False, node.info or replace(info, incarnation=-1, address="an unknown address")
         except NoNode:
-            self._folders.forget()  # it may be the folder that is gone
+            self._parents.invalidate_cache()  # it may be the folder that is gone
             return False, None
         except BadVersion:
             return False, None
         finally:
-            gone.cancel()
+            changed.cancel()
 
 
 def _encode(info: MemberInfo) -> bytes:

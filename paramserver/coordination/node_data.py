@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any
 
-from paramserver.coordination.store.interface import LARGEST_VALUE
+from paramserver.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.errors import InvalidDocument
 
 log = logging.getLogger(__name__)
@@ -27,10 +27,10 @@ log = logging.getLogger(__name__)
 VERSION = 1
 """The version of the documents that this release writes; documents without a version are of 1."""
 
-DEEPEST = 64
+MAX_DEPTH = 64
 """The most levels of lists and objects in a document."""
 
-MAX_NAMED = 20
+MAX_REPORTED_FAULTS = 20
 """The most faults that are kept of one source; a last one counts the others."""
 
 
@@ -52,16 +52,16 @@ class NodeReader:
     def __repr__(self) -> str:
         return f"<NodeReader, faults at {', '.join(self.faults) or 'no node'}>"
 
-    def decode(self, data: bytes, largest: int = LARGEST_VALUE) -> dict[str, object]:
-        """Return the JSON object that a node holds in ``largest`` bytes at most.
+    def decode(self, data: bytes, max_bytes: int = MAX_ZNODE_BYTES) -> dict[str, object]:
+        """Return the JSON object that a node holds in ``max_bytes`` bytes at most.
 
         Raises:
             Unreadable: it holds none, or one that is too large or nested too deeply.
         """
-        if len(data) > largest:
-            raise InvalidDocument(f"it has {len(data)} bytes; the limit is {largest}")
+        if len(data) > max_bytes:
+            raise InvalidDocument(f"it has {len(data)} bytes; the limit is {max_bytes}")
         try:
-            content = json.loads(data, parse_constant=_refuse)
+            content = json.loads(data, parse_constant=_reject_constant)
         except RecursionError:
             raise InvalidDocument("it is nested too deeply") from None
         except ValueError as error:  # also for bytes that are no text
@@ -86,10 +86,11 @@ class NodeReader:
         if not faults:
             return
         kept = {
-            _printable(path): _printable(text) for path, text in islice(faults.items(), MAX_NAMED)
+            _printable(path): _printable(text)
+            for path, text in islice(faults.items(), MAX_REPORTED_FAULTS)
         }
-        if len(faults) > MAX_NAMED:
-            kept[source] = f"{len(faults) - MAX_NAMED} more nodes cannot be read"
+        if len(faults) > MAX_REPORTED_FAULTS:
+            kept[source] = f"{len(faults) - MAX_REPORTED_FAULTS} more nodes cannot be read"
         self._by_source[source] = kept
         for path in kept.keys() - before.keys():
             log.warning("%s: %s", path, kept[path])
@@ -100,13 +101,13 @@ class NodeReader:
         return {path: text for found in self._by_source.values() for path, text in found.items()}
 
 
-def _refuse(constant: str) -> None:
+def _reject_constant(constant: str) -> None:
     raise ValueError(f"{constant} is no number of JSON")
 
 
 def _check_depth(content: dict[str, object]) -> None:
     level: list[Any] = [content]
-    for _ in range(DEEPEST):
+    for _ in range(MAX_DEPTH):
         level = [
             inner
             for one in level
@@ -115,7 +116,7 @@ def _check_depth(content: dict[str, object]) -> None:
         ]
         if not level:
             return
-    raise InvalidDocument(f"it is nested deeper than {DEEPEST} levels")
+    raise InvalidDocument(f"it is nested deeper than {MAX_DEPTH} levels")
 
 
 def _printable(text: str) -> str:

@@ -81,14 +81,14 @@ class Records:
         """
         return await self._documents_in(self._layout.configs)
 
-    async def drop_config(self, run: str, *, leading: bool = False) -> None:
-        """Withdraw a run; ``leading``: as the leader.
+    async def delete_config(self, run: str, *, as_leader: bool = False) -> None:
+        """Withdraw a run; ``as_leader``: as the leader.
 
         Raises:
             Unavailable
             Fenced: this peer does not lead, or no longer.
         """
-        await self._drop(self._layout.config(run), leading)
+        await self._delete(self._layout.config(run), as_leader)
 
     # Outcomes: how runs ended
 
@@ -97,10 +97,10 @@ class Records:
 
         Raises:
             Fenced: this peer does not lead, or no longer.
-            StoreError: see `paramserver.coordination.documents.Documents.swap`.
+            StoreError: see `paramserver.coordination.documents.Documents.compare_and_set`.
         """
         path = self._layout.outcome(run)
-        return await self._documents.put(path, outcome, through=self._election.fenced)
+        return await self._documents.put(path, outcome, commit=self._election.fenced)
 
     async def get_outcome(self, run: str) -> dict[str, object] | None:
         """Return how a run ended, None if that is not known or cannot be read.
@@ -108,8 +108,8 @@ class Records:
         Raises:
             Unavailable
         """
-        found = await self._documents.get(self._layout.outcome(run))
-        return found.value if found is not None and isinstance(found.value, dict) else None
+        result = await self._documents.get(self._layout.outcome(run))
+        return result.value if result is not None and isinstance(result.value, dict) else None
 
     async def outcomes(self) -> dict[str, dict[str, object] | InvalidDocument]:
         """Return how runs ended, by name.
@@ -117,22 +117,22 @@ class Records:
         Raises:
             Unavailable
         """
-        found = _values(await self._documents_in(self._layout.outcomes))
+        result = _values(await self._documents_in(self._layout.outcomes))
         return {
             name: value
             if isinstance(value, dict | InvalidDocument)
             else InvalidDocument("it is no outcome")
-            for name, value in found.items()
+            for name, value in result.items()
         }
 
-    async def drop_outcome(self, run: str, *, leading: bool = False) -> None:
-        """Forget how a run ended; ``leading``: as the leader.
+    async def delete_outcome(self, run: str, *, as_leader: bool = False) -> None:
+        """Forget how a run ended; ``as_leader``: as the leader.
 
         Raises:
             Unavailable
             Fenced: this peer does not lead, or no longer.
         """
-        await self._drop(self._layout.outcome(run), leading)
+        await self._delete(self._layout.outcome(run), as_leader)
 
     # The map
 
@@ -144,13 +144,13 @@ class Records:
         """
         return await self._documents.get(self._layout.map)
 
-    async def begin_map(self, document: dict[str, object]) -> None:
+    async def create_map(self, document: dict[str, object]) -> None:
         """Write the first map of a cluster that no other peer knows of yet.
 
         Raises:
-            StoreError: see `paramserver.coordination.documents.Documents.swap`.
+            StoreError: see `paramserver.coordination.documents.Documents.compare_and_set`.
         """
-        await self._documents.swap(self._layout.map, document, ABSENT)
+        await self._documents.compare_and_set(self._layout.map, document, ABSENT)
 
     async def put_map(self, document: dict[str, object], version: int) -> int:
         """Write the map, as the leader, if it still has ``version``; return its new version.
@@ -158,34 +158,34 @@ class Records:
         Raises:
             Fenced: this peer does not lead, or no longer.
             BadVersion: the map is another meanwhile.
-            StoreError: see `paramserver.coordination.documents.Documents.swap`.
+            StoreError: see `paramserver.coordination.documents.Documents.compare_and_set`.
         """
-        return await self._documents.swap(
-            self._layout.map, document, version, through=self._election.fenced
+        return await self._documents.compare_and_set(
+            self._layout.map, document, version, commit=self._election.fenced
         )
 
-    def follow_map(self) -> AsyncIterator[Document | None]:
+    def watch_map(self) -> AsyncIterator[Document | None]:
         """Follow the map: as it is now, None if absent, and at each change."""
-        return self._documents.follow(self._layout.map)
+        return self._documents.watch(self._layout.map)
 
-    async def _drop(self, path: str, leading: bool) -> None:
-        if leading:
-            await self._documents.drop(path, through=self._election.fenced)
+    async def _delete(self, path: str, as_leader: bool) -> None:
+        if as_leader:
+            await self._documents.delete(path, commit=self._election.fenced)
         else:
-            await self._documents.drop(path)
+            await self._documents.delete(path)
 
     async def _value(self, path: str) -> dict[str, object] | None:
-        found = await self._documents.get(path)
-        return _read(found, path) if found is not None else None
+        result = await self._documents.get(path)
+        return _read(result, path) if result is not None else None
 
     async def _documents_in(self, folder: str) -> dict[str, Document]:
-        found: dict[str, Document] = {}
+        result: dict[str, Document] = {}
         for name in await self._documents.names(folder):
             if not is_name(name):
-                found[name] = Document(InvalidDocument("no run can have this name"), ABSENT, "", 0)
+                result[name] = Document(InvalidDocument("no run can have this name"), ABSENT, "", 0)
             elif (document := await self._documents.get(f"{folder}/{name}")) is not None:
-                found[name] = document
-        return found
+                result[name] = document
+        return result
 
 
 def _values(documents: Mapping[str, Document]) -> dict[str, object]:

@@ -13,7 +13,7 @@ from paramserver.errors import BadVersion, NoNode, Unavailable
 
 log = logging.getLogger(__name__)
 
-MAX_REMEMBERED = 1024
+MAX_TRACKED_REMOVALS = 1024
 
 
 class Removals:
@@ -27,7 +27,7 @@ class Removals:
         self._election = election
         self._changes = changes
         self._removed_at: dict[tuple[str, int], float] = {}
-        self._due: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
         return f"<Removals {sorted(self._removed_at)}>"
@@ -40,8 +40,8 @@ class Removals:
             Unavailable, OutcomeUnknown, SessionExpired: look again, and try again if need be.
         """
         ops = [
-            *await self._members.nodes_of(name, incarnation),
-            *await self._election.nodes_of(name, incarnation),
+            *await self._members.delete_ops(name, incarnation),
+            *await self._election.delete_ops(name, incarnation),
         ]
         if not ops:
             return False
@@ -54,7 +54,7 @@ class Removals:
             raise Unavailable(f"{name} has changed meanwhile") from error
         finally:
             self.close()
-            self._due = loop.call_later(REREGISTER_TIMEOUT, self._changes.notify)
+            self._timer = loop.call_later(REREGISTER_TIMEOUT, self._changes.notify)
         log.debug("%s was seen dead: removed from the members", name)
         return True
 
@@ -62,21 +62,21 @@ class Removals:
     def removed(self) -> frozenset[tuple[str, int]]:
         """The peers removed that did not come back in time, so they are dead."""
         latest = asyncio.get_running_loop().time() - REREGISTER_TIMEOUT
-        return frozenset(one for one, at in self._removed_at.items() if at <= latest)
+        return frozenset(peer for peer, at in self._removed_at.items() if at <= latest)
 
     @property
     def suspects(self) -> frozenset[tuple[str, int]]:
         """The peers removed a moment ago: those that live come back at once."""
         return frozenset(self._removed_at) - self.removed
 
-    def forget_the_living(self) -> None:
+    def clear_reregistered(self) -> None:
         """Forget the peers that have come back."""
-        for one in self._members.current.values():
-            self._removed_at.pop(one.id, None)
-        while len(self._removed_at) > MAX_REMEMBERED:
+        for peer in self._members.current.values():
+            self._removed_at.pop(peer.id, None)
+        while len(self._removed_at) > MAX_TRACKED_REMOVALS:
             del self._removed_at[next(iter(self._removed_at))]
 
     def close(self) -> None:
         """Notify no more."""
-        if self._due is not None:
-            self._due.cancel()
+        if self._timer is not None:
+            self._timer.cancel()

@@ -34,37 +34,39 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-INTERRUPTIONS = (Unavailable, OutcomeUnknown, SessionExpired)
+CONNECTION_ERRORS = (Unavailable, OutcomeUnknown, SessionExpired)
 """Errors that a recipe survives: it looks again when the session is connected."""
 
 
-async def try_again(session: StoreSession, end: float) -> bool:
-    """Wait until the store may answer again, or until ``end``; return True to try again."""
-    left = max(end - session.clock(), 0)
+async def wait_to_retry(session: StoreSession, deadline: float) -> bool:
+    """Wait until the store may answer again, or until ``deadline``; return True to try again."""
+    remaining = max(deadline - session.clock(), 0)
     if session.state is SessionState.CONNECTED:
-        await asyncio.sleep(min(STORE_RETRY_DELAY, left))
-        return session.clock() < end
-    return await session.connected(left)
+        await asyncio.sleep(min(STORE_RETRY_DELAY, remaining))
+        return session.clock() < deadline
+    return await session.connected(remaining)
 
 
-async def patiently(session: StoreSession, path: str, work: Callable[[], Awaitable[T]]) -> T:
+async def with_retries(
+    session: StoreSession, path: str, operation: Callable[[], Awaitable[T]]
+) -> T:
     """Do work that may be done twice; repeat it after interruptions of the store.
 
     Raises:
         Unavailable: the store could not be reached for two session timeouts, in which this process ran.
     """
-    end = session.clock() + STORE_RETRY_SESSIONS * session.timeout
+    deadline = session.clock() + STORE_RETRY_SESSIONS * session.timeout
     awake = PauseAwareClock(session.clock(), session.timeout)
     while True:
         try:
-            return await work()
-        except INTERRUPTIONS as error:
+            return await operation()
+        except CONNECTION_ERRORS as error:
             awake.read(session.clock())
-            if not await try_again(session, end + awake.stalled):
+            if not await wait_to_retry(session, deadline + awake.stalled):
                 raise Unavailable(f"no answer about {path}: {error}") from error
 
 
-class Watching:
+class WatchSet:
     """The watches of one view, and the flag that it is stale."""
 
     def __init__(self, store: CoordinationStore) -> None:
@@ -74,7 +76,7 @@ class Watching:
         self._armed: dict[tuple[str, WatchKind], asyncio.Future[None]] = {}
 
     def __repr__(self) -> str:
-        return f"<Watching {sorted(path for path, _ in self._armed)}>"
+        return f"<WatchSet {sorted(path for path, _ in self._armed)}>"
 
     def arm(self, path: str, kind: WatchKind) -> bool:
         """Watch ``path``; return False if it is watched already."""
@@ -94,7 +96,7 @@ class Watching:
             if error is not None:
                 log.warning("cannot watch %s: %s", path, error)
                 return
-            self.look_again()
+            self.invalidate()
 
         future.add_done_callback(fired)
         return True
@@ -105,52 +107,52 @@ class Watching:
         if future is not None:
             future.cancel()
 
-    def look_again(self) -> None:
+    def invalidate(self) -> None:
         """Ask for another look."""
         self._stale = True
         self._changes.notify()
 
-    async def stale(self, seconds: float = STORE_POLL_INTERVAL) -> None:
+    async def wait_until_stale(self, seconds: float = STORE_POLL_INTERVAL) -> None:
         """Wait until the view is stale, at most ``seconds``; a new look begins then."""
         await self._changes.until(lambda: self._stale, seconds)
         self._stale = False
 
-    async def keep_looking(
+    async def refresh_loop(
         self,
-        look: Callable[[], Awaitable[None]],
+        refresh: Callable[[], Awaitable[None]],
         *,
-        wiped: Callable[[], None],
-        closed: Callable[[str], None],
+        on_missing_parent: Callable[[], None],
+        on_denied: Callable[[str], None],
     ) -> None:
-        """Call ``look`` whenever the view is stale, until cancelled or the store is closed.
+        """Call ``refresh`` whenever the view is stale, until cancelled or the store is closed.
 
-        Interruptions of the store are waited out. If a folder is missing, ``wiped`` is called before
-        the next look. If the store does not let this peer look, ``closed`` is called with the reason.
-        Other errors of ``look`` end this.
+        Interruptions of the store are waited out. If a folder is missing, ``on_missing_parent`` is called before
+        the next look. If the store does not let this peer look, ``on_denied`` is called with the reason.
+        Other errors of ``refresh`` end this.
         """
         session = self._store.session
-        unlisten = session.changes.subscribe(self.look_again)
+        unsubscribe = session.changes.subscribe(self.invalidate)
         try:
             while session.state is not SessionState.CLOSED:
-                await self.stale()
+                await self.wait_until_stale()
                 if not await session.connected(STORE_POLL_INTERVAL):
-                    self.look_again()
+                    self.invalidate()
                     continue
                 try:
-                    await look()
-                except INTERRUPTIONS as error:
+                    await refresh()
+                except CONNECTION_ERRORS as error:
                     log.debug("looking again soon: %s", error)
-                    self.look_again()
+                    self.invalidate()
                     await asyncio.sleep(STORE_RETRY_DELAY)
                 except NoNode as error:
                     log.warning("a part of the cluster's tree was deleted: %s", error)
-                    wiped()
-                    self.look_again()
+                    on_missing_parent()
+                    self.invalidate()
                     await asyncio.sleep(STORE_RETRY_DELAY)
                 except (Forbidden, AuthenticationFailed) as error:
-                    closed(str(error))
+                    on_denied(str(error))
         finally:
-            unlisten()
+            unsubscribe()
             self.close()
 
     def close(self) -> None:

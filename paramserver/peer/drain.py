@@ -83,7 +83,7 @@ class Drain:
         The leader assigns a leaving peer nothing new, even if no handoff is possible.
         """
         members = self._coordinator.members
-        mine, can_hand_off = members.mine, self._can_hand_off()
+        mine, can_hand_off = members.own_info, self._can_hand_off()
         if mine is None or "shard" not in mine.roles:
             return
         if can_hand_off:

@@ -255,7 +255,7 @@ class Peer:
         self._status.coordinator = self._coordinator
         stack.push_async_callback(self._coordinator.close)
         if embedded is not None and not self._rejoin_grace:
-            await self._coordinator.records.begin_map(initial_map(time.time()).dump())
+            await self._coordinator.records.create_map(initial_map(time.time()).dump())
 
     @property
     def _rejoin_grace(self) -> float:
@@ -328,7 +328,7 @@ class Peer:
 
     async def _follow_map(self, stored: StoredMap, group: asyncio.TaskGroup) -> None:
         """Watch the coordinator, and apply each newer cluster map to this peer's components."""
-        async for document in self.coordinator.records.follow_map():
+        async for document in self.coordinator.records.watch_map():
             cluster_map = stored.read_if_newer(document)
             if cluster_map is None:
                 continue

@@ -96,7 +96,7 @@ async def test_a_worker_whose_pushes_are_refused_takes_the_next_run(
         await until(lambda: all(one.view.map.serial >= moved["serial"] for one in running.peers))
         going.set()
         await until(lambda: f"stopped computing for run {plan.run}" in caplog.text)
-        await coordinator.records.drop_config(plan.run)
+        await coordinator.records.delete_config(plan.run)
         plan = plan_of(RECIPE)
         spec = plan.spec(workers=1, min_workers=1, min_shards=2)
         result, _ = await running.train(plan, spec, tmp_path, lambda _: None)
@@ -127,7 +127,7 @@ async def test_a_peer_that_fails_at_a_request_ends_a_run_and_no_worker(
         shard.requests.handlers[asked] = fail
         await until(lambda: f"stopped computing for run {plan.run}" in caplog.text)
         shard.requests.handlers[asked] = serving
-        await records.drop_config(plan.run)
+        await records.delete_config(plan.run)
         plan = plan_of(RECIPE)
         result, _ = await running.train(
             plan, plan.spec(workers=1, min_workers=1, min_shards=1), tmp_path, lambda _: None

@@ -147,7 +147,7 @@ async def test_a_run_withdrawn_while_a_worker_prepares_leaves_the_worker_for_the
         early = spec.model_copy(update={"name": "early", "driver": tuple(running.host.me)})
         await coordinator.records.put_config(early.name, early.model_dump(mode="json"))
         assert await asyncio.to_thread(preparing.wait, 10.0)
-        await coordinator.records.drop_config(early.name)
+        await coordinator.records.delete_config(early.name)
         for peer in (running.host, *running.peers):
             seen = peer.view
             assert await seen.changes.until(lambda seen=seen: seen.map.run is None, 5.0)
@@ -199,7 +199,7 @@ async def test_a_run_that_the_map_has_no_room_for_fails_and_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit = 8000
-    monkeypatch.setattr("paramserver.coordination.store.interface.LARGEST_VALUE", limit)
+    monkeypatch.setattr("paramserver.coordination.store.interface.MAX_ZNODE_BYTES", limit)
     async with (
         cluster(both=1) as running,
         open_client(

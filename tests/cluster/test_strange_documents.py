@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from paramserver.coordination.connecting import open_store
-from paramserver.coordination.store.interface import ANY, LARGEST_VALUE, CoordinationStore
+from paramserver.coordination.store.interface import ANY, MAX_ZNODE_BYTES, CoordinationStore
 from paramserver.errors import NodeExists, NoNode
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
@@ -22,7 +22,7 @@ from paramserver.wire.handshake import Identity
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 
 BASE = "/local/1"
-JUNK = (b"", b"\xff\xfe", b"[1, 2]", b'{"value": 1}', b"{" * 10_000, b"x" * LARGEST_VALUE)
+JUNK = (b"", b"\xff\xfe", b"[1, 2]", b'{"value": 1}', b"{" * 10_000, b"x" * MAX_ZNODE_BYTES)
 
 
 @pytest.fixture(params=["embedded", "zookeeper"])
@@ -117,7 +117,7 @@ async def test_training_goes_on_while_the_map_is_spoilt(
             (b"\xff\xfe\x00", "codec can't decode"),
             (b'{"value": 1}', "it has no 'request'"),
             (b"[" * 100_000, "nested too deeply"),
-            (b"x" * LARGEST_VALUE, "no JSON: Expecting value"),
+            (b"x" * MAX_ZNODE_BYTES, "no JSON: Expecting value"),
             (with_value([]), "must be a table of keys, not []"),
             (with_value({}), "serial: missing"),
             (with_value({**value, "serial": 1 << 70}), "serial: must be at most"),

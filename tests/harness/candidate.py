@@ -18,10 +18,10 @@ from paramserver.coordination.documents import ABSENT
 from paramserver.coordination.store.ensemble import open_zookeeper
 from paramserver.errors import BadVersion, Fenced, OutcomeUnknown, StoreError
 
-PAUSE = 0.02
+WRITE_INTERVAL = 0.02
 
 
-async def stand(address: str, name: str, log: TextIO, timeout: float) -> None:
+async def run_candidate(address: str, name: str, log: TextIO, timeout: float) -> None:
     config = ClusterConfig(session_timeout=timeout, zookeeper={"address": address})
     store = await open_zookeeper(config, timeout=30.0)
     coordinator = Coordinator(store, cluster="chaos")
@@ -30,11 +30,11 @@ async def stand(address: str, name: str, log: TextIO, timeout: float) -> None:
         group.create_task(coordinator.run())
         await coordinator.members.register(info)
         while True:
-            await raise_number(coordinator, name, log)
-            await asyncio.sleep(PAUSE)
+            await increment_counter(coordinator, name, log)
+            await asyncio.sleep(WRITE_INTERVAL)
 
 
-async def raise_number(coordinator: Coordinator, name: str, log: TextIO) -> None:
+async def increment_counter(coordinator: Coordinator, name: str, log: TextIO) -> None:
     began, term = time.monotonic(), coordinator.election.term
     valid = term is not None and term.valid
     if term is None or not valid:
@@ -58,7 +58,7 @@ async def raise_number(coordinator: Coordinator, name: str, log: TextIO) -> None
 def main() -> None:
     address, name, path, timeout = sys.argv[1:]
     with open(path, "a", encoding="utf-8") as log:
-        asyncio.run(stand(address, name, log, float(timeout)))
+        asyncio.run(run_candidate(address, name, log, float(timeout)))
 
 
 if __name__ == "__main__":

@@ -116,7 +116,7 @@ class Host(Protocol):
         """Delete a node, before anything else happens here."""
 
 
-class InTree:
+class EmbeddedBackend:
     """A tree of this project's own."""
 
     def __init__(self, host: TreeHost, dial: Callable[[], Dial]) -> None:
@@ -133,7 +133,7 @@ class InTree:
         self._tree.multi(self._tree.sessions()[0], [Delete(path, -1)])
 
 
-class InZooKeeper:
+class ZooKeeperBackend:
     """A folder of its own in a real ZooKeeper, each session's way behind a proxy where asked for."""
 
     def __init__(self, servers: str, *, proxied: bool) -> None:
@@ -160,7 +160,7 @@ class InZooKeeper:
             await link.request(CloseSession(caller=Caller(session, 0)), timeout=5.0)
             await link.close()
 
-        _meanwhile(close)
+        _run_blocking(close)
 
     def delete(self, path: str) -> None:
         async def go() -> None:
@@ -170,10 +170,10 @@ class InZooKeeper:
             await store.delete(path, -1)
             await store.close()
 
-        _meanwhile(go)
+        _run_blocking(go)
 
 
-def _meanwhile(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def _run_blocking(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Run ``work`` to its end while this thread's loop stands still."""
     with ThreadPoolExecutor(1) as pool:
         pool.submit(lambda: asyncio.run(work())).result(10.0)
@@ -270,41 +270,41 @@ class Peer:
 Scenario = Callable[[Cluster], Awaitable[None]]
 
 
-async def _play_in(cluster: Cluster, scenario: Scenario) -> None:
+async def _run_in(cluster: Cluster, scenario: Scenario) -> None:
     try:
         await scenario(cluster)
     finally:
         await cluster.close()
 
 
-async def _play(host: TreeHost, dial: Callable[[], Dial], clock: Clock, scenario: Scenario) -> None:
+async def _run(host: TreeHost, dial: Callable[[], Dial], clock: Clock, scenario: Scenario) -> None:
     ticking = asyncio.create_task(host.run())
     try:
-        await _play_in(Cluster(InTree(host, dial), clock), scenario)
+        await _run_in(Cluster(EmbeddedBackend(host, dial), clock), scenario)
     finally:
         ticking.cancel()
         await asyncio.gather(ticking, return_exceptions=True)
-    _nothing_left()
+    _assert_no_leaked_tasks()
 
 
-def _nothing_left() -> None:
+def _assert_no_leaked_tasks() -> None:
     left = asyncio.all_tasks() - {asyncio.current_task()}
     assert not left, f"tasks were left behind: {left}"
 
 
-def play_embedded(scenario: Scenario) -> None:
+def run_embedded(scenario: Scenario) -> None:
     """Play on a tree in this process, in virtual time."""
 
     async def main() -> None:
         clock = asyncio.get_running_loop().time
         host = TreeHost(clock)
-        await _play(host, lambda: host.dial, clock, scenario)
+        await _run(host, lambda: host.dial, clock, scenario)
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(main())
 
 
-def play_remote(scenario: Scenario) -> None:
+def run_remote(scenario: Scenario) -> None:
     """Play on a tree that every peer reaches over a socket of its own, in real time."""
     from paramserver.coordination.store.remote import dial
     from paramserver.transport.tcp.network import TcpNetwork
@@ -320,7 +320,7 @@ def play_remote(scenario: Scenario) -> None:
         )
         address = await server.listen("127.0.0.1", 0)
         try:
-            await _play(
+            await _run(
                 host,
                 lambda: dial(address, TcpNetwork(Identity("test", "peer", 1, "peer"), secret)),
                 time.monotonic,
@@ -333,17 +333,17 @@ def play_remote(scenario: Scenario) -> None:
         runner.run(main())
 
 
-def play_zookeeper(scenario: Scenario, servers: str, *, proxied: bool = False) -> None:
+def run_zookeeper(scenario: Scenario, servers: str, *, proxied: bool = False) -> None:
     """Play on a real ZooKeeper, in real time."""
 
     async def main() -> None:
-        host = InZooKeeper(servers, proxied=proxied)
-        await _play_in(Cluster(host, time.monotonic, single=False), scenario)
-        _nothing_left()
+        host = ZooKeeperBackend(servers, proxied=proxied)
+        await _run_in(Cluster(host, time.monotonic, single=False), scenario)
+        _assert_no_leaked_tasks()
 
     with asyncio.Runner() as runner:
         runner.run(main())
 
 
-PLAYS = {"embedded": play_embedded, "remote": play_remote}
+RUNNERS = {"embedded": run_embedded, "remote": run_remote}
 """How to play on what is started for each scenario alone."""

@@ -24,12 +24,12 @@ from tests.harness.zookeeper.server import LocalEnsemble
 pytestmark = pytest.mark.usefixtures("zookeeper", "no_orphans")
 
 
-def trained_alone(epochs: int) -> bytes:
+def train_single_process(epochs: int) -> bytes:
     """Return the weights of digits after so many epochs of minibatches in two microbatches."""
     return train_alone(load_recipe("digits", flags={"train.epochs": epochs}).config, 2).tobytes()
 
 
-def is_whole(peer: Running) -> bool:
+def is_fully_replicated(peer: Running) -> bool:
     """Say whether a peer serves, and knows of two copies of each slice."""
     if "serves at" not in peer.said:
         return False
@@ -111,7 +111,7 @@ def test_a_run_whose_slices_are_lost_ends_and_goes_on_from_its_checkpoint(
             with Running("nodes", "train", "--json", *resume, cwd=tmp_path) as training:
                 code, result = training.finish()
     assert (code, result["status"]) == (0, "done")
-    assert final_weights(folder).tobytes() == trained_alone(12)
+    assert final_weights(folder).tobytes() == train_single_process(12)
 
 
 @pytest.mark.long
@@ -131,12 +131,12 @@ def test_a_run_survives_all_its_shards(tmp_path: Path, zookeeper: str) -> None:
         other = started["shard-2"]
         other.wait_until(lambda: leader(other) not in (None, "shard-1"), SESSION / 2)
         again = stack.enter_context(peer(tmp_path, address, "shard-1", **DEVICE))
-        again.wait_until(lambda: is_whole(again))
+        again.wait_until(lambda: is_fully_replicated(again))
         os.kill(started["shard-2"].process.pid, signal.SIGKILL)
         code, result = training.finish()
     assert (code, result["status"]) == (0, "done"), training.said
     assert (result["examples"], result["repeated_examples"]) == (30 * 1438, 0)
-    assert final_weights(tmp_path / "out").tobytes() == trained_alone(30)
+    assert final_weights(tmp_path / "out").tobytes() == train_single_process(30)
 
 
 def test_the_dead_make_room_at_once(tmp_path: Path, zookeeper: str) -> None:
@@ -245,7 +245,7 @@ def test_who_holds_another_secret_is_no_member(tmp_path: Path, zookeeper: str) -
         assert shard.process.poll() is None
 
 
-def delete_at_once(client: KazooClient, top: str) -> None:
+def delete_atomically(client: KazooClient, top: str) -> None:
     """Delete a tree in one transaction. A run whose configuration alone is gone was withdrawn."""
     for _ in range(50):
         nodes = [top]
@@ -274,7 +274,7 @@ def test_a_tree_that_somebody_deletes_ends_nobody(tmp_path: Path, zookeeper: str
         client = KazooClient(zookeeper)
         client.start(10)
         try:
-            delete_at_once(client, chroot)
+            delete_atomically(client, chroot)
         finally:
             client.stop()
             client.close()

@@ -18,7 +18,7 @@ import pytest
 
 from tests.harness.faults.proxy import FaultProxy, Proxy
 from tests.harness.process import ROOT, environment
-from tests.harness.zookeeper.jars import NoZooKeeper
+from tests.harness.zookeeper.jars import ZooKeeperNotInstalled
 from tests.harness.zookeeper.server import LocalEnsemble, ZooKeeperServer
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 SECONDS = float(os.environ.get("PARAMSERVER_CHAOS_SECONDS", "12"))
 T = 1.0
 NAMES = "abcd"
-OFTEN = 0.35
+MEAN_FAULT_INTERVAL = 0.35
 """Seconds between two faults, in the mean."""
 FAULTS = {
     "reset": 3,
@@ -38,13 +38,13 @@ FAULTS = {
     "stop a candidate": 3,
     "freeze a server": 2,
     "kill a server": 1,
-    "microbatch a server": 2,
+    "partition a server": 2,
     "heal": 4,
 }
 """How often each comes, in comparison."""
 
 
-class Trouble:
+class FaultInjector:
     """Breaks the ways of candidates, the candidates and the servers, and heals them."""
 
     def __init__(
@@ -65,12 +65,12 @@ class Trouble:
         self._unwell: ZooKeeperServer | None = None
         self.done: Counter[str] = Counter()
 
-    async def go_on(self, seconds: float) -> None:
+    async def inject(self, seconds: float) -> None:
         """Make trouble for so many seconds, then heal everything."""
         loop = asyncio.get_running_loop()
         end = loop.time() + seconds
         while loop.time() < end:
-            await asyncio.sleep(min(self._chance.expovariate(1 / OFTEN), 3.0))
+            await asyncio.sleep(min(self._chance.expovariate(1 / MEAN_FAULT_INTERVAL), 3.0))
             await self._one()
         await self._heal()
 
@@ -94,9 +94,7 @@ class Trouble:
         match kind:
             case "stop a candidate":
                 self._candidates[name].send_signal(signal.SIGSTOP)
-            case "freeze a server" | "kill a server" | "microbatch a server" if (
-                self._unwell is None
-            ):
+            case "freeze a server" | "kill a server" | "partition a server" if self._unwell is None:
                 # One at a time: without a quorum there is nothing to elect anybody by.
                 place = self._chance.randrange(len(self._servers))
                 self._unwell = self._servers[place]
@@ -105,7 +103,7 @@ class Trouble:
                 elif kind == "kill a server":
                     self._unwell.kill()
                 else:
-                    self._microbatch(place)
+                    self._partition(place)
             case "heal":
                 await self._heal()
 
@@ -115,7 +113,7 @@ class Trouble:
             way.cut(refuse=True)
         return any([await way.expire() for way in self._ways[name]])
 
-    def _microbatch(self, place: int) -> None:
+    def _partition(self, place: int) -> None:
         """Microbatch a server from the others, while it goes on to answer clients for a while."""
         silent = self._chance.random() < 0.5
         for pair, ways in self._between.items():
@@ -164,11 +162,11 @@ async def play(folder: Path, ensemble: LocalEnsemble, seconds: float, seed: int)
                 candidates[name] = subprocess.Popen(  # noqa: ASYNC220
                     [*command, str(T)], cwd=ROOT, env=environment(), stderr=stderr
                 )
-        trouble = Trouble(chance, folder, ways, candidates, servers, between)
-        await more_writes(folder, 0)
-        await trouble.go_on(seconds)
+        trouble = FaultInjector(chance, folder, ways, candidates, servers, between)
+        await wait_for_writes(folder, 0)
+        await trouble.inject(seconds)
         # All is well again, so somebody leads again.
-        await more_writes(folder, written(folder) + 10)
+        await wait_for_writes(folder, written(folder) + 10)
         ended = {name: process.poll() for name, process in candidates.items()}
         said = {name: (folder / f"{name}.txt").read_text()[-2000:] for name in NAMES}
         assert set(ended.values()) == {None}, (ended, said)
@@ -182,7 +180,7 @@ async def play(folder: Path, ensemble: LocalEnsemble, seconds: float, seed: int)
     return trouble.done
 
 
-async def more_writes(folder: Path, than: int, seconds: float = 30.0) -> None:
+async def wait_for_writes(folder: Path, than: int, seconds: float = 30.0) -> None:
     """Wait until more numbers were written ``than`` so many."""
     async with asyncio.timeout(seconds):
         while written(folder) <= than:
@@ -205,7 +203,7 @@ def lines(folder: Path) -> list[dict[str, Any]]:
     return sorted(found, key=lambda one: float(one["ended"]))
 
 
-def judge(tries: list[dict[str, Any]]) -> dict[str, Any]:
+def verify_history(tries: list[dict[str, Any]]) -> dict[str, Any]:
     """See that what was written is in order; return the figures."""
     written = [one for one in tries if one["outcome"] == "written"]
     by_number = sorted(written, key=lambda one: one["n"])
@@ -236,9 +234,9 @@ def test_leaders_write_in_order_through_faults(tmp_path: Path, seed: int) -> Non
     try:
         ensemble = LocalEnsemble(tmp_path / "zookeeper", 3, tick=200, apart=True)
         done = asyncio.run(play(tmp_path, ensemble, SECONDS, seed))
-    except NoZooKeeper as error:
+    except ZooKeeperNotInstalled as error:
         pytest.skip(f"NO ZOOKEEPER: {error}")
-    found = judge(lines(tmp_path))
+    found = verify_history(lines(tmp_path))
     print(f"{sum(done.values())} faults in {SECONDS:g} s: {dict(done)}; {found}")
     assert found["terms"] > max(2, SECONDS / 20), "hardly anybody lost a term"
     assert found["writes"] > SECONDS

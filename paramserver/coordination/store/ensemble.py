@@ -35,11 +35,11 @@ class EnsembleDialer:
         session_timeout: float,
         credentials: Credentials | None = None,
         tls: ssl.SSLContext | None = None,
-        make: bool = True,
+        create_chroot: bool = True,
         clock: Clock = time.monotonic,
     ) -> None:
         self._address = address
-        self._make = make
+        self._create_chroot = create_chroot
         self._timeout = session_timeout
         self._credentials = credentials
         self._tls = tls
@@ -56,13 +56,13 @@ class EnsembleDialer:
         Raises:
             Unreachable: none answers.
         """
-        self._forget_lost_history()
+        self._reset_zxid_if_rebuilt()
         hosts, why = self._address.hosts, "none was tried"
-        end = self._clock() + seconds
+        deadline = self._clock() + seconds
         for tried in range(len(hosts)):
             host, port = hosts[self._next % len(hosts)]
             self._next += 1
-            share = (end - self._clock()) / (len(hosts) - tried)
+            share = (deadline - self._clock()) / (len(hosts) - tried)
             try:
                 reader, writer = await self._connect(host, port, max(share, 0.001))
             except TimeoutError:
@@ -80,7 +80,7 @@ class EnsembleDialer:
                 self._address.chroot,
                 self.record,
                 self._credentials,
-                make=self._make,
+                create_chroot=self._create_chroot,
             )
         raise Unreachable(f"ZooKeeper does not answer ({why})")
 
@@ -94,7 +94,7 @@ class EnsembleDialer:
                 sock=connected, ssl=self._tls, server_hostname=name
             )
 
-    def _forget_lost_history(self) -> None:
+    def _reset_zxid_if_rebuilt(self) -> None:
         """Forget the last transaction seen, if every server refused us for twice a session's time.
 
         A server that has seen less than we have ends the connection. One such server may lag. If all do
@@ -102,8 +102,8 @@ class EnsembleDialer:
         """
         record, now = self.record, asyncio.get_running_loop().time()
         since = record.refused.values()
-        all_did = len(since) == len(self._address.hosts)
-        if record.zxid and all_did and now - max(since) > 2 * self._timeout:
+        all_rejected = len(since) == len(self._address.hosts)
+        if record.zxid and all_rejected and now - max(since) > 2 * self._timeout:
             log.error(
                 "ZooKeeper %s has lost transactions that it had answered: if it was made anew, "
                 "raise cluster.generation on every peer",
@@ -117,27 +117,27 @@ async def open_zookeeper(
     cluster: ClusterConfig,
     *,
     timeout: float,
-    make: bool = True,
+    create_chroot: bool = True,
     clock: Clock = time.monotonic,
 ) -> CoordinationStore:
     """Open a session with the ensemble of ``cluster.zookeeper``, within ``timeout`` seconds.
 
-    If ``make``, the path of the address is made in case it is missing.
+    If ``create_chroot``, the path of the address is made in case it is missing.
 
     Raises:
         Unavailable: no server could be reached; the text names them.
         AuthenticationFailed: the ensemble does not take the credentials.
         ConfigurationError: a file of credentials or certificates is missing or unfit.
     """
-    given = cluster.zookeeper
-    assert given.address is not None
-    address = parse_address(given.address)
+    config = cluster.zookeeper
+    assert config.address is not None
+    address = parse_address(config.address)
     ensemble = EnsembleDialer(
         address,
         session_timeout=cluster.session_timeout,
-        credentials=_credentials(given.auth_file) if given.auth_file is not None else None,
-        tls=_tls(given) if given.tls else None,
-        make=make,
+        credentials=_credentials(config.auth_file) if config.auth_file is not None else None,
+        tls=_tls(config) if config.tls else None,
+        create_chroot=create_chroot,
         clock=clock,
     )
     store = SessionStore(
@@ -160,9 +160,9 @@ def _credentials(path: Path) -> Credentials:
     return Credentials("digest", secret)
 
 
-def _tls(given: ZooKeeperConfig) -> ssl.SSLContext:
+def _tls(config: ZooKeeperConfig) -> ssl.SSLContext:
     for key in ("ca_file", "cert_file", "key_file"):
-        if (path := getattr(given, key)) is not None:
+        if (path := getattr(config, key)) is not None:
             try:
                 regular_file_size(path)
             except OSError as error:
@@ -170,10 +170,10 @@ def _tls(given: ZooKeeperConfig) -> ssl.SSLContext:
                     f"cluster.zookeeper.{key}: {path}: {error.strerror}"
                 ) from error
     try:
-        context = ssl.create_default_context(cafile=given.ca_file)
-        if given.cert_file is not None:
+        context = ssl.create_default_context(cafile=config.ca_file)
+        if config.cert_file is not None:
             # Without a password OpenSSL would ask the terminal for that of a sealed key.
-            context.load_cert_chain(given.cert_file, given.key_file, password="")
+            context.load_cert_chain(config.cert_file, config.key_file, password="")
     except OSError as error:  # ssl's errors are such
         raise ConfigurationError(f"cluster.zookeeper: {error.strerror or error}") from error
     return context

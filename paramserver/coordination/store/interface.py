@@ -27,10 +27,10 @@ from paramserver.errors import ValueTooLarge
 ANY = -1
 """The version that matches every version."""
 
-LARGEST_VALUE = 512 * 1024
+MAX_ZNODE_BYTES = 512 * 1024
 """The most bytes a node may hold; the client refuses more before it sends anything."""
 
-LARGEST_MULTI = 768 * 1024
+MAX_MULTI_BYTES = 768 * 1024
 """The most bytes that the operations of one multi may hold together."""
 
 SEQUENCE_DIGITS = 10
@@ -111,7 +111,7 @@ OpResult = Written | None
 """None for check and delete."""
 
 
-class Fired(NamedTuple):
+class FiredWatch(NamedTuple):
     """A watch of this kind that fired; the events of a session are numbered."""
 
     number: int
@@ -301,9 +301,9 @@ def check_size(path: str, data: bytes) -> None:
     Raises:
         ValueTooLarge
     """
-    if len(data) > LARGEST_VALUE:
+    if len(data) > MAX_ZNODE_BYTES:
         raise ValueTooLarge(
-            f"{path} would hold {len(data)} bytes; the coordinator's limit is {LARGEST_VALUE}"
+            f"{path} would hold {len(data)} bytes; the coordinator's limit is {MAX_ZNODE_BYTES}"
         )
 
 
@@ -318,5 +318,7 @@ def check_sizes(ops: Sequence[Op]) -> None:
         if isinstance(op, Create | Set):
             check_size(op.path, op.data)
             total += len(op.data)
-    if total > LARGEST_MULTI:
-        raise ValueTooLarge(f"a multi of {total} bytes; the coordinator's limit is {LARGEST_MULTI}")
+    if total > MAX_MULTI_BYTES:
+        raise ValueTooLarge(
+            f"a multi of {total} bytes; the coordinator's limit is {MAX_MULTI_BYTES}"
+        )

@@ -11,7 +11,7 @@ from paramserver.coordination.store.interface import (
     Check,
     Create,
     Delete,
-    Fired,
+    FiredWatch,
     Op,
     OpResult,
     Set,
@@ -69,14 +69,14 @@ class CloseSession(RequestMessage[Done]):
 
 
 @message(35)
-class StayAlive(RequestMessage[Done]):
+class KeepAlive(RequestMessage[Done]):
     """Prove that the caller is alive."""
 
     caller: Caller
 
 
 @message(38)
-class NodeIs:
+class GetNodeReply:
     """Answer to `GetNode`."""
 
     data: bytes
@@ -84,7 +84,7 @@ class NodeIs:
 
 
 @message(37)
-class GetNode(RequestMessage[NodeIs]):
+class GetNode(RequestMessage[GetNodeReply]):
     """Ask for a node's data and stat."""
 
     caller: Caller
@@ -92,14 +92,14 @@ class GetNode(RequestMessage[NodeIs]):
 
 
 @message(40)
-class ChildrenAre:
+class ListChildrenReply:
     """Answer to `ListChildren`."""
 
     names: list[str]
 
 
 @message(39)
-class ListChildren(RequestMessage[ChildrenAre]):
+class ListChildren(RequestMessage[ListChildrenReply]):
     """Ask for the names below a node."""
 
     caller: Caller
@@ -107,14 +107,14 @@ class ListChildren(RequestMessage[ChildrenAre]):
 
 
 @message(42)
-class Transacted:
+class TransactReply:
     """Answer to `Transact`."""
 
     results: list[OpResult]
 
 
 @message(41)
-class Transact(RequestMessage[Transacted]):
+class Transact(RequestMessage[TransactReply]):
     """Carry out all of these operations or none."""
 
     caller: Caller
@@ -122,7 +122,7 @@ class Transact(RequestMessage[Transacted]):
 
 
 @message(43)
-class ArmWatch(RequestMessage[Done]):
+class AddWatch(RequestMessage[Done]):
     """Tell the caller once when something changes at ``path``."""
 
     caller: Caller
@@ -131,14 +131,14 @@ class ArmWatch(RequestMessage[Done]):
 
 
 @message(45)
-class EventsAre:
+class AwaitEventsReply:
     """Answer to `AwaitEvents`: the watches that fired."""
 
-    events: list[Fired]
+    events: list[FiredWatch]
 
 
 @message(44)
-class AwaitEvents(RequestMessage[EventsAre]):
+class AwaitEvents(RequestMessage[AwaitEventsReply]):
     """Ask for events numbered beyond ``after``, for ``wait`` seconds at most."""
 
     caller: Caller

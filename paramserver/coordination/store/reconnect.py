@@ -33,9 +33,9 @@ from paramserver.coordination.store.messages import (
     AwaitEvents,
     Caller,
     CloseSession,
+    KeepAlive,
     OpenSession,
     SessionOpened,
-    StayAlive,
 )
 from paramserver.errors import (
     AuthenticationFailed,
@@ -53,7 +53,7 @@ log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 
-CLOSING = 1.0
+CLOSE_TIMEOUT = 1.0
 """The most seconds that the farewell may take."""
 
 
@@ -81,8 +81,8 @@ class SessionKeeper:
         self._link: Link | None = None
         self._broken: asyncio.Future[None] | None = None
         self._caller = Caller(0, 0)
-        self._seen = 0
-        self._living: asyncio.Task[None] | None = None
+        self._last_event = 0
+        self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
         return f"<SessionKeeper at {self.host}: {self.session}>"
@@ -101,38 +101,38 @@ class SessionKeeper:
             Unavailable: it could not be reached; the text names it.
             NotReady: it refuses us.
         """
-        end = self.session.clock() + timeout
+        deadline = self.session.clock() + timeout
         attempt = 0
-        why: ParamserverError | None = None
+        cause: ParamserverError | None = None
         while True:
-            left = end - self.session.clock()
+            remaining = deadline - self.session.clock()
             # Not all the time for one host: it may be frozen, and another well.
             share = max(
                 STORE_CONNECT_TIMEOUT_FRACTION * self.session.timeout, MIN_STORE_CONNECT_TIMEOUT
             )
             try:
-                link = await self._attach(max(min(left, share), 0.001))
+                link = await self._attach(max(min(remaining, share), 0.001))
                 break
             except (RequestFailed, StoreError) as error:
-                if why is None or left >= share:  # else it had less time to find the reason
-                    why = error
-                pause = backoff(attempt)
+                if cause is None or remaining >= share:  # else it had less time to find the reason
+                    cause = error
+                delay = backoff(attempt)
                 if not attempt:
                     echo(f"waiting for the coordinator at {self.host}, {timeout:g} s at most")
                 attempt += 1
-                if self.session.clock() + pause >= end:
+                if self.session.clock() + delay >= deadline:
                     raise Unavailable(
-                        f"cannot reach the coordinator at {self.host} after {timeout:g} s: {why}"
-                    ) from why
-                await asyncio.sleep(pause)
+                        f"cannot reach the coordinator at {self.host} after {timeout:g} s: {cause}"
+                    ) from cause
+                await asyncio.sleep(delay)
         self.start(link)
 
     def start(self, link: Link | None) -> None:
         """Keep the session from now on, first over ``link`` if there is one already."""
-        self._living = asyncio.create_task(self._live(link), name=f"session at {self.host}")
-        self._living.add_done_callback(self._ended)
+        self._task = asyncio.create_task(self._run(link), name=f"session at {self.host}")
+        self._task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Close a session that is no longer kept, so that nothing waits for it."""
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("%s: the session ended by a fault", self.host, exc_info=error)
@@ -144,24 +144,24 @@ class SessionKeeper:
         self.session.move(SessionState.CLOSED)
         if link is not None:
             with contextlib.suppress(ParamserverError):
-                await link.request(CloseSession(caller=self._caller), timeout=CLOSING)
+                await link.request(CloseSession(caller=self._caller), timeout=CLOSE_TIMEOUT)
         self._link = None
-        if self._living is not None:
-            self._living.cancel()
-            await asyncio.gather(self._living, return_exceptions=True)
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
 
     def _closed(self) -> bool:
         return self.session.state is SessionState.CLOSED
 
-    async def _live(self, link: Link | None) -> None:
+    async def _run(self, link: Link | None) -> None:
         """Serve the link until it breaks, then make another, until the session is closed."""
         attempt = 0
         while not self._closed():
             lag, timeout = self.session.lag, self.session.timeout
             # The host has not missed the session yet: be back before it does.
-            hurry = lag is not None and lag < timeout
-            pause = backoff(
-                attempt, RECONNECT_BACKOFF_FRACTION * timeout if hurry else MAX_RECONNECT_DELAY
+            urgent = lag is not None and lag < timeout
+            delay = backoff(
+                attempt, RECONNECT_BACKOFF_FRACTION * timeout if urgent else MAX_RECONNECT_DELAY
             )
             try:
                 if link is None:
@@ -171,23 +171,23 @@ class SessionKeeper:
                             MIN_RECONNECT_DELAY,
                         )
                     )
-                attempt, pause = 0, backoff(0)
+                attempt, delay = 0, backoff(0)
                 await self._serve(link)
             except SessionExpired as error:
                 if self._closed():
                     return
                 log.debug("%s: %s: opening another", self.host, error)
-                self._drop(link)
+                self._suspend(link)
                 self._expire()
-                pause = 0.0
+                delay = 0.0
             except ParamserverError as error:
                 log.debug("%s: %s: %s", self.host, type(error).__name__, error)
             finally:
                 broken, link = link, None
-                self._drop(broken)
+                self._suspend(broken)
                 if broken is not None:
                     await broken.close()
-            await asyncio.sleep(pause)
+            await asyncio.sleep(delay)
             attempt += 1
 
     # A link begins
@@ -195,7 +195,7 @@ class SessionKeeper:
     async def _attach(self, seconds: float) -> Link:
         """Dial, then open the session or take it up again; it is connected when this returns."""
         session = self.session
-        end = session.clock() + seconds
+        deadline = session.clock() + seconds
         link = await self._dial(seconds)
         opened: SessionOpened | None = None
         sent = session.clock()
@@ -205,7 +205,7 @@ class SessionKeeper:
                     session=0 if session.state is SessionState.EXPIRED else session.id,
                     timeout=session.timeout,
                 ),
-                timeout=max(end - sent, 0.001),
+                timeout=max(deadline - sent, 0.001),
             )
         except SessionExpired:
             self._expire()
@@ -222,7 +222,7 @@ class SessionKeeper:
         self._link = link
         self._broken = asyncio.get_running_loop().create_future()
         if renewed:
-            self._seen = 0
+            self._last_event = 0
         session.move(session.state, session=opened.session)
         session.acknowledge(opened.session, sent)
         session.move(SessionState.CONNECTED)
@@ -235,50 +235,50 @@ class SessionKeeper:
         """Prove that this peer lives, and take events, until the link breaks."""
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._stay_alive(link))
-                group.create_task(self._take_events(link))
+                group.create_task(self._send_keepalives(link))
+                group.create_task(self._poll_events(link))
                 group.create_task(self._until_broken())
         except BaseExceptionGroup as several:
             raise root_cause(several) from several
 
-    async def _stay_alive(self, link: Link) -> None:
+    async def _send_keepalives(self, link: Link) -> None:
         session = self.session
         while True:
             sent = session.clock()
             await link.request(
-                StayAlive(caller=self._caller), timeout=KEEPALIVE_FRACTION * session.timeout
+                KeepAlive(caller=self._caller), timeout=KEEPALIVE_FRACTION * session.timeout
             )
             session.acknowledge(self._caller.session, sent)
-            pause = session.timeout * (
+            delay = session.timeout * (
                 KEEPALIVE_FRACTION if session.single else ENSEMBLE_KEEPALIVE_FRACTION
             )
-            await asyncio.sleep(max(sent + pause - session.clock(), 0))
+            await asyncio.sleep(max(sent + delay - session.clock(), 0))
 
-    async def _take_events(self, link: Link) -> None:
+    async def _poll_events(self, link: Link) -> None:
         while True:
             wait = self.session.timeout
-            answer = await link.request(
-                AwaitEvents(caller=self._caller, after=self._seen, wait=wait),
+            reply = await link.request(
+                AwaitEvents(caller=self._caller, after=self._last_event, wait=wait),
                 timeout=wait + self.session.timeout,
             )
-            for number, path, kind in answer.events:
-                self._seen = max(self._seen, number)
+            for number, path, kind in reply.events:
+                self._last_event = max(self._last_event, number)
                 self._fire(path, cast(WatchKind, kind))
 
     async def _until_broken(self) -> None:
         if self._broken is not None:
             await self._broken
 
-    async def ask(
+    async def request(
         self,
-        make: Callable[[Caller], RequestMessage[A]],
+        build_request: Callable[[Caller], RequestMessage[A]],
         *,
         writes: bool,
-        proves: bool | None = None,
+        renews_lease: bool | None = None,
     ) -> A:
-        """Send one request once, and return the answer; ``make`` makes the message of a caller.
+        """Send one request once, and return the answer; ``build_request`` makes the message of a caller.
 
-        ``proves`` is True if the answer proves the session, as the answer to a write does.
+        ``renews_lease`` is True if the answer proves the session, as the answer to a write does.
 
         Raises:
             Unavailable: there is no link; or the link broke or the host failed, and the request was a
@@ -289,27 +289,27 @@ class SessionKeeper:
             StoreError: the host's answer.
         """
         session, link, caller = self.session, self._link, self._caller
-        proves = session.single or (writes if proves is None else proves)
+        renews_lease = session.single or (writes if renews_lease is None else renews_lease)
         if link is None:
             raise Unavailable(f"the coordinator at {self.host} cannot be reached now")
         sent = session.clock()
         try:
-            answer = await link.request(
-                make(caller), timeout=STORE_REPLY_TIMEOUT_FRACTION * session.timeout
+            reply = await link.request(
+                build_request(caller), timeout=STORE_REPLY_TIMEOUT_FRACTION * session.timeout
             )
         except Unreachable as error:
-            self._break(link, error)
+            self._fail_link(link, error)
             raise Unavailable(
                 f"the coordinator at {self.host} cannot be reached: {error}"
             ) from error
         except RequestFailed as error:
-            self._break(link, error)
+            self._fail_link(link, error)
             self._raise_lost(error, writes)
         except SessionExpired as error:
-            self._break(link, error)
+            self._fail_link(link, error)
             raise
         except StoreError:
-            if proves:
+            if renews_lease:
                 session.acknowledge(caller.session, sent)
             raise
         except AuthenticationFailed:
@@ -318,9 +318,9 @@ class SessionKeeper:
             # It is no answer of a store: the host lacks memory, or has a fault.
             await asyncio.sleep(STORE_RETRY_DELAY)
             self._raise_lost(error, writes)
-        if proves:
+        if renews_lease:
             session.acknowledge(caller.session, sent)
-        return answer
+        return reply
 
     def _raise_lost(self, error: ParamserverError, writes: bool) -> NoReturn:
         text = f"no answer from the coordinator at {self.host}: {error}"
@@ -328,7 +328,7 @@ class SessionKeeper:
 
     # A link ends
 
-    def _drop(self, link: Link | None) -> None:
+    def _suspend(self, link: Link | None) -> None:
         """Stop using ``link``: the session is suspended from now on."""
         if link is None or link is not self._link:
             return
@@ -336,14 +336,14 @@ class SessionKeeper:
         if self.session.state is SessionState.CONNECTED:
             self.session.move(SessionState.SUSPENDED)
 
-    def _break(self, link: Link, error: RequestFailed | StoreError) -> None:
+    def _fail_link(self, link: Link, error: RequestFailed | StoreError) -> None:
         """Give a link up after a request on it failed with ``error``."""
         if link is not self._link:
             return
         if self._broken is not None and not self._broken.done():
             self._broken.set_exception(error)
             self._broken.exception()
-        self._drop(link)
+        self._suspend(link)
         if isinstance(error, SessionExpired):
             self._expire()
 
@@ -353,10 +353,10 @@ class SessionKeeper:
             self.session.move(SessionState.EXPIRED)
 
 
-def backoff(attempt: int, longest: float = MAX_RECONNECT_DELAY) -> float:
+def backoff(attempt: int, max_delay: float = MAX_RECONNECT_DELAY) -> float:
     """Return a pause in seconds: full jitter under a ceiling that doubles up to 2 s or less.
 
     Source: Brooker 2015, "Exponential Backoff and Jitter", AWS Architecture Blog.
     """
-    ceiling = min(MIN_RECONNECT_DELAY * 2 ** min(attempt, 10), MAX_RECONNECT_DELAY, longest)
+    ceiling = min(MIN_RECONNECT_DELAY * 2 ** min(attempt, 10), MAX_RECONNECT_DELAY, max_delay)
     return random.uniform(0, max(ceiling, MIN_RECONNECT_DELAY))

@@ -9,22 +9,22 @@ from typing import Any, TypeVar, cast
 
 from paramserver.base.clock import Clock
 from paramserver.coordination.store.messages import (
-    ArmWatch,
+    AddWatch,
     AwaitEvents,
+    AwaitEventsReply,
     Caller,
-    ChildrenAre,
     CloseSession,
     Done,
-    EventsAre,
     GetNode,
+    GetNodeReply,
+    KeepAlive,
     ListChildren,
-    NodeIs,
+    ListChildrenReply,
     OpenSession,
     SessionOpened,
-    StayAlive,
     SyncTree,
     Transact,
-    Transacted,
+    TransactReply,
     op_from_wire,
 )
 from paramserver.coordination.store.tree import Tree
@@ -52,15 +52,15 @@ class StoreService:
     def __init__(self, tree: Tree, clock: Clock = time.monotonic) -> None:
         self._tree = tree
         self._clock = clock
-        self._answers: dict[type, Callable[[Any], object]] = {
+        self._operations: dict[type, Callable[[Any], object]] = {
             OpenSession: self._open,
             CloseSession: self._close,
-            StayAlive: self._ping,
+            KeepAlive: self._ping,
             SyncTree: self._ping,  # one tree, in order: a finished write can be read
             GetNode: self._get,
             ListChildren: self._children,
             Transact: self._transact,
-            ArmWatch: self._arm,
+            AddWatch: self._arm,
         }
 
     def __repr__(self) -> str:
@@ -69,13 +69,16 @@ class StoreService:
     @property
     def handlers(self) -> Mapping[type, Handler]:
         """The handler of each message class."""
-        return {AwaitEvents: self._handle_events, **dict.fromkeys(self._answers, self._handle_now)}
+        return {
+            AwaitEvents: self._handle_events,
+            **dict.fromkeys(self._operations, self._handle_now),
+        }
 
     async def _handle_events(self, request: Request[AwaitEvents]) -> Response:
         return Response(await self._events(request.message))
 
     def _handle_now(self, request: Request[object]) -> Response:
-        return Response(self._answers[type(request.message)](request.message))
+        return Response(self._operations[type(request.message)](request.message))
 
     async def answer(self, message: RequestMessage[A]) -> A:
         """Answer a message with a message.
@@ -86,7 +89,7 @@ class StoreService:
         """
         if isinstance(message, AwaitEvents):
             return cast(A, await self._events(message))
-        answer = self._answers.get(type(message))
+        answer = self._operations.get(type(message))
         if answer is None:
             raise Unsupported(f"the coordinator does not serve {type(message).__name__}")
         return cast(A, answer(message))
@@ -96,56 +99,58 @@ class StoreService:
         self._tree.touch(session, attachment, self._clock())
         return session
 
-    def _open(self, ask: OpenSession) -> SessionOpened:
+    def _open(self, message: OpenSession) -> SessionOpened:
         now = self._clock()
-        if ask.session:
-            session = ask.session
+        if message.session:
+            session = message.session
             attachment, timeout = self._tree.attach(session, now)
         else:
             session = secrets.randbits(62) + 1
-            attachment, timeout = self._tree.open(session, ask.timeout, now)
+            attachment, timeout = self._tree.open(session, message.timeout, now)
         return SessionOpened(session=session, attachment=attachment, timeout=timeout)
 
-    def _close(self, ask: CloseSession) -> Done:
-        self._tree.end(self._touch(ask.caller))
+    def _close(self, message: CloseSession) -> Done:
+        self._tree.end(self._touch(message.caller))
         return Done()
 
-    def _ping(self, ask: StayAlive | SyncTree) -> Done:
-        self._touch(ask.caller)
+    def _ping(self, message: KeepAlive | SyncTree) -> Done:
+        self._touch(message.caller)
         return Done()
 
-    def _get(self, ask: GetNode) -> NodeIs:
-        self._touch(ask.caller)
-        data, stat = self._tree.get(ask.path)
-        return NodeIs(data=data, stat=stat)
+    def _get(self, message: GetNode) -> GetNodeReply:
+        self._touch(message.caller)
+        data, stat = self._tree.get(message.path)
+        return GetNodeReply(data=data, stat=stat)
 
-    def _children(self, ask: ListChildren) -> ChildrenAre:
-        self._touch(ask.caller)
-        return ChildrenAre(names=self._tree.children(ask.path))
+    def _children(self, message: ListChildren) -> ListChildrenReply:
+        self._touch(message.caller)
+        return ListChildrenReply(names=self._tree.children(message.path))
 
-    def _transact(self, ask: Transact) -> Transacted:
-        session = self._touch(ask.caller)
-        return Transacted(self._tree.multi(session, [op_from_wire(op) for op in ask.ops]))
+    def _transact(self, message: Transact) -> TransactReply:
+        session = self._touch(message.caller)
+        return TransactReply(self._tree.multi(session, [op_from_wire(op) for op in message.ops]))
 
-    def _arm(self, ask: ArmWatch) -> Done:
-        session = self._touch(ask.caller)
-        match ask.kind:
+    def _arm(self, message: AddWatch) -> Done:
+        session = self._touch(message.caller)
+        match message.kind:
             case "data" | "children":
-                self._tree.watch(session, ask.path, ask.kind)
+                self._tree.watch(session, message.path, message.kind)
             case _:
-                raise BadMessage(f"{ask.kind!r} is no kind of watch: give data or children")
+                raise BadMessage(f"{message.kind!r} is no kind of watch: give data or children")
         return Done()
 
-    async def _events(self, ask: AwaitEvents) -> EventsAre:
-        session = self._touch(ask.caller)
-        attachment = ask.caller.attachment
+    async def _events(self, message: AwaitEvents) -> AwaitEventsReply:
+        session = self._touch(message.caller)
+        attachment = message.caller.attachment
         tree = self._tree
 
         def due() -> bool:
-            return not tree.attached(session, attachment) or bool(tree.events(session, ask.after))
+            return not tree.attached(session, attachment) or bool(
+                tree.events(session, message.after)
+            )
 
-        await tree.changes(session).until(due, min(ask.wait, MAX_WAIT))
-        events = tree.events(session, ask.after)
+        await tree.changes(session).until(due, min(message.wait, MAX_WAIT))
+        events = tree.events(session, message.after)
         if not tree.attached(session, attachment):
             raise Unavailable("the session went on over another connection")
-        return EventsAre(events=events[:MAX_EVENTS])
+        return AwaitEventsReply(events=events[:MAX_EVENTS])

@@ -27,7 +27,7 @@ from paramserver.coordination.store.interface import (
 )
 from paramserver.coordination.store.link import Dial
 from paramserver.coordination.store.messages import (
-    ArmWatch,
+    AddWatch,
     GetNode,
     ListChildren,
     SyncTree,
@@ -87,23 +87,23 @@ class SessionStore:
         self, path: str, data: bytes, *, ephemeral: bool = False, sequential: bool = False
     ) -> Written:
         """Make a node; see `paramserver.coordination.store.interface.CoordinationStore.create`."""
-        made = (await self.multi([Create(path, data, ephemeral, sequential)]))[0]
-        assert made is not None
-        return made
+        written = (await self.multi([Create(path, data, ephemeral, sequential)]))[0]
+        assert written is not None
+        return written
 
     async def get(self, path: str) -> tuple[bytes, Stat]:
         """Return a node's data and stat."""
-        await self._watches.all_armed()
-        node = await self._keeper.ask(
+        await self._watches.wait_registered()
+        node = await self._keeper.request(
             lambda caller: GetNode(caller=caller, path=path), writes=False
         )
         return node.data, node.stat
 
     async def set(self, path: str, data: bytes, version: int) -> Stat:
         """Change a node's data."""
-        made = (await self.multi([Set(path, data, version)]))[0]
-        assert made is not None
-        return made.stat
+        written = (await self.multi([Set(path, data, version)]))[0]
+        assert written is not None
+        return written.stat
 
     async def delete(self, path: str, version: int) -> None:
         """Delete a node."""
@@ -111,25 +111,25 @@ class SessionStore:
 
     async def children(self, path: str) -> list[str]:
         """Return the names right below a node, sorted."""
-        await self._watches.all_armed()
-        answer = await self._keeper.ask(
+        await self._watches.wait_registered()
+        reply = await self._keeper.request(
             lambda caller: ListChildren(caller=caller, path=path), writes=False
         )
-        return list(answer.names)
+        return list(reply.names)
 
     async def multi(self, ops: Sequence[Op]) -> list[OpResult]:
         """Carry out all of ``ops`` or none."""
         check_sizes(ops)
         wire = [op_to_wire(op) for op in ops]
-        answer = await self._keeper.ask(
+        reply = await self._keeper.request(
             lambda caller: Transact(caller=caller, ops=wire), writes=True
         )
-        return answer.results
+        return reply.results
 
     async def sync(self, path: str) -> None:
         """Make reads that follow see every write finished before, of any session."""
-        await self._watches.all_armed()
-        await self._keeper.ask(lambda caller: SyncTree(caller=caller, path=path), writes=False)
+        await self._watches.wait_registered()
+        await self._keeper.request(lambda caller: SyncTree(caller=caller, path=path), writes=False)
 
     # Watches
 
@@ -142,9 +142,11 @@ class SessionStore:
         return self._watches.add(path, kind)
 
     async def _arm(self, path: str, kind: WatchKind) -> None:
-        await self._keeper.ask(
-            lambda caller: ArmWatch(caller=caller, path=path, kind=kind), writes=True, proves=False
+        await self._keeper.request(
+            lambda caller: AddWatch(caller=caller, path=path, kind=kind),
+            writes=True,
+            renews_lease=False,
         )
 
     def _attached(self, renewed: bool) -> None:
-        self._watches.fire_forgotten(everything=renewed or not self.session.single)
+        self._watches.fire_unregistered(everything=renewed or not self.session.single)

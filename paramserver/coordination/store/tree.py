@@ -17,7 +17,7 @@ from paramserver.coordination.store.interface import (
     Check,
     Create,
     Delete,
-    Fired,
+    FiredWatch,
     Op,
     OpResult,
     Set,
@@ -41,7 +41,7 @@ from paramserver.errors import (
 TICK = 0.2
 """How often, in seconds, the host calls `Tree.tick`."""
 
-STALL = 2 * TICK
+STALL_THRESHOLD = 2 * TICK
 """Seconds between two looks at the clock from which on the tree counts as stalled."""
 
 MIN_TIMEOUT, MAX_TIMEOUT = 0.5, 120.0
@@ -60,7 +60,7 @@ class _Node:
     mzxid: int
     version: int = 0
     owner: int = 0
-    numbered: int = 0
+    next_sequence: int = 0
     children: set[str] = field(default_factory=set)
 
     def stat(self) -> Stat:
@@ -93,7 +93,7 @@ class Tree:
         self._bytes = 0
         self._sessions: dict[int, _TreeSession] = {}
         self._watchers: dict[WatchKey, dict[int, None]] = {}  # they hear of it in this order
-        self._looked = now
+        self._last_seen = now
 
     def __repr__(self) -> str:
         return (
@@ -105,11 +105,13 @@ class Tree:
 
     def tick(self, now: float) -> list[int]:
         """Look at the clock; end and return the sessions that were silent for their timeout."""
-        self._look(now)
-        over = [one for one, session in self._sessions.items() if session.expires <= now]
-        for session in over:
+        self._compensate_stall(now)
+        expired = [
+            session_id for session_id, session in self._sessions.items() if session.expires <= now
+        ]
+        for session in expired:
             self.end(session)
-        return over
+        return expired
 
     def open(self, session: int, timeout: float, now: float) -> tuple[int, float]:
         """Open a session under an id that the caller drew; return its attachment and timeout.
@@ -117,7 +119,7 @@ class Tree:
         Raises:
             Unavailable: there are too many sessions.
         """
-        self._look(now)
+        self._compensate_stall(now)
         if len(self._sessions) >= MAX_SESSIONS or not session or session in self._sessions:
             raise Unavailable(f"the coordinator has {len(self._sessions)} sessions: try later")
         timeout = min(max(timeout, MIN_TIMEOUT), MAX_TIMEOUT)
@@ -130,11 +132,11 @@ class Tree:
         Raises:
             SessionExpired
         """
-        found = self._find(session, now)
-        found.attachment += 1
-        found.expires = max(found.expires, now + found.timeout)
-        found.changes.notify()
-        return found.attachment, found.timeout
+        state = self._find(session, now)
+        state.attachment += 1
+        state.expires = max(state.expires, now + state.timeout)
+        state.changes.notify()
+        return state.attachment, state.timeout
 
     def touch(self, session: int, attachment: int, now: float) -> None:
         """Note a sign of life.
@@ -143,29 +145,29 @@ class Tree:
             SessionExpired
             Unavailable: a later attachment has taken the session over.
         """
-        found = self._find(session, now)
-        if found.attachment != attachment:
+        state = self._find(session, now)
+        if state.attachment != attachment:
             raise Unavailable("the session went on over another connection")
-        found.expires = max(found.expires, now + found.timeout)
+        state.expires = max(state.expires, now + state.timeout)
 
     def attached(self, session: int, attachment: int) -> bool:
         """Return True if the session lives and this is its latest attachment."""
-        found = self._sessions.get(session)
-        return found is not None and found.attachment == attachment
+        state = self._sessions.get(session)
+        return state is not None and state.attachment == attachment
 
     def end(self, session: int) -> None:
         """End a session: its ephemeral nodes and watches are gone."""
-        found = self._sessions.pop(session, None)
-        if found is None:
+        state = self._sessions.pop(session, None)
+        if state is None:
             return
-        for key in found.watches:
+        for key in state.watches:
             self._unwatch(key, session)
-        if found.ephemerals:
+        if state.ephemerals:
             self.zxid += 1
-            for path in sorted(found.ephemerals):
+            for path in sorted(state.ephemerals):
                 self._remove(path)
                 self._fire_entry(path)
-        found.changes.notify()
+        state.changes.notify()
 
     def changes(self, session: int) -> Notifier:
         """Return what is notified at a session's events, at another attachment, and at its end.
@@ -173,31 +175,31 @@ class Tree:
         Raises:
             SessionExpired
         """
-        return self._living(session).changes
+        return self._require_session(session).changes
 
     def sessions(self) -> list[int]:
         """Return the ids of the living sessions."""
         return list(self._sessions)
 
-    def _look(self, now: float) -> None:
-        silent = now - self._looked
-        if silent > STALL:
+    def _compensate_stall(self, now: float) -> None:
+        elapsed = now - self._last_seen
+        if elapsed > STALL_THRESHOLD:
             for session in self._sessions.values():
-                session.expires += silent
-        self._looked = now
+                session.expires += elapsed
+        self._last_seen = now
 
     def _find(self, session: int, now: float) -> _TreeSession:
-        self._look(now)
-        found = self._sessions.get(session)
-        if found is not None and found.expires <= now:
+        self._compensate_stall(now)
+        state = self._sessions.get(session)
+        if state is not None and state.expires <= now:
             self.end(session)
-        return self._living(session)
+        return self._require_session(session)
 
-    def _living(self, session: int) -> _TreeSession:
-        found = self._sessions.get(session)
-        if found is None:
+    def _require_session(self, session: int) -> _TreeSession:
+        state = self._sessions.get(session)
+        if state is None:
             raise SessionExpired(f"session {session:x} is over")
-        return found
+        return state
 
     # Reading and watching
 
@@ -225,23 +227,23 @@ class Tree:
             Unavailable: the session has too many.
         """
         _parent_of(path)
-        found = self._sessions[session]
-        if len(found.watches) >= MAX_WATCHES:
+        state = self._sessions[session]
+        if len(state.watches) >= MAX_WATCHES:
             raise Unavailable(
-                f"the session has {len(found.watches)} watches; the limit is {MAX_WATCHES}"
+                f"the session has {len(state.watches)} watches; the limit is {MAX_WATCHES}"
             )
-        found.watches.add((path, kind))
+        state.watches.add((path, kind))
         self._watchers.setdefault((path, kind), {})[session] = None
 
-    def events(self, session: int, after: int) -> list[Fired]:
+    def events(self, session: int, after: int) -> list[FiredWatch]:
         """Return a session's events after ``after``; forget those before.
 
         Raises:
             SessionExpired
         """
-        found = self._living(session)
-        found.fired = {key: number for key, number in found.fired.items() if number > after}
-        return [Fired(number, path, kind) for (path, kind), number in found.fired.items()]
+        state = self._require_session(session)
+        state.fired = {key: number for key, number in state.fired.items() if number > after}
+        return [FiredWatch(number, path, kind) for (path, kind), number in state.fired.items()]
 
     # Writing
 
@@ -280,19 +282,19 @@ class Tree:
     ) -> OpResult:
         match op:
             case Check(path, version):
-                self._at(path, version)
+                self._node_at_version(path, version)
                 return None
             case Create():
                 path = self._create(session, op, undo)
                 fire.append(lambda: self._fire_entry(path))
                 return Written(path, self._nodes[path].stat())
             case Set(path, data, version):
-                node = self._at(path, version)
+                node = self._node_at_version(path, version)
                 self._set(path, node, data, undo)
                 fire.append(lambda: self._fire((path, "data")))
                 return Written(path, node.stat())
             case Delete(path, version):
-                node = self._at(path, version)
+                node = self._node_at_version(path, version)
                 if node.children:
                     raise NotEmpty(f"{path} has {len(node.children)} children")
                 if path == "/":
@@ -311,15 +313,15 @@ class Tree:
             raise StoreError(f"{_parent_of(op.path)} is ephemeral: nothing can lie below it")
         path = op.path
         if op.sequential:
-            number = parent.numbered
+            number = parent.next_sequence
             path = f"{path}{number:0{SEQUENCE_DIGITS}d}"
         if path in self._nodes:
             raise NodeExists(f"{path} exists")
         if len(self._nodes) >= MAX_NODES or self._bytes + len(op.data) > MAX_BYTES:
             raise Unavailable(f"the coordinator is full: {len(self._nodes)} nodes, {self._bytes} B")
         if op.sequential:
-            parent.numbered = number + 1
-            undo.append(lambda: setattr(parent, "numbered", number))
+            parent.next_sequence = number + 1
+            undo.append(lambda: setattr(parent, "next_sequence", number))
         node = _Node(op.data, self.zxid, self.zxid, owner=session if op.ephemeral else 0)
         self._insert(path, node)
         undo.append(lambda: self._remove(path))
@@ -360,7 +362,7 @@ class Tree:
             raise NoNode(f"{path} does not exist")
         return node
 
-    def _at(self, path: str, version: int) -> _Node:
+    def _node_at_version(self, path: str, version: int) -> _Node:
         node = self._node(path)
         if version not in (ANY, node.version):
             raise BadVersion(f"{path} has version {node.version}, not {version}")
@@ -376,12 +378,12 @@ class Tree:
 
     def _fire(self, key: WatchKey) -> None:
         for session in self._watchers.pop(key, ()):
-            found = self._sessions[session]
-            found.watches.discard(key)
-            found.events += 1
-            found.fired.pop(key, None)
-            found.fired[key] = found.events
-            found.changes.notify()
+            state = self._sessions[session]
+            state.watches.discard(key)
+            state.events += 1
+            state.fired.pop(key, None)
+            state.fired[key] = state.events
+            state.changes.notify()
 
     def _unwatch(self, key: WatchKey, session: int) -> None:
         watchers = self._watchers.get(key)

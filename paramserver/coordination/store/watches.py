@@ -48,7 +48,7 @@ class StoreWatches:
         future.add_done_callback(watch.futures.discard)
         return future
 
-    async def all_armed(self) -> None:
+    async def wait_registered(self) -> None:
         """Wait until the host knows every watch."""
         while self._arming:
             await asyncio.wait(tuple(self._arming))
@@ -61,7 +61,7 @@ class StoreWatches:
                 if not future.done():
                     future.set_result(None)
 
-    def fire_forgotten(self, *, everything: bool) -> None:
+    def fire_unregistered(self, *, everything: bool) -> None:
         """Fire the watches that the host does not hold: those never armed, or ``everything``."""
         for key, watch in tuple(self._watches.items()):
             if everything or not watch.armed:

@@ -21,27 +21,27 @@ from aiozk import protocol
 from aiozk.exc import ResponseError
 
 from paramserver.base.waiting import Notifier
-from paramserver.coordination.store.interface import Fired, OpResult, Stat, Written
+from paramserver.coordination.store.interface import FiredWatch, OpResult, Stat, Written
 from paramserver.coordination.store.messages import (
-    ArmWatch,
+    AddWatch,
     AwaitEvents,
-    ChildrenAre,
+    AwaitEventsReply,
     CloseSession,
     Done,
-    EventsAre,
     GetNode,
+    GetNodeReply,
+    KeepAlive,
     ListChildren,
-    NodeIs,
+    ListChildrenReply,
     OpenSession,
     OpRecord,
     SessionOpened,
-    StayAlive,
     SyncTree,
     Transact,
-    Transacted,
+    TransactReply,
 )
 from paramserver.coordination.store.zookeeper_connection import (
-    DAMAGED,
+    DECODE_ERRORS,
     ErrorCode,
     SessionRecord,
     ZooKeeperConnection,
@@ -60,10 +60,10 @@ from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
-OTHERS_FAILED = (0, -2)
+ROLLED_BACK_CODES = (0, -2)
 """ZooKeeper's answer to the operations of a multi in which another one failed."""
 MAX_EVENTS = 65536
-CHANGES = 0b11110
+MODIFY_PERMISSIONS = 0b11110
 """The permissions to write, create, delete and administer."""
 DIGESTS = ("sha1", "sha256", "sha384", "sha512", "sha3_256", "sha3_384", "sha3_512")
 """The algorithms by which ZooKeeper may digest credentials: sha1 unless its servers are configured."""
@@ -88,7 +88,9 @@ class Credentials:
         for name in DIGESTS:
             digest = hashlib.new(name, self.secret, usedforsecurity=False).digest()
             own.add((self.scheme, f"{user}:{b64encode(digest).decode()}"))
-        may_change = {(entry.id.scheme, entry.id.id) for entry in acl if entry.perms & CHANGES}
+        may_change = {
+            (entry.id.scheme, entry.id.id) for entry in acl if entry.perms & MODIFY_PERMISSIONS
+        }
         return bool(may_change & own) and all(kind == "x509" for kind, _ in may_change - own)
 
 
@@ -114,22 +116,22 @@ class ZooKeeperLink:
         record: SessionRecord,
         credentials: Credentials | None,
         *,
-        make: bool = True,
+        create_chroot: bool = True,
     ) -> None:
-        self._make = make
+        self._create_chroot = create_chroot
         self._host = host
         self._chroot = chroot
         self._record = record
         self._credentials = credentials
         self._acl = [protocol.AUTHED_UNRESTRICTED if credentials else protocol.UNRESTRICTED_ACCESS]
-        self._events: deque[Fired] = deque()
+        self._events: deque[FiredWatch] = deque()
         self._changes = Notifier()
         self._connection = ZooKeeperConnection(
             reader,
             writer,
             host,
             record,
-            on_event=self._take_event,
+            on_event=self._on_event,
             on_end=self._changes.notify,
         )
 
@@ -149,8 +151,8 @@ class ZooKeeperLink:
         """
         try:
             async with asyncio.timeout(timeout):
-                return cast(A, await self._answer(message))
-        except DAMAGED as error:
+                return cast(A, await self._dispatch(message))
+        except DECODE_ERRORS as error:
             self._connection.end(f"a damaged answer: {error}")
             raise ConnectionLost(
                 f"ZooKeeper at {self._host} sent a damaged answer to {type(message).__name__}"
@@ -165,28 +167,28 @@ class ZooKeeperLink:
         """End the connection; the session outlives it."""
         await self._connection.close()
 
-    async def _answer(self, message: object) -> object:
+    async def _dispatch(self, message: object) -> object:
         match message:
             case OpenSession():
                 return await self._open(message)
-            case StayAlive():
+            case KeepAlive():
                 # Not a ping: a server that is cut off from the others answers pings by itself.
                 await self._connection.call(protocol.SyncRequest(path="/"), "/")
                 return Done()
             case GetNode(path=path):
                 request = protocol.GetDataRequest(path=self._full(path), watch=False)
-                found = protocol.GetDataResponse.deserialize(
+                response = protocol.GetDataResponse.deserialize(
                     await self._connection.call(request, path)
                 )
-                return NodeIs(data=found.data or b"", stat=_stat(found.stat))
+                return GetNodeReply(data=response.data or b"", stat=_stat(response.stat))
             case ListChildren(path=path):
-                return ChildrenAre(names=await self._children(path, watch=False))
+                return ListChildrenReply(names=await self._children(path, watch=False))
             case Transact(ops=ops):
-                return Transacted(results=await self._transact(ops))
-            case ArmWatch(path=path, kind="data"):
+                return TransactReply(results=await self._transact(ops))
+            case AddWatch(path=path, kind="data"):
                 await self._exists(path)
                 return Done()
-            case ArmWatch(path=path):
+            case AddWatch(path=path):
                 await self._watch_children(path)
                 return Done()
             case AwaitEvents(after=after, wait=wait):
@@ -201,36 +203,38 @@ class ZooKeeperLink:
 
     # The session
 
-    async def _open(self, ask: OpenSession) -> SessionOpened:
+    async def _open(self, message: OpenSession) -> SessionOpened:
         record = self._record
-        known = ask.session != 0 and ask.session == record.session
-        hello = protocol.ConnectRequest(
+        resuming = message.session != 0 and message.session == record.session
+        connect = protocol.ConnectRequest(
             protocol_version=0,
             last_seen_zxid=record.zxid,
-            timeout=max(round(ask.timeout * 1000), 1),
-            session_id=ask.session if known else 0,
-            password=record.password if known else bytes(16),
+            timeout=max(round(message.timeout * 1000), 1),
+            session_id=message.session if resuming else 0,
+            password=record.password if resuming else bytes(16),
             read_only=False,
         )
-        self._connection.write(hello.serialize())
+        self._connection.write(connect.serialize())
         try:
-            found = protocol.ConnectResponse.deserialize(await self._connection.read())
-        except (OSError, EOFError, *DAMAGED) as error:
+            response = protocol.ConnectResponse.deserialize(await self._connection.read())
+        except (OSError, EOFError, *DECODE_ERRORS) as error:
             record.refused.setdefault(self._host, asyncio.get_running_loop().time())
             self._connection.end("it ended before the session was opened")
             raise ConnectionLost(
                 f"ZooKeeper at {self._host} ended the connection before it opened a session"
             ) from error
         record.refused.clear()
-        if not found.session_id:
+        if not response.session_id:
             raise SessionExpired(f"ZooKeeper at {self._host} has forgotten the session")
-        record.session, record.password = found.session_id, found.password
+        record.session, record.password = response.session_id, response.password
         self._connection.start()
         if self._credentials is not None:
             await self._authenticate(self._credentials)
-        if not known and self._make:
-            await self._make_chroot()
-        return SessionOpened(session=found.session_id, attachment=0, timeout=found.timeout / 1000)
+        if not resuming and self._create_chroot:
+            await self._ensure_chroot()
+        return SessionOpened(
+            session=response.session_id, attachment=0, timeout=response.timeout / 1000
+        )
 
     async def _authenticate(self, credentials: Credentials) -> None:
         request = protocol.AuthRequest(type=0, scheme=credentials.scheme, auth=credentials.secret)
@@ -242,7 +246,7 @@ class ZooKeeperLink:
                 "see cluster.zookeeper.auth_file"
             ) from error
 
-    async def _make_chroot(self) -> None:
+    async def _ensure_chroot(self) -> None:
         names = self._chroot.split("/")[1:]
         for depth in range(len(names)):
             path = "/" + "/".join(names[: depth + 1])
@@ -282,10 +286,10 @@ class ZooKeeperLink:
 
     async def _children(self, path: str, *, watch: bool) -> list[str]:
         request = protocol.GetChildren2Request(path=self._full(path), watch=watch)
-        found = protocol.GetChildren2Response.deserialize(
+        response = protocol.GetChildren2Response.deserialize(
             await self._connection.call(request, path)
         )
-        return sorted(found.children)
+        return sorted(response.children)
 
     async def _watch_children(self, path: str) -> None:
         """Watch the names below a node; if there is no node, watch for its creation."""
@@ -300,23 +304,23 @@ class ZooKeeperLink:
     async def _transact(self, ops: Sequence[OpRecord]) -> list[OpResult]:
         if len(ops) == 1 and ops[0][0] == "create":
             return [await self._create(ops[0])]
-        whole = protocol.TransactionRequest()
+        transaction = protocol.TransactionRequest()
         for op in ops:
-            whole.add(self._operation(op))
+            transaction.add(self._operation(op))
         paths = ", ".join(op.path for op in ops)
-        zxid, payload = await self._connection.ask(whole, paths)
-        found = protocol.TransactionResponse.deserialize(payload)
+        zxid, payload = await self._connection.call_with_zxid(transaction, paths)
+        response = protocol.TransactionResponse.deserialize(payload)
         results: list[OpResult] = []
-        for index, (op, one) in enumerate(zip(ops, found.responses, strict=True)):
-            if isinstance(one, ResponseError):
-                if one.error_code not in OTHERS_FAILED:
-                    raise self._connection.error(one.error_code, op.path, op=index)
-            elif isinstance(one, protocol.CreateResponse | protocol.Create2Response):
+        for index, (op, result) in enumerate(zip(ops, response.responses, strict=True)):
+            if isinstance(result, ResponseError):
+                if result.error_code not in ROLLED_BACK_CODES:
+                    raise self._connection.error(result.error_code, op.path, op=index)
+            elif isinstance(result, protocol.CreateResponse | protocol.Create2Response):
                 # In a multi ZooKeeper tells the path only; the transaction's number is the reply's.
                 owner = self._record.session if op.ephemeral else 0
-                results.append(Written(self._own(one.path), Stat(zxid, zxid, 0, owner)))
-            elif isinstance(one, protocol.SetDataResponse):
-                results.append(Written(op.path, _stat(one.stat)))
+                results.append(Written(self._own(result.path), Stat(zxid, zxid, 0, owner)))
+            elif isinstance(result, protocol.SetDataResponse):
+                results.append(Written(op.path, _stat(result.stat)))
             else:
                 results.append(None)
         if len(results) < len(ops):
@@ -328,26 +332,26 @@ class ZooKeeperLink:
             try:
                 payload = await self._connection.call(self._operation(op), op.path, op=0)
             except NoNode:
-                if not self._make or op.path.count("/") > 1:
+                if not self._create_chroot or op.path.count("/") > 1:
                     raise
-                await self._make_chroot()  # somebody has deleted it
+                await self._ensure_chroot()  # somebody has deleted it
                 payload = await self._connection.call(self._operation(op), op.path, op=0)
         except NodeExists:
             if self._credentials is not None:
-                await self._refuse_foreign(op.path, self._credentials)
+                await self._check_acl(op.path, self._credentials)
             raise
-        found = protocol.Create2Response.deserialize(payload)
-        return Written(self._own(found.path), _stat(found.stat))
+        response = protocol.Create2Response.deserialize(payload)
+        return Written(self._own(response.path), _stat(response.stat))
 
-    async def _refuse_foreign(self, path: str, credentials: Credentials) -> None:
+    async def _check_acl(self, path: str, credentials: Credentials) -> None:
         """Check that a node that was there before is the cluster's alone, as ours are.
 
         Raises:
             AuthenticationFailed: others may change it.
         """
         request = protocol.GetACLRequest(path=self._full(path))
-        found = protocol.GetACLResponse.deserialize(await self._connection.call(request, path))
-        if not credentials.guards(found.acl):
+        response = protocol.GetACLResponse.deserialize(await self._connection.call(request, path))
+        if not credentials.guards(response.acl):
             raise AuthenticationFailed(
                 f"{path} at ZooKeeper {self._host} was made without the cluster's credentials, and "
                 "others can change it: give another path or cluster.name on every peer"
@@ -369,20 +373,20 @@ class ZooKeeperLink:
 
     # Watches
 
-    async def _await_events(self, after: int, wait: float) -> EventsAre:
+    async def _await_events(self, after: int, wait: float) -> AwaitEventsReply:
         def due() -> bool:
-            ended = self._connection.why_ended is not None
+            ended = self._connection.close_reason is not None
             return ended or bool(self._events and self._events[-1].number > after)
 
         await self._changes.until(due, wait)
-        why = self._connection.why_ended
+        why = self._connection.close_reason
         if why is not None:
             raise ConnectionLost(f"the connection to ZooKeeper at {self._host}: {why}")
         while self._events and self._events[0].number <= after:
             self._events.popleft()
-        return EventsAre(events=list(self._events))
+        return AwaitEventsReply(events=list(self._events))
 
-    def _take_event(self, payload: bytes) -> None:
+    def _on_event(self, payload: bytes) -> None:
         event = protocol.WatchEvent.deserialize(payload)
         kinds = {
             CREATED: ("data", "children"),
@@ -392,7 +396,7 @@ class ZooKeeperLink:
         }.get(event.type, ())
         for kind in kinds:
             self._record.events += 1
-            self._events.append(Fired(self._record.events, self._own(event.path), kind))
+            self._events.append(FiredWatch(self._record.events, self._own(event.path), kind))
         if len(self._events) > MAX_EVENTS:
             raise EOFError(f"more than {MAX_EVENTS} events were not taken")
         self._changes.notify()

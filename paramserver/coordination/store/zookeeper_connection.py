@@ -32,9 +32,9 @@ from paramserver.errors import (
 
 SIZE = struct.Struct("!i")
 HEADER = struct.Struct("!iqi")  # xid, zxid, error
-LARGEST_FRAME = 16 << 20
+MAX_FRAME_BYTES = 16 << 20
 """The most bytes of one answer; ZooKeeper's own limit is 1 MiB unless it is told otherwise."""
-MAX_CLOSE = 0.5
+CLOSE_TIMEOUT = 0.5
 
 ERRORS: dict[int, type[StoreError]] = {
     -101: NoNode,
@@ -46,11 +46,11 @@ ERRORS: dict[int, type[StoreError]] = {
     -125: Forbidden,
     -112: SessionExpired,
 }
-UNNAMED = set(range(-128, 0)) - response_error_xref.keys()
-for _code in UNNAMED:
+UNKNOWN_CODES = set(range(-128, 0)) - response_error_xref.keys()
+for _code in UNKNOWN_CODES:
     # aiozk prints codes that it does not know; a class is what makes a code known to it.
     type(f"Error{-_code}", (ResponseError,), {"error_code": _code})
-DAMAGED = (struct.error, ValueError, KeyError, TypeError)
+DECODE_ERRORS = (struct.error, ValueError, KeyError, TypeError)
 """What aiozk raises over bytes that are no record."""
 
 
@@ -95,7 +95,7 @@ class ZooKeeperConnection:
         on_end: Callable[[], None],
     ) -> None:
         self.host = host
-        self.why_ended: str | None = None
+        self.close_reason: str | None = None
         self._reader = reader
         self._writer = writer
         self._record = record
@@ -114,10 +114,10 @@ class ZooKeeperConnection:
     # Requests
 
     async def call(self, request: Any, path: str, **detail: object) -> bytes:
-        """Send a request and return the answer's record; see `ask`."""
-        return (await self.ask(request, path, **detail))[1]
+        """Send a request and return the answer's record; see `call_with_zxid`."""
+        return (await self.call_with_zxid(request, path, **detail))[1]
 
-    async def ask(self, request: Any, path: str, **detail: object) -> tuple[int, bytes]:
+    async def call_with_zxid(self, request: Any, path: str, **detail: object) -> tuple[int, bytes]:
         """Send a request and return the answer's transaction number and record.
 
         Raises:
@@ -126,8 +126,8 @@ class ZooKeeperConnection:
             StoreError: the answer is an error; ``detail`` goes into it.
             ErrorCode: the credentials are refused.
         """
-        if self.why_ended is not None:
-            raise Unreachable(f"the connection to ZooKeeper at {self.host}: {self.why_ended}")
+        if self.close_reason is not None:
+            raise Unreachable(f"the connection to ZooKeeper at {self.host}: {self.close_reason}")
         future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
         if request.special_xid is not None:
             self._special[request.special_xid].append(future)
@@ -156,8 +156,8 @@ class ZooKeeperConnection:
                 "made it (cluster.zookeeper.auth_file)"
             )
             return kind(text, **detail)
-        words = "the session is over" if kind is SessionExpired else kind.__name__
-        return kind(f"{path}: {words}", **detail)
+        reason = "the session is over" if kind is SessionExpired else kind.__name__
+        return kind(f"{path}: {reason}", **detail)
 
     # Frames
 
@@ -173,25 +173,25 @@ class ZooKeeperConnection:
             EOFError, OSError: the connection has ended.
         """
         (size,) = SIZE.unpack(await self._reader.readexactly(SIZE.size))
-        if not 0 <= size <= LARGEST_FRAME:
+        if not 0 <= size <= MAX_FRAME_BYTES:
             raise EOFError(f"a frame of {size} bytes")
         return await self._reader.readexactly(size)
 
     def start(self) -> None:
         """Take answers and events from now on."""
-        self._reading = asyncio.create_task(self._keep_reading(), name=f"ZooKeeper at {self.host}")
+        self._reading = asyncio.create_task(self._read_loop(), name=f"ZooKeeper at {self.host}")
 
-    async def _keep_reading(self) -> None:
+    async def _read_loop(self) -> None:
         why = "it ended"
         try:
             while True:
-                self._take(await self.read())
-        except (OSError, EOFError, *DAMAGED) as error:
+                self._on_frame(await self.read())
+        except (OSError, EOFError, *DECODE_ERRORS) as error:
             why = f"it ended: {error}"
         finally:
             self.end(why)
 
-    def _take(self, frame: bytes) -> None:
+    def _on_frame(self, frame: bytes) -> None:
         xid, zxid, code = HEADER.unpack_from(frame)
         payload = frame[HEADER.size :]
         if zxid > 0:
@@ -212,9 +212,9 @@ class ZooKeeperConnection:
 
     def end(self, why: str) -> None:
         """End the connection: fail every request in flight."""
-        if self.why_ended is not None:
+        if self.close_reason is not None:
             return
-        self.why_ended = why
+        self.close_reason = why
         self._writer.close()
         error = ConnectionLost(f"the connection to ZooKeeper at {self.host}: {why}")
         special = [future for waiting in self._special.values() for future in waiting]
@@ -232,7 +232,7 @@ class ZooKeeperConnection:
             self._reading.cancel()
             await asyncio.gather(self._reading, return_exceptions=True)
         try:
-            async with asyncio.timeout(MAX_CLOSE):
+            async with asyncio.timeout(CLOSE_TIMEOUT):
                 await self._writer.wait_closed()
         except (OSError, TimeoutError):
             self._writer.transport.abort()  # bytes that the server does not take are dropped

@@ -250,7 +250,7 @@ class Driver:
         self._spec = self._spec.model_copy(update={"attempt": attempt})
         await coordinator.records.put_config(name, self._spec.model_dump(mode="json"))
         # Delete it last: otherwise the leader could reject the old configuration a second time.
-        await coordinator.records.drop_outcome(name)
+        await coordinator.records.delete_outcome(name)
 
     async def _follow(
         self, result: Result, saver: RunSaver, group: asyncio.TaskGroup
@@ -458,6 +458,6 @@ class Driver:
         if self._unreachable and self._peer.coordinator.state != "connected":
             return  # the cluster is gone, or its leader will notice that this driver is
         try:
-            await self._peer.coordinator.records.drop_config(self._spec.name)
+            await self._peer.coordinator.records.delete_config(self._spec.name)
         except (ParamserverError, TimeoutError) as error:
             log.warning("could not withdraw run %s: %s", self._spec.name, error)

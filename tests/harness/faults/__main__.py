@@ -16,7 +16,7 @@ from paramserver.cli.console import run_app
 from paramserver.errors import NotReady, UserError
 from tests.harness.faults.clients import AiozkClient, SessionClient
 from tests.harness.faults.scenarios import SCENARIOS, play
-from tests.harness.zookeeper.jars import NoZooKeeper
+from tests.harness.zookeeper.jars import ZooKeeperNotInstalled
 from tests.harness.zookeeper.server import LocalEnsemble, NotServing
 
 TICK = 200
@@ -54,7 +54,7 @@ def faults(
                         found = asyncio.run(play(scenario, ensemble.address, make, place))
                         wrong += make is SessionClient and found is not None
                         print(f"  {kind:13} {found or 'did well'}", flush=True)
-    except (NoZooKeeper, NotServing) as error:
+    except (ZooKeeperNotInstalled, NotServing) as error:
         raise NotReady(str(error)) from error
     if wrong:
         sys.exit(1)

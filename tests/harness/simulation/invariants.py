@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from paramserver.coordination.store.messages import Transact, Transacted
+from paramserver.coordination.store.messages import Transact, TransactReply
 from paramserver.spec.run import RunSpec
 from paramserver.wire.messages.scheduler import PullPermit, RequestPull
 from paramserver.wire.messages.shard import Pull, PullReply
@@ -41,7 +41,7 @@ class Watch:
                 self._faults.append(
                     f"{asked.worker} may pull for {asked.step} while another is at {answer.min_step}"
                 )
-        elif isinstance(answer, Transacted) and isinstance(asked, Transact):
+        elif isinstance(answer, TransactReply) and isinstance(asked, Transact):
             self._look_at_fence(asker, asked)
         if (now := self._cluster.fabric.loop.time()) >= self._next_repair_check:
             self._next_repair_check = now + REPAIR_CHECK_INTERVAL

@@ -15,7 +15,7 @@ import typer
 
 from paramserver.cli.console import run_app
 from paramserver.errors import NotReady
-from tests.harness.zookeeper.jars import NoZooKeeper
+from tests.harness.zookeeper.jars import ZooKeeperNotInstalled
 from tests.harness.zookeeper.server import LocalEnsemble, NotServing
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
@@ -36,7 +36,7 @@ def zookeeper(
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _end)
     try:
-        with contextlib.suppress(_Ended), contextlib.ExitStack() as stack:
+        with contextlib.suppress(_Terminated), contextlib.ExitStack() as stack:
             folder = data or Path(stack.enter_context(TemporaryDirectory(prefix="zookeeper-")))
             ensemble = stack.enter_context(LocalEnsemble(folder, servers, port=port, tick=tick))
             print(ensemble.address, flush=True)
@@ -44,16 +44,16 @@ def zookeeper(
             while all(server.runs() for server in ensemble.servers):
                 time.sleep(1.0)
             raise NotServing(f"a server has ended: see the log in {folder}")
-    except (NoZooKeeper, NotServing) as error:
+    except (ZooKeeperNotInstalled, NotServing) as error:
         raise NotReady(str(error)) from error
 
 
-class _Ended(BaseException):
+class _Terminated(BaseException):
     """A signal asked this process to end."""
 
 
 def _end(_number: int, _frame: FrameType | None) -> None:
-    raise _Ended
+    raise _Terminated
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ NAMES = ("zookeeper.jar", "slf4j-simple.jar")
 """The manifests of these name the others, which are in the same folder."""
 
 
-class NoZooKeeper(Exception):
+class ZooKeeperNotInstalled(Exception):
     """ZooKeeper or Java is missing; the text says how to get it."""
 
 
@@ -21,7 +21,7 @@ def class_path() -> str:
     """Return Java's class path for a server.
 
     Raises:
-        NoZooKeeper: Java or ZooKeeper is missing.
+        ZooKeeperNotInstalled: Java or ZooKeeper is missing.
     """
     for folder in (SYSTEM, UNPACKED):
         jars = [folder / name for name in NAMES]
@@ -29,6 +29,6 @@ def class_path() -> str:
             if shutil.which("java") is None or shutil.which("setpriv") is None:
                 break
             return ":".join(map(str, jars))
-    raise NoZooKeeper(
+    raise ZooKeeperNotInstalled(
         "no Java, no setpriv or no ZooKeeper: apt-get install -y --no-install-recommends zookeeper"
     )

@@ -28,9 +28,9 @@ class NotServing(Exception):
 
 def free_ports(count: int) -> list[int]:
     """Return ports that are free now, below the range from which systems take ephemeral ports."""
-    chance, found = random.Random(), set[int]()
+    rng, found = random.Random(), set[int]()
     while len(found) < count:
-        port = chance.randrange(20000, 32000)
+        port = rng.randrange(20000, 32000)
         with socket.socket() as one, contextlib.suppress(OSError):
             one.bind((HOST, port))
             found.add(port)
@@ -125,19 +125,21 @@ class ZooKeeperServer:
 
     def serves(self) -> bool:
         """Return True if it answers clients now."""
-        return b"Mode:" in self._ask(b"srvr")
+        return b"Mode:" in self._four_letter_word(b"srvr")
 
     def has(self, session: int) -> bool:
         """Return True if a session's client is connected to this server."""
-        return f"sid=0x{session & 0xFFFFFFFFFFFFFFFF:x},".encode() in self._ask(b"cons")
+        return f"sid=0x{session & 0xFFFFFFFFFFFFFFFF:x},".encode() in self._four_letter_word(
+            b"cons"
+        )
 
-    def _ask(self, word: bytes) -> bytes:
+    def _four_letter_word(self, word: bytes) -> bytes:
         """Return the answer to one of ZooKeeper's four-letter words, empty if there is none."""
         try:
-            with socket.create_connection((HOST, self._port), 1.0) as asking:
-                asking.sendall(word)
-                asking.settimeout(1.0)
-                return b"".join(iter(lambda: asking.recv(4096), b""))
+            with socket.create_connection((HOST, self._port), 1.0) as connection:
+                connection.sendall(word)
+                connection.settimeout(1.0)
+                return b"".join(iter(lambda: connection.recv(4096), b""))
         except OSError:
             return b""
 

@@ -9,7 +9,7 @@ from paramserver.cluster.map_view import MapView
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
-from tests.harness.coordination_clusters import Cluster, play_embedded
+from tests.harness.coordination_clusters import Cluster, run_embedded
 
 SHARDS = [Member(name="a", incarnation=1, address="a:1")]
 DECAYING = Optimizer(learning_rate={"kind": "exponential", "start": 0.1, "factor": 0.9})
@@ -50,7 +50,7 @@ def test_last_valid_map_remains_in_effect_and_problems_are_reported() -> None:
         assert "was it wiped?" in peer.coordinator.faults["/test/1/map"]
         assert view.map == second
 
-    play_embedded(scenario)
+    run_embedded(scenario)
 
 
 def test_unknown_keys_of_a_newer_release_are_preserved() -> None:
@@ -73,4 +73,4 @@ def test_unknown_keys_of_a_newer_release_are_preserved() -> None:
         written = stored.dump(cluster_map.without_run("r/model"))
         assert (written["zones"], written["tables"], written["run"]) == (["north"], {}, None)
 
-    play_embedded(scenario)
+    run_embedded(scenario)

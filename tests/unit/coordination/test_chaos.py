@@ -10,20 +10,20 @@ from paramserver.base.waiting import Notifier
 from paramserver.coordination.documents import ABSENT
 from paramserver.coordination.election import Term
 from paramserver.errors import BadVersion, Fenced, StoreError
-from tests.harness.coordination_clusters import Cluster, Peer, T, play_embedded
+from tests.harness.coordination_clusters import Cluster, Peer, T, run_embedded
 from tests.harness.virtual_time import elapse, virtual_loop
 
 SECONDS = 40.0
 NAMES = "abcd"
 
-BROKEN = ("cut", "refuse", "freeze", "lose", "heal")
+NETWORK_FAULTS = ("cut", "refuse", "freeze", "lose", "heal")
 """What networks do: a lease outlives none of it, so two terms are never valid at once."""
 
-FORCED = (*BROKEN, "expire", "depose")
+FORCED_FAULTS = (*NETWORK_FAULTS, "expire", "depose")
 """What ends a term early, so that a frozen leader may believe in it still: the fence must hold."""
 
 
-async def misfortune(
+async def inject_fault(
     cluster: Cluster, peers: list[Peer], chance: random.Random, faults: tuple[str, ...]
 ) -> None:
     end = cluster.clock() + SECONDS
@@ -75,7 +75,7 @@ async def count(peer: Peer, wins: list[tuple[Term, int]]) -> None:
         await elapse(0.05)
 
 
-@pytest.mark.parametrize("faults", [BROKEN, FORCED], ids=["broken", "forced"])
+@pytest.mark.parametrize("faults", [NETWORK_FAULTS, FORCED_FAULTS], ids=["broken", "forced"])
 @pytest.mark.parametrize(
     "number", [0, *(pytest.param(number, marks=pytest.mark.long) for number in (1, 2))]
 )
@@ -90,12 +90,12 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
         news = Notifier()
 
         async def follow(peer: Peer) -> None:
-            async for found in peer.coordinator.records.follow_map():
+            async for found in peer.coordinator.records.watch_map():
                 shown[peer.info.name] = found.value if found is not None else None
                 news.notify()
 
         following = [asyncio.create_task(follow(peer)) for peer in peers]
-        trouble = asyncio.create_task(misfortune(cluster, peers, chance, faults))
+        trouble = asyncio.create_task(inject_fault(cluster, peers, chance, faults))
         terms = [Term(0, 0)]
         wrong: list[tuple[float, list[Term]]] = []
 
@@ -109,7 +109,7 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
 
         with virtual_loop().at_every_turn(look):
             await trouble
-        if faults is BROKEN:
+        if faults is NETWORK_FAULTS:
             assert wrong == []
             assert len(terms) > 1, "nobody led"
         for peer in peers:
@@ -121,7 +121,7 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
         for task in counting:
             task.cancel()
         await asyncio.gather(*counting, return_exceptions=True)
-        leader = await the_leader(peers)
+        leader = await current_leader(peers)
         for peer in peers:
             assert await peer.follows(leader.info.name)
         numbers = [n for _, n in wins]
@@ -136,15 +136,15 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
             lambda: all(shown.get(name) == {"last": True} for name in NAMES), 10.0
         )
         async with asyncio.timeout(STORE_POLL_INTERVAL - 1.0):
-            await all_stand(leader)
+            await all_are_candidates(leader)
         for task in following:
             task.cancel()
         await asyncio.gather(*following, return_exceptions=True)
 
-    play_embedded(scenario)
+    run_embedded(scenario)
 
 
-async def all_stand(peer: Peer) -> None:
+async def all_are_candidates(peer: Peer) -> None:
     folder = "/test/1/election"
     while True:
         changed = peer.store.watch(folder, "children")
@@ -153,7 +153,7 @@ async def all_stand(peer: Peer) -> None:
         await changed
 
 
-async def the_leader(peers: list[Peer]) -> Peer:
+async def current_leader(peers: list[Peer]) -> Peer:
     async with asyncio.timeout(10.0):
         while True:
             for peer in peers:

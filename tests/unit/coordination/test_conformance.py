@@ -17,13 +17,13 @@ from paramserver.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from tests.harness.coordination_clusters import PLAYS, Cluster, Peer, T, play_embedded
-from tests.harness.every_store import SLACK, on_every_store, within
+from tests.harness.coordination_clusters import RUNNERS, Cluster, Peer, T, run_embedded
+from tests.harness.every_backend import SLACK, on_every_backend, within
 
 # Members
 
 
-@on_every_store
+@on_every_backend
 async def test_members_that_joined_are_seen(cluster: Cluster) -> None:
     peers = [await cluster.peer(name) for name in "abc"]
     for peer in peers:
@@ -31,7 +31,7 @@ async def test_members_that_joined_are_seen(cluster: Cluster) -> None:
         assert peer.members.current["b"] == peers[1].info
 
 
-@on_every_store
+@on_every_backend
 async def test_a_clean_leave_is_seen_at_once(cluster: Cluster) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b")
     assert await a.sees("a", "b")
@@ -42,7 +42,7 @@ async def test_a_clean_leave_is_seen_at_once(cluster: Cluster) -> None:
     await within(b.task)
 
 
-@on_every_store
+@on_every_backend
 async def test_a_crash_is_seen_when_the_session_runs_out(cluster: Cluster) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b")
     assert await a.sees("a", "b")
@@ -52,7 +52,7 @@ async def test_a_crash_is_seen_when_the_session_runs_out(cluster: Cluster) -> No
     assert 2 * T / 3 - 0.01 <= cluster.clock() - began <= T + TICK + SLACK
 
 
-@on_every_store
+@on_every_backend
 async def test_a_peer_registers_again_in_a_new_session(cluster: Cluster) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b")
     assert await a.sees("a", "b")
@@ -62,7 +62,7 @@ async def test_a_peer_registers_again_in_a_new_session(cluster: Cluster) -> None
     assert a.members.current["b"] == b.info
 
 
-@on_every_store
+@on_every_backend
 async def test_a_look_at_the_members_outlasts_an_interruption(cluster: Cluster) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b", register=False)
     assert await b.sees("a")
@@ -73,7 +73,7 @@ async def test_a_look_at_the_members_outlasts_an_interruption(cluster: Cluster) 
     assert await within(looking) == [a.info]
 
 
-@on_every_store
+@on_every_backend
 async def test_a_restarted_peer_replaces_its_earlier_incarnation(cluster: Cluster) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b", incarnation=1)
     assert await a.sees("a", "b")
@@ -83,7 +83,7 @@ async def test_a_restarted_peer_replaces_its_earlier_incarnation(cluster: Cluste
     assert sorted(a.members.current) == ["a", "b"]
 
 
-@on_every_store
+@on_every_backend
 async def test_a_living_foreign_owner_of_the_name_is_named(cluster: Cluster) -> None:
     await cluster.peer("a", incarnation=1)
     other = await cluster.peer("a", incarnation=2, register=False)
@@ -93,7 +93,7 @@ async def test_a_living_foreign_owner_of_the_name_is_named(cluster: Cluster) -> 
     assert other.members.current["a"].incarnation == 1
 
 
-@on_every_store
+@on_every_backend
 async def test_a_registration_survives_a_lost_answer(cluster: Cluster) -> None:
     a = await cluster.peer("a", register=False)
     assert await a.sees()
@@ -109,7 +109,7 @@ def test_a_name_that_would_leave_its_folder_is_refused() -> None:
         with pytest.raises(ConfigurationError):
             await peer.register()
 
-    PLAYS["embedded"](scenario)
+    RUNNERS["embedded"](scenario)
 
 
 # Election
@@ -136,7 +136,7 @@ def valid_leaders(peers: list[Peer]) -> list[Peer]:
     return [p for p in peers if p.election.leads]
 
 
-@on_every_store
+@on_every_backend
 async def test_one_term_is_valid_at_a_time_and_terms_grow(cluster: Cluster) -> None:
     peers = [await cluster.peer(name) for name in "abc"]
     most = 0
@@ -166,7 +166,7 @@ async def test_one_term_is_valid_at_a_time_and_terms_grow(cluster: Cluster) -> N
     assert most == 1
 
 
-@on_every_store
+@on_every_backend
 async def test_a_lone_candidate_wins_though_the_answer_to_its_create_was_lost(
     cluster: Cluster,
 ) -> None:
@@ -179,7 +179,7 @@ async def test_a_lone_candidate_wins_though_the_answer_to_its_create_was_lost(
     assert len(await a.store.children("/test/1/election")) == 1
 
 
-@on_every_store
+@on_every_backend
 async def test_a_term_ends_with_suspension_and_is_taken_up_again(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
@@ -196,7 +196,7 @@ async def test_a_term_ends_with_suspension_and_is_taken_up_again(cluster: Cluste
     assert term.valid
 
 
-@on_every_store
+@on_every_backend
 async def test_the_lease_ends_a_term_before_the_host_forgets_a_silent_session(
     cluster: Cluster,
 ) -> None:
@@ -213,7 +213,7 @@ async def test_the_lease_ends_a_term_before_the_host_forgets_a_silent_session(
     assert b.election.term > term
 
 
-@on_every_store
+@on_every_backend
 async def test_a_deposed_leader_is_fenced(cluster: Cluster) -> None:
     a, b = await leader_and_other(cluster)
     assert await b.follows(a.info.name)
@@ -244,7 +244,7 @@ async def test_a_deposed_leader_is_fenced(cluster: Cluster) -> None:
     assert not await a.leads(0.0)
 
 
-@on_every_store
+@on_every_backend
 async def test_a_leader_that_steps_down_stands_again_behind_the_others(cluster: Cluster) -> None:
     a, b = await leader_and_other(cluster)
     async with asyncio.timeout(5.0):
@@ -256,7 +256,7 @@ async def test_a_leader_that_steps_down_stands_again_behind_the_others(cluster: 
     assert await a.election.step_down() is False
 
 
-@on_every_store
+@on_every_backend
 async def test_a_term_that_was_given_up_does_not_come_back_with_a_look_under_way(
     cluster: Cluster,
 ) -> None:
@@ -278,7 +278,7 @@ async def test_a_term_that_was_given_up_does_not_come_back_with_a_look_under_way
             assert a.election.term != given_up
 
 
-@on_every_store
+@on_every_backend
 async def test_the_only_candidate_does_not_step_down(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
@@ -286,7 +286,7 @@ async def test_the_only_candidate_does_not_step_down(cluster: Cluster) -> None:
     assert a.election.term is not None
 
 
-@on_every_store
+@on_every_backend
 async def test_a_stale_leader_is_fenced_by_its_node_and_not_by_hearsay(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
@@ -305,7 +305,7 @@ async def test_a_stale_leader_is_fenced_by_its_node_and_not_by_hearsay(cluster: 
     assert await a.leads()
 
 
-@on_every_store
+@on_every_backend
 async def test_a_leader_whose_folder_was_deleted_leads_again(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
@@ -334,10 +334,10 @@ def test_a_peer_registers_again_whenever_the_folder_of_members_goes() -> None:
             assert await other.children("/test/1/members") == ["a"]
         assert await a.sees("a")
 
-    play_embedded(scenario)
+    run_embedded(scenario)
 
 
-@on_every_store
+@on_every_backend
 async def test_a_peer_that_is_no_candidate_cannot_lead_or_depose(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
@@ -351,7 +351,7 @@ async def test_a_peer_that_is_no_candidate_cannot_lead_or_depose(cluster: Cluste
         await watcher.coordinator.records.put_outcome("run", {})
 
 
-@on_every_store
+@on_every_backend
 async def test_a_peer_seen_dead_leaves_nothing_and_a_living_peer_comes_back(
     cluster: Cluster,
 ) -> None:
@@ -386,14 +386,17 @@ async def test_a_peer_seen_dead_leaves_nothing_and_a_living_peer_comes_back(
 # Documents
 
 
-@on_every_store
+@on_every_backend
 async def test_of_racing_swaps_exactly_one_wins(cluster: Cluster) -> None:
     stores = [await cluster.peer(f"p{i}", register=False) for i in range(5)]
     path = "/test/1/map"
     version = ABSENT
     for _ in range(3):
         results = await asyncio.gather(
-            *(peer.coordinator.documents.swap(path, i, version) for i, peer in enumerate(stores)),
+            *(
+                peer.coordinator.documents.compare_and_set(path, i, version)
+                for i, peer in enumerate(stores)
+            ),
             return_exceptions=True,
         )
         won = [i for i, result in enumerate(results) if isinstance(result, int)]
@@ -405,38 +408,38 @@ async def test_of_racing_swaps_exactly_one_wins(cluster: Cluster) -> None:
         version = found.version
 
 
-@on_every_store
+@on_every_backend
 async def test_the_outcome_of_a_write_is_found_though_its_answer_was_lost(cluster: Cluster) -> None:
     a, b = [await cluster.peer(name, register=False) for name in "ab"]
     await a.coordinator.records.configs()
     documents = a.coordinator.documents
     assert await a.sees()
     a.faults.loses.append("/test/1/map")
-    assert await documents.swap("/test/1/map", "one", ABSENT) == 0
+    assert await documents.compare_and_set("/test/1/map", "one", ABSENT) == 0
     a.faults.loses.append("/test/1/map")
-    assert await documents.swap("/test/1/map", "two", 0) == 1
+    assert await documents.compare_and_set("/test/1/map", "two", 0) == 1
     a.faults.loses.append("/test/1/config/")
     assert await a.coordinator.records.put_config("run", {"x": 1}) == 0
     assert not a.faults.loses
     a.faults.loses.append("/test/1/config/")
-    await a.coordinator.records.drop_config("run")
+    await a.coordinator.records.delete_config("run")
     assert await b.coordinator.records.configs() == {}
     found = await b.coordinator.documents.get("/test/1/map")
     assert found is not None
     assert (found.value, found.version) == ("two", 1)
 
 
-@on_every_store
+@on_every_backend
 async def test_a_write_whose_answer_was_lost_and_that_others_overwrote(cluster: Cluster) -> None:
     a, b = [await cluster.peer(name, register=False) for name in "ab"]
     path = "/test/1/map"
     await b.coordinator.documents.put(path, 0)
     assert await a.sees()
     a.faults.loses.append(path)  # and no write of its views, which make their folders
-    lost = asyncio.create_task(a.coordinator.documents.swap(path, 1, 0))
+    lost = asyncio.create_task(a.coordinator.documents.compare_and_set(path, 1, 0))
 
     async def overwrite() -> None:
-        following = b.coordinator.documents.follow(path)
+        following = b.coordinator.documents.watch(path)
         while (found := await anext(following)) is None or found.value != 1:
             pass
         await b.coordinator.documents.put(path, 2)
@@ -449,7 +452,7 @@ async def test_a_write_whose_answer_was_lost_and_that_others_overwrote(cluster: 
         await lost
 
 
-@on_every_store
+@on_every_backend
 async def test_runs_are_asked_for_and_end(cluster: Cluster) -> None:
     a, b = await leader_and_other(cluster)
     noticed = asyncio.Event()
@@ -465,12 +468,12 @@ async def test_runs_are_asked_for_and_end(cluster: Cluster) -> None:
     await a.coordinator.records.put_outcome("r1", {"status": "stopped"})
     assert await b.coordinator.records.outcomes() == {"r1": {"status": "stopped"}}
     assert await b.coordinator.records.get_outcome("r1") == {"status": "stopped"}
-    await b.coordinator.records.drop_config("r1")
-    await b.coordinator.records.drop_config("r1")
+    await b.coordinator.records.delete_config("r1")
+    await b.coordinator.records.delete_config("r1")
     assert await a.coordinator.records.get_config("r1") is None
 
 
-@on_every_store
+@on_every_backend
 async def test_following_converges_over_bursts_deletions_and_interruptions(
     cluster: Cluster,
 ) -> None:
@@ -479,7 +482,7 @@ async def test_following_converges_over_bursts_deletions_and_interruptions(
     seen: list[object] = []
 
     async def follow() -> None:
-        async for found in a.coordinator.records.follow_map():
+        async for found in a.coordinator.records.watch_map():
             seen.append(found.value if found is not None else None)
             arrived.set()
 
@@ -495,7 +498,7 @@ async def test_following_converges_over_bursts_deletions_and_interruptions(
     for i in range(30):
         await documents.put(path, i)
     await within(shows(29))
-    await documents.drop(path)
+    await documents.delete(path)
     await within(shows(None))
     a.faults.cut(refuse=True)
     await documents.put(path, "while away")
@@ -504,7 +507,7 @@ async def test_following_converges_over_bursts_deletions_and_interruptions(
     cluster.expire(a.store)
     await documents.put(path, "in another session")
     await within(shows("in another session"))
-    await documents.drop(path)
+    await documents.delete(path)
     await documents.put(path, "again")
     await within(shows("again"))
     await a.coordinator.close()
@@ -514,7 +517,7 @@ async def test_following_converges_over_bursts_deletions_and_interruptions(
 # Leaving
 
 
-@on_every_store
+@on_every_backend
 async def test_closing_during_an_outage_is_quick(cluster: Cluster) -> None:
     refused, frozen = await cluster.peer("a"), await cluster.peer("b")
     assert await refused.sees("a", "b")
@@ -532,7 +535,7 @@ async def test_closing_during_an_outage_is_quick(cluster: Cluster) -> None:
             await peer.store.get("/")
 
 
-@on_every_store
+@on_every_backend
 async def test_what_people_see(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()

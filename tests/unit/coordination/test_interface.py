@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from paramserver.coordination.store.interface import (
-    LARGEST_VALUE,
+    MAX_ZNODE_BYTES,
     Check,
     Create,
     Delete,
@@ -23,10 +23,10 @@ from paramserver.errors import (
     ValueTooLarge,
 )
 from tests.harness.coordination_clusters import Cluster, T
-from tests.harness.every_store import on_every_store, within
+from tests.harness.every_backend import on_every_backend, within
 
 
-@on_every_store
+@on_every_backend
 async def test_nodes_can_be_made_read_changed_and_deleted(cluster: Cluster) -> None:
     store = await cluster.store()
     path, made = await store.create("/a", b"one")
@@ -44,8 +44,8 @@ async def test_nodes_can_be_made_read_changed_and_deleted(cluster: Cluster) -> N
         (NoNode, store.get("/c")),
         (NoNode, store.children("/c")),
         (NoNode, store.create("/c/d", b"")),
-        (ValueTooLarge, store.create("/big", bytes(LARGEST_VALUE + 1))),
-        (ValueTooLarge, store.multi([Create(f"/{i}", bytes(LARGEST_VALUE)) for i in range(2)])),
+        (ValueTooLarge, store.create("/big", bytes(MAX_ZNODE_BYTES + 1))),
+        (ValueTooLarge, store.multi([Create(f"/{i}", bytes(MAX_ZNODE_BYTES)) for i in range(2)])),
     ]:
         with pytest.raises(error):
             await work
@@ -55,15 +55,15 @@ async def test_nodes_can_be_made_read_changed_and_deleted(cluster: Cluster) -> N
         await store.get("/a")
 
 
-@on_every_store
+@on_every_backend
 async def test_the_largest_value_fits(cluster: Cluster) -> None:
     store = await cluster.store()
-    value = bytes(range(256)) * (LARGEST_VALUE // 256)
+    value = bytes(range(256)) * (MAX_ZNODE_BYTES // 256)
     await store.create("/a", value)
     assert (await store.get("/a"))[0] == value
 
 
-@on_every_store
+@on_every_backend
 async def test_a_multi_does_all_or_nothing(cluster: Cluster) -> None:
     store = await cluster.store()
     await store.create("/a", b"")
@@ -78,7 +78,7 @@ async def test_a_multi_does_all_or_nothing(cluster: Cluster) -> None:
     assert await store.multi([Delete("/b", 0)]) == [None]
 
 
-@on_every_store
+@on_every_backend
 async def test_ephemerals_go_with_their_session_and_another_begins(cluster: Cluster) -> None:
     one, two = await cluster.store(), await cluster.store()
     _, stat = await one.create("/a", b"", ephemeral=True)
@@ -100,7 +100,7 @@ async def test_ephemerals_go_with_their_session_and_another_begins(cluster: Clus
     assert heard[-1] is SessionState.CONNECTED
 
 
-@on_every_store
+@on_every_backend
 async def test_a_watch_fires_after_each_kind_of_change(cluster: Cluster) -> None:
     one, two = await cluster.store(), await cluster.store()
     data, children = one.watch("/a", "data"), one.watch("/", "children")
@@ -119,7 +119,7 @@ async def test_a_watch_fires_after_each_kind_of_change(cluster: Cluster) -> None
     await within(deleted)
 
 
-@on_every_store
+@on_every_backend
 async def test_a_waiter_survives_a_harmless_reconnect(cluster: Cluster) -> None:
     one, two = await cluster.store(), await cluster.store()
     await two.create("/a", b"")
@@ -136,7 +136,7 @@ async def test_a_waiter_survives_a_harmless_reconnect(cluster: Cluster) -> None:
     assert (await one.get("/a"))[0] == b"missed"
 
 
-@on_every_store
+@on_every_backend
 async def test_a_lost_link_suspends_and_nothing_is_sent(cluster: Cluster) -> None:
     store = await cluster.store()
     suspended = asyncio.Event()
@@ -153,7 +153,7 @@ async def test_a_lost_link_suspends_and_nothing_is_sent(cluster: Cluster) -> Non
     assert await store.children("/") == []
 
 
-@on_every_store
+@on_every_backend
 async def test_a_lost_answer_is_said_to_be_unknown(cluster: Cluster) -> None:
     store = await cluster.store()
     cluster.faults[store].loses.append("/a")

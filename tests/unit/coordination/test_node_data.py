@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.coordination.node_data import MAX_NAMED, VERSION, NodeReader, encode
-from paramserver.coordination.store.interface import LARGEST_VALUE
+from paramserver.coordination.node_data import MAX_REPORTED_FAULTS, VERSION, NodeReader, encode
+from paramserver.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.errors import InvalidDocument
 
 
@@ -30,7 +30,7 @@ def test_what_was_written_is_read_with_its_version() -> None:
         (b'{"n": ' + b"9" * 5000 + b"}", "it is no JSON"),
         (b"[" * 100_000, "it is nested too deeply"),
         (b'{"a":' * 100 + b"1" + b"}" * 100, "it is nested deeper than 64 levels"),
-        (b"x" * (LARGEST_VALUE + 1), "it has 524289 bytes; the limit is 524288"),
+        (b"x" * (MAX_ZNODE_BYTES + 1), "it has 524289 bytes; the limit is 524288"),
     ],
 )
 def test_what_is_no_document_is_refused_with_the_reason(data: bytes, fault: str) -> None:
@@ -77,5 +77,5 @@ def test_a_fault_is_logged_once_as_one_line_for_as_long_as_it_lasts(
 def test_of_many_faults_some_are_named_and_the_others_counted() -> None:
     reader = NodeReader()
     reader.report("/members", {f"/members/{i}": "junk" for i in range(10_000)})
-    assert len(reader.faults) == MAX_NAMED + 1
-    assert reader.faults["/members"] == f"{10_000 - MAX_NAMED} more nodes cannot be read"
+    assert len(reader.faults) == MAX_REPORTED_FAULTS + 1
+    assert reader.faults["/members"] == f"{10_000 - MAX_REPORTED_FAULTS} more nodes cannot be read"

@@ -20,7 +20,7 @@ from paramserver.errors import AuthenticationFailed, Unavailable, Unreachable, U
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.handshake import Identity
-from tests.harness.coordination_clusters import Cluster, Faults, T, play_embedded
+from tests.harness.coordination_clusters import Cluster, Faults, T, run_embedded
 from tests.harness.virtual_time import VirtualLoop
 from tests.harness.wire import dispatching
 
@@ -238,4 +238,4 @@ def test_cancelled_waiters_do_not_pile_up() -> None:
         (watch,) = store._watches._watches.values()
         assert not watch.futures
 
-    play_embedded(scenario)
+    run_embedded(scenario)

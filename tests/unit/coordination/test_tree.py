@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.coordination.store.interface import LARGEST_VALUE, Check, Create, Delete, Op, Set
+from paramserver.coordination.store.interface import MAX_ZNODE_BYTES, Check, Create, Delete, Op, Set
 from paramserver.coordination.store.tree import MAX_OPS, TICK, Tree
 from paramserver.errors import (
     BadVersion,
@@ -57,8 +57,8 @@ def test_a_node_keeps_its_data_and_counts_its_versions(tree: Tree) -> None:
         (Create("/a", b""), NodeExists),
         (Create("/none/b", b""), NoNode),
         (Create("/e/b", b""), StoreError),
-        (Create("/big", bytes(LARGEST_VALUE + 1)), ValueTooLarge),
-        (Set("/a", bytes(LARGEST_VALUE + 1), -1), ValueTooLarge),
+        (Create("/big", bytes(MAX_ZNODE_BYTES + 1)), ValueTooLarge),
+        (Set("/a", bytes(MAX_ZNODE_BYTES + 1), -1), ValueTooLarge),
         (Set("/none", b"", -1), NoNode),
         (Set("/a", b"", 1), BadVersion),
         (Check("/a", 1), BadVersion),
@@ -233,7 +233,7 @@ OPS = st.one_of(
 )
 
 
-def image(tree: Tree) -> object:
+def snapshot(tree: Tree) -> object:
     nodes = {
         path: (node.data, node.stat(), node.numbered, frozenset(node.children))
         for path, node in tree._nodes.items()
@@ -248,11 +248,11 @@ def test_a_multi_does_all_or_nothing(history: list[tuple[int, list[Op]]]) -> Non
     for session in (A, B):
         tree.open(session, T, 0.0)
     for session, ops in history:
-        before = image(tree)
+        before = snapshot(tree)
         try:
             assert len(tree.multi(session, ops)) == len(ops)
         except StoreError:
-            assert image(tree) == before
+            assert snapshot(tree) == before
         nodes = tree._nodes
         for path, node in nodes.items():
             assert all(f"{path.rstrip('/')}/{name}" in nodes for name in node.children)

@@ -66,7 +66,7 @@ def auth_file(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def certified(tmp_path: Path) -> tuple[Path, Path]:
+def self_signed_certificate(tmp_path: Path) -> tuple[Path, Path]:
     """A certificate of 127.0.0.1's own, and its key."""
     certificate, key = tmp_path / "certificate", tmp_path / "key"
     command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"]
@@ -288,9 +288,9 @@ async def test_certificates_that_are_none(tmp_path: Path) -> None:
 
 
 async def test_a_sealed_key_is_refused_and_no_password_asked_for(
-    tmp_path: Path, certified: tuple[Path, Path]
+    tmp_path: Path, self_signed_certificate: tuple[Path, Path]
 ) -> None:
-    certificate, key = certified
+    certificate, key = self_signed_certificate
     sealed = tmp_path / "sealed"
     command = ["openssl", "pkey", "-aes256", "-passout", "pass:word", "-in", key, "-out", sealed]
     await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True)
@@ -300,9 +300,9 @@ async def test_a_sealed_key_is_refused_and_no_password_asked_for(
 
 
 async def test_the_way_to_zookeeper_can_be_encrypted(
-    zookeeper: str, path: str, certified: tuple[Path, Path]
+    zookeeper: str, path: str, self_signed_certificate: tuple[Path, Path]
 ) -> None:
-    certificate, key = certified
+    certificate, key = self_signed_certificate
     host, _, port = zookeeper.partition(":")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(certificate, key)
@@ -360,7 +360,7 @@ async def until(peer: Coordinator, what: Callable[[Coordinator], object]) -> Non
     """Have a peer look at the election until something is true of it."""
     async with asyncio.timeout(5.0):
         while not what(peer):
-            peer.election._watching.look_again()
+            peer.election._watches.invalidate()
             await peer.changes.until(lambda: bool(what(peer)), 0.1)
 
 
@@ -407,7 +407,7 @@ async def test_nodes_that_are_closed_to_the_peers_end_none_of_them(
         await closed(f"{base}/election")
         for peer in (a, b):
             await until(peer, lambda peer: "sees no leader" in str(peer.faults))
-            await until(peer, lambda peer: not peer.election._watching._stale)
+            await until(peer, lambda peer: not peer.election._watches._stale)
             assert (peer.election.term, peer.leader()) == (None, None)
         await closed(f"{base}/election", closed=False)
         await until(b, lambda b: b.election.leads)
@@ -416,7 +416,7 @@ async def test_nodes_that_are_closed_to_the_peers_end_none_of_them(
         b.members.changes.subscribe(lambda: "a" in b.members.current or gone.append(1))
         await closed(f"{base}/members/a", b"junk")
         await until(b, lambda b: "lab/3/members/a" in str(b.faults) or b.faults == {})
-        await until(b, lambda b: b.faults == {} and b.members.current["a"] == a.members.mine)
+        await until(b, lambda b: b.faults == {} and b.members.current["a"] == a.members.own_info)
         assert not gone
 
 

@@ -5,7 +5,7 @@ import json
 
 from paramserver.coordination.store.interface import SEQUENCE_DIGITS
 from tests.harness.coordination_clusters import Cluster, Peer, T
-from tests.harness.every_store import on_every_store, within
+from tests.harness.every_backend import on_every_backend, within
 
 MEMBERS, ELECTION = "/test/1/members", "/test/1/election"
 
@@ -14,7 +14,7 @@ def document(**keys: object) -> bytes:
     return json.dumps({"name": "x", "incarnation": 1, "address": "x:1", **keys}).encode()
 
 
-STRANGE = {
+INVALID_ZNODES = {
     "empty": b"",
     "binary": b"\xff\x00\xfe",
     "list": b"[1, 2]",
@@ -38,20 +38,20 @@ async def faults(peer: Peer, *paths: str) -> None:
             await asyncio.sleep(0.02)
 
 
-@on_every_store
+@on_every_backend
 async def test_strange_nodes_are_no_members_whether_they_were_there_before_or_not(
     cluster: Cluster,
 ) -> None:
     stranger = await cluster.store()
     for path in ("/test", "/test/1", MEMBERS):
         await stranger.create(path, b"")
-    names = list(STRANGE)
+    names = list(INVALID_ZNODES)
     for name in names[::2]:
-        await stranger.create(f"{MEMBERS}/{name}", STRANGE[name], ephemeral=True)
+        await stranger.create(f"{MEMBERS}/{name}", INVALID_ZNODES[name], ephemeral=True)
     a = await cluster.peer("a")
     b = await cluster.peer("b")
     for name in names[1::2]:
-        await stranger.create(f"{MEMBERS}/{name}", STRANGE[name], ephemeral=True)
+        await stranger.create(f"{MEMBERS}/{name}", INVALID_ZNODES[name], ephemeral=True)
     await stranger.create(f"{MEMBERS}/kept", document(name="kept"))
     for peer in (a, b):
         assert await peer.sees("a", "b")
@@ -64,7 +64,7 @@ async def test_strange_nodes_are_no_members_whether_they_were_there_before_or_no
     await faults(a)
 
 
-@on_every_store
+@on_every_backend
 async def test_a_member_whose_node_is_written_over_stays_and_writes_it_again(
     cluster: Cluster,
 ) -> None:
@@ -84,7 +84,7 @@ async def test_a_member_whose_node_is_written_over_stays_and_writes_it_again(
     assert all(names == ["a", "b"] for names in seen)
 
 
-@on_every_store
+@on_every_backend
 async def test_a_node_without_a_session_keeps_no_peer_from_its_name(cluster: Cluster) -> None:
     stranger = await cluster.store()
     for path in ("/test", "/test/1", MEMBERS):
@@ -96,7 +96,7 @@ async def test_a_node_without_a_session_keeps_no_peer_from_its_name(cluster: Clu
     assert cluster.clock() - began < T
 
 
-@on_every_store
+@on_every_backend
 async def test_strange_nodes_in_the_election_lead_nobody(cluster: Cluster) -> None:
     stranger = await cluster.store()
     for path in ("/test", "/test/1", ELECTION):

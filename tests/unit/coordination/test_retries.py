@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.base.timing import STORE_RETRY_SESSIONS
 from paramserver.coordination.store.interface import SessionState, StoreSession
-from paramserver.coordination.watching import patiently
+from paramserver.coordination.watching import with_retries
 from paramserver.errors import Unavailable
 from tests.harness.virtual_time import VirtualLoop, virtual_loop
 
@@ -29,10 +29,10 @@ async def ask(asleep: float) -> int:
             raise Unavailable("the machine slept")
         return attempts
 
-    return await patiently(session, "/a", work)
+    return await with_retries(session, "/a", work)
 
 
-async def never_reached() -> float:
+async def time_until_failure() -> float:
     """Return how long work is tried that never succeeds."""
     loop = virtual_loop()
     session, began = StoreSession(TIMEOUT, loop.time), loop.time()
@@ -41,7 +41,7 @@ async def never_reached() -> float:
         raise Unavailable("it is gone")
 
     with pytest.raises(Unavailable, match="no answer about /a: it is gone"):
-        await patiently(session, "/a", work)
+        await with_retries(session, "/a", work)
     return loop.time() - began
 
 
@@ -52,4 +52,6 @@ def test_a_machine_that_slept_tries_again() -> None:
 
 def test_a_store_that_is_gone_is_given_up() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        assert runner.run(never_reached()) == pytest.approx(STORE_RETRY_SESSIONS * TIMEOUT, abs=0.1)
+        assert runner.run(time_until_failure()) == pytest.approx(
+            STORE_RETRY_SESSIONS * TIMEOUT, abs=0.1
+        )

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 import pytest
 
-from tests.harness.coordination_clusters import PLAYS, Cluster, play_zookeeper
+from tests.harness.coordination_clusters import RUNNERS, Cluster, run_zookeeper
 
 X = TypeVar("X")
 
@@ -14,17 +14,17 @@ SLACK = 0.3
 """What a loaded machine may add, in seconds."""
 
 
-def on_every_store(
+def on_every_backend(
     scenario: Callable[[Cluster], Awaitable[None]],
 ) -> Callable[[str, pytest.FixtureRequest], None]:
-    @pytest.mark.parametrize("back_end", [*PLAYS, "zookeeper", "ensemble", "proxied"])
-    def test(back_end: str, request: pytest.FixtureRequest) -> None:
-        if back_end in PLAYS:
-            PLAYS[back_end](scenario)
+    @pytest.mark.parametrize("backend", [*RUNNERS, "zookeeper", "ensemble", "proxied"])
+    def test(backend: str, request: pytest.FixtureRequest) -> None:
+        if backend in RUNNERS:
+            RUNNERS[backend](scenario)
         else:
-            kind = "ensemble" if back_end == "ensemble" else "zookeeper"
+            kind = "ensemble" if backend == "ensemble" else "zookeeper"
             servers = request.getfixturevalue(kind)
-            play_zookeeper(scenario, servers, proxied=back_end == "proxied")
+            run_zookeeper(scenario, servers, proxied=backend == "proxied")
 
     test.__name__ = scenario.__name__
     return test
