@@ -1,4 +1,4 @@
-"""The learner: models, data and training on a parameter server."""
+"""Models, datasets and training on top of the parameter server."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Load the library's door only when it is used: importing a part stays quick."""
+    """Import public names on first use, so that importing a submodule stays fast."""
     if name not in _MODULES:
         raise AttributeError(f"module 'nodes' has no attribute {name!r}")
     return getattr(importlib.import_module(_MODULES[name]), name)

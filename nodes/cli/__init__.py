@@ -1,1 +1,1 @@
-"""The commands of ``paramserver`` and ``node``."""
+"""The subcommands of ``paramserver`` and ``node`` that need models, datasets or recipes."""

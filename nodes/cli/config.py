@@ -15,27 +15,27 @@ from paramserver.cli.options import ConfigFile, Sets, load_peer
 from paramserver.config.loading import LoadedConfig
 from paramserver.errors import UserError
 
-app = group_app("Look at the keys of a recipe, of a peer, or of a run in a cluster.")
+app = group_app("Validate or print the configuration of a recipe, a peer or a run.")
 
 RecipeArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="RECIPE|FILE",
-        help="A recipe; without one, the configuration of a peer on this machine.",
+        help="Recipe name or file. Default: this machine's peer configuration.",
     ),
 ]
 
 
 @app.command("check", cls=PlainCommand)
 def check(recipe: RecipeArgument = None, config: ConfigFile = None, set_: Sets = None) -> None:
-    """Check a configuration; one line for each fault."""
+    """Validate a configuration and print one line per error."""
     _load(recipe, config, set_)
     echo("valid")
 
 
 @app.command("show", cls=PlainCommand)
 def show(recipe: RecipeArgument = None, config: ConfigFile = None, set_: Sets = None) -> None:
-    """Print every key with its value, and where the value came from."""
+    """Print every configuration key with its value and source."""
     print_values(_load(recipe, config, set_))
 
 
@@ -43,9 +43,9 @@ app.command("get", cls=PlainCommand)(get)
 
 
 def _load(recipe: str | None, config: Path | None, sets: list[str] | None) -> LoadedConfig[Any]:
-    """Load a recipe, or a peer's configuration if there is none."""
+    """Load the recipe, or the peer configuration if ``recipe`` is None."""
     if recipe is None:
         return load_peer(config, sets, {})
     if config is not None:
-        raise UserError("give either a RECIPE, or --config with the configuration of a peer")
+        raise UserError("pass either a RECIPE or --config with a peer configuration, not both")
     return load_recipe(recipe, sets=sets or ())

@@ -1,4 +1,4 @@
-"""The command ``paramserver generate``: text by a model of characters."""
+"""The ``paramserver generate`` command: sample text from a character-level language model."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from nodes.cli.model import ModelArgument, load_run
+from nodes.cli.model import Device, ModelArgument, load_run
 from nodes.inference.generation import generate as write
 from nodes.reports.evaluation import open_forward
 from paramserver.base.wording import escape_controls
@@ -15,17 +15,15 @@ from paramserver.base.wording import escape_controls
 
 def generate(
     model: ModelArgument,
-    prompt: Annotated[str, typer.Option(help="The text to go on from.")] = "\n",
-    length: Annotated[int, typer.Option(min=1, help="How many characters to write.")] = 500,
+    prompt: Annotated[str, typer.Option(help="Text to continue.")] = "\n",
+    length: Annotated[int, typer.Option(min=1, help="Number of characters to generate.")] = 500,
     temperature: Annotated[
-        float, typer.Option(min=0, max=100, help="Below 1 more probable, 0 the most probable.")
+        float, typer.Option(min=0, max=100, help="Sampling temperature; 0 is greedy decoding.")
     ] = 0.8,
-    seed: Annotated[int, typer.Option(min=0, help="Another seed writes another text.")] = 0,
-    device: Annotated[
-        str, typer.Option(help="auto, cpu, gpu, an index, a name, or numpy.")
-    ] = "auto",
+    seed: Annotated[int, typer.Option(min=0, help="Random seed for sampling.")] = 0,
+    device: Device = "auto",
 ) -> None:
-    """Write text with a model that was trained on text."""
+    """Generate text with a trained character-level language model."""
     trained = load_run(model)
     with open_forward(device, trained) as (forward, _):
         text = write(trained, prompt, length, temperature=temperature, seed=seed, forward=forward)

@@ -1,7 +1,7 @@
-"""The commands of both programs, ``paramserver`` and ``node``.
+"""The subcommands of the ``paramserver`` and ``node`` executables.
 
-They have the same commands, so a person need not remember which program has what. Only ``start`` is
-two things: ``paramserver start`` is `serve`, and ``node start`` is `worker`.
+Both have the same subcommands. Only the ``start`` alias differs: ``paramserver start`` is `serve`,
+and ``node start`` is `worker`.
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ from __future__ import annotations
 from paramserver.cli.commands import LazyCommand, program
 from paramserver.cli.console import run_app
 
-ABOUT = "Train neural networks on this machine, or on several that share the work."
+ABOUT = "Train neural networks on one machine or on a cluster."
 EXAMPLES = """\
-{0} train digits       a first run: it takes some seconds
-{0} COMMAND --help     the options of a command"""
+{0} train digits       train a small example in a few seconds
+{0} COMMAND --help     show a command's options"""
 COMMANDS = {
     "Train and use models": {
         "train": LazyCommand(
             "nodes.cli.train:train",
-            "Train a recipe, or go on with a run.",
+            "Train a model, or resume a run.",
             """\
 {0} train digits --epochs 20
 {0} train mine.csv --label price
@@ -26,69 +26,65 @@ COMMANDS = {
         ),
         "evaluate": LazyCommand(
             "nodes.cli.model:evaluate",
-            "Measure a trained model.",
+            "Evaluate a trained model.",
             "{0} evaluate runs/NAME new.csv",
         ),
         "predict": LazyCommand(
             "nodes.cli.model:predict",
             "Predict with a trained model.",
-            "{0} predict runs/NAME new.csv -o answers.csv",
+            "{0} predict runs/NAME new.csv -o predictions.csv",
         ),
         "summary": LazyCommand(
-            "nodes.cli.summary:summary",
-            "Show the layers of a model.",
-            "{0} summary lenet",
+            "nodes.cli.summary:summary", "Show the layers of a model.", "{0} summary lenet"
         ),
         "generate": LazyCommand(
             "nodes.cli.generate:generate",
-            "Write text with a model of characters.",
+            "Generate text with a character-level model.",
             '{0} generate runs/NAME --prompt "To be"',
         ),
         "recipes": LazyCommand(
             "nodes.cli.recipes:recipes",
-            "List the recipes that are included, or print one.",
+            "List the bundled recipes, or print one.",
             "{0} recipes digits > mine.toml",
         ),
-        "runs": LazyCommand("nodes.cli.runs:runs", "List the runs in ./runs, and how to go on."),
+        "runs": LazyCommand("nodes.cli.runs:runs", "List runs and how to resume them."),
     },
-    "Share the work between machines": {
+    "Run a cluster": {
         "serve": LazyCommand(
             "paramserver.cli.serve:serve",
-            "Run a peer that holds weights.",
+            "Start a shard, which stores weights.",
             """\
 {0} serve --embedded --listen 127.0.0.1:7000
 {0} serve --join 127.0.0.1:7000""",
         ),
         "worker": LazyCommand(
             "nodes.cli.worker:worker",
-            "Run a peer that computes.",
+            "Start a worker, which computes gradients.",
             "{0} worker --join 127.0.0.1:7000",
         ),
         "status": LazyCommand(
             "nodes.cli.status:status",
-            "Show the peers, what each does, and the run under way.",
+            "Show the cluster's peers and the active run.",
             "{0} status --join 127.0.0.1:7000",
         ),
         "tables": LazyCommand(
             "paramserver.cli.tables:tables",
-            "List the tables of weights, or drop some.",
+            "List or drop parameter tables.",
             "{0} tables --join 127.0.0.1:7000",
         ),
     },
-    "Steer the run under way": {
-        "checkpoint": LazyCommand("paramserver.cli.operate:checkpoint", "Save it now."),
+    "Control the active run": {
+        "checkpoint": LazyCommand("paramserver.cli.operate:checkpoint", "Save a checkpoint now."),
         "set": LazyCommand(
             "paramserver.cli.operate:set_value",
-            "Change its minibatch.",
+            "Change the batch size.",
             "{0} set train.batch_size=64",
         ),
     },
-    "Look into things": {
-        "config": LazyCommand(
-            "nodes.cli.config:app", "Check or show the keys of a recipe or a peer."
-        ),
+    "Diagnostics": {
+        "config": LazyCommand("nodes.cli.config:app", "Validate or print a configuration."),
         "doctor": LazyCommand(
-            "paramserver.cli.doctor:doctor", "Test the devices and the network of this machine."
+            "paramserver.cli.doctor:doctor", "Check this machine's devices and network."
         ),
     },
 }
@@ -96,5 +92,5 @@ ALIASES = {"paramserver": {"start": "serve"}, "node": {"start": "worker"}}
 
 
 def main(name: str) -> None:
-    """Run the program of this name."""
+    """Run the command line as the executable ``name``: "paramserver" or "node"."""
     run_app(program(ABOUT, EXAMPLES.format(name), COMMANDS, ALIASES[name]), name)

@@ -1,4 +1,4 @@
-"""The commands on a trained model: ``node evaluate`` and ``node predict``."""
+"""The ``paramserver evaluate`` and ``paramserver predict`` commands."""
 
 from __future__ import annotations
 
@@ -30,21 +30,17 @@ from paramserver.errors import UserError
 ROWS_PER_CHUNK = 1000
 
 ModelArgument = Annotated[
-    Path,
-    typer.Argument(metavar="MODEL", help="A run's or checkpoint's folder, or a .safetensors file."),
+    Path, typer.Argument(metavar="MODEL", help="Run or checkpoint directory, or .safetensors file.")
 ]
 Label = Annotated[
-    str | None,
-    typer.Option(help="A CSV's label column, by name or index; unless given, the recipe's."),
+    str | None, typer.Option(help="Label column, by name or index. Default: as in the recipe.")
 ]
 Header = Annotated[
-    bool | None,
-    typer.Option(help="Read names from a CSV's first line; unless given, as in the recipe."),
+    bool | None, typer.Option(help="Whether the CSV has a header row. Default: as in the recipe.")
 ]
-Device = Annotated[str, typer.Option(help="auto, cpu, gpu, an index, a name, or numpy.")]
+Device = Annotated[str, typer.Option(help="auto, cpu, gpu, numpy, or a device index or name.")]
 HostOrDevice = Annotated[
-    str,
-    typer.Option(help="numpy (in float64), auto, cpu, gpu, an index or a name (in float32)."),
+    str, typer.Option(help="numpy (float64), or auto, cpu, gpu, a device index or name (float32).")
 ]
 
 
@@ -54,7 +50,7 @@ def evaluate(
         Path | None,
         typer.Argument(
             metavar="DATA",
-            help="A table, an .npz file or a folder of images by class; else the recipe's test data.",
+            help="Table, .npz file or image directory. Default: the recipe's test set.",
         ),
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print the metrics as JSON.")] = False,
@@ -63,11 +59,11 @@ def evaluate(
     device: Device = "auto",
     data_root: Annotated[
         Path | None,
-        typer.Option(envvar="PARAMSERVER_DATA", help="This machine's folder of data sets."),
+        typer.Option(envvar="PARAMSERVER_DATA", help="Dataset directory on this machine."),
     ] = None,
 ) -> None:
-    """Measure a trained model on labelled data."""
-    found = evaluate_model(
+    """Evaluate a trained model on labeled data."""
+    metrics = evaluate_model(
         _load("evaluate", model, data),
         data,
         label=label,
@@ -76,9 +72,9 @@ def evaluate(
         data_root=data_root,
     )
     if json_:
-        print(json.dumps(found, allow_nan=False), flush=True)
+        print(json.dumps(metrics, allow_nan=False), flush=True)
     else:
-        print(format_report(found), flush=True)
+        print(format_report(metrics), flush=True)
 
 
 def predict(
@@ -86,70 +82,63 @@ def predict(
     data: Annotated[
         Path,
         typer.Argument(
-            metavar="DATA", help="A table (.csv, .jsonl, .parquet), .npz, .npy, or images."
+            metavar="DATA", help="Table (.csv, .jsonl, .parquet), .npz, .npy or images."
         ),
     ],
     output: Annotated[
         Path | None,
-        typer.Option("--output", "-o", help="A .csv or .npy file, instead of CSV to stdout."),
+        typer.Option("--output", "-o", help="Output file (.csv or .npy). Default: CSV on stdout."),
     ] = None,
     label: Label = None,
     header: Header = None,
     device: HostOrDevice = "numpy",
 ) -> None:
-    """Predict with a trained model: classes and their probabilities, or numbers."""
+    """Predict classes with their probabilities, or regression targets."""
     if output is not None and output.suffix.lower() not in (".csv", ".npy"):
         raise UserError(f"--output {output}: must end in .csv or .npy")
     if output is not None and not output.absolute().parent.is_dir():
-        raise UserError(f"--output {output}: there is no folder {output.parent}")
+        raise UserError(f"--output {output}: directory {output.parent} does not exist")
     trained = _load("predict", model, data)
     x = read_features(data, *data_layout(trained, label, header))
     with open_forward(device, trained) as (forward, _):
         echo(f"predicting {pluralize(len(x), 'row')} of {data} with {trained!r}")
-        found = trained.postprocess(trained.compute_outputs(x, forward))
+        outputs = trained.postprocess(trained.compute_outputs(x, forward))
     files = list_images(data)
     if output is None:
         at_terminal = sys.stdout is not None and sys.stdout.isatty()
-        for text in _lines(trained, found, files):
+        for text in _lines(trained, outputs, files):
             print(escape_controls(text) if at_terminal else text, end="")
         print(end="", flush=True)
     elif output.suffix.lower() == ".csv":
-        write_atomic(output, "".join(_lines(trained, found, files)).encode())
+        write_atomic(output, "".join(_lines(trained, outputs, files)).encode())
     else:
         file = io.BytesIO()
-        np.save(file, found)
+        np.save(file, outputs)
         write_atomic(output, file.getvalue())
 
 
 def _load(command: str, model: Path, data: Path | None) -> TrainedModel:
-    """Load a model.
-
-    Raises:
-        UserError: it is the data, and the other argument the model; the text has the right command.
-        ModelError: as `load`.
-    """
+    """Call `load_run`, but suggest the correct command if MODEL and DATA are swapped."""
     if data is not None and model.exists() and _is_model(data) and not _is_model(model):
         right = shlex.join(["paramserver", command, str(data), str(model)])
         raise UserError(
-            f"{model} is no model, but {data} is: the model comes first, as in `{right}`"
+            f"{model} is not a model, but {data} is: the model comes first, as in `{right}`"
         )
     return load_run(model)
 
 
 def load_run(model: Path) -> TrainedModel:
-    """Load a model.
+    """Load a model from a run directory, a checkpoint directory or a model file.
 
     Raises:
-        UserError: it is the name or the file of a recipe; the text has the folder of its newest run.
-        ModelError: as `load`.
+        UserError: ``model`` names a recipe. The message suggests that recipe's latest run.
+        ModelError: The model cannot be loaded.
     """
     name = recipe_name(model)
     if (name in bundled_recipes() and not model.exists()) or model.suffix.lower() in SUFFIXES:
         run = latest_run(name)
-        newest = (
-            f"its newest is {run}" if run is not None else f"`paramserver train {model}` makes one"
-        )
-        raise UserError(f"{model} is a recipe, and the folder of a run is wanted: {newest}")
+        hint = f"its latest run is {run}" if run else f"run `paramserver train {model}` first"
+        raise UserError(f"{model} is a recipe, not a run directory: {hint}")
     return load(model)
 
 
@@ -157,26 +146,26 @@ def _is_model(path: Path) -> bool:
     return path.suffix == Path(MODEL_FILE).suffix or (path / MODEL_FILE).is_file()
 
 
-def _lines(trained: TrainedModel, found: Floats, files: Sequence[Path]) -> Iterator[str]:
-    """Yield predictions as CSV, in pieces, each after its file if ``files`` has one for each.
+def _lines(trained: TrainedModel, outputs: Floats, files: Sequence[Path]) -> Iterator[str]:
+    """Yield predictions as chunks of CSV, with a leading ``file`` column if ``files`` is not empty.
 
-    Nine digits tell every float32 apart.
+    Nine significant digits round-trip any float32.
     """
-    piece = io.StringIO()
-    writer = csv.writer(piece, lineterminator="\n")
+    buffer = io.StringIO()
+    writer = csv.writer(buffer, lineterminator="\n")
     names = trained.class_names
     if names:
         head = ["class", *(f"p_{name}" for name in names)]
-    elif found.shape[1] == 1:
+    elif outputs.shape[1] == 1:
         head = ["y"]
     else:
-        head = [f"y_{target}" for target in range(found.shape[1])]
+        head = [f"y_{target}" for target in range(outputs.shape[1])]
     writer.writerow(["file", *head] if files else head)
-    for start in range(0, len(found), ROWS_PER_CHUNK):
-        for place, row in enumerate(found[start : start + ROWS_PER_CHUNK], start):
+    for start in range(0, len(outputs), ROWS_PER_CHUNK):
+        for index, row in enumerate(outputs[start : start + ROWS_PER_CHUNK], start):
             numbers = [f"{value:.9g}" for value in row.tolist()]
-            file = [str(files[place])] if files else []
+            file = [str(files[index])] if files else []
             writer.writerow([*file, *([names[int(row.argmax())]] if names else []), *numbers])
-        yield piece.getvalue()
-        piece.seek(0)
-        piece.truncate()
+        yield buffer.getvalue()
+        buffer.seek(0)
+        buffer.truncate()

@@ -13,11 +13,10 @@ from paramserver.errors import UserError
 
 def recipes(
     name: Annotated[
-        str | None,
-        typer.Argument(metavar="NAME", help="Print this recipe's file, to begin one of your own."),
+        str | None, typer.Argument(metavar="NAME", help="Print this recipe, to use as a template.")
     ] = None,
 ) -> None:
-    """List the recipes that come with the package, or print one."""
+    """List the bundled recipes, or print one."""
     names = bundled_recipes()
     if name is None:
         about = (
@@ -27,5 +26,5 @@ def recipes(
     elif name in names:
         print(bundled_recipe_text(name), end="")
     else:
-        known = f"there are {', '.join(names)}"
-        raise UserError(f"no recipe {name!r}{did_you_mean(name, names)}: {known}")
+        known = ", ".join(names)
+        raise UserError(f"unknown recipe {name!r}{did_you_mean(name, names)}; available: {known}")

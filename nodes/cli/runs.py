@@ -1,4 +1,4 @@
-"""The command ``paramserver runs``: the runs in a folder, and how to go on with each."""
+"""The ``paramserver runs`` command: list the runs in a directory and how to resume them."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ from paramserver.training.events.event_log import EVENTS_FILE
 from paramserver.training.result import RESULT_FILE
 
 RUN_FILES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
-"""A folder with one of these is a run's."""
+"""A directory that contains any of these is a run directory."""
 TAIL_BYTES = 64 << 10
-"""Bytes at the end of a log of events that hold its last one."""
+"""Bytes read from the end of an event log to find the last event."""
 AUTH_KEY = tuple(AUTH_FILE.split("."))
 RUN_NAME = re.compile(r"(.+)-\d{8}-\d{6}-[0-9a-f]+")
-"""The name that a run gets from its recipe."""
+"""Matches a generated run name; group 1 is the recipe name."""
 
 
 class Outcome(BaseModel):
-    """What is shown of a run's result; other keys are passed over."""
+    """The fields of a run's result file that the listing shows."""
 
     model_config = ConfigDict(extra="ignore")
 
     recipe: str = ""
-    status: str = "broken off"
+    status: str = "interrupted"
     epochs: int = 0
     accuracy: float | None = None
     test_loss: float | None = None
     loss: float | None = None
 
     def metric(self) -> str:
-        """Return the best figure that there is of how good the model is."""
+        """Format the first available of accuracy, test loss and training loss."""
         for name, value in (
             ("accuracy", self.accuracy),
             ("test loss", self.test_loss),
@@ -59,7 +59,7 @@ class Outcome(BaseModel):
 
 
 class Row(NamedTuple):
-    """One run: when it was last heard of, what is shown, and the command that goes on with it."""
+    """One listed run: its last modification time, table cells and resume command."""
 
     when: float
     cells: tuple[str, ...]
@@ -68,31 +68,30 @@ class Row(NamedTuple):
 
 def runs(
     directory: Annotated[
-        Path,
-        typer.Argument(metavar="FOLDER", help="The folder of several runs, or of one."),
+        Path, typer.Argument(metavar="DIR", help="A run directory, or a directory of runs.")
     ] = RUNS,
 ) -> None:
-    """List runs, the latest last: when, recipe, end, accuracy or loss, and how to go on.
+    """List runs, oldest first, with their status, metrics and resume command.
 
-    Unless a folder is given, those in ./runs and those that --output put into this folder.
+    By default, lists the runs in ./runs and those that --output wrote to the current directory.
     """
     if directory != RUNS and not directory.is_dir():
-        raise UserError(f"{directory}: there is no such folder")
+        raise UserError(f"{directory}: no such directory")
     candidates = [directory, *directory.glob("*/")]
     matches = [path for path in candidates if any(map(_mtime, map(path.joinpath, RUN_FILES)))]
-    if directory == RUNS:  # those that --output put beside it
+    if directory == RUNS:  # also runs that --output wrote to the current directory
         matches += [path for path in Path().glob("*/") if _mtime(path / EVENTS_FILE)]
     rows = sorted(map(_row, matches))
     if not rows:
-        echo(f"there is no run in {directory}: `paramserver train digits` makes a first one")
+        echo(f"no runs in {directory}: start one with `paramserver train digits`")
     for row, line in zip(rows, format_columns([row.cells for row in rows]), strict=True):
         print(line)
         if row.command is not None:
-            print(f"    go on with: {row.command}")
+            print(f"    resume with: {row.command}")
 
 
 def latest_run(recipe: str) -> Path | None:
-    """Return the folder in ./runs with the newest model of a recipe, None if there is none."""
+    """Return the directory in ./runs with the recipe's newest model, or None."""
     matches = [
         (when, path)
         for path in RUNS.glob("*/")
@@ -117,27 +116,29 @@ def _row(path: Path) -> Row:
     )
     resumes = not running and outcome.status != "done" and any(path.glob(f"{CHECKPOINTS_DIR}/*"))
     command = f"paramserver train --resume {shlex.quote(str(path))}" if resumes else None
-    if command is not None and recipe.get(AUTH_KEY):  # no checkpoint may choose credentials
+    if command is not None and recipe.get(
+        AUTH_KEY
+    ):  # credentials are never taken from a checkpoint
         command += f" --set {AUTH_FILE}=FILE"
     return Row(when, cells, command)
 
 
 def _recipe(path: Path) -> dict[Key, object]:
-    """Return the values of the recipe that a run wrote into its folder; none if it cannot be read."""
+    """Return the flattened recipe saved in a run directory; empty if it is unreadable."""
     with contextlib.suppress(ConfigurationError):
         return dict(leaves(read_document(path / RECIPE_FILE)))
     return {}
 
 
 def _outcome(path: Path, running: bool) -> Outcome:
-    """Return how a run ended, by its result; of one without, how far it came by its last event."""
+    """Return a run's result, or its progress at the last logged event if it has no result."""
     if not running and os.path.lexists(path / RESULT_FILE):
         try:
             with open_file(path / RESULT_FILE) as file:
                 return Outcome.model_validate_json(file.read(MAX_DOCUMENT_BYTES))
         except (OSError, ValueError):
-            return Outcome(status=f"{RESULT_FILE} is damaged")
-    status = "under way" if running else "broken off"
+            return Outcome(status=f"{RESULT_FILE} is corrupt")
+    status = "running" if running else "interrupted"
     with contextlib.suppress(
         OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError
     ):
@@ -150,7 +151,7 @@ def _outcome(path: Path, running: bool) -> Outcome:
 
 
 def _mtime(path: Path) -> float:
-    """Return when a file was written last, 0 if it is not there."""
+    """Return a file's modification time, or 0 if it does not exist."""
     try:
         return path.stat().st_mtime
     except OSError:

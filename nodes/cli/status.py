@@ -1,4 +1,4 @@
-"""The command ``paramserver status``: the peers of a cluster, what each does, and the run under way."""
+"""The ``paramserver status`` command: show a cluster's peers and its active run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def status(
-    json_: Annotated[bool, typer.Option("--json", help="Print it as JSON.")] = False,
+    json_: Annotated[bool, typer.Option("--json", help="Print the status as JSON.")] = False,
     local: LocalRun = None,
     join: Join = None,
     zookeeper: ZooKeeper = None,
@@ -34,7 +34,7 @@ def status(
     config: ConfigFile = None,
     set_: Sets = None,
 ) -> None:
-    """Show the peers of a cluster and its run: the run on this machine, unless an option names one."""
+    """Show a cluster's peers and its active run. Default: the run on this machine."""
     from paramserver.client.operator import list_members
     from paramserver.status.document import encode_json
 
@@ -52,12 +52,12 @@ def status(
             "run": state,
         }
 
-    found = run_loop(fetch())
-    print(encode_json(found).decode() if json_ else "\n".join(_lines(found)))
+    document = run_loop(fetch())
+    print(encode_json(document).decode() if json_ else "\n".join(_lines(document)))
 
 
 def _peer(member: MemberInfo, tables: dict[str, TableDocument], join: str | None) -> dict[str, Any]:
-    """Return a peer with what it holds, and whether it hosts the coordinator at ``join``."""
+    """Describe a peer: its membership record, slice counts and whether it hosts the coordinator."""
     held = [
         one for table in tables.values() for one in table["peers"] if one["name"] == member.name
     ]
@@ -65,49 +65,52 @@ def _peer(member: MemberInfo, tables: dict[str, TableDocument], join: str | None
         **member.dump(),
         "coordinator": member.address == join,
         "slices": sum(one["slices"] for one in held),
-        "copies": sum(one["copies"] for one in held),
+        "backups": sum(one["backups"] for one in held),
     }
 
 
-def _lines(found: dict[str, Any]) -> list[str]:
-    """Return what was found in plain words."""
-    peers, state = found["peers"], found["run"]
+def _lines(document: dict[str, Any]) -> list[str]:
+    """Format the status document as lines of text."""
+    peers, state = document["peers"], document["run"]
     multi_host = not all(is_local(peer["address"]) for peer in peers)
     rows = [
         (f"  {peer['name']}", peer["address"], _duties(peer), _page(peer, multi_host))
         for peer in sorted(peers, key=lambda peer: str(peer["name"]))
     ]
-    lines = [f"cluster {found['cluster']}: {pluralize(len(peers), 'peer')}", *format_columns(rows)]
+    lines = [
+        f"cluster {document['cluster']}: {pluralize(len(peers), 'peer')}",
+        *format_columns(rows),
+    ]
     if state is None:
         driver = next((peer for peer in peers if peer["driver"]), None)
         if driver is not None:
-            return [*lines, f"a run has yet to begin: see {_page(driver, multi_host)}"]
-        return [*lines, "no run is under way"]
+            return [*lines, f"a run is waiting to start: see {_page(driver, multi_host)}"]
+        return [*lines, "no run in progress"]
     return [*lines, f"run {state['run']}: {_progress(state)}", *_worker_problems(state)]
 
 
 def _duties(peer: dict[str, Any]) -> str:
-    """Return what a peer does."""
+    """Describe a peer's roles."""
     work = []
     if "shard" in peer["roles"]:
-        held = [pluralize(peer["slices"], "slice")] if peer["slices"] else []
-        held += [f"copies of {pluralize(peer['copies'], 'slice')}"] if peer["copies"] else []
-        work.append(f"holds weights ({', '.join(held) or 'none yet'})")
+        held = [pluralize(peer["slices"], "primary slice")] if peer["slices"] else []
+        held += [pluralize(peer["backups"], "backup slice")] if peer["backups"] else []
+        work.append(f"shard ({', '.join(held) or 'no slices'})")
     if "worker" in peer["roles"]:
-        work.append(f"computes on {peer['device'] or 'its device'}")
+        work.append(f"worker ({peer['device'] or 'unknown device'})")
     if peer["coordinator"]:
-        work.append("hosts the coordinator")
-    return ", ".join(work) or "holds and computes nothing"
+        work.append("coordinator")
+    return ", ".join(work) or "no role"
 
 
 def _page(peer: dict[str, Any], multi_host: bool) -> str:
-    """Return where a peer's status page is; ``multi_host`` is True if the cluster has several machines."""
+    """Return a peer's status page URL, marking loopback URLs if the cluster spans several hosts."""
     page = f"http://{peer['status']}/"
-    return f"{page} on its machine" if multi_host and is_local(peer["status"]) else page
+    return f"{page} (on that host only)" if multi_host and is_local(peer["status"]) else page
 
 
 def _progress(state: RunDocument) -> str:
-    """Return how far a run is."""
+    """Describe a run's progress in one line."""
     if not is_training(state):
         return format_activity(state) or str(state["status"])
     parts = [format_epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
@@ -117,8 +120,9 @@ def _progress(state: RunDocument) -> str:
 
 
 def _worker_problems(state: RunDocument) -> list[str]:
-    """Return a line for each worker that is late or lost."""
-    late = [f"  straggler {name}: {reason}" for name, reason in sorted(state["stragglers"].items())]
-    return late + [
-        f"  evicted {name}: {reason}" for name, reason in sorted(state["evicted"].items())
+    """Return one line per straggler or evicted worker."""
+    return [
+        f"  {label} {name}: {reason}"
+        for label, workers in (("straggler", state["stragglers"]), ("evicted", state["evicted"]))
+        for name, reason in sorted(workers.items())
     ]

@@ -18,39 +18,36 @@ from nodes.recipe.loading import load_recipe
 from paramserver.base.wording import format_columns, suppress_echo
 from paramserver.cli.options import Sets
 
-HEADER = ("layer", "type", "takes", "output", "parameters")
+HEADER = ("layer", "type", "inputs", "output", "parameters")
 
 
 def summary(
     model: Annotated[
-        str,
-        typer.Argument(
-            metavar="RECIPE|FILE|RUN", help="A recipe, data such as a CSV, or a trained model."
-        ),
+        str, typer.Argument(metavar="RECIPE|FILE|RUN", help="Recipe, data file or trained model.")
     ],
     set_: Sets = None,
     json_: Annotated[bool, typer.Option("--json", help="Print the layers as JSON.")] = False,
 ) -> None:
-    """Show the layers of a model, what each takes, and how many parameters it has."""
-    found = _find(model, set_)
-    rows = summarize(found)
+    """Show a model's layers with their input and output shapes and parameter counts."""
+    network = _load_model(model, set_)
+    rows = summarize(network)
     if json_:
         print(json.dumps(rows), flush=True)
         return
     table = [HEADER]
     for row in rows:
-        takes = ", ".join(f"{name} {_shape(shape)}" for name, shape in row.inputs)
+        inputs = ", ".join(f"{name} {_shape(shape)}" for name, shape in row.inputs)
         count = f"{row.parameters:,}" if row.parameters else ""
         frozen = " (frozen)" if row.frozen else ""
-        table.append((row.name, row.type, takes, _shape(row.output), count + frozen))
-    extras = sum(one.size for one in found.extras if not one.state)
+        table.append((row.name, row.type, inputs, _shape(row.output), count + frozen))
+    extras = sum(one.size for one in network.extras if not one.state)
     if extras:
         table.append(("pretraining", "", "", "", f"{extras:,}"))
     print("\n".join(format_columns(table)))
-    print(f"{found.size - found.state:,} parameters learn", flush=True)
+    print(f"{network.size - network.state:,} trainable parameters", flush=True)
 
 
-def _find(model: str, sets: list[str] | None) -> Model:
+def _load_model(model: str, sets: list[str] | None) -> Model:
     path = Path(model)
     if path.suffix == Path(MODEL_FILE).suffix or (path / MODEL_FILE).is_file():
         return load(path).model

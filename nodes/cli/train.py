@@ -1,4 +1,4 @@
-"""The command ``node train``."""
+"""The ``paramserver train`` command."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from paramserver_kernels.engine.optimizer import OPTIMIZERS
 if TYPE_CHECKING:
     from nodes.driver.session import TrainingSession
 
-LOCAL_PANEL = "Peers on this machine"
+LOCAL_PANEL = "Local cluster"
 
 
 def train(
@@ -35,69 +35,66 @@ def train(
         str | None,
         typer.Argument(
             metavar="RECIPE|FILE",
-            help="A name that `recipes` lists, a TOML or JSON file, or your data, such as a CSV file.",
+            help="Bundled recipe name, recipe file (TOML or JSON), or data file such as a CSV.",
         ),
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     output: Annotated[
-        Path | None, typer.Option(help="Folder for model, logs and result; under runs/ by default.")
+        Path | None, typer.Option(help="Output directory. Default: a new one in runs/.")
     ] = None,
     resume: Annotated[
-        Path | None, typer.Option(help="Go on from this folder of a run or a checkpoint.")
+        Path | None, typer.Option(help="Resume from this run or checkpoint directory.")
     ] = None,
-    seed: Annotated[
-        int | None, typer.Option(help="A number for the first weights and the order.")
-    ] = None,
+    seed: Annotated[int | None, typer.Option(help="Seed for initialization and shuffling.")] = None,
     consistency: Annotated[
         str | None,
-        typer.Option(
-            help="Workers wait for each other: bsp always, ssp if too far ahead, asp never."
-        ),
+        typer.Option(help="bsp (synchronous), ssp (bounded staleness) or asp (asynchronous)."),
     ] = None,
     staleness: Annotated[
-        int | None, typer.Option(help="The steps that a worker may be ahead in ssp.")
+        int | None, typer.Option(help="Maximum steps a worker may run ahead in SSP.")
     ] = None,
-    epochs: Annotated[int | None, typer.Option(help="How often each example is trained.")] = None,
-    batch_size: Annotated[int | None, typer.Option(help="Examples a step.")] = None,
+    epochs: Annotated[int | None, typer.Option(help="Number of epochs.")] = None,
+    batch_size: Annotated[int | None, typer.Option(help="Examples per step.")] = None,
     learning_rate: Annotated[
-        float | None, typer.Option(help="One number, instead of the recipe's rates.")
+        float | None, typer.Option(help="Constant learning rate; replaces the recipe's schedule.")
     ] = None,
     optimizer: Annotated[str | None, typer.Option(help=f"{', '.join(OPTIMIZERS)}.")] = None,
     peers: Annotated[
         int | None,
         typer.Option(
-            help="Peers that compute and hold weights; 2 by default.", rich_help_panel=LOCAL_PANEL
+            help="Peers that are both worker and shard. Default: 2.", rich_help_panel=LOCAL_PANEL
         ),
     ] = None,
     workers: Annotated[
-        int | None, typer.Option(help="Or peers that only compute,", rich_help_panel=LOCAL_PANEL)
+        int | None,
+        typer.Option(help="Dedicated workers, instead of --peers.", rich_help_panel=LOCAL_PANEL),
     ] = None,
     shards: Annotated[
         int | None,
         typer.Option(
-            help="and peers that hold their weights; 1 by default.", rich_help_panel=LOCAL_PANEL
+            help="Dedicated shards, with --workers. Default: 1.", rich_help_panel=LOCAL_PANEL
         ),
     ] = None,
     device: Annotated[
         str | None,
         typer.Option(
-            help="auto, cpu, gpu, an index, a name, or numpy.", rich_help_panel=LOCAL_PANEL
+            help="auto, cpu, gpu, numpy, or a device index or name.", rich_help_panel=LOCAL_PANEL
         ),
     ] = None,
     join: Join = None,
     zookeeper: ZooKeeper = None,
     secret_file: Secret = None,
-    data: Annotated[Path | None, typer.Option(help="The data's file or folder.")] = None,
+    data: Annotated[Path | None, typer.Option(help="Training data file or directory.")] = None,
     label: Annotated[
-        str | None,
-        typer.Option(help="The column to predict, by name or index; the last by default."),
+        str | None, typer.Option(help="Label column, by name or index. Default: the last.")
     ] = None,
     progress: Annotated[
-        ProgressMode, typer.Option(help="auto draws in a terminal, and prints lines elsewhere.")
+        ProgressMode,
+        typer.Option(help="auto: a live display in a terminal, otherwise plain lines."),
     ] = ProgressMode.AUTO,
     set_: Sets = None,
 ) -> None:
-    """Train a recipe, on peers that it starts on this machine or on a running cluster."""
+    """Train a model on a local cluster that this command starts, or on a running cluster."""
     from nodes.driver.resume import latest, recipe_of
     from nodes.driver.session import TrainingSession, record_outcome
     from paramserver.training.driver.plan import new_run_name
@@ -125,9 +122,9 @@ def train(
                 "data.label": parse_column(label) if label is not None else None,
             }
             if join is not None and zookeeper is not None:
-                raise UserError("give either --join or --zookeeper, not both")
+                raise UserError("pass either --join or --zookeeper, not both")
             if (recipe is None) == (resume is None):
-                raise UserError("give either a RECIPE, or --resume with the folder of a run")
+                raise UserError("pass either a RECIPE or --resume with a run directory")
             checkpoint = None
             if resume is not None:
                 checkpoint = latest(resume)
@@ -148,20 +145,20 @@ def train(
         try:
             if json_:
                 print(result.to_json(), flush=True)
-            elif result.steps or any(one.received for one in signals):
+            elif result.steps or any(handler.received for handler in signals):
                 _print_result(result)
-                if result.status == "failed" and any(one.received for one in signals):
-                    echo(str(result.error))  # the signal ends this process first
+                if result.status == "failed" and any(handler.received for handler in signals):
+                    echo(str(result.error))  # the process exits by signal before raising it
         finally:
-            for one in signals:  # even if the result cannot be printed, as after a hang-up
-                one.reraise()
+            for handler in signals:  # even if the result cannot be printed, e.g. after SIGHUP
+                handler.reraise()
     result.raise_if_stopped()
 
 
 async def _run_session(
     session: TrainingSession, progress: Progress, signals: list[Signals]
 ) -> None:
-    """Run a session; a signal asks it to stop, and is appended to ``signals`` by its handler."""
+    """Run a session that stops gracefully on a signal; append the handler to ``signals``."""
     handler = Signals(session.stop, progress.close)
     signals.append(handler)
     handler.install()
@@ -169,7 +166,7 @@ async def _run_session(
 
 
 def _print_result(result: Result) -> None:
-    """Print a result for a person."""
+    """Print a human-readable summary of a run."""
     if result.metrics:
         print(f"test {format_test_summary(result)}")
     if result.validation is not None and result.validation["best"] is not None:
@@ -179,8 +176,8 @@ def _print_result(result: Result) -> None:
         )
         where = ""
         if kept is not None:
-            others = kept["epoch"] != best["epoch"]  # the disk was full then, or the driver away
-            where = f" ({BEST_FILE} is of epoch {kept['epoch']})" if others else f" ({BEST_FILE})"
+            stale = kept["epoch"] != best["epoch"]  # the disk was full or the driver was down
+            where = f" ({BEST_FILE} is from epoch {kept['epoch']})" if stale else f" ({BEST_FILE})"
         loss = f"{best['metrics']['loss']:.4f}"
         print(f"best validation: loss {loss} after epoch {best['epoch']}{where}")
     if result.stopped_because is not None and result.status == "done":
@@ -206,8 +203,8 @@ def _print_result(result: Result) -> None:
         if result.model_file is not None:
             print(f"model: {result.model_file}")
         elif earlier.exists():
-            print(f"no new model; {earlier} is an earlier attempt's")
+            print(f"no new model; {earlier} is from an earlier attempt")
         else:
             print(f"no model; output: {result.output}")
         if result.resume is not None:
-            print(f"go on with: {result.resume}")
+            print(f"resume with: {result.resume}")

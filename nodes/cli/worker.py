@@ -1,4 +1,4 @@
-"""The command ``paramserver worker``: a peer that computes."""
+"""The ``paramserver worker`` command: start a peer that computes gradients."""
 
 from __future__ import annotations
 
@@ -35,31 +35,31 @@ def worker(
     join: Join = None,
     zookeeper: ZooKeeper = None,
     roles: Annotated[
-        str, typer.Option(help="worker, or shard,worker to hold weights too.")
+        str, typer.Option(help="worker, or shard,worker to also store weights.")
     ] = "worker",
     name: Name = None,
     listen: Listen = None,
     device: Annotated[
-        str | None, typer.Option(help="auto, cpu, gpu, an index, a name, or numpy.")
+        str | None, typer.Option(help="auto, cpu, gpu, numpy, or a device index or name.")
     ] = None,
     secret_file: Secret = None,
     insecure: Insecure = None,
     data_root: Annotated[
         Path | None,
-        typer.Option(envvar="PARAMSERVER_DATA", help="This machine's folder of data sets."),
+        typer.Option(envvar="PARAMSERVER_DATA", help="Dataset directory on this machine."),
     ] = None,
     config: ConfigFile = None,
     set_: Sets = None,
     verbose: Verbose = False,
     lifeline: Lifeline = None,
 ) -> None:
-    """Run a peer that computes for a cluster, until Ctrl-C or SIGTERM."""
+    """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM."""
     if lifeline is not None:
         die_with_launcher(lifeline)
     role_set = set(roles.split(","))
     if not role_set <= {"shard", "worker"} or "worker" not in role_set:
         raise UserError(
-            f"--roles {roles}: worker or shard,worker; `paramserver serve` has the role shard alone"
+            f"--roles {roles}: must be worker or shard,worker; for a shard, use `paramserver serve`"
         )
     loaded = load_peer(
         config,
@@ -78,13 +78,12 @@ def worker(
     address = loaded.config.cluster.zookeeper.address
     if (join and zookeeper) or not (join or address or lifeline is not None):
         raise UserError(
-            "say where the peers meet: --join host:port names the peer that hosts the coordinator "
-            "(`paramserver serve --embedded` is one), --zookeeper host:port "
-            "(cluster.zookeeper.address) a ZooKeeper"
+            "specify one coordinator: --join HOST:PORT (a `paramserver serve --embedded` peer) "
+            "or --zookeeper HOST:PORT (cluster.zookeeper.address)"
         )
     device_config = loaded.config.device
     if device_config.cores is not None:
-        # PoCL reads this once, at the first search for devices.
+        # PoCL reads this once, when devices are first enumerated.
         os.environ["POCL_MAX_PTHREAD_COUNT"] = str(device_config.cores)
     from nodes.worker.backend import RecipeBackend
     from paramserver.cli.run_peer import run_peer

@@ -1,1 +1,1 @@
-"""The commands of a cluster, and what all commands have in common: options, console, signals."""
+"""Cluster subcommands and shared command line support: options, console output and signals."""

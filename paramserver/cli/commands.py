@@ -1,4 +1,4 @@
-"""The commands of a program: listed in groups, and imported once they are asked for."""
+"""Typer command groups with lazily imported subcommands and plain-text help."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ HELP_WIDTH = {"max_content_width": 100}
 
 
 class LazyCommand(NamedTuple):
-    """A command that is imported at its first use: ``module:function``, or ``module:app``.
+    """A subcommand that is imported on first use, to keep startup fast.
 
-    ``summary`` is its line in the list of commands. Its own help ends with the lines of ``examples``,
-    where {0} stands for the program.
+    Attributes:
+        target: ``module:function`` or ``module:app``.
+        summary: One-line description for the command list.
+        examples: Lines appended to the command's help; ``{0}`` is the executable's name.
     """
 
     target: str
@@ -29,9 +31,9 @@ class LazyCommand(NamedTuple):
     examples: str = ""
 
     def load(self, name: str, program: str) -> Any:
-        """Import the command, and return it as the ``program`` calls it."""
+        """Import the subcommand and return it as a Click command of the executable ``program``."""
         module, _, attribute = self.target.partition(":")
-        # The objects of these modules stay, so collecting garbage among them would waste time.
+        # Imported objects live until exit, so scanning them for garbage would waste time.
         gc.disable()
         command = getattr(importlib.import_module(module), attribute)
         gc.freeze()
@@ -45,10 +47,10 @@ class LazyCommand(NamedTuple):
 
 
 class PlainCommand(TyperCommand):
-    """A command whose help has its options under the headings of their ``rich_help_panel``."""
+    """A command whose plain-text help groups options by their ``rich_help_panel``."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Read the arguments; an error names this command, not the program."""
+        """Parse the arguments, attaching this subcommand's context to usage errors."""
         try:
             return super().parse_args(ctx, args)
         except UsageError as error:
@@ -57,11 +59,11 @@ class PlainCommand(TyperCommand):
             raise
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
-        """Return the parts of the usage line: an argument in brackets may be left out."""
+        """Return the parts of the usage line, without Typer's braces around required arguments."""
         return [piece.strip("{}") for piece in super().collect_usage_pieces(ctx)]
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        """Write arguments first, options without a heading next, then the others."""
+        """Write the arguments, the ungrouped options, and then each option group."""
         sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}
         for param in self.get_params(ctx):
             record = param.get_help_record(ctx)
@@ -78,10 +80,11 @@ class PlainCommand(TyperCommand):
 
 
 class CommandGroup(TyperGroup):
-    """A program, or a command with commands of its own.
+    """An executable, or a command that has subcommands.
 
-    ``groups`` has the commands that are imported late, by heading and name. ``aliases`` has further names
-    of some.
+    Attributes:
+        groups: Lazily imported subcommands, by help heading and name.
+        aliases: Subcommand names by alias.
     """
 
     groups: Mapping[str, Mapping[str, LazyCommand]] = {}
@@ -93,7 +96,7 @@ class CommandGroup(TyperGroup):
         return [*lazy, *self.aliases, *self.commands]
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        """Return a command, None if there is none of that name."""
+        """Return the subcommand with this name or alias, or None."""
         name = self.aliases.get(cmd_name, cmd_name)
         for group in self.groups.values():
             if name in group:
@@ -101,16 +104,16 @@ class CommandGroup(TyperGroup):
         return self.commands.get(name)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Return the name and the command that ``args`` begin with, and the other arguments."""
+        """Split ``args`` into name, subcommand and remaining arguments; suggest fixes for typos."""
         known = self.list_commands(ctx)
         if args[0] not in known and not args[0].startswith("-"):
-            hint = did_you_mean(args[0], known) or f" (there are {', '.join(sorted(known))})"
-            ctx.fail(f"no command {args[0]!r}{hint}")
+            hint = did_you_mean(args[0], known) or f" (available: {', '.join(sorted(known))})"
+            ctx.fail(f"unknown command {args[0]!r}{hint}")
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the commands under their headings."""
-        other = {name: aliases for aliases, name in self.aliases.items()}
+        other = {name: alias for alias, name in self.aliases.items()}
         sections: dict[str, list[tuple[str, str]]] = {
             heading: [
                 (f"{name}, {other[name]}" if name in other else name, command.summary)
@@ -125,7 +128,7 @@ class CommandGroup(TyperGroup):
         _write(formatter, sections)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        """Write the commands first: they are what a person looks for."""
+        """Write the subcommands before the options, since users look for them first."""
         self.format_commands(ctx, formatter)
         records = [param.get_help_record(ctx) for param in self.get_params(ctx)]
         _write(formatter, {"Options": [record for record in records if record is not None]})
@@ -136,14 +139,14 @@ class CommandGroup(TyperGroup):
 
 
 def plain_app(**kwargs: Any) -> typer.Typer:
-    """Return an app without frames around its help, so that it is short and can be copied."""
+    """Create a Typer app with plain-text help, which is compact and easy to copy."""
     return typer.Typer(
         add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None, **kwargs
     )
 
 
 def group_app(summary: str) -> typer.Typer:
-    """Return an app for commands below one command, to which they are added."""
+    """Create a Typer app for a command that has subcommands."""
     return plain_app(
         cls=CommandGroup, help=summary, no_args_is_help=True, context_settings=HELP_WIDTH
     )
@@ -155,7 +158,14 @@ def program(
     groups: Mapping[str, Mapping[str, LazyCommand]],
     aliases: Mapping[str, str],
 ) -> CommandGroup:
-    """Return a program with the commands ``groups`` and the option ``--version``."""
+    """Build an executable's top-level command, including ``--version``.
+
+    Args:
+        summary: Description at the top of the help.
+        examples: Lines at the end of the help.
+        groups: Subcommands by help heading and name.
+        aliases: Subcommand names by alias.
+    """
     app = plain_app(
         cls=CommandGroup,
         callback=_options,
@@ -178,7 +188,7 @@ def _write(formatter: Any, sections: Mapping[str, list[tuple[str, str]]]) -> Non
 
 
 def _write_examples(formatter: Any, lines: str | None) -> None:
-    """Write lines as they are, so that they can be copied."""
+    """Write example lines unwrapped, so that they can be copied."""
     if lines:
         with formatter.section("Examples"):
             formatter.write("".join(f"  {line}\n" for line in lines.splitlines()))
@@ -195,4 +205,4 @@ def _options(
         False, "--version", callback=_version, is_eager=True, help="Print the version."
     ),
 ) -> None:
-    """Options of the program itself."""
+    """Declare the top-level options."""

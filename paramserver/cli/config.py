@@ -1,4 +1,4 @@
-"""The parts of ``paramserver config`` that need no recipe: its lines, and the command ``get``."""
+"""The recipe-independent parts of ``paramserver config``: formatting and the ``get`` subcommand."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ def print_values(loaded: LoadedConfig[Any]) -> None:
 
 def get(
     run: Annotated[
-        str | None,
-        typer.Argument(metavar="RUN", help="Its name; without one, the names of all runs."),
+        str | None, typer.Argument(metavar="RUN", help="Run name. Omit it to list all runs.")
     ] = None,
     local: LocalRun = None,
     join: Join = None,
@@ -33,7 +32,7 @@ def get(
     config: ConfigFile = None,
     set_: Sets = None,
 ) -> None:
-    """Print the configuration of a run, as the coordinator has it, as JSON."""
+    """Print a run's configuration, as stored in the coordinator, as JSON."""
     target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
     cluster = target.cluster
 
@@ -52,15 +51,13 @@ def get(
                 return names, None
             return names, await coordinator.records.get_config(run)
 
-    names, found = run_loop(fetch())
+    names, document = run_loop(fetch())
     if run is None:
         print("".join(f"{name}\n" for name in names), end="")
         if not names:
-            echo(f"cluster {cluster.name} has no run")
-    elif found is not None:
-        print(json.dumps(found, indent=2))
+            echo(f"cluster {cluster.name} has no runs")
+    elif document is not None:
+        print(json.dumps(document, indent=2))
     else:
         available = ", ".join(names) or "none"
-        raise UserError(
-            f"cluster {cluster.name} has no configuration of a run {run!r}; it has: {available}"
-        )
+        raise UserError(f"cluster {cluster.name} has no run {run!r}; available: {available}")

@@ -1,4 +1,4 @@
-"""A command line as a process: one line for an error, the exit code, the standard streams, logging."""
+"""Process-level command line support: error messages, exit codes, standard streams and logging."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from paramserver_kernels.errors import KernelError
 UsageError: type[Exception] = next(
     kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "ClickException"
 )
-"""The error of a wrong command line: click's class, which typer has under a name of its own."""
+"""Click's base exception, looked up indirectly because Typer does not export it."""
 EXTRA_ARGUMENTS = "Got unexpected extra argument(s)"
 
 
@@ -31,7 +31,7 @@ _exit_callbacks: list[Callable[[], None]] = []
 
 
 def call_at_exit(callback: Callable[[], None]) -> None:
-    """Have ``callback`` called once this command has printed its last line; its exit code stays."""
+    """Call ``callback`` after the command's last output, without changing the exit code."""
     _exit_callbacks.append(callback)
 
 
@@ -48,14 +48,19 @@ def _run_exit_callbacks() -> Iterator[None]:
 
 @_run_exit_callbacks()
 def run_app(app: Callable[..., Any], program: str) -> None:
-    """Run a command line; an error of this project becomes one line and its exit code."""
+    """Run a command line app and exit, turning expected errors into a message and an exit code.
+
+    Args:
+        app: A Typer app or Click command.
+        program: The executable's name, used in help and as the prefix of error messages.
+    """
     _open_standard_streams()
     try:
         code = app(prog_name=program, standalone_mode=False)
         raise SystemExit(code if isinstance(code, int) else 0)
     except UsageError as error:
         if type(error).__name__ == "NoArgsIsHelpError":
-            print(error)  # its text is the help
+            print(error)  # the message is the help text
             raise SystemExit(UserError.exit_code) from None
         context = getattr(error, "ctx", None)
         path = context.command_path if context is not None else program
@@ -67,25 +72,25 @@ def run_app(app: Callable[..., Any], program: str) -> None:
     except ParamserverError as error:
         _fail(program, str(error), error.exit_code)
     except MemoryError as error:
-        _fail(program, f"there is too little memory: {error}", NotReady.exit_code)
+        _fail(program, f"out of memory: {error}", NotReady.exit_code)
     except OSError as error:
-        # Python must not try again at shutdown to print what could not be printed.
+        # Keep Python from retrying the failed write when it flushes stdout at shutdown.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if isinstance(error, BrokenPipeError):
-            raise SystemExit(1) from None  # the reader of our output has ended
-        _fail(program, f"cannot go on: {error}", ParamserverError.exit_code)
+            raise SystemExit(1) from None  # the reader closed the pipe
+        _fail(program, f"system error: {error}", ParamserverError.exit_code)
 
 
 def _open_standard_streams() -> None:
-    """Open /dev/null in place of a closed standard stream, so that no socket takes its number.
+    """Reopen closed standard streams as /dev/null, so that no socket gets descriptor 0, 1 or 2.
 
-    Text is printed whatever the encoding of the streams is: see `_escape`.
+    Also installs `_escape`, so that printing never fails because of the stream's encoding.
     """
     for number in range(3):
         try:
             os.fstat(number)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # takes the lowest free number: this one
+            os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor: `number`
     codecs.register_error("paramserver", _escape)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -95,7 +100,7 @@ def _open_standard_streams() -> None:
 def _escape(
     error: UnicodeEncodeError | UnicodeDecodeError | UnicodeTranslateError,
 ) -> tuple[str | bytes, int]:
-    """Return the bytes of a file's name as they were, and other characters as escapes such as \\xfc."""
+    """Encoding error handler: keep raw file name bytes, and backslash-escape other characters."""
     try:
         return codecs.lookup_error("surrogateescape")(error)
     except UnicodeError:
@@ -103,7 +108,7 @@ def _escape(
 
 
 def _usage_text(error: BaseException) -> str:
-    """Return what is wrong with a command line and what to write instead, in one line."""
+    """Format a usage error as one line, with a suggested fix."""
     context, kind = getattr(error, "ctx", None), type(error).__name__
     text: str = error.format_message() if hasattr(error, "format_message") else str(error)
     text = " ".join(text.partition(", unable to parse")[0].split()).rstrip(".")
@@ -112,25 +117,25 @@ def _usage_text(error: BaseException) -> str:
         return text
     params = context.command.get_params(context)
     known = [name for param in params for name in param.opts]
-    keys = " (a key is given by --set KEY=VALUE)" if "--set" in known else ""
+    keys = " (set config keys with --set KEY=VALUE)" if "--set" in known else ""
     option = str(getattr(error, "option_name", ""))
     if kind == "NoSuchOption":
-        after = " (options stand after the command)" if hasattr(context.command, "commands") else ""
-        return f"no option {option}{did_you_mean(option, known) or keys or after}"
+        after = " (options go after the command)" if hasattr(context.command, "commands") else ""
+        return f"unknown option {option}{did_you_mean(option, known) or keys or after}"
     if text.endswith("requires an argument"):
         (param,) = (one for one in params if option in one.opts)
         form, _ = param.get_help_record(context) or (f"{option} VALUE", "")
-        return f"{option} needs a value{_example(context, option) or f' (write {form})'}"
+        return f"{option} needs a value{_example(context, option) or f' (use {form})'}"
     if text.startswith(EXTRA_ARGUMENTS):
         extra = text.removeprefix(EXTRA_ARGUMENTS).strip(" ()")
-        return f"no place for {extra}{keys if '=' in extra and keys else _example(context)}"
+        return f"unexpected argument {extra}{keys if '=' in extra and keys else _example(context)}"
     if kind == "MissingParameter":
         return text + _example(context)
     return text
 
 
 def _example(context: Any, option: str = "") -> str:
-    """Return the command's first example with an option, for the end of an error; "" without one."""
+    """Return the command's first example that uses ``option`` as an error suffix, or ""."""
     lines = (context.command.epilog or "").splitlines()
     return next((f" (as in `{line}`)" for line in lines if option in line), "")
 
@@ -138,14 +143,14 @@ def _example(context: Any, option: str = "") -> str:
 def _fail(program: str, text: str, code: int) -> None:
     for handler in logging.getLogger().handlers:
         if isinstance(handler, _LogWriter):
-            handler.close()  # what was logged comes before the last lines
+            handler.close()  # flush the log before printing the error
     for line in text.splitlines():
         echo(f"{program}: {line}")
     raise SystemExit(code)
 
 
 def start_logging(verbose: bool) -> None:
-    """Log to stderr what the operator of a peer needs, or with ``verbose`` the internals too."""
+    """Log to stderr: operator-level messages, plus debug messages if ``verbose``."""
     handler = _LogWriter()
     if verbose:
         text = "%(asctime)s %(levelname)s %(name)s: %(message)s"
@@ -159,7 +164,7 @@ def start_logging(verbose: bool) -> None:
 
 
 class _LogWriter(logging.Handler):
-    """Writes to stderr in a thread, so that a terminal that stands still stops no peer."""
+    """Writes to stderr from a thread, so that a blocked terminal cannot stall the peer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -177,6 +182,6 @@ class _LogWriter(logging.Handler):
 
 
 def _add_level_prefix(record: logging.LogRecord) -> bool:
-    """Give a record its ``kind``: empty for news, else its level for people."""
+    """Set ``record.kind`` to a prefix such as "warning: ", or to "" for INFO and below."""
     record.kind = "" if record.levelno <= logging.INFO else f"{record.levelname.lower()}: "
     return True

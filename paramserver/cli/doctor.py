@@ -10,12 +10,12 @@ from paramserver.base.loop import run_loop
 
 
 def doctor(
-    device: Annotated[str | None, typer.Option(help="Examine this device only.")] = None,
+    device: Annotated[str | None, typer.Option(help="Check only this device.")] = None,
     tune: Annotated[
-        bool, typer.Option("--tune", help="Search for the best tiling of products instead.")
+        bool, typer.Option("--tune", help="Autotune the matmul kernels instead.")
     ] = False,
 ) -> None:
-    """Test every device, kernel family and the network of this machine, and report the faults."""
-    from paramserver.doctor import run_checks, tune_devices  # their imports are slow
+    """Check this machine's installation, network, devices and kernels, and report any problems."""
+    from paramserver.doctor import run_checks, tune_devices  # slow to import
 
     raise SystemExit(run_loop((tune_devices if tune else run_checks)(device, print)))

@@ -1,4 +1,4 @@
-"""The commands that act on a run under way: ``paramserver checkpoint`` and ``paramserver set``."""
+"""The commands that control the active run: ``paramserver checkpoint`` and ``paramserver set``."""
 
 from __future__ import annotations
 
@@ -23,13 +23,7 @@ from paramserver.cli.options import (
 )
 from paramserver.config.secrets import read_secret
 from paramserver.config.sections import ClusterConfig
-from paramserver.errors import (
-    NotReady,
-    Rejected,
-    RequestFailed,
-    Unsupported,
-    UserError,
-)
+from paramserver.errors import NotReady, Rejected, RequestFailed, Unsupported, UserError
 from paramserver.launch.local_runs import find_local_run
 
 if TYPE_CHECKING:
@@ -44,22 +38,20 @@ def checkpoint(
     config: ConfigFile = None,
     set_: Sets = None,
 ) -> None:
-    """Have the run under way write a checkpoint now, and print its folder."""
+    """Save a checkpoint of the active run now, and print its directory."""
 
-    async def ask() -> str:
+    async def request() -> str:
         async with operator(local, join, zookeeper, secret_file, config, set_) as run:
             echo(f"run {run.run}")
             return await run.checkpoint(echo)
 
-    print(run_loop(ask()))
+    print(run_loop(request()))
 
 
 def set_value(
     assignment: Annotated[
         str,
-        typer.Argument(
-            metavar="train.batch_size=N", help="N is the examples of a step from now on."
-        ),
+        typer.Argument(metavar="train.batch_size=N", help="The new number of examples per step."),
     ],
     local: LocalRun = None,
     join: Join = None,
@@ -68,26 +60,23 @@ def set_value(
     config: ConfigFile = None,
     set_: Sets = None,
 ) -> None:
-    """Change a key of the run under way: its minibatch, from the next step on."""
+    """Change the batch size of the active run, starting with the next step."""
     key, equals, text = assignment.partition("=")
     if key != "train.batch_size" or not equals:
-        raise UserError(
-            f"{assignment}: only train.batch_size can change while a run goes on; write "
-            "train.batch_size=N"
-        )
+        raise UserError(f"{assignment}: only train.batch_size=N can be set during a run")
     if not (text.isascii() and text.isdigit() and int(text) > 0):
-        raise UserError(f"{assignment}: must be a whole number above 0")
+        raise UserError(f"{assignment}: must be a positive integer")
 
     async def change() -> None:
         async with operator(local, join, zookeeper, secret_file, config, set_) as run:
             await run.set_batch_size(int(text))
-            echo(f"run {run.run}: {key} = {int(text)} from the next step or lease on")
+            echo(f"run {run.run}: {key} = {int(text)} starting with the next step or lease")
 
     run_loop(change())
 
 
 class ClusterTarget(NamedTuple):
-    """A cluster to connect to: by its coordinator at ``join``, or else by its ZooKeeper."""
+    """How to connect to a cluster: through the coordinator at ``join``, or ZooKeeper if None."""
 
     cluster: ClusterConfig
     secret: bytes
@@ -102,7 +91,12 @@ def resolve_cluster(
     config: Path | None,
     sets: list[str] | None,
 ) -> ClusterTarget:
-    """Return the cluster at ``join`` or a ZooKeeper, or else that of the ``local`` run."""
+    """Return the cluster that the command line options select; by default, the local run's.
+
+    Raises:
+        UserError: The options conflict, or several local runs match.
+        NotReady: No cluster is specified and no local run matches.
+    """
     check_single_cluster(join, zookeeper, local)
     flags: dict[str, object] = {
         "cluster.secret_file": secret_file,
@@ -126,7 +120,7 @@ async def operator(
     config: Path | None,
     sets: list[str] | None,
 ) -> AsyncIterator[Operator]:
-    """Connect to the cluster that `resolve_cluster` returns."""
+    """Connect an `Operator` to the cluster that `resolve_cluster` selects."""
     from paramserver.client.operator import list_members
 
     target = resolve_cluster(local, join, zookeeper, secret_file, config, sets)
@@ -134,28 +128,29 @@ async def operator(
         addresses = [target.join]
     else:
         addresses = [one.address for one in await list_members(target.cluster, None, target.secret)]
-    async with connect_operator(target, addresses) as found:
-        yield found
+    async with connect_operator(target, addresses) as client:
+        yield client
 
 
 @contextlib.asynccontextmanager
 async def connect_operator(
     target: ClusterTarget, addresses: Sequence[str]
 ) -> AsyncIterator[Operator]:
-    """Connect to a cluster through the peers at ``addresses``."""
+    """Connect an `Operator` through the peers at ``addresses``.
+
+    Raises:
+        NotReady: A request failed or is unsupported.
+        UserError: The cluster rejected a request.
+    """
     from paramserver.client.connect import open_client
     from paramserver.client.operator import Operator
 
     cluster = target.cluster
     try:
         async with open_client(
-            Operator,
-            addresses,
-            cluster=cluster.name,
-            secret=target.secret,
-            timeout=cluster.timeout,
-        ) as found:
-            yield found
+            Operator, addresses, cluster=cluster.name, secret=target.secret, timeout=cluster.timeout
+        ) as client:
+            yield client
     except (RequestFailed, Unsupported) as error:
         raise NotReady(str(error)) from error
     except Rejected as error:

@@ -1,4 +1,4 @@
-"""Options that several commands have, and the configuration that they give."""
+"""Options shared by several commands, and their translation into configuration."""
 
 from __future__ import annotations
 
@@ -15,26 +15,25 @@ from paramserver.config.loading import LoadedConfig, load
 from paramserver.config.sections import PeerConfig, ZooKeeperConfig
 from paramserver.errors import NotReady, UserError
 
-CLUSTER_PANEL = "A running cluster"
-"""The heading of the options that name a cluster."""
+CLUSTER_PANEL = "Running cluster"
+"""Help heading of the options that select a cluster."""
 
 ConfigFile = Annotated[
-    Path | None,
-    typer.Option("--config", help="A TOML or JSON file with the sections cluster, device, status."),
+    Path | None, typer.Option("--config", help="Peer configuration file (TOML or JSON).")
 ]
 Sets = Annotated[
     list[str] | None,
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Any key of `config show`, such as cluster.timeout=5; may be repeated.",
+        help="Override a key listed by `config show`, e.g. cluster.timeout=5. Repeatable.",
     ),
 ]
 Join = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="The address of the peer that hosts its coordinator.",
+        help="Address of the peer that hosts the coordinator.",
         rich_help_panel=CLUSTER_PANEL,
     ),
 ]
@@ -42,34 +41,31 @@ ZooKeeper = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT,…/PATH",
-        help="Or the ZooKeeper at which its peers meet.",
+        help="ZooKeeper connection string, instead of --join.",
         rich_help_panel=CLUSTER_PANEL,
     ),
 ]
-Name = Annotated[str | None, typer.Option(help="This peer's name; generated unless given.")]
+Name = Annotated[str | None, typer.Option(help="Peer name. Default: generated.")]
 LocalRun = Annotated[
     str | None,
     typer.Option(
         "--run",
-        help="The name of a run on this machine; needed only if there are several.",
+        help="Name of a local run; needed only if several are active.",
         rich_help_panel=CLUSTER_PANEL,
     ),
 ]
 Secret = Annotated[
     Path | None,
-    typer.Option(help="A file with the cluster's secret.", rich_help_panel=CLUSTER_PANEL),
+    typer.Option(help="File with the cluster's shared secret.", rich_help_panel=CLUSTER_PANEL),
 ]
 Listen = Annotated[
     str | None,
-    typer.Option(
-        metavar="HOST:PORT",
-        help="The address to serve at; unless given, for this machine alone, at any free port.",
-    ),
+    typer.Option(metavar="HOST:PORT", help="Address to listen on. Default: a free loopback port."),
 ]
 Insecure = Annotated[
-    bool | None, typer.Option("--insecure", help="Serve other machines without a secret.")
+    bool | None, typer.Option("--insecure", help="Accept remote connections without a secret.")
 ]
-Verbose = Annotated[bool, typer.Option("--verbose", help="Log internals too.")]
+Verbose = Annotated[bool, typer.Option("--verbose", help="Enable debug logging.")]
 Lifeline = Annotated[int | None, typer.Option(hidden=True)]
 
 
@@ -88,13 +84,13 @@ def load_peer(
 
 
 def without_zookeeper(config: PeerConfig) -> PeerConfig:
-    """Return a configuration without its ZooKeeper, as the command line names another coordinator."""
+    """Return ``config`` without its ZooKeeper settings, for ``--join`` and ``--embedded``."""
     cluster = config.cluster.model_copy(update={"zookeeper": ZooKeeperConfig()})
     return config.model_copy(update={"cluster": cluster})
 
 
 def listen_flags(listen: str | None) -> dict[str, object]:
-    """Return ``--listen host:port`` as values of the configuration."""
+    """Convert ``--listen HOST:PORT`` to configuration overrides."""
     if listen is None:
         return {}
     try:
@@ -106,7 +102,7 @@ def listen_flags(listen: str | None) -> dict[str, object]:
 
 @contextlib.contextmanager
 def name_listen_in_errors(listen: str | None) -> Iterator[None]:
-    """Have an error name ``--listen``, if that was given, in place of the keys that it sets."""
+    """If ``--listen`` was passed, make errors mention it instead of the keys that it sets."""
     try:
         yield
     except NotReady as error:
@@ -117,11 +113,11 @@ def name_listen_in_errors(listen: str | None) -> Iterator[None]:
 
 
 def check_single_cluster(join: str | None, zookeeper: str | None, local: str | None = None) -> None:
-    """Check that the options name one cluster.
+    """Check that the options select at most one cluster.
 
     Raises:
-        UserError: two of them are given, or ``join`` is no host:port.
+        UserError: More than one option is set, or ``join`` is not HOST:PORT.
     """
     check_join(join)
     if [join, zookeeper, local].count(None) < 2:
-        raise UserError("give one of --run, --join and --zookeeper: they name different clusters")
+        raise UserError("--run, --join and --zookeeper are mutually exclusive")

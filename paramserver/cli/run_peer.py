@@ -1,4 +1,4 @@
-"""A peer as a command: from its start to a signal, to the end of its launcher or of its cluster."""
+"""Runs a peer in the foreground until a signal arrives or its launcher or coordinator is gone."""
 
 from __future__ import annotations
 
@@ -37,13 +37,21 @@ def run_peer(
     lifeline: int | None,
     embedded: bool = False,
 ) -> None:
-    """Run a peer, and end this process by the signal that it got, if it got one.
+    """Run a peer until it shuts down. If a signal caused the shutdown, exit by that signal.
 
-    A peer with a ``lifeline`` has its secret and the address to join from its launcher. ``listen`` is
-    the option of that name, for errors.
+    Args:
+        config: The peer's configuration.
+        secret: The cluster's shared secret.
+        me: The peer's identity.
+        shard: Whether the peer stores slices.
+        role: An additional role, such as worker.
+        join: Address of the peer that hosts the coordinator.
+        listen: The ``--listen`` value, used only in error messages.
+        lifeline: File descriptor of the launcher's pipe, which overrides ``secret`` and ``join``.
+        embedded: Whether this peer hosts the coordinator.
 
     Raises:
-        TryAgain: the peer that hosts the coordinator is gone, and no run is under way.
+        TryAgain: The coordinator is unreachable and no run is active.
     """
     if lifeline is not None:
         bootstrap = read_bootstrap_info(lifeline)
@@ -65,15 +73,11 @@ def run_peer(
 
 
 async def _serve(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals:
-    """Run a peer until a signal or the end of its lifeline asks it to leave.
-
-    Raises:
-        TryAgain: the peer that hosts the coordinator is gone, and no run is under way.
-    """
+    """Run a peer until a signal arrives or its lifeline closes; return the signal handler."""
     stop = asyncio.Event()
 
     def leave(reason: str) -> None:
-        log.info("leaving in good order: %s", reason)
+        log.info("shutting down gracefully: %s", reason)
         stop.set()
 
     signals = Signals(leave)
@@ -82,13 +86,13 @@ async def _serve(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals
     def ready() -> None:
         roles = ", ".join(peer.roles) or "none"
         echo(
-            f"peer {peer.me.name} of cluster {peer.config.cluster.name} serves at {peer.address} "
-            f"(roles: {roles}), status page http://{peer.status_address}/"
+            f"peer {peer.me.name} of cluster {peer.config.cluster.name} listening on "
+            f"{peer.address} (roles: {roles}), status page http://{peer.status_address}/"
         )
         if embedded:
             echo(
                 f"others join with --join {peer.address}; this peer hosts the coordinator: "
-                "if it ends for good, the cluster ends"
+                "the cluster cannot run without it"
             )
         if peer.config.cluster.insecure and not is_loopback(peer.config.cluster.host):
             echo(
@@ -101,15 +105,15 @@ async def _serve(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals
         )
         if remote and is_local(peer.address):
             echo(
-                f"warning: peers on other machines cannot reach {peer.address}: give "
-                "--listen 0.0.0.0:PORT, and cluster.advertise if the machine has another name there"
+                f"warning: peers on other machines cannot reach {peer.address}: use "
+                "--listen 0.0.0.0:PORT, and set cluster.advertise if they need another host name"
             )
 
     try:
         async with asyncio.TaskGroup() as group:
-            # The lifeline is watched until the peer has ended: a peer may take too long to end.
+            # Keep watching the lifeline during shutdown, in case the shutdown hangs.
             watching = (
-                group.create_task(watch_lifeline(lifeline, lambda: leave("the launcher has ended")))
+                group.create_task(watch_lifeline(lifeline, lambda: leave("the launcher exited")))
                 if lifeline is not None
                 else None
             )
@@ -129,6 +133,6 @@ async def _serve(peer: Peer, *, lifeline: int | None, embedded: bool) -> Signals
             finally:
                 if watching is not None:
                     watching.cancel()
-    except BaseExceptionGroup as several:
-        raise root_cause(several) from several
+    except BaseExceptionGroup as errors:
+        raise root_cause(errors) from errors
     return signals

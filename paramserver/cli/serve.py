@@ -1,7 +1,7 @@
-"""The command ``paramserver serve``: a peer that holds slices, or a spare.
+"""The ``paramserver serve`` command: start a shard or a spare peer.
 
-What makes a peer takes half a second to import. A command that needs it imports it itself, so that
-`--help` and a fault in a configuration are shown at once.
+The peer modules take half a second to import, so they are imported last: ``--help`` and
+configuration errors appear immediately.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def serve(
         bool, typer.Option("--embedded", help="Host the coordinator instead of joining one.")
     ] = False,
     roles: Annotated[
-        str, typer.Option(help="shard, or none for a spare that may lead the others.")
+        str, typer.Option(help="shard, or none for a spare that can only become leader.")
     ] = "shard",
     name: Name = None,
     listen: Listen = None,
@@ -50,12 +50,12 @@ def serve(
     verbose: Verbose = False,
     lifeline: Lifeline = None,
 ) -> None:
-    """Run a peer that holds a part of the weights, until Ctrl-C or SIGTERM."""
+    """Start a shard, which stores part of the weights until Ctrl-C or SIGTERM."""
     if lifeline is not None:
         die_with_launcher(lifeline)
     if roles not in ("shard", "none"):
         raise UserError(
-            f"--roles {roles}: must be shard or none; `paramserver worker` has the role worker"
+            f"--roles {roles}: must be shard or none; for a worker, use `paramserver worker`"
         )
     loaded = load_peer(
         config,
@@ -74,8 +74,8 @@ def serve(
         join or embedded or loaded.config.cluster.zookeeper.address or lifeline is not None
     ):
         raise UserError(
-            "say where the peers meet: --embedded hosts the coordinator here, --join host:port names a "
-            "peer that does, and --zookeeper host:port (cluster.zookeeper.address) a ZooKeeper"
+            "specify one coordinator: --embedded (host it here), --join HOST:PORT (a peer that "
+            "hosts it) or --zookeeper HOST:PORT (cluster.zookeeper.address)"
         )
     from paramserver.cli.run_peer import run_peer
 

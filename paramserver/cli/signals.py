@@ -1,4 +1,4 @@
-"""Signals: how Ctrl-C and SIGTERM end a command."""
+"""Signal handling for commands: graceful shutdown first, immediate exit on a second signal."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from paramserver.base.loop import TERMINATION_SIGNALS
 from paramserver.base.wording import echo
 
 DEBOUNCE_INTERVAL = 0.5
-"""Seconds in which the same signal twice is one request."""
+"""Seconds within which a repeated signal counts as a duplicate of the first."""
 
 
 class Interrupted(BaseException):
-    """A signal asked this process to end; see `interruptible`."""
+    """Raised inside `interruptible` when the termination signal ``number`` arrives."""
 
     def __init__(self, number: signal.Signals) -> None:
         super().__init__(number.name)
@@ -28,17 +28,17 @@ class Interrupted(BaseException):
 
 
 class SignalDebouncer:
-    """Tells a second request to end from the first, which may come as two signals.
+    """Distinguishes a second stop request from a duplicate of the first signal.
 
-    `timeout` sends one to its command, and one to the command's process group. A person may well press
-    Ctrl-C twice at once, and means it.
+    timeout(1) signals both its command and the command's process group, so one request can arrive
+    twice. SIGINT is never a duplicate: a user who presses Ctrl-C twice wants to force the exit.
     """
 
     def __init__(self) -> None:
         self._first: tuple[int, float] | None = None
 
     def is_new(self, number: int) -> bool:
-        """Note a signal; return False if it belongs to the first request."""
+        """Record a signal; return False if it duplicates the first one."""
         now = time.monotonic()
         if self._first is None:
             self._first = number, now
@@ -49,11 +49,11 @@ class SignalDebouncer:
 
 @contextlib.contextmanager
 def interruptible() -> Iterator[None]:
-    """Let SIGINT, SIGTERM and SIGHUP raise `Interrupted` in the context, so that its cleanup runs.
+    """Turn SIGINT, SIGTERM and SIGHUP into `Interrupted` inside the context, so that cleanup runs.
 
-    The error is raised between two steps of Python, so a call into a library, such as a driver, ends
-    first. In a callback whose errors Python ignores, as in its import system, the error is lost: it is
-    raised again at the context's end. A second signal ends the process at once.
+    Python raises the exception between bytecodes, so a native call, e.g. into a device driver,
+    finishes first. If the exception is swallowed, e.g. in a weakref callback of the import system, it
+    is raised again when the context exits. A second signal terminates the process immediately.
     """
     received: list[signal.Signals] = []
     taken = [number for number in TERMINATION_SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
@@ -78,20 +78,24 @@ def interruptible() -> Iterator[None]:
 
 
 def exit_by_signal(number: signal.Signals) -> None:
-    """End this process by a signal, so that its parent sees the true cause."""
+    """Terminate this process with a signal, so that its parent sees the real cause."""
     with contextlib.suppress(OSError, ValueError):
         sys.stdout.flush()
     logging.shutdown()
     signal.signal(number, signal.SIG_DFL)
     os.kill(os.getpid(), number)
-    os._exit(128 + number)  # process 1 of a container is not ended by signals
+    os._exit(128 + number)  # PID 1 in a container ignores default signal actions
 
 
 class Signals:
-    """SIGINT, SIGTERM and SIGHUP: the first asks for an end in good order, the second forces it.
+    """Handles SIGINT, SIGTERM and SIGHUP: graceful shutdown on the first, exit on the second.
 
-    ``on_stop`` gets the first signal's name. ``on_force`` is called before the second signal ends the
-    process. After an end in good order, `reraise` ends the process by the signal that it got.
+    Args:
+        on_stop: Starts the graceful shutdown; called with the first signal's name.
+        on_force: Called just before a second signal terminates the process.
+
+    Attributes:
+        received: The first signal, or None. Call `reraise` after the shutdown to exit by it.
     """
 
     def __init__(
@@ -103,9 +107,9 @@ class Signals:
         self.received: signal.Signals | None = None
 
     def install(self) -> None:
-        """Take over the signals on the running loop."""
+        """Install the signal handlers on the running event loop."""
         loop = asyncio.get_running_loop()
-        # LLVM in PoCL handles SIGXFSZ, and removes our handlers too at the first file that is too big.
+        # PoCL's LLVM would catch SIGXFSZ (file too large) and then uninstall our handlers too.
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         for number in TERMINATION_SIGNALS:
             if signal.getsignal(number) is signal.SIG_IGN:
@@ -117,12 +121,12 @@ class Signals:
             return
         if self.received is not None:
             self._on_force()
-            echo("ending at once")
+            echo("exiting immediately")
             self.reraise()
         self.received = number
         self._on_stop(number.name)
 
     def reraise(self) -> None:
-        """End this process by the signal it got, if it got one."""
+        """Terminate this process with the received signal, if any."""
         if self.received is not None:
             exit_by_signal(self.received)

@@ -1,4 +1,4 @@
-"""The command ``paramserver tables``: list the tables of a cluster, or drop some."""
+"""The ``paramserver tables`` command: list or drop a cluster's tables."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def tables(
     words: Annotated[
-        list[str] | None, typer.Argument(metavar="drop NAME", help="Drop the tables named.")
+        list[str] | None, typer.Argument(metavar="drop NAME", help="Drop the named tables.")
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print the tables as JSON.")] = False,
     local: LocalRun = None,
@@ -30,16 +30,16 @@ def tables(
     config: ConfigFile = None,
     set_: Sets = None,
 ) -> None:
-    """List the tables of a cluster and the peers that hold their slices, or drop some of them."""
+    """List a cluster's tables and the peers that store their slices, or drop tables."""
     names = (words or [])[1:]
     if words and (words[0] != "drop" or not names):
-        raise UserError(f"tables {' '.join(words)}: write `tables`, or `tables drop NAME`")
+        raise UserError(f"tables {' '.join(words)}: expected `tables` or `tables drop NAME`")
 
     async def run() -> None:
         async with operator(local, join, zookeeper, secret_file, config, set_) as client:
             for name in names:
                 await client.drop_table(name)
-                echo(f"table {name} is dropped")
+                echo(f"dropped table {name}")
             if names:
                 return
             documents = describe(await client.cluster_map())
@@ -48,35 +48,40 @@ def tables(
             elif documents:
                 _print(documents)
             else:
-                echo("the cluster has no table")
+                echo("the cluster has no tables")
 
     run_loop(run())
 
 
 class PeerSlices(TypedDict):
-    """How many slices of a table a peer serves, and of how many it holds a further copy."""
+    """The number of a table's slices for which a peer is the primary (``slices``) or a backup."""
 
     name: str
     address: str
     slices: int
-    copies: int
+    backups: int
 
 
 class TableDocument(TypedDict):
-    """A table: its number of values, its optimizer and slices, and the peers that hold them.
+    """One table in the output of ``paramserver tables --json``.
 
-    Each slice has so many ``copies`` at least.
+    Attributes:
+        size: Number of values.
+        optimizer: Name of the server-side optimizer.
+        slices: Number of slices.
+        replicas: Smallest replica count of any slice.
+        peers: The peers that store the slices.
     """
 
     size: int
     optimizer: str
     slices: int
-    copies: int
+    replicas: int
     peers: list[PeerSlices]
 
 
 def describe(cluster_map: ClusterMap) -> dict[str, TableDocument]:
-    """Return the tables of a map by name, each with the peers that hold its slices."""
+    """Describe each table in the cluster map, keyed by table name."""
     documents: dict[str, TableDocument] = {}
     for name, entry in sorted(cluster_map.tables.items()):
         served: Counter[Member] = Counter()
@@ -89,13 +94,13 @@ def describe(cluster_map: ClusterMap) -> dict[str, TableDocument]:
             "size": entry.spec.size,
             "optimizer": entry.spec.optimizer.name,
             "slices": entry.slices,
-            "copies": min(len(chain.members) for chain in cluster_map.chains_of(name)),
+            "replicas": min(len(chain.members) for chain in cluster_map.chains_of(name)),
             "peers": [
                 {
                     "name": peer.name,
                     "address": peer.address,
                     "slices": served[peer],
-                    "copies": backups[peer],
+                    "backups": backups[peer],
                 }
                 for peer in served | backups
             ],
@@ -112,7 +117,7 @@ def _print(documents: dict[str, TableDocument]) -> None:
             for peer in table["peers"]
             if peer["slices"]
         )
-        copies = pluralize(table["copies"], "copy", "copies")
-        slices = f"{pluralize(table['slices'], 'slice')} in {copies}: {where}"
+        replicas = pluralize(table["replicas"], "replica")
+        slices = f"{pluralize(table['slices'], 'slice')}, {replicas}: {where}"
         rows.append((name, pluralize(table["size"], "value"), table["optimizer"], slices))
     print("\n".join(format_columns(rows)))

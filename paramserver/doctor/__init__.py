@@ -1,7 +1,7 @@
-"""Examines this machine: what works, how fast it is, and what is missing.
+"""Diagnoses this machine: what works, how fast it is, and what is missing.
 
-`checks` has one file for each subject. Code that touches a device or serves the other end of a
-connection runs in a trial process, which always ends: see `paramserver.doctor.probe_process`.
+`checks` has one module per topic. Device code and network servers run in subprocesses with a
+timeout; see `paramserver.doctor.probe_process`.
 """
 
 from __future__ import annotations
@@ -22,21 +22,25 @@ __all__ = ["run_checks", "tune_devices"]
 
 
 async def run_checks(device: str | None, output: Callable[[str], None]) -> int:
-    """Examine this machine and ``output`` the findings line by line.
+    """Run all checks and print the findings. Takes at most 15 s with a warm kernel cache.
 
-    ``device`` selects the device to try, as `device.select` does; None tries every OpenCL device. With
-    a warm kernel cache this takes 15 s at most. Returns the exit code: 0 without a fault, 3 otherwise.
+    Args:
+        device: The device to check, in `device.select` syntax; None checks every OpenCL device.
+        output: Called with each line of the report.
+
+    Returns:
+        The exit code: 0 if no problem was found, otherwise 3.
     """
     findings = Findings(output)
     output("Versions")
     check_versions(findings)
     findings.heading("System packages")
     await asyncio.to_thread(check_system, findings)
-    findings.heading("Names")
+    findings.heading("Name conflicts")
     await asyncio.to_thread(check_names, findings)
     findings.heading("Ports")
     await check_ports(findings)
-    findings.heading("A pair of processes on this machine (ratio: larger is better)")
+    findings.heading("Loopback network (ratio: higher is better)")
     await check_network(findings)
     findings.heading("Devices")
     await check_devices(findings, device)

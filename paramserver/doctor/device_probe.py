@@ -1,8 +1,8 @@
-"""The trial process for devices: ``python -m paramserver.doctor.device_probe [SELECT [choose|tune]]``.
+"""Device probe process: ``python -m paramserver.doctor.device_probe [SELECT [choose|tune]]``.
 
-Without an argument it sends a list of all devices. With one it opens the device that SELECT selects,
-measures its kernels and compares their results with numpy's. ``choose`` only sends which device that
-is; ``tune`` searches for the best tiling of its products.
+Without arguments, lists all devices. With SELECT, opens that device, benchmarks its kernels and
+compares their results with NumPy's. ``choose`` only reports which device SELECT resolves to;
+``tune`` autotunes the matmul tiling.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from paramserver_kernels.measure import measure
 
 
 def check_device(select: str, channel: ProbeChannel) -> None:
-    """Open, measure and check one device; send the result of each step, or the error."""
+    """Open, benchmark and verify a device, sending each result or the error to the parent."""
     try:
         start = time.perf_counter()
         engine = open_engine(select)
@@ -35,7 +35,7 @@ def check_device(select: str, channel: ProbeChannel) -> None:
 
 
 def choose_device(select: str, channel: ProbeChannel) -> None:
-    """Send which device is chosen, or the error."""
+    """Send the device that ``select`` resolves to, or the error."""
     try:
         channel.send(chosen=str(select_device(select)))
     except KernelError as error:
@@ -43,7 +43,7 @@ def choose_device(select: str, channel: ProbeChannel) -> None:
 
 
 def tune_device(select: str, channel: ProbeChannel) -> None:
-    """Search for the tiling of each class of products on one device, keep it, and send the gain."""
+    """Autotune and cache the matmul tiling for each shape class, and send the speedups."""
     try:
         engine = open_engine(select)
         channel.send(device=asdict(engine.info))
@@ -51,9 +51,9 @@ def tune_device(select: str, channel: ProbeChannel) -> None:
             from paramserver_kernels.opencl.engine import OpenCLEngine  # pyopencl may be missing
 
             assert isinstance(engine, OpenCLEngine)
-            for found in engine.tune():
-                choice = None if found.config is None else astuple(found.config)
-                channel.send(of=str(found.shape), choice=choice, ratio=found.speedup)
+            for result in engine.tune():
+                choice = None if result.config is None else astuple(result.config)
+                channel.send(shape=str(result.shape), choice=choice, ratio=result.speedup)
         channel.send(end=True)
         engine.close()
     except (KernelError, OSError) as error:
@@ -61,7 +61,7 @@ def tune_device(select: str, channel: ProbeChannel) -> None:
 
 
 def main() -> None:
-    """Run the trial that the arguments name."""
+    """Run the probe that the command line arguments select."""
     channel = ProbeChannel()
     if sys.argv[2:] == ["choose"]:
         choose_device(sys.argv[1], channel)

@@ -1,4 +1,4 @@
-"""The doctor's findings: one line each under headings, aligned tables, the faults at the end."""
+"""Formats the report of ``paramserver doctor``: sections, tables and a final list of problems."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from paramserver.base.wording import format_columns
+from paramserver.base.wording import format_columns, pluralize
 
 INDENT = "  "
 MAX_WIDTH = 100
@@ -15,14 +15,14 @@ MAX_WIDTH = 100
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Something missing or broken, and its cure (empty if ``what`` says it)."""
+    """Something missing or broken, with a suggested fix (empty if ``what`` includes it)."""
 
     what: str
     fix: str
 
 
 class Findings:
-    """Prints each finding at once, through ``output``, and keeps the faults for the end."""
+    """Prints each finding immediately through ``output``, and collects problems for the summary."""
 
     def __init__(self, output: Callable[[str], None]) -> None:
         self._output = output
@@ -30,25 +30,25 @@ class Findings:
         self.problems: list[Problem] = []
 
     def __repr__(self) -> str:
-        return f"<Findings, {len(self.problems)} faults>"
+        return f"<Findings, {len(self.problems)} problems>"
 
     def heading(self, text: str) -> None:
-        """Begin a section."""
+        """Start a section."""
         self._output("")
         self._output(text)
 
     def ok(self, text: str) -> None:
-        """Print that something is well."""
+        """Report a passed check."""
         self._print_wrapped(f"{INDENT}ok       ", text)
 
     def note(self, text: str) -> None:
-        """Print something worth knowing that is no fault."""
+        """Report information that is not a problem."""
         self._print_wrapped(f"{INDENT}note     ", text)
 
     def problem(self, what: str, fix: str = "") -> None:
-        """Print what is missing or broken; the end repeats it with its cure."""
+        """Report a problem; `end` repeats it together with ``fix``."""
         self.problems.append(Problem(what, fix))
-        self._print_wrapped(f"{INDENT}fault    ", what)
+        self._print_wrapped(f"{INDENT}problem  ", what)
 
     def table(self, rows: Sequence[Sequence[str]], align: str) -> None:
         """Print rows in columns; ``align`` has "<" or ">" for each column."""
@@ -56,31 +56,25 @@ class Findings:
             self._output(f"{INDENT}{line}")
 
     def end(self) -> int:
-        """Print the outcome, and return the exit code: 0 without a fault, 3 otherwise."""
+        """Print the summary and return the exit code: 0 if there are no problems, otherwise 3."""
         self._output("")
         if not self.problems:
-            self._output("All is well.")
+            self._output("No problems found.")
             return 0
-        count = len(self.problems)
-        self._output("One fault:" if count == 1 else f"{count} faults:")
-        for number, one in enumerate(self.problems, 1):
-            self._print_wrapped(f"{INDENT}{number}. ", one.what)
-            if one.fix:
-                self._output(
-                    f"{INDENT}   {one.fix}"
-                )  # on one line, so that a command can be copied
+        self._output(f"{pluralize(len(self.problems), 'problem')}:")
+        for number, problem in enumerate(self.problems, 1):
+            self._print_wrapped(f"{INDENT}{number}. ", problem.what)
+            if problem.fix:
+                self._output(f"{INDENT}   {problem.fix}")  # unwrapped, so commands can be copied
         return 3
 
     def _print_wrapped(self, start: str, text: str) -> None:
-        """Print a text in lines that fit the terminal, all indented as the first.
+        """Print ``text`` after the prefix ``start``, wrapped to the terminal with a hanging indent.
 
         Words are never broken, so that paths and commands can be copied.
         """
         lines = textwrap.wrap(
-            text,
-            max(self._width - len(start), 20),
-            break_long_words=False,
-            break_on_hyphens=False,
+            text, max(self._width - len(start), 20), break_long_words=False, break_on_hyphens=False
         )
         for line in lines:
             self._output(start + line)

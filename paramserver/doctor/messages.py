@@ -1,4 +1,4 @@
-"""The messages and sizes that the doctor's pair of processes exchange."""
+"""Messages and payload sizes of the network benchmark in ``paramserver doctor``."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from paramserver.wire.registry import RequestMessage, message
 
 SMALL = 1024
 LARGE = 16 << 20
-"""Bytes of the two bodies whose transfer is measured."""
+"""Payload sizes in bytes for the latency and throughput measurements."""
 
 
 @message(161)
 class BytesReply:
-    """The answer, whose body has the bytes."""
+    """Reply to `BytesRequest`; the body carries the payload."""
 
 
 @message(160)
 class BytesRequest(RequestMessage[BytesReply]):
-    """Ask for a body of ``size`` bytes."""
+    """Request a reply body of ``size`` bytes."""
 
     size: int

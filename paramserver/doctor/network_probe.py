@@ -1,7 +1,7 @@
-"""The trial process for the network: ``python -m paramserver.doctor.network_probe served|raw``.
+"""Network benchmark server: ``python -m paramserver.doctor.network_probe transport|raw``.
 
-It sends its port, then answers until its parent closes the lifeline: ``served`` through the
-transport that peers use, ``raw`` with blocking calls on a plain socket.
+Reports its address, then serves until the parent closes its stdin. ``transport`` uses the peers'
+TCP transport; ``raw`` uses a blocking socket.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.server import Server
 from paramserver.wire.handshake import Identity
 
-IDENTITY = Identity("doctor", "served", 1)
+IDENTITY = Identity("doctor", "server", 1)
 BODY = bytes(LARGE)
 
 
-def answer(request: Request[object]) -> Response:
-    """Answer with as many bytes as the request asks for."""
+def handle(request: Request[object]) -> Response:
+    """Reply with the requested number of bytes."""
     message = request.message
     if not isinstance(message, BytesRequest) or not 0 <= message.size <= LARGE:
-        raise BadMessage(f"the doctor's pair serves {LARGE} bytes at most")
+        raise BadMessage(f"expected a BytesRequest for at most {LARGE} bytes")
     return Response(BytesReply(), [memoryview(BODY)[: message.size]])
 
 
 async def serve(channel: ProbeChannel) -> None:
-    """Serve through the transport until this process is ended."""
-    server = Server(IDENTITY, b"", answer)
+    """Serve over the transport until this process is terminated."""
+    server = Server(IDENTITY, b"", handle)
     channel.send(address=await server.listen("127.0.0.1", 0))
     await asyncio.sleep(MAX_LIFETIME)
 
 
 def serve_raw(channel: ProbeChannel) -> None:
-    """Serve one connection: a request is `SMALL` bytes; its first byte is 1 for a `LARGE` answer."""
+    """Serve one connection. Requests are `SMALL` bytes; a first byte of 1 asks for `LARGE` bytes."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         channel.send(port=listener.getsockname()[1])
         client, _ = listener.accept()
@@ -50,7 +50,7 @@ def serve_raw(channel: ProbeChannel) -> None:
 
 
 def receive(source: socket.socket, view: memoryview) -> bool:
-    """Fill ``view`` from a blocking socket; return False if the other side ended first."""
+    """Fill ``view`` from a blocking socket; return False on EOF."""
     filled = 0
     while filled < len(view):
         count = source.recv_into(view[filled:])
@@ -61,7 +61,7 @@ def receive(source: socket.socket, view: memoryview) -> bool:
 
 
 def main() -> None:
-    """Serve as the argument says."""
+    """Run the server that the command line argument selects."""
     channel = ProbeChannel()
     if sys.argv[1] == "raw":
         serve_raw(channel)

@@ -1,8 +1,8 @@
-"""Trial processes: children of the doctor, each with a timeout and a lifeline.
+"""Probe processes: subprocesses that isolate the doctor's checks and enforce timeouts.
 
-Drivers crash, hang and abort, and PoCL ends its process if it cannot link. So all code that touches a
-device runs in a child, which sends its results as lines of JSON. A child ends with its parent, after
-`MAX_LIFETIME`, or when the parent ends it.
+Drivers can crash or hang, and PoCL aborts if it cannot link. All device code therefore runs in a
+child process, which sends results as JSON lines. The child exits when its parent exits or stops it,
+or after `MAX_LIFETIME`.
 """
 
 from __future__ import annotations
@@ -23,19 +23,22 @@ from paramserver.errors import NotReady
 from paramserver.launch.children import safe_path
 
 MAX_LIFETIME = 120
-"""Seconds after which a child ends in any case."""
+"""Seconds after which a child terminates itself."""
 
 EXIT_TIMEOUT = 1.0
-"""Seconds that a child has to end, first by itself and then by a signal."""
+"""Seconds to wait for a child to exit, both before and after killing it."""
 
 MAX_STDERR_LINES = 4
-"""The most lines of a child's stderr that are shown after it failed."""
+"""Maximum lines of a failed child's stderr to show."""
 
 
 class ProbeProcess:
-    """The parent's side of a trial: the child process and the documents that it sends.
+    """The parent's handle to a probe process.
 
-    It has ``timeout`` seconds for all of them; ``errors`` is the file with its stderr.
+    Args:
+        process: The child, with piped stdin and stdout.
+        errors: File that receives the child's stderr.
+        timeout: Total seconds allowed for all of the child's messages.
     """
 
     def __init__(
@@ -55,10 +58,10 @@ class ProbeProcess:
         return self._process.pid
 
     async def receive(self) -> dict[str, Any]:
-        """Return the child's next document.
+        """Return the child's next JSON message.
 
         Raises:
-            NotReady: it ended or crashed first, or its timeout passed; the text says how.
+            NotReady: The child exited, crashed or timed out; includes the end of its stderr.
         """
         assert self._process.stdout is not None
         try:
@@ -69,7 +72,7 @@ class ProbeProcess:
                     return document
                 status = await self._process.wait()
         except TimeoutError:
-            raise NotReady(f"no end after {self._timeout:g} s{self._stderr_tail()}") from None
+            raise NotReady(f"timed out after {self._timeout:g} s{self._stderr_tail()}") from None
         raise NotReady(f"{_describe_exit(status)}{self._stderr_tail()}")
 
     def _stderr_tail(self) -> str:
@@ -79,19 +82,19 @@ class ProbeProcess:
         return f": {' | '.join(words)}" if words else ""
 
     async def end(self) -> None:
-        """End the child: close its lifeline, and kill it if it stays."""
+        """Stop the child: close its stdin, and kill it if it does not exit."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(EXIT_TIMEOUT):
                 await self._process.wait()
         self.kill()
-        with contextlib.suppress(TimeoutError):  # a call into a kernel driver may delay it
+        with contextlib.suppress(TimeoutError):  # it may be stuck in a kernel driver
             async with asyncio.timeout(EXIT_TIMEOUT):
                 await self._process.wait()
 
     def kill(self) -> None:
-        """Kill the child, and the compilers and linkers that it started."""
+        """Kill the child's process group, including any compilers and linkers."""
         if self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
@@ -99,7 +102,7 @@ class ProbeProcess:
 
 @asynccontextmanager
 async def start_probe(module: str, *arguments: str, timeout: float) -> AsyncIterator[ProbeProcess]:
-    """Run ``python -m module arguments`` while the context is open, ``timeout`` seconds at most."""
+    """Run ``python -m module arguments`` as a `ProbeProcess` until the context exits."""
     with TemporaryFile() as errors:
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -124,33 +127,33 @@ async def start_probe(module: str, *arguments: str, timeout: float) -> AsyncIter
 
 def _describe_exit(status: int) -> str:
     if status >= 0:
-        return f"its process ended with exit code {status}"
+        return f"the process exited with code {status}"
     try:
         name = signal.Signals(-status).name
     except ValueError:
         name = f"signal {-status}"
-    return f"its process was ended by {name}"
+    return f"the process was killed by {name}"
 
 
 class ProbeChannel:
-    """The child's side: sends documents to the parent, and ends this process in time."""
+    """The child's end of a probe: sends messages to the parent and bounds the child's lifetime."""
 
     def __init__(self) -> None:
         # Drivers print to stdout too, and the parent must read our lines only.
         self._channel = os.fdopen(os.dup(1), "w", encoding="utf-8")
         os.dup2(2, 1)
-        # The alarm's default action ends the process even if a driver never returns.
+        # SIGALRM's default action kills the process even if a driver never returns.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(MAX_LIFETIME)
         threading.Thread(target=_exit_with_parent, daemon=True).start()
 
     def send(self, **document: object) -> None:
-        """Send the parent a document of JSON values."""
+        """Send the keyword arguments to the parent as one JSON object."""
         print(json.dumps(document), file=self._channel, flush=True)
 
 
 def _exit_with_parent() -> None:
-    """Wait for the end of stdin, which the parent keeps open, then end this process."""
+    """Exit on EOF on stdin, which the parent holds open."""
     while os.read(0, 4096):
         continue
     os._exit(0)

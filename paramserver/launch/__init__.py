@@ -1,1 +1,1 @@
-"""Starts peers as child processes of this machine, and ends them with their launcher."""
+"""Starts and supervises local peers as child processes that exit with their launcher."""

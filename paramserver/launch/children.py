@@ -1,4 +1,4 @@
-"""The child processes of a launcher: their start, their logs, and their end."""
+"""Starts, logs and stops a launcher's child processes."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from paramserver.base.wording import echo
 from paramserver.launch.lifeline import BootstrapInfo
 
 MAX_READ_BYTES = 4000
-"""The most bytes of a log that are read at once."""
+"""Maximum bytes read from a child's log at a time."""
 PROGRESS_PREFIX = "first start: "
-"""The prefix of the lines with which a child that gets ready tells a person why that takes long."""
+"""Marks the log lines in which a child explains a slow startup to the user."""
 KILL_TIMEOUT = 1.0
-"""Seconds that a killed process has to end; it may hang, as if a disk does not answer."""
+"""Seconds to wait for a killed process, which may be stuck in uninterruptible I/O."""
 
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """What a child runs: ``python -m module arguments``, on ``cores`` alone if there are any."""
+    """A child's command, ``python -m module arguments``, pinned to ``cores`` unless that is empty."""
 
     module: str
     arguments: tuple[str, ...]
@@ -36,9 +36,13 @@ class Command:
 
 @dataclass(slots=True)
 class Child:
-    """One child process.
+    """A child process.
 
-    It ends when the pipe ``lifeline`` is closed. Its part of ``log`` begins at the byte ``log_offset``.
+    Attributes:
+        lifeline: Write end of the pipe whose closing makes the child exit; -1 once closed.
+        log: File that receives stdout and stderr; restarts append to it.
+        log_offset: Byte offset at which this process's output starts.
+        read_offset: Byte offset up to which `read_progress` has read.
     """
 
     name: str
@@ -54,21 +58,21 @@ class Child:
 
     @property
     def ended(self) -> bool:
-        """True if the process has ended."""
+        """True if the process has exited."""
         return self.process.poll() is not None
 
     @property
     def exit_description(self) -> str:
-        """The end of a process that has ended, as a sentence about the child goes on."""
+        """How the process exited, as a phrase to follow its name: "exited with code 1"."""
         code = self.process.returncode
-        return f"was killed by signal {-code}" if code < 0 else f"ended ({code})"
+        return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
     def read_progress(self) -> list[str]:
-        """Return the new lines that the child wrote for a person; see `report_startup_progress`."""
+        """Return the `report_startup_progress` messages logged since the last call."""
         with contextlib.suppress(OSError), self.log.open("rb") as file:
             file.seek(max(self.read_offset, self.log_offset))
             text, newline, rest = file.read(MAX_READ_BYTES).rpartition(b"\n")
-            if newline or len(rest) >= MAX_READ_BYTES:  # a line that long is skipped
+            if newline or len(rest) >= MAX_READ_BYTES:  # skip an overlong line
                 self.read_offset = file.tell() - (len(rest) if newline else 0)
             lines = text.decode(errors="replace").splitlines()
             return [
@@ -79,7 +83,7 @@ class Child:
         return []
 
     def tail(self) -> str:
-        """Return the end of the child's part of its log."""
+        """Return the end of this process's log output."""
         with contextlib.suppress(OSError), self.log.open("rb") as file:
             file.seek(max(self.log.stat().st_size - MAX_READ_BYTES, self.log_offset))
             return file.read().decode(errors="replace").strip()
@@ -87,14 +91,14 @@ class Child:
 
 
 def report_startup_progress(text: str) -> None:
-    """Tell a person why this child takes long to get ready; its launcher passes the text on."""
+    """Explain a slow startup from within a child; the launcher shows the text to the user."""
     echo(f"{PROGRESS_PREFIX}{text}")
 
 
 def partition_cores(count: int) -> list[set[int]]:
-    """Divide the cores that this process may use among ``count`` processes.
+    """Split this process's CPU affinity into ``count`` disjoint sets of cores.
 
-    If there are fewer cores than processes, none gets cores of its own.
+    With fewer cores than ``count``, all sets are empty, which means no pinning.
     """
     cores = sorted(os.sched_getaffinity(0))
     total = len(cores)
@@ -104,10 +108,10 @@ def partition_cores(count: int) -> list[set[int]]:
 
 
 def safe_path() -> list[str]:
-    """Return the option that makes a child import from the same folders as this process.
+    """Return the interpreter options that give a child the same import path as this process.
 
-    ``python -m`` searches the current folder first. A file ``nodes.py`` or ``random.py`` of the user
-    there would break the child.
+    ``python -m`` searches the current directory first, where a user's ``nodes.py`` or ``random.py``
+    would break the child.
     """
     with contextlib.suppress(FileNotFoundError):
         if not {"", os.getcwd()} & set(sys.path):
@@ -116,17 +120,21 @@ def safe_path() -> list[str]:
 
 
 class Children:
-    """The children of one launcher. As a context manager it ends them all when the context ends.
+    """A launcher's child processes. As an async context manager, stops them all on exit.
 
-    A child waits for the handover on its lifeline, which closes when this process ends. `start` and
-    `kill` need no event loop, so that children get ready while the launcher reads its input.
+    Each child waits for `BootstrapInfo` on its lifeline, which closes when this process exits.
+    `start`
+    and `kill` need no event loop, so children can start up while the launcher loads its data.
+
+    Args:
+        logs: Directory for the children's log files.
     """
 
     def __init__(self, logs: Path) -> None:
         self._logs = logs
         self.all: list[Child] = []
         self.created_logs: list[Path] = []
-        """The logs that did not exist before."""
+        """Log files that this launcher created."""
         self._bootstrap: BootstrapInfo | None = None
 
     def __repr__(self) -> str:
@@ -146,18 +154,23 @@ class Children:
         environment: Mapping[str, str],
         cores: Collection[int] = (),
     ) -> None:
-        """Start ``python -m module arguments`` as a child with a lifeline and a log of its own.
+        """Start ``python -m module arguments`` with its own lifeline and log file.
 
-        It stays on ``cores``, if there are any: a child that computes keeps no other from answering.
+        Args:
+            name: The child's name; its log is ``<name>.log``.
+            module: Module to run.
+            arguments: Command line arguments; ``--lifeline FD`` is appended.
+            environment: Variables added to this process's environment.
+            cores: Cores to pin the child to, so that a busy child cannot starve the others.
         """
         command = Command(module, tuple(arguments), dict(environment), frozenset(cores))
         self.all.append(self._launch(name, command))
 
     def restart_child(self, child: Child) -> None:
-        """Start a child that has ended once more: the same name, command, cores and log.
+        """Restart an exited child with the same name, command, cores and log.
 
         Raises:
-            OSError: the system has no memory or no process left for it.
+            OSError: The process could not be created, e.g. for lack of memory.
         """
         fresh = self._launch(child.name, child.command)
         _close_lifeline(child)
@@ -188,7 +201,7 @@ class Children:
                     env={**os.environ, **command.environment},
                 )
                 if command.cores:
-                    with contextlib.suppress(OSError):  # the system forbids it, or it has ended
+                    with contextlib.suppress(OSError):  # not permitted, or already exited
                         os.sched_setaffinity(process.pid, command.cores)
         except BaseException:
             os.close(write)
@@ -198,13 +211,13 @@ class Children:
         return Child(name, command, process, write, path, log_offset)
 
     def send_bootstrap_info(self, bootstrap: BootstrapInfo) -> None:
-        """Send all children, and those that are started again, the address to join and the secret."""
+        """Send the join address and secret to all children, including those restarted later."""
         self._bootstrap = bootstrap
         for child in self.all:
             _send(child, bootstrap)
 
     async def end(self, grace: float) -> None:
-        """End all children: close their lifelines, wait ``grace`` seconds, then kill."""
+        """Stop all children: close their lifelines, wait ``grace`` seconds, then kill them."""
         for child in self.all:
             _close_lifeline(child)
         end = time.monotonic() + grace
@@ -216,7 +229,7 @@ class Children:
             self.kill()
 
     def kill(self) -> None:
-        """Kill all children that have not ended."""
+        """Kill all children that are still running."""
         for child in self.all:
             _close_lifeline(child)
         alive = [child for child in self.all if not child.ended]
@@ -230,7 +243,7 @@ class Children:
 
 
 def _send(child: Child, bootstrap: BootstrapInfo) -> None:
-    with contextlib.suppress(BrokenPipeError):  # the child has ended, and its exit code says why
+    with contextlib.suppress(BrokenPipeError):  # the child exited; its exit code says why
         os.write(child.lifeline, bootstrap.encode())
 
 

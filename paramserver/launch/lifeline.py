@@ -1,8 +1,9 @@
-"""The lifeline: a pipe from a launcher to each of its children.
+"""The lifeline: a pipe from a launcher to a child, which makes the child exit with the launcher.
 
-The launcher writes one line of JSON into it, with the cluster's secret and address: arguments and
-environment would show them to others. Then it keeps the pipe open. However the launcher ends, the
-child reads the end of file and ends too. A frozen child cannot read: on Linux the system kills it.
+The launcher writes one JSON line with the cluster's secret and address, which arguments or
+environment variables would expose to other processes, and keeps the pipe open. However the launcher
+exits, the child reads EOF and shuts down. A stopped child cannot read, so Linux also kills it with a
+parent-death signal.
 """
 
 from __future__ import annotations
@@ -20,30 +21,30 @@ from dataclasses import asdict, dataclass
 from paramserver.errors import NotReady, TryAgain
 
 MAX_BOOTSTRAP_BYTES = 65536
-"""The most bytes of the handover."""
+"""Maximum size of an encoded `BootstrapInfo`."""
 SHUTDOWN_TIMEOUT = 2.0
-"""Seconds that a child has to end after its launcher."""
+"""Seconds within which a child exits after its launcher."""
 PR_SET_PDEATHSIG = 1  # from Linux's prctl.h; other systems have none
 
 
 @dataclass(frozen=True, slots=True)
 class BootstrapInfo:
-    """What a launcher tells a child: the cluster's secret (hex) and the address to join."""
+    """What a launcher sends to a child: the cluster's secret (hex) and the address to join."""
 
     secret: str
     join: str
 
     def encode(self) -> bytes:
-        """Return the line for the pipe."""
+        """Encode as one JSON line."""
         return json.dumps(asdict(self)).encode() + b"\n"
 
 
 def read_bootstrap_info(fd: int) -> BootstrapInfo:
-    """Read the first line of the lifeline ``fd``; block until the launcher has written it or ended.
+    """Read the first line of the lifeline ``fd``, blocking until the launcher writes or exits.
 
     Raises:
-        TryAgain: the launcher has ended.
-        NotReady: the pipe holds something else.
+        TryAgain: The launcher exited.
+        NotReady: The pipe is unreadable or contains something else.
     """
     line = b""
     while not line.endswith(b"\n") and len(line) < MAX_BOOTSTRAP_BYTES:
@@ -55,36 +56,36 @@ def read_bootstrap_info(fd: int) -> BootstrapInfo:
             break
         line += chunk
     if not line:
-        raise TryAgain("the launcher ended before it sent the address to join")
+        raise TryAgain("the launcher exited before it sent the address to join")
     try:
         return BootstrapInfo(**json.loads(line))
     except (ValueError, TypeError) as error:
         raise NotReady(
-            f"the lifeline (file descriptor {fd}) holds no handover; it is for children of "
-            "`node train` only"
+            f"invalid data on file descriptor {fd}: --lifeline is internal to `paramserver train`"
         ) from error
 
 
 def die_with_launcher(fd: int) -> None:
-    """Have the system kill this process when its launcher ends, also while this process is frozen.
+    """Ask the kernel to kill this process when its launcher exits, even if this process is stopped.
 
-    Linux does so when the thread ends that started the child; a launcher's waits for the run's end.
+    Linux sends the signal when the thread that started the child exits, so that thread must outlive
+    the run.
 
     Raises:
-        TryAgain: the launcher has ended already, so there will be no signal.
+        TryAgain: The launcher already exited, so no signal would arrive.
     """
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     lifeline = select.poll()
     lifeline.register(fd, 0)
     if any(event & select.POLLHUP for _, event in lifeline.poll(0)):
-        raise TryAgain("the launcher has ended")
+        raise TryAgain("the launcher exited")
 
 
 async def watch_lifeline(fd: int, on_exit: Callable[[], None]) -> None:
-    """Wait for the launcher's end, then call ``on_exit``, which must end this process in good order.
+    """Wait for the launcher to exit, then call ``on_exit`` to start a graceful shutdown.
 
-    If that takes too long, the process is ended by force, within 2 s of the launcher's end.
+    If the shutdown hangs, the process is terminated within `SHUTDOWN_TIMEOUT`.
     """
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()

@@ -1,9 +1,8 @@
-"""The local runs of a user, which commands of the same user find.
+"""Lets commands such as ``paramserver checkpoint`` discover the same user's local runs.
 
-A local run's secret is random, and no file on disk has it. It stays in an anonymous file in the
-launcher's memory, which goes with the launcher, however that ends. Commands such as ``paramserver
-checkpoint`` read it there, through Linux's /proc: the system lets the same user and root do so. A file
-in the user's state folder says which process to ask.
+A local run's random secret is never written to disk. It lives in a memfd of the launcher and
+disappears with that process. Commands read it through Linux's /proc, which only the same user and
+root may do. A file in the user's state directory points to the process.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
 
 MEMFD_NAME = "paramserver-run"
-"""The name of the anonymous file, which /proc shows."""
+"""Name of the memfd, as shown in /proc."""
 
 
 @dataclass(frozen=True, slots=True)
 class LocalRun:
-    """A local run: its name, and the name, address and secret (hex) of its cluster."""
+    """A local run's name, and its cluster's name, address and secret (hex)."""
 
     run: str
     cluster: str
@@ -36,37 +35,37 @@ class LocalRun:
 
 @dataclass(frozen=True, slots=True)
 class LauncherRef:
-    """The place of a `LocalRun`: the launcher's host and process, and its file descriptor there."""
+    """Where a `LocalRun` is stored: the launcher's host, process ID and memfd descriptor."""
 
     host: str
     pid: int
     memfd: int
 
     def read(self) -> LocalRun:
-        """Read the run from its launcher's memory.
+        """Read the run from the launcher's memfd.
 
         Raises:
-            PermissionError: the launcher is another user's.
-            OSError, ValueError, TypeError: it has ended.
+            PermissionError: The launcher belongs to another user.
+            OSError, ValueError, TypeError: The launcher exited.
         """
-        place = Path(f"/proc/{self.pid}/fd/{self.memfd}")
-        if not str(place.readlink()).startswith(f"/memfd:{MEMFD_NAME}"):
-            raise ValueError(f"process {self.pid} is no launcher")
-        return LocalRun(**json.loads(place.read_bytes()))
+        path = Path(f"/proc/{self.pid}/fd/{self.memfd}")
+        if not str(path.readlink()).startswith(f"/memfd:{MEMFD_NAME}"):
+            raise ValueError(f"process {self.pid} is not a launcher")
+        return LocalRun(**json.loads(path.read_bytes()))
 
 
 @contextlib.contextmanager
 def register_local_run(run: str, cluster: str, address: str, secret: bytes) -> Iterator[None]:
-    """Let `find_local_run` find a local run while the context is open.
+    """Make a local run discoverable by `find_local_run` while the context is open.
 
-    If the file cannot be written, the run goes on without it.
+    Best effort: if the state file cannot be written, the run continues unregistered.
     """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError, NoWritableDirectory):
             memfd = os.memfd_create(MEMFD_NAME)
             stack.callback(os.close, memfd)
-            here = LocalRun(run, cluster, address, secret.hex())
-            os.write(memfd, json.dumps(asdict(here)).encode())
+            info = LocalRun(run, cluster, address, secret.hex())
+            os.write(memfd, json.dumps(asdict(info)).encode())
             path = _state_dir() / f"{run}-{os.getpid()}.json"
             part = path.with_suffix(".part")
             part.write_text(
@@ -78,31 +77,31 @@ def register_local_run(run: str, cluster: str, address: str, secret: bytes) -> I
 
 
 def find_local_run(name: str | None) -> LocalRun:
-    """Return the local run of this name, or the only one; delete the files of runs that have ended.
+    """Return the local run called ``name``, or the only one if None. Deletes stale state files.
 
     Raises:
-        NotReady: there is none.
-        UserError: there are several, and no name.
+        NotReady: No run matches.
+        UserError: Several runs match.
     """
     found: list[LocalRun] = []
     with contextlib.suppress(OSError, NoWritableDirectory):
         for path in _state_dir().glob("*.json"):
             try:
                 launcher = LauncherRef(**json.loads(path.read_text()))
-                if launcher.host == socket.gethostname():  # a home folder may be several machines'
+                if launcher.host == socket.gethostname():  # the home directory may be shared
                     found.append(launcher.read())
             except PermissionError:
                 continue
             except (OSError, ValueError, TypeError):
                 _remove(path)
-    names = ", ".join(sorted(one.run for one in found))
-    matches = [one for one in found if name in (None, one.run)]
+    names = ", ".join(sorted(info.run for info in found))
+    matches = [info for info in found if name in (None, info.run)]
     if len(matches) > 1:
-        raise UserError(f"several local runs are under way: name one with --run: {names}")
+        raise UserError(f"several local runs are in progress; select one with --run: {names}")
     if not matches:
-        here = f"no local run {name} is under way" if name else "no local run is under way"
-        others = f"; there are {names}" if found else ""
-        raise NotReady(f"{here}{others}: give --join or --zookeeper for a run of another cluster")
+        missing = f"no local run {name} in progress" if name else "no local run in progress"
+        others = f" (available: {names})" if found else ""
+        raise NotReady(f"{missing}{others}: use --join or --zookeeper to reach another cluster")
     return matches[0]
 
 

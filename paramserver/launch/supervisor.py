@@ -1,4 +1,4 @@
-"""Replacing children that die: the same command again, as long as that is of use."""
+"""Restarts crashed child processes, with backoff and a crash limit."""
 
 from __future__ import annotations
 
@@ -14,18 +14,22 @@ from paramserver.base.wording import echo
 from paramserver.launch.children import Child, Children
 
 POLL_INTERVAL = 0.1
-"""Seconds between two looks at the children."""
+"""Seconds between checks of the children."""
 MIN_UPTIME = 12.0
-"""Seconds from a child's start within which its death counts as one in a row."""
+"""Seconds a child must run for its count of consecutive crashes to reset."""
 MAX_CRASHES = 5
-"""Deaths in a row after which a child is given up."""
+"""Consecutive crashes after which a child is no longer restarted."""
 
 
 class Supervisor:
-    """Starts children again that die, from `start` on until its context ends.
+    """Restarts crashed children, from `start` until the async context exits.
 
-    A child that dies soon after its start waits for 1 s, then 2 s and so on, and is given up at last.
-    One that ends in good order, as after SIGTERM, stays away.
+    The first restart is immediate. Consecutive crashes back off by 1 s, 2 s and so on, up to
+    `MAX_CRASHES`. A child that shuts down gracefully, e.g. after SIGTERM, is not restarted.
+
+    Args:
+        children: The processes to supervise.
+        report: Called with a message for the user after each crash.
     """
 
     def __init__(self, children: Children, report: Callable[[str], None] = echo) -> None:
@@ -36,9 +40,9 @@ class Supervisor:
         self._restart_at: dict[str, float] = {}
         self._task: asyncio.Task[None] | None = None
         self.gone: dict[str, Child] = {}
-        """The children that are not started again, by name."""
+        """Children that will not be restarted, by name."""
         self.replaced = 0
-        """How often a child was started again."""
+        """Total number of restarts."""
 
     def __repr__(self) -> str:
         return f"<Replacer, {self.replaced} replaced, gone: {', '.join(self.gone) or 'none'}>"
@@ -52,11 +56,11 @@ class Supervisor:
 
     @property
     def started(self) -> bool:
-        """True if children are replaced from now on."""
+        """True once `start` has been called."""
         return self._task is not None
 
     def start(self) -> None:
-        """Begin to replace children, if that has not begun."""
+        """Start supervising. Idempotent."""
         if self._task is None:
             self._task = asyncio.create_task(self._watch())
 
@@ -66,7 +70,7 @@ class Supervisor:
             await asyncio.sleep(POLL_INTERVAL)
 
     def poll(self, now: float) -> None:
-        """Notice the children that died, and start those again whose pause is over at ``now``."""
+        """Detect exited children, and restart those whose backoff has expired at ``now``."""
         for child in tuple(self._children.all):
             if not child.ended or child.name in self.gone:
                 continue
@@ -76,7 +80,7 @@ class Supervisor:
                 self._restart(child, now)
 
     def _schedule_restart(self, child: Child, what: str, now: float) -> None:
-        """Decide when a child that died is started again, and say so."""
+        """Schedule an exited child's restart or give up on it, and report a crash."""
         code = child.process.returncode
         if code == 0 or -code in TERMINATION_SIGNALS:
             self.gone[child.name] = child
@@ -88,13 +92,13 @@ class Supervisor:
         if crashes >= MAX_CRASHES:
             self.gone[child.name] = child
             self._report(
-                f"{child.name} {what}, {crashes} times in a row: given up; see {child.log}"
+                f"{child.name} {what}, {crashes} times in a row: giving up; see {child.log}"
             )
             return
         backoff = float(crashes - 1)
         self._restart_at[child.name] = now + backoff
         when = f" in {backoff:g} s" if backoff else ""
-        self._report(f"{child.name} {what}: starting it again{when}")
+        self._report(f"{child.name} {what}: restarting it{when}")
 
     def _restart(self, child: Child, now: float) -> None:
         del self._restart_at[child.name]

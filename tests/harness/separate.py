@@ -50,7 +50,7 @@ def peers(folder: Path, address: str, *names: str, **env: str) -> Iterator[dict[
             if len(started) == 1:
                 one.wait_until(partial(leads, one, name))
         for one in started.values():
-            one.wait_until(lambda one=one: "serves at" in one.said)  # type: ignore[misc]
+            one.wait_until(lambda one=one: "listening on" in one.said)  # type: ignore[misc]
         yield started
 
 
@@ -65,7 +65,7 @@ def status(peer: Running, path: str) -> tuple[int, Any]:
 
 def leads(peer: Running, name: str) -> bool:
     """Say whether a peer serves, and leads."""
-    return "serves at" in peer.said and leader(peer) == name
+    return "listening on" in peer.said and leader(peer) == name
 
 
 def members(peer: Running) -> list[str]:

@@ -203,7 +203,7 @@ def test_a_wrong_secret_and_garbage_are_refused_and_the_peer_lives(tmp_path: Pat
                 while raw.recv(4096):
                     pass
         with Running("nodes", *join, "one", cwd=tmp_path) as worker:
-            worker.wait_until(lambda: "serves at" in worker.said)
+            worker.wait_until(lambda: "listening on" in worker.said)
             worker.process.terminate()
             worker.process.wait(10)
         assert running.process.poll() is None

@@ -146,7 +146,7 @@ def test_a_checkpoint_can_be_asked_for_and_the_minibatch_changed(tmp_path: Path)
     env = {"XDG_STATE_HOME": str(tmp_path / "state")}
     none = run("paramserver", "checkpoint", cwd=tmp_path, **env)
     assert none.returncode == 3
-    assert "no local run is under way" in none.stderr
+    assert "no local run in progress" in none.stderr
     arguments = ["train", "digits", "--epochs", "100000", "--json", "--peers", "1"]
     with Running("nodes", *arguments, cwd=tmp_path, **env, **UNHURRIED) as running:
         running.wait_until(lambda: "step" in running.said)

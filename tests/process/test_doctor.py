@@ -1,4 +1,4 @@
-"""The doctor as a person runs it, on machines that lack something, and its child processes."""
+"""`paramserver doctor` end to end, on healthy and broken machines, and its probe processes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.doctor.checks import devices as examining
+from paramserver.doctor.checks import devices as device_checks
 from paramserver.doctor.checks import network
 from paramserver.doctor.findings import Findings
 from paramserver.doctor.probe_process import start_probe
@@ -19,7 +19,7 @@ from tests.harness.process import ROOT, Running, gone, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
-SECTIONS = ["Versions", "System packages", "Names", "Ports", "A pair of processes", "Devices"]
+SECTIONS = ["Versions", "System packages", "Name conflicts", "Ports", "Loopback network", "Devices"]
 
 
 def module(folder: Path, name: str, text: str) -> str:
@@ -31,7 +31,7 @@ def module(folder: Path, name: str, text: str) -> str:
 
 
 def section(output: str, title: str) -> list[str]:
-    """Return the lines of one section of what the doctor said."""
+    """Return the lines of one section of the doctor's report."""
     lines = output.splitlines()
     start = next(index for index, line in enumerate(lines) if line.startswith(title)) + 1
     return lines[start : lines.index("", start)]
@@ -46,14 +46,14 @@ def joined(lines: list[str]) -> str:
 
 
 @pytest.mark.skipif(not devices(), reason="no OpenCL device on this host")
-def test_a_machine_that_is_well_is_examined_whole(tmp_path: Path) -> None:
+def test_healthy_machine_passes_all_checks(tmp_path: Path) -> None:
     done = run("paramserver", "doctor", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
     found = [line for line in done.stdout.splitlines() if line and not line.startswith(" ")]
-    assert [line.partition(" on this")[0] for line in found] == [*SECTIONS, "All is well."]
+    assert [line.partition(" (")[0] for line in found] == [*SECTIONS, "No problems found."]
     small, large = section(done.stdout, SECTIONS[4])[1:]
-    assert small.startswith("  1 kB there and back")
-    assert large.startswith("  replies of 16 MiB")
+    assert small.startswith("  1 kB round trip")
+    assert large.startswith("  16 MiB replies")
     assert all(
         float(measurement) > 0 for measurement in [*small.split()[-4:-2], *large.split()[-4:-2]]
     )
@@ -61,28 +61,30 @@ def test_a_machine_that_is_well_is_examined_whole(tmp_path: Path) -> None:
     assert [line for line in lines if line.startswith("  ok       0: ")]
     families = {line.split()[0] for line in lines if line[2:3].strip()}
     assert {"launch", "matmul", "elementwise", "loss", "optimizer"} <= families
-    assert lines.count("  ok       its results agree with numpy's") == len(devices())
+    assert lines.count("  ok       results match numpy") == len(devices())
 
 
 async def test_one_device_can_be_chosen() -> None:
     printed: list[str] = []
-    await examining.check_devices(Findings(printed.append), "numpy")
+    await device_checks.check_devices(Findings(printed.append), "numpy")
     assert [line for line in printed if "ok       numpy " in line]
 
 
 @pytest.mark.skipif(pocl_wheel_unavailable(), reason="pip has no PoCL for this platform")
-def test_neither_the_device_nor_a_linker_is_there(tmp_path: Path) -> None:
+def test_missing_device_and_linker_are_reported(tmp_path: Path) -> None:
     done = run("paramserver", "doctor", "--device", "abacus", cwd=tmp_path, PATH=str(tmp_path))
     assert done.returncode == 3
     lines = section(done.stdout, "System packages")
-    assert lines[0].startswith("  fault    not installed: binutils")
+    assert lines[0].startswith("  problem  not installed: binutils")
     lines = section(done.stdout, "Devices")
-    assert lines[0].startswith("  fault    ")
+    assert lines[0].startswith("  problem  ")
     assert "device.select = 'abacus' matches no device" in joined(lines)
 
 
-@pytest.mark.skipif(pocl_wheel_unavailable(), reason="no OpenCL device is no fault here")
-def test_without_a_device_it_says_what_to_install(tmp_path: Path) -> None:
+@pytest.mark.skipif(
+    pocl_wheel_unavailable(), reason="a missing OpenCL device is not a problem here"
+)
+def test_missing_device_suggests_an_install_command(tmp_path: Path) -> None:
     text = "class Error(Exception): pass\ndef get_platforms(): raise Error('none')\n"
     done = run(
         "paramserver",
@@ -92,14 +94,14 @@ def test_without_a_device_it_says_what_to_install(tmp_path: Path) -> None:
         OCL_ICD_VENDORS=str(tmp_path),
     )
     assert done.returncode == 3
-    assert section(done.stdout, "Devices") == ["  fault    no OpenCL device found"]
+    assert section(done.stdout, "Devices") == ["  problem  no OpenCL device found"]
     fix = done.stdout.splitlines()[-1]
     assert "pip install" in fix
     assert f"OCL_ICD_VENDORS is '{tmp_path}'" in fix
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
-def test_its_children_end_with_it(tmp_path: Path, number: signal.Signals) -> None:
+def test_probes_exit_with_the_doctor(tmp_path: Path, number: signal.Signals) -> None:
     def children() -> list[int]:
         tasks = Path(f"/proc/{doctor.process.pid}/task")
         return [int(pid) for file in tasks.glob("*/children") for pid in file.read_text().split()]
@@ -116,26 +118,22 @@ def test_its_children_end_with_it(tmp_path: Path, number: signal.Signals) -> Non
 # Drivers that fail
 
 
-async def test_a_driver_that_crashes_is_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_driver_crash_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "import os, sys\nprint('cannot find -lgcc', file=sys.stderr, flush=True)\nos.abort()\n"
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "pyopencl", text))
     findings = Findings(lambda _: None)
-    await examining.check_devices(findings, None)
+    await device_checks.check_devices(findings, None)
     (problem,) = findings.problems
     assert "SIGABRT: cannot find -lgcc" in problem.what
     assert "OCL_ICD_VENDORS" in problem.fix
 
 
-async def test_a_driver_that_hangs_is_not_waited_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_hanging_driver_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "import threading\nthreading.Event().wait()\n"
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "pyopencl", text))
-    monkeypatch.setattr(examining, "DISCOVERY_TIMEOUT", 0.5)
-    with pytest.raises(NotReady, match=r"no end after 0\.5 s"):
-        await examining.find_devices()
+    monkeypatch.setattr(device_checks, "DISCOVERY_TIMEOUT", 0.5)
+    with pytest.raises(NotReady, match=r"timed out after 0\.5 s"):
+        await device_checks.find_devices()
 
 
 async def test_what_was_measured_before_a_crash_is_shown(
@@ -148,16 +146,16 @@ async def test_what_was_measured_before_a_crash_is_shown(
         "channel.send(measurement=measurement)\nprint('drivers talk')\nos.abort()\n"
     )
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "half", text))
-    monkeypatch.setattr(examining, "PROBE_MODULE", "half")
+    monkeypatch.setattr(device_checks, "PROBE_MODULE", "half")
     printed: list[str] = []
     findings = Findings(printed.append)
-    await examining.check_devices(findings, "gpu")
+    await device_checks.check_devices(findings, "gpu")
     assert [line for line in printed if line.split() == ["matmul", "nn/1x1x1", "12.5"]]
     (problem,) = findings.problems
-    assert problem.what.startswith("--device gpu failed: its process was ended by SIGABRT")
+    assert problem.what.startswith("--device gpu failed: the process was killed by SIGABRT")
 
 
-async def test_a_child_that_does_not_leave_is_killed(
+async def test_probe_that_does_not_exit_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = "import threading\nprint('{}', flush=True)\nthreading.Event().wait()\n"
@@ -168,10 +166,10 @@ async def test_a_child_that_does_not_leave_is_killed(
     assert gone([pid], 0.0) == []
 
 
-# The pair of processes
+# The network benchmark
 
 
-async def test_a_pair_of_processes_has_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_network_benchmark_returns_timings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setattr(network, "ROUNDS", 1)
     ours, raw = await network.measure_network()
@@ -183,7 +181,7 @@ async def test_a_pair_of_processes_has_figures(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("text", ["import sys\nsys.exit('no socket')\n", "input()\n"])
-async def test_a_pair_that_fails_is_a_fault(
+async def test_failed_network_benchmark_is_a_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", module(tmp_path, "broken", text))
@@ -192,5 +190,5 @@ async def test_a_pair_that_fails_is_a_fault(
     findings = Findings(lambda _: None)
     await network.check_network(findings)
     (problem,) = findings.problems
-    assert "a pair of processes" in problem.what
+    assert "the network benchmark" in problem.what
     assert sys.executable not in problem.what

@@ -1,4 +1,4 @@
-"""The doctor's search for the best tiling of products, as a person runs it."""
+"""`paramserver doctor --tune`: autotuning of the matmul tiling."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from tests.harness.process import ROOT, run
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 
-def test_a_device_without_a_choice_says_so(tmp_path: Path) -> None:
+def test_numpy_device_has_nothing_to_tune(tmp_path: Path) -> None:
     done = run("paramserver", "doctor", "--tune", "--device", "numpy", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
-    assert "nothing to choose on this device" in done.stdout
+    assert "nothing to tune on this device" in done.stdout
 
 
-async def message(
+async def tune_with_fake_probe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last: str
 ) -> tuple[int, list[list[str]]]:
-    """Return the exit code and the words of each line where a search tells two classes."""
+    """Tune with a probe that reports two shape classes; return the exit code and split lines."""
     (tmp_path / "searches.py").write_text(
         "from paramserver.doctor.probe_process import ProbeChannel\n"
         "channel = ProbeChannel()\n"
         f"channel.send(device={asdict(numpy_device())!r})\n"
-        "channel.send(of='nn/32x64x64', choice=[48, 2], ratio=1.21)\n"
-        "channel.send(of='tn/32x64x64', choice=None, ratio=1.0)\n"
+        "channel.send(shape='nn/32x64x64', choice=[48, 2], ratio=1.21)\n"
+        "channel.send(shape='tn/32x64x64', choice=None, ratio=1.0)\n"
         f"channel.send({last})\n"
     )
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}{os.pathsep}{ROOT}")
@@ -40,30 +40,18 @@ async def message(
     return code, [line.split() for line in printed]
 
 
-async def test_each_gain_is_said_and_the_mean(
+async def test_speedups_and_their_mean_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    code, lines = await message(tmp_path, monkeypatch, "end=True")
+    code, lines = await tune_with_fake_probe(tmp_path, monkeypatch, "end=True")
     assert code == 0
-    assert ["nn/32x64x64", "48", "columns", "2", "items", "a", "unit", "1.21"] in lines
-    assert [
-        "ok",
-        "1",
-        "of",
-        "2",
-        "classes",
-        "of",
-        "shapes",
-        "gain;",
-        "mean",
-        "ratio",
-        "1.100",
-    ] in lines
+    assert ["nn/32x64x64", "48", "columns", "2", "items", "per", "unit", "1.21"] in lines
+    assert "ok 1 of 2 shape classes improved; mean speedup 1.100" in map(" ".join, lines)
 
 
-async def test_a_search_that_cannot_be_kept_is_a_fault(
+async def test_failure_to_cache_results_is_a_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    code, lines = await message(tmp_path, monkeypatch, "error='the disk is full'")
+    code, lines = await tune_with_fake_probe(tmp_path, monkeypatch, "error='the disk is full'")
     assert code == 3
-    assert ["fault", "the", "disk", "is", "full"] in lines
+    assert ["problem", "the", "disk", "is", "full"] in lines

@@ -1,4 +1,4 @@
-"""The terminals of peers: what their operator reads while others come, die, and the cluster ends."""
+"""What peers log while other peers join and die, and when the coordinator is lost."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 TIME = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 
 
-def test_a_peer_tells_what_happens_and_ends_with_its_cluster(tmp_path: Path) -> None:
+def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Path) -> None:
     quick = ("--set", "cluster.recovery_timeout=3", "--set", "device.select=numpy")
     with Running("paramserver", "start", "--embedded", *quick, cwd=tmp_path) as host:
-        host.wait_until(lambda: "serves at" in host.said)
+        host.wait_until(lambda: "listening on" in host.said)
         named = re.search(
             r"peer (\S+-shard-[0-9a-f]{6}) of cluster local .*\n.*--join (\S+);", host.said
         )
@@ -30,7 +30,7 @@ def test_a_peer_tells_what_happens_and_ends_with_its_cluster(tmp_path: Path) -> 
             Running("nodes", "start", *join, cwd=tmp_path) as worker,
             Running("nodes", "start", "--name", "b", "--verbose", *join, cwd=tmp_path) as other,
         ):
-            worker.wait_until(lambda: "serves at" in worker.said)
+            worker.wait_until(lambda: "listening on" in worker.said)
             host.wait_until(lambda: "(3 peers)" in host.said)
             worker.wait_until(lambda: "(3 peers)" in worker.said)
             other.wait_until(lambda: " DEBUG paramserver." in other.said)
@@ -39,20 +39,20 @@ def test_a_peer_tells_what_happens_and_ends_with_its_cluster(tmp_path: Path) -> 
             os.kill(host.process.pid, signal.SIGKILL)
             assert worker.process.wait(20) == 75
             lines = worker.said.splitlines()
-    assert re.fullmatch(r"peer \S+-worker-[0-9a-f]{6} of cluster local serves at .*", lines[0])
-    told = [TIME.sub("", line, count=1) for line in lines[1:]]
-    assert [line for line in told if line.startswith("in the") or "joined" in line]
-    assert told[-3:] == [
+    assert re.fullmatch(r"peer \S+-worker-[0-9a-f]{6} of cluster local listening on .*", lines[0])
+    logged = [TIME.sub("", line, count=1) for line in lines[1:]]
+    assert [line for line in logged if line.startswith("in the") or "joined" in line]
+    assert logged[-3:] == [
         "worker b disconnected (2 peers)",
         f"the coordinator at {address} is unreachable: waiting for it",
         f"node: the coordinator at {address} was unreachable for 3 s and no run is active: "
         "restart the peer that hosts it, then this peer",
     ]
-    assert len(told) <= 5, "nothing is told twice, and no internals"
+    assert len(logged) <= 5, "no duplicate or debug messages"
     assert name in worker.said
 
 
-def test_a_peer_says_that_it_waits_for_the_coordinator(tmp_path: Path) -> None:
+def test_peer_reports_waiting_for_the_coordinator(tmp_path: Path) -> None:
     join = ("--join", "127.0.0.1:1", "--set", "cluster.timeout=1", "--roles", "none")
     with Running("paramserver", "start", *join, cwd=tmp_path) as peer:
         assert peer.process.wait(20) == 3

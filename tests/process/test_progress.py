@@ -198,7 +198,7 @@ def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
     assert lines[start + 4].startswith("stopped after ")
     assert lines[-2:] == [
         "model: out/model.safetensors",
-        "go on with: paramserver train --resume out",
+        "resume with: paramserver train --resume out",
     ]
     assert "\x1b[?25l" not in raw, "the cursor is never hidden, so it cannot stay so"
     events = [json.loads(line) for line in (tmp_path / "out/events.jsonl").read_text().splitlines()]
@@ -228,7 +228,7 @@ def test_a_second_ctrl_c_leaves_the_cursor_on_a_line_of_its_own(tmp_path: Path) 
         running.wait_until(lambda: "stopping gracefully" in running.said)
         running.type("\x03")
         assert running.end(5) == -signal.SIGINT
-        assert running.said.splitlines()[-1] == "ending at once"
+        assert running.said.splitlines()[-1] == "exiting immediately"
         assert running.screen.column == 0
         os.kill(children[0], signal.SIGCONT)
         assert gone(children, 2.0) == []

@@ -41,7 +41,7 @@ def test_a_peer_that_is_killed_is_replaced(tmp_path: Path, undisturbed: str) -> 
         code, result = running.finish()
         said = running.said
     assert (code, result["status"], result["replaced_peers"]) == (0, "done", 1), said
-    assert "peer-1 was killed by signal 9: starting it again\n" in said
+    assert "peer-1 was killed by signal 9: restarting it\n" in said
     assert (result["examples"], result["repeated_examples"]) == (EPOCHS * 1438, 0)
     assert json.loads((tmp_path / "out" / "result.json").read_text())["replaced_peers"] == 1
     assert digest(tmp_path / "out") == undisturbed

@@ -40,14 +40,14 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
             "size": 3,
             "optimizer": "sgd",
             "slices": 1,
-            "copies": 1,
-            "peers": [{"name": "shard", "address": address, "slices": 1, "copies": 0}],
+            "replicas": 1,
+            "peers": [{"name": "shard", "address": address, "slices": 1, "backups": 0}],
         }
         dropped = run("paramserver", "tables", "drop", "line", *there, cwd=tmp_path)
-        assert (dropped.returncode, dropped.stderr) == (0, "table line is dropped\n")
+        assert (dropped.returncode, dropped.stderr) == (0, "dropped table line\n")
         for words, text in [
             (("drop", "line"), "no table 'line' in the cluster; existing tables: net/encoder"),
-            (("line",), "tables line: write `tables`, or `tables drop NAME`"),
+            (("line",), "tables line: expected `tables` or `tables drop NAME`"),
         ]:
             wrong = run("paramserver", "tables", *there, *words, cwd=tmp_path)
             assert (wrong.returncode, wrong.stderr) == (2, f"paramserver: {text}\n")

@@ -31,7 +31,7 @@ def train_single_process(epochs: int) -> bytes:
 
 def is_fully_replicated(peer: Running) -> bool:
     """Say whether a peer serves, and knows of two copies of each slice."""
-    if "serves at" not in peer.said:
+    if "listening on" not in peer.said:
         return False
     tables = status(peer, "/status")[1]["map"]["tables"].values()
     return bool(tables) and all(one["replicas"] == 2 for one in tables)
@@ -106,7 +106,7 @@ def test_a_run_whose_slices_are_lost_ends_and_goes_on_from_its_checkpoint(
         assert (code, result["status"]) == (75, "failed")
         assert re.search(r"lost shard-2 at [\d.:]+ \(\d of \d slices", result["error"])
         with peer(tmp_path, address, "shard-2", **DEVICE) as again:
-            again.wait_until(lambda: "serves at" in again.said)
+            again.wait_until(lambda: "listening on" in again.said)
             resume = ("--resume", str(folder), "--zookeeper", address)
             with Running("nodes", "train", "--json", *resume, cwd=tmp_path) as training:
                 code, result = training.finish()
@@ -157,7 +157,7 @@ def test_the_dead_make_room_at_once(tmp_path: Path, zookeeper: str) -> None:
             # The next one may take its place between two looks.
             shard.wait_until(lambda: incarnation() != before, SESSION / 2)
             assert time.monotonic() - killed < SESSION / 2, "its session was waited for"
-            again.wait_until(lambda: "serves at" in again.said)
+            again.wait_until(lambda: "listening on" in again.said)
             shard.wait_until(lambda: (incarnation() or 0) > before)
 
 
@@ -185,7 +185,7 @@ def test_an_operator_looks_in_and_asks_from_outside(tmp_path: Path, zookeeper: s
             assert spec["recipe"]["data"]["source"] == "digits"
             wrong = ask("config", "get", "mine")
             assert (wrong.returncode, wrong.stdout) == (2, "")
-            assert wrong.stderr.endswith(f"no configuration of a run 'mine'; it has: {name}\n")
+            assert wrong.stderr.endswith(f"has no run 'mine'; available: {name}\n")
             made = ask("checkpoint")
             assert made.returncode == 0, made.stderr
             assert Path(made.stdout.strip()).parent == tmp_path / "out" / "checkpoints"
@@ -229,7 +229,7 @@ def test_who_holds_another_secret_is_no_member(tmp_path: Path, zookeeper: str) -
     address = f"{zookeeper}/{tmp_path.name}"
     there = ("--zookeeper", address, "--set", "cluster.timeout=10")
     with peer(tmp_path, address, "shard", *secret(tmp_path, "right")) as shard:
-        shard.wait_until(lambda: "serves at" in shard.said)
+        shard.wait_until(lambda: "listening on" in shard.said)
         flag, wrong = secret(tmp_path, "wrong")
         for command in [
             ("paramserver", "start", flag, wrong),

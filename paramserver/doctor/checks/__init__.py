@@ -1,1 +1,1 @@
-"""The checks of the doctor, one file a subject."""
+"""The checks of ``paramserver doctor``, one module per topic."""

@@ -1,4 +1,4 @@
-"""Compares a device's results with numpy's, because a driver may compute wrongly."""
+"""Compares a device's results with NumPy's, to detect faulty drivers."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from paramserver_kernels.ops import losses, random, reductions
 from paramserver_kernels.reference.engine import NumpyEngine
 
 TOLERANCE = 1e-4
-"""The largest difference allowed, relative to the largest number of numpy's result."""
+"""Maximum absolute error, relative to the largest magnitude in NumPy's result."""
 
 ROWS, COLUMNS, INNER = 70, 33, 130
-"""Extents that no tile divides, so that the edges are computed too."""
+"""Dimensions that are not multiples of any tile size, so that edge handling is tested."""
 
 
 def find_mismatches(engine: Engine) -> list[str]:
-    """Return the operations whose results differ from numpy's; empty if all agree."""
+    """Return the names of the operations whose results differ from NumPy's."""
     wrong = []
     reference = NumpyEngine(numpy_device())
     for (name, got), (_, expected) in zip(_results(engine), _results(reference), strict=True):
@@ -30,7 +30,7 @@ def find_mismatches(engine: Engine) -> list[str]:
 
 
 def _results(engine: Engine) -> Iterator[tuple[str, np.ndarray]]:
-    """Yield each operation's name and result, on inputs that are the same on every device."""
+    """Yield each operation's name and result, using the same inputs on every device."""
 
     def put(host: np.ndarray) -> Array:
         array = engine.empty(host.shape, host.dtype.type)
@@ -51,8 +51,8 @@ def _results(engine: Engine) -> Iterator[tuple[str, np.ndarray]]:
     stream = put(random.rng_state(7, 11, 13))
     random.dropout(engine, filled(ROWS, COLUMNS), dropped, stream, rate=0.5, stream_id=17)
     yield "dropout", result(dropped)
-    forms: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
-    for layout in forms:
+    layouts: tuple[GemmLayout, ...] = ("nn", "tn", "nt")
+    for layout in layouts:
         a = filled(INNER, ROWS) if layout == "tn" else filled(ROWS, INNER)
         b = filled(COLUMNS, INNER) if layout == "nt" else filled(INNER, COLUMNS)
         product = engine.empty((ROWS, COLUMNS))
@@ -60,13 +60,13 @@ def _results(engine: Engine) -> Iterator[tuple[str, np.ndarray]]:
         engine.matmul(a, b, product, layout=layout, column_sums=sums)
         yield f"matmul {layout}", result(product)
         yield f"column sums {layout}", result(sums)
-    given, total = filled(ROWS, COLUMNS), engine.empty((COLUMNS,))
-    reductions.column_sum(engine, given, total)
+    inputs, total = filled(ROWS, COLUMNS), engine.empty((COLUMNS,))
+    reductions.column_sum(engine, inputs, total)
     yield "column_sum", result(total)
     grad_output, stats = engine.empty((ROWS, COLUMNS)), engine.empty((2,))
     labels = put(np.arange(ROWS, dtype=np.int32) % COLUMNS)
     rows = losses.workspace(engine, ROWS)
-    losses.softmax_cross_entropy(engine, given, labels, grad_output, stats, rows)
+    losses.softmax_cross_entropy(engine, inputs, labels, grad_output, stats, rows)
     yield "softmax_cross_entropy", result(grad_output)
-    losses.mean_squared_error(engine, given, filled(ROWS, COLUMNS), grad_output, stats, rows)
+    losses.mean_squared_error(engine, inputs, filled(ROWS, COLUMNS), grad_output, stats, rows)
     yield "mean_squared_error", result(stats)

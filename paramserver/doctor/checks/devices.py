@@ -1,4 +1,4 @@
-"""Finds the devices, runs every kernel family on each, and reports how fast they are."""
+"""Discovers devices, and benchmarks and verifies every kernel family on each."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paramserver_kernels.measure import Measurement
 PROBE_MODULE = "paramserver.doctor.device_probe"
 DISCOVERY_TIMEOUT = 10.0
 DEVICE_TIMEOUT = PROBE_TIMEOUT + 40.0
-"""Seconds for one device: with an empty kernel cache most of them go into compiling."""
+"""Seconds to check one device; with a cold kernel cache, mostly compile time."""
 
 UNITS = ("GFLOP/s", "GB/s", "µs")
 
@@ -26,7 +26,7 @@ async def find_devices() -> list[DeviceInfo]:
     """Return the OpenCL devices of this machine.
 
     Raises:
-        NotReady: a driver crashed or hung.
+        NotReady: A driver crashed or hung.
     """
     async with start_probe(PROBE_MODULE, timeout=DISCOVERY_TIMEOUT) as probe:
         message = await probe.receive()
@@ -36,41 +36,43 @@ async def find_devices() -> list[DeviceInfo]:
 
 
 async def check_devices(findings: Findings, device: str | None) -> None:
-    """Try ``device``, or every device found if it is None."""
+    """Check ``device``, or all devices if it is None."""
     if device is not None:
-        for why in await _check_device(findings, device, f"--device {device}"):
-            findings.problem(why)
+        for reason in await _check_device(findings, device, f"--device {device}"):
+            findings.problem(reason)
         return
     try:
-        found = await find_devices()
+        devices = await find_devices()
     except NotReady as error:
-        findings.problem(f"looking for OpenCL devices failed: {error}", faulty_driver_hint())
+        findings.problem(f"OpenCL device discovery failed: {error}", faulty_driver_hint())
         return
-    if found:
-        tried = [await _check_device(findings, str(info.index), f"device {info}") for info in found]
+    if devices:
+        tried = [
+            await _check_device(findings, str(info.index), f"device {info}") for info in devices
+        ]
         some_work = not all(tried)
-        for why in (why for reasons in tried for why in reasons):
+        for reason in (reason for reasons in tried for reason in reasons):
             if some_work:
-                findings.note(f"passed over: {why}")
+                findings.note(f"skipped: {reason}")
             else:
-                findings.problem(why)
-        if some_work and len(found) > 1:
+                findings.problem(reason)
+        if some_work and len(devices) > 1:
             await _report_default_device(findings)
     elif pocl_wheel_unavailable():
-        findings.note(f"no OpenCL device: {no_device_hint()}; numpy computes until then")
-        for why in await _check_device(findings, "numpy", "numpy"):
-            findings.problem(why)
+        findings.note(f"no OpenCL device: {no_device_hint()}; falling back to numpy")
+        for reason in await _check_device(findings, "numpy", "numpy"):
+            findings.problem(reason)
     else:
         findings.problem("no OpenCL device found", no_device_hint())
 
 
 def no_device_hint() -> str:
-    """Return what to do if no device was found."""
+    """Return the suggested fix for a machine without an OpenCL device."""
     vendors = os.environ.get("OCL_ICD_VENDORS")
     if vendors is not None:
         return (
-            f"the variable OCL_ICD_VENDORS is {vendors!r}, and drivers are searched for there "
-            f"only: unset it, or {INSTALL_HINT}"
+            f"OCL_ICD_VENDORS is {vendors!r}, which restricts the driver search: "
+            f"unset it, or {INSTALL_HINT}"
         )
     try:
         version("pyopencl")
@@ -80,23 +82,24 @@ def no_device_hint() -> str:
 
 
 async def _report_default_device(findings: Findings) -> None:
-    """Report which of several devices a run takes by default."""
+    """Report which device a run selects by default."""
     try:
         async with start_probe(PROBE_MODULE, "auto", "choose", timeout=DEVICE_TIMEOUT) as probe:
             message = await probe.receive()
     except NotReady as error:
         message = {"error": str(error)}
     if "chosen" in message:
-        findings.ok(f'device.select = "auto" takes {message["chosen"]}')
+        findings.ok(f'device.select = "auto" selects {message["chosen"]}')
     else:
-        findings.problem(f"no device could be chosen: {message['error']}")
+        findings.problem(f"no device could be selected: {message['error']}")
 
 
 async def _check_device(findings: Findings, select: str, name: str) -> list[str]:
-    """Try one device and report its figures, even if it fails half-way.
+    """Check one device and report its measurements, including those taken before a failure.
 
-    Returns the reasons of a failure. A device that computes wrongly is reported as a fault here, even
-    if other devices work.
+    Returns:
+        Error messages if the device failed to run. Incorrect results are not returned but reported as
+        a problem here, even if other devices work.
     """
     measurements: list[Measurement] = []
     try:
@@ -118,16 +121,16 @@ async def _check_device(findings: Findings, select: str, name: str) -> list[str]
         return [message["error"]]
     if message["wrong"]:
         findings.problem(
-            f"{name} computes wrongly: {', '.join(message['wrong'])} differ from numpy's results",
-            "update its driver, or choose another device by device.select",
+            f"{name} gives incorrect results: {', '.join(message['wrong'])} differ from numpy",
+            "update its driver, or choose another device with device.select",
         )
     else:
-        findings.ok("its results agree with numpy's")
+        findings.ok("results match numpy")
     return []
 
 
 def measurement_rows(measurements: Sequence[Measurement]) -> list[list[str]]:
-    """Return a table of figures: family, case, and one column for each unit."""
+    """Return table rows with a header: family, case, and one column per unit."""
     rows = [["family", "case", *UNITS]]
     family = ""
     for measurement in measurements:
@@ -142,6 +145,6 @@ def measurement_rows(measurements: Sequence[Measurement]) -> list[list[str]]:
 
 
 def format_number(value: float) -> str:
-    """Return a figure with about three digits: 0.123, 1.23, 12.3, 123."""
+    """Format a number with about three significant digits: 0.123, 1.23, 12.3, 123."""
     places = 0 if value >= 100 else 1 if value >= 10 else 2 if value >= 1 else 3
     return f"{value:.{places}f}"

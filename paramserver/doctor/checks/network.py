@@ -1,4 +1,4 @@
-"""Measures a pair of processes that speak through our transport, against a raw socket."""
+"""Benchmarks the TCP transport against a raw socket, between two local processes."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ REQUEST_TIMEOUT = 5.0
 ROUNDS = 5
 TRIPS = 100
 REPLIES = 4
-"""The small round trips and the large replies of one round, of which each side has `ROUNDS`."""
+"""Small round trips and large replies per round; transport and raw socket each run `ROUNDS`."""
 
-IDENTITY = Identity("doctor", "asking", 1, "client")
+IDENTITY = Identity("doctor", "client", 1, "client")
 
 
 @dataclass
 class Times:
-    """Seconds of each round trip and of each large reply."""
+    """Durations in seconds of each small round trip and each large reply."""
 
     trips: list[float] = field(default_factory=list)
     replies: list[float] = field(default_factory=list)
@@ -50,11 +50,11 @@ class Times:
 
 
 class RawSocket:
-    """The socket to compare with: blocking calls, with a timeout of the operating system."""
+    """The benchmark baseline: a blocking socket with kernel-level timeouts."""
 
     def __init__(self, port: int) -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), REQUEST_TIMEOUT)
-        # A Python time-out would poll before each call, which is slower.
+        # A Python timeout would poll before each call, which is slower.
         self._socket.settimeout(None)
         limit = struct.pack("ll", int(REQUEST_TIMEOUT), 0)
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
@@ -67,8 +67,8 @@ class RawSocket:
         """Close the socket."""
         self._socket.close()
 
-    def ask(self, *, large: bool) -> float:
-        """Ask for a body, receive it, and return the seconds that this took."""
+    def request(self, *, large: bool) -> float:
+        """Request a small or large reply, and return the elapsed seconds."""
         target = memoryview(self._large if large else self._small)
         request = bytes([large]) + bytes(SMALL - 1)
         start = time.perf_counter()
@@ -77,24 +77,24 @@ class RawSocket:
         while filled < len(target):
             count = self._socket.recv_into(target[filled:])
             if not count:
-                raise ConnectionLost("the raw socket's other end has closed")
+                raise ConnectionLost("the server closed the raw socket")
             filled += count
         return time.perf_counter() - start
 
     def round(self, times: Times) -> None:
         """Measure one round."""
-        times.trips += [self.ask(large=False) for _ in range(TRIPS)]
-        times.replies += [self.ask(large=True) for _ in range(REPLIES)]
+        times.trips += [self.request(large=False) for _ in range(TRIPS)]
+        times.replies += [self.request(large=True) for _ in range(REPLIES)]
 
 
 async def transport_round(connection: Connection, memory: bytearray, times: Times) -> None:
-    """Measure one round through the transport: `SMALL` bytes both ways, `LARGE` into ``memory``."""
+    """Measure one round over the transport, receiving large replies into ``memory``."""
     small, large = memoryview(bytearray(SMALL)), memoryview(memory)
-    question = bytes(SMALL)
+    payload = bytes(SMALL)
     for _ in range(TRIPS):
         start = time.perf_counter()
         await connection.request(
-            BytesRequest(size=SMALL), [question], into=[small], timeout=REQUEST_TIMEOUT
+            BytesRequest(size=SMALL), [payload], into=[small], timeout=REQUEST_TIMEOUT
         )
         times.trips.append(time.perf_counter() - start)
     for _ in range(REPLIES):
@@ -104,15 +104,15 @@ async def transport_round(connection: Connection, memory: bytearray, times: Time
 
 
 async def measure_network() -> tuple[Times, Times]:
-    """Return the times through our transport and over a raw socket.
+    """Return the timings of the transport and of a raw socket.
 
     Raises:
-        ParamserverError: a process or a connection failed.
-        OSError: the raw socket failed.
+        ParamserverError: A probe process or a connection failed.
+        OSError: The raw socket failed.
     """
     async with (
         asyncio.timeout(TIMEOUT),
-        start_probe(PROBE_MODULE, "served", timeout=TIMEOUT) as served,
+        start_probe(PROBE_MODULE, "transport", timeout=TIMEOUT) as served,
         start_probe(PROBE_MODULE, "raw", timeout=TIMEOUT) as plain,
     ):
         return await _measure_interleaved(served, plain)
@@ -121,46 +121,46 @@ async def measure_network() -> tuple[Times, Times]:
 async def _measure_interleaved(served: ProbeProcess, plain: ProbeProcess) -> tuple[Times, Times]:
     address = (await served.receive())["address"]
     raw = RawSocket((await plain.receive())["port"])
-    ours, others = Times(), Times()
+    ours, baseline = Times(), Times()
     try:
         connection = await connect(address, IDENTITY, b"", timeout=REQUEST_TIMEOUT)
         try:
             memory = bytearray(LARGE)
-            # In the first round the kernel backs the memory with pages, so it does not count.
+            # Discard a warm-up round, which includes page faults.
             await transport_round(connection, memory, Times())
             await asyncio.to_thread(raw.round, Times())
             for _ in range(ROUNDS):
                 await transport_round(connection, memory, ours)
-                await asyncio.to_thread(raw.round, others)
+                await asyncio.to_thread(raw.round, baseline)
         finally:
             await connection.close()
     finally:
         raw.close()
-    return ours, others
+    return ours, baseline
 
 
 async def check_network(findings: Findings) -> None:
-    """Report the times of both, and their ratios, of which larger ones are better."""
+    """Report latency and throughput of the transport and of a raw socket, with their ratios."""
     try:
         ours, raw = await measure_network()
     except (TimeoutError, BlockingIOError):  # BlockingIOError: the raw socket's timeout
-        findings.problem(f"a pair of processes was not measured within {TIMEOUT:g} s")
+        findings.problem(f"the network benchmark timed out after {TIMEOUT:g} s")
         return
     except (ParamserverError, OSError) as error:
-        findings.problem(f"a pair of processes failed: {error}")
+        findings.problem(f"the network benchmark failed: {error}")
         return
     findings.table(
         [
-            ["", "ours", "raw socket", "unit", "ratio"],
+            ["", "transport", "raw socket", "unit", "ratio"],
             [
-                "1 kB there and back, median",
+                "1 kB round trip, median",
                 format_number(ours.latency),
                 format_number(raw.latency),
                 "µs",
                 f"{raw.latency / ours.latency:.2f}",
             ],
             [
-                "replies of 16 MiB",
+                "16 MiB replies",
                 format_number(ours.goodput),
                 format_number(raw.goodput),
                 "GB/s",

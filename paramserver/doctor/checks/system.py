@@ -1,4 +1,4 @@
-"""Looks for what PoCL needs to link kernels: ``ld``, libc and libgcc."""
+"""Checks for the system packages that PoCL needs to link kernels: ``ld``, libc and libgcc."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ QUERY_TIMEOUT = 5.0
 
 
 def missing_packages(root: Path = Path("/")) -> list[str]:
-    """Return the missing packages, by Debian's names, without which PoCL cannot link a kernel.
+    """Return the Debian names of the missing packages that PoCL needs to link kernels.
 
-    The first launch then fails: `cannot find -lgcc`, `-lgcc_s`, `-lc`.
+    Without them, the first kernel launch fails with `cannot find -lgcc`, `-lgcc_s` or `-lc`.
     """
     missing = []
     if shutil.which("ld") is None:
@@ -33,21 +33,21 @@ def _any(root: Path, *patterns: str) -> bool:
 
 
 def _libgcc_package() -> str:
-    """Return the development package of the libgcc that this system has, such as libgcc-12-dev."""
+    """Return the development package for the installed libgcc, such as libgcc-12-dev."""
     query = ["dpkg-query", "--show", "--showformat=${Version}", "libgcc-s1"]
     try:
-        answer = subprocess.run(query, capture_output=True, text=True, timeout=QUERY_TIMEOUT)
+        result = subprocess.run(query, capture_output=True, text=True, timeout=QUERY_TIMEOUT)
     except (OSError, subprocess.TimeoutExpired):
         return "libgcc-dev"
-    release = answer.stdout.partition(".")[0].partition("-")[0].strip()
+    release = result.stdout.partition(".")[0].partition("-")[0].strip()
     return f"libgcc-{release}-dev" if release.isdecimal() else "libgcc-dev"
 
 
 def install_command(packages: list[str]) -> str:
-    """Return the command that installs packages, or a sentence if there is no apt-get."""
+    """Return the apt-get command that installs ``packages``, or a hint if apt-get is missing."""
     names = " ".join(packages)
     if shutil.which("apt-get") is None:
-        return f"install what this system's package manager calls {names}"
+        return f"install your distribution's equivalent of {names}"
     sudo = "" if os.geteuid() == 0 else "sudo "
     return f"{sudo}apt-get update && {sudo}apt-get install -y --no-install-recommends {names}"
 
@@ -55,7 +55,7 @@ def install_command(packages: list[str]) -> str:
 def check_system(findings: Findings) -> None:
     """Report which system packages are missing, and the command that installs them."""
     if pocl_wheel_unavailable():
-        findings.ok("nothing is needed here: pip has no PoCL for this platform")
+        findings.ok("none required: there is no PoCL wheel for this platform")
         return
     missing = missing_packages()
     if missing:
@@ -64,4 +64,4 @@ def check_system(findings: Findings) -> None:
             install_command(missing),
         )
     else:
-        findings.ok("PoCL can link kernels: ld, libc and libgcc are here")
+        findings.ok("PoCL can link kernels: ld, libc and libgcc are installed")

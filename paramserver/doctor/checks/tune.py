@@ -1,4 +1,4 @@
-"""Searches for the best tiling of a device's products, and reports its gain over the model's."""
+"""Autotunes the matmul tiling and reports the speedup over the default tiling."""
 
 from __future__ import annotations
 
@@ -13,16 +13,21 @@ from paramserver_kernels.engine.device_info import DeviceInfo
 
 
 async def tune_devices(device: str | None, output: Callable[[str], None]) -> int:
-    """Search on one device, or on every device found, for 2 minutes each at most; keep the results.
+    """Autotune devices for at most 2 minutes each, and cache the results.
 
-    Returns the exit code: 0 without a fault, 3 otherwise.
+    Args:
+        device: The device to tune, in `device.select` syntax; None tunes every OpenCL device.
+        output: Called with each line of the report.
+
+    Returns:
+        The exit code: 0 if no problem was found, otherwise 3.
     """
     findings = Findings(output)
-    output("Products with a better tiling than the model's (ratio: larger is better)")
+    output("Matmul shapes with a faster tiling than the default (last column: speedup)")
     try:
         names = [str(info.index) for info in await find_devices()] if device is None else [device]
     except NotReady as error:
-        findings.problem(f"looking for OpenCL devices failed: {error}")
+        findings.problem(f"OpenCL device discovery failed: {error}")
         return findings.end()
     if not names:
         findings.problem("no OpenCL device found", no_device_hint())
@@ -40,11 +45,11 @@ async def _tune(findings: Findings, select: str) -> None:
             if "device" in message:
                 findings.ok(str(DeviceInfo(**message["device"])))
                 message = await probe.receive()
-            while "of" in message:
+            while "shape" in message:
                 ratios.append(message["ratio"])
                 if message["choice"] is not None:
                     columns, items = message["choice"]
-                    rows.append([message["of"], f"{columns} columns", f"{items} items a unit"])
+                    rows.append([message["shape"], f"{columns} columns", f"{items} items per unit"])
                     rows[-1].append(f"{message['ratio']:.2f}")
                 message = await probe.receive()
     except NotReady as error:
@@ -54,6 +59,6 @@ async def _tune(findings: Findings, select: str) -> None:
         findings.problem(message["error"])
     elif ratios:
         mean = math.exp(sum(map(math.log, ratios)) / len(ratios))
-        findings.ok(f"{len(rows)} of {len(ratios)} classes of shapes gain; mean ratio {mean:.3f}")
+        findings.ok(f"{len(rows)} of {len(ratios)} shape classes improved; mean speedup {mean:.3f}")
     else:
-        findings.note("nothing to choose on this device")
+        findings.note("nothing to tune on this device")

@@ -1,4 +1,4 @@
-"""Reports the versions of Python, of this package and of what it needs."""
+"""Reports the versions of Python, this package and its dependencies."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from paramserver.doctor.findings import Findings
 from paramserver_kernels.device.target_cpu import host_isa_level
 
 PYTHON = (3, 11)
-"""The oldest Python that this package runs on."""
+"""Minimum supported Python version."""
 
 REQUIRED = ("numpy", "pyopencl", "aiohttp", "aiozk", "msgpack", "pydantic")
 OPTIONAL = {
-    "uvloop": "asyncio's own loop is used, which is slower",
-    "pocl-binary-distribution": "PoCL, a CPU device from pip, is not installed",
+    "uvloop": "using the slower default asyncio event loop",
+    "pocl-binary-distribution": "PoCL (OpenCL for CPUs) is not installed from pip",
 }
 
 
@@ -29,17 +29,14 @@ def installed(name: str) -> str | None:
 
 
 def machine() -> str:
-    """Return the system, its kind of processor, and this processor's x86-64 level."""
+    """Return the operating system, CPU architecture and x86-64 microarchitecture level."""
     level = host_isa_level()
     return f"{platform.system()} {platform.machine()}{f', {level}' if level else ''}"
 
 
 def check_versions(findings: Findings) -> None:
-    """Report every version, and what is missing or too old."""
-    rows = [
-        ["Python", platform.python_version(), machine()],
-        ["paramserver", __version__, ""],
-    ]
+    """Report all versions, and any that are missing or too old."""
+    rows = [["Python", platform.python_version(), machine()], ["paramserver", __version__, ""]]
     rows += [[name, installed(name) or "-", ""] for name in REQUIRED]
     rows += [
         [name, installed(name) or "-", "" if installed(name) else without]
@@ -52,5 +49,5 @@ def check_versions(findings: Findings) -> None:
     if sys.version_info < PYTHON:
         expected = ".".join(map(str, PYTHON))
         findings.problem(
-            f"Python {platform.python_version()} is too old: {expected} is the oldest that works"
+            f"Python {platform.python_version()} is too old: {expected} or later is required"
         )

@@ -1,4 +1,4 @@
-"""Both programs: the same commands, help printed once, and the nearest name for a wrong one."""
+"""Both executables: identical subcommands, help output, and suggestions for typos."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from nodes.cli.main import ALIASES, COMMANDS, main
 
-ALL = {name: late for group in COMMANDS.values() for name, late in group.items()}
+ALL = {name: command for group in COMMANDS.values() for name, command in group.items()}
 
 
 def run(capsys: pytest.CaptureFixture[str], program: str, *words: str) -> tuple[int, str, str]:
@@ -49,65 +49,77 @@ def test_both_programs_have_every_command(capsys: pytest.CaptureFixture[str], na
         assert theirs[1] == ours[1].replace("paramserver", "node")
 
 
-def test_options_stand_under_their_headings(capsys: pytest.CaptureFixture[str]) -> None:
+def test_options_are_grouped_by_heading(capsys: pytest.CaptureFixture[str]) -> None:
     _, out, _ = run(capsys, "paramserver", "train", "--help")
-    general, _, rest = out.partition("\nPeers on this machine:\n")
-    peers, _, cluster = rest.partition("\nA running cluster:\n")
+    general, _, rest = out.partition("\nLocal cluster:\n")
+    peers, _, cluster = rest.partition("\nRunning cluster:\n")
     assert all(f"  {one} " in general for one in ("--epochs", "--learning-rate", "--optimizer"))
     assert "  --workers " in peers
     assert "  --join " in cluster
     assert "\nExamples:\n  paramserver train digits" in cluster
 
 
-def test_both_say_their_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_both_programs_print_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     ours, theirs = (run(capsys, one, "--version") for one in ("paramserver", "node"))
     assert ours == theirs
     assert ours[1].startswith("paramserver 0.")
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("words", "message"),
     [
-        ("trian", "no command 'trian' (did you mean train?): see `node --help`"),
-        ("config chekc", "no command 'chekc' (did you mean check?): see `node config --help`"),
-        ("train --epoch 3", "no option --epoch (did you mean --epochs?): see `node train --help`"),
+        ("trian", "unknown command 'trian' (did you mean train?): see `node --help`"),
+        ("config chekc", "unknown command 'chekc' (did you mean check?): see `node config --help`"),
+        (
+            "train --epoch 3",
+            "unknown option --epoch (did you mean --epochs?): see `node train --help`",
+        ),
         (
             "train --momentum 3",
-            "no option --momentum (a key is given by --set KEY=VALUE): see `node train --help`",
+            "unknown option --momentum (set config keys with --set KEY=VALUE): see `node train --help`",
         ),
-        ("recipes lenett", "no recipe 'lenett' (did you mean lenet?): there are "),
+        ("recipes lenett", "unknown recipe 'lenett' (did you mean lenet?); available: "),
         (
             "config check digits --set epochs=3",
             "--set epochs: unknown key (did you mean train.epochs?)",
         ),
         ("config check --set cluster.adress=a", "--set cluster.adress: unknown key (did you mean"),
-        ("config check digits --config a", "give either a RECIPE, or --config with the"),
+        ("config check digits --config a", "pass either a RECIPE or --config with a"),
         ("train digits --optimizer adm", "command line: train.optimizer: must be one of sgd, mom"),
         ("train digits --learning-rate -1", "command line: train.learning_rate: must be a finite"),
         ("train --epochs x", "Invalid value for '--epochs': must be a valid integer: see `node"),
         (
             "predict",
-            "Missing argument 'MODEL' (as in `node predict runs/NAME new.csv -o answers.csv`): see",
+            "Missing argument 'MODEL' (as in `node predict runs/NAME new.csv -o predictions.csv`)",
         ),
         (
             "train --resume",
-            "--resume needs a value (as in `node train --resume runs/NAME`): see `node train --help`",
+            "--resume needs a value (as in `node train --resume runs/NAME`): see `node train",
         ),
         (
             "train a --output",
-            "--output needs a value (write --output <path>): see `node train --help`",
+            "--output needs a value (use --output <path>): see `node train --help`",
         ),
-        ("train iris 3", "no place for 3 (as in `node train digits --epochs 20`): see `node train"),
-        ("train iris seed=3", "no place for seed=3 (a key is given by --set KEY=VALUE): see `node"),
-        ("worker a:7000", "no place for a:7000 (as in `node worker --join 127.0.0.1:7000`): see"),
-        ("--workers 3 train", "no option --workers (options stand after the command): see `node"),
-        ("runs nowhere", "nowhere: there is no such folder"),
+        (
+            "train iris 3",
+            "unexpected argument 3 (as in `node train digits --epochs 20`): see `node train",
+        ),
+        (
+            "train iris seed=3",
+            "unexpected argument seed=3 (set config keys with --set KEY=VALUE): see `node",
+        ),
+        (
+            "worker a:7000",
+            "unexpected argument a:7000 (as in `node worker --join 127.0.0.1:7000`): see",
+        ),
+        ("--workers 3 train", "unknown option --workers (options go after the command): see `node"),
+        ("runs nowhere", "nowhere: no such directory"),
     ],
 )
-def test_a_wrong_word_is_one_line_with_the_nearest_right_one(
-    capsys: pytest.CaptureFixture[str], words: str, says: str
+def test_usage_error_is_one_line_with_a_suggestion(
+    capsys: pytest.CaptureFixture[str], words: str, message: str
 ) -> None:
     code, out, err = run(capsys, "node", *words.split())
     assert (code, out) == (2, "")
     assert err.count("\n") == 1
-    assert err.startswith(f"node: {says}")
+    assert err.startswith(f"node: {message}")

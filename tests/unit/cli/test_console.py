@@ -1,4 +1,4 @@
-"""What both commands share: signals before, in and after the event loop."""
+"""Console support: signals around the event loop, output encoding and log flushing."""
 
 import asyncio
 import io
@@ -16,7 +16,7 @@ from paramserver.cli.signals import TERMINATION_SIGNALS, Interrupted, Signals, i
 from paramserver.errors import NotReady
 
 
-def test_the_loop_gives_signals_back() -> None:
+def test_signal_handlers_are_restored_after_the_loop() -> None:
     before = [signal.getsignal(number) for number in TERMINATION_SIGNALS]
 
     async def install() -> None:
@@ -27,23 +27,23 @@ def test_the_loop_gives_signals_back() -> None:
     assert [signal.getsignal(number) for number in TERMINATION_SIGNALS] == before
 
 
-def test_a_signal_before_the_loop_undoes_what_was_begun() -> None:
-    undone = []
+def test_signal_before_the_loop_runs_cleanup() -> None:
+    cleaned_up = []
 
-    def begin() -> None:
+    def start() -> None:
         try:
             os.kill(os.getpid(), signal.SIGTERM)
         finally:
-            undone.append(signal.getsignal(signal.SIGTERM))
+            cleaned_up.append(signal.getsignal(signal.SIGTERM))
 
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
     with pytest.raises(Interrupted) as caught, interruptible():
-        begin()
+        start()
     assert caught.value.number is signal.SIGTERM
-    assert undone == [signal.SIG_DFL], "the second one is not waited for"
+    assert cleaned_up == [signal.SIG_DFL], "a second signal terminates immediately"
 
 
-def test_what_is_ignored_stays_ignored() -> None:
+def test_ignored_signals_stay_ignored() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with interruptible():
@@ -81,8 +81,8 @@ def test_any_text_is_printed_in_any_encoding(
     assert (ended.value.code, stream.getvalue()) == (0, printed)
 
 
-class SlowForTheLog(io.StringIO):
-    """A terminal that takes its time for each line of the log."""
+class SlowTerminal(io.StringIO):
+    """A terminal that is slow to accept writes from the logging thread."""
 
     def write(self, text: str) -> int:
         if threading.current_thread() is not threading.main_thread():
@@ -90,8 +90,8 @@ class SlowForTheLog(io.StringIO):
         return super().write(text)
 
 
-def test_what_was_logged_comes_before_the_last_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    terminal = SlowForTheLog()
+def test_log_is_flushed_before_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = SlowTerminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     monkeypatch.setattr(logging.getLogger(), "handlers", [])
     loggers = [logging.getLogger(name) for name in ("paramserver_kernels", "nodes", "paramserver")]

@@ -1,4 +1,4 @@
-"""The commands on a trained model say what a wrong argument is."""
+"""`evaluate`, `predict` and `generate` explain wrong arguments."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from nodes.errors import ModelError
 from paramserver.errors import UserError
 
 
-def test_arguments_in_the_wrong_order_get_the_right_command(
+def test_swapped_arguments_suggest_the_correct_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -26,14 +26,14 @@ def test_arguments_in_the_wrong_order_get_the_right_command(
             with pytest.raises(UserError) as caught:
                 command(rows, model)
             assert str(caught.value) == (
-                f"my rows.csv is no model, but {model} is: the model comes first, as in "
+                f"my rows.csv is not a model, but {model} is: the model comes first, as in "
                 f"`paramserver {name} {model} 'my rows.csv'`"
             )
         with pytest.raises(ModelError, match=r"^my rows\.csv: this is a data file, not a model"):
             command(rows, rows)
 
 
-def test_a_recipe_in_place_of_a_run_gets_the_newest_run(
+def test_recipe_as_model_suggests_the_latest_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -41,15 +41,14 @@ def test_a_recipe_in_place_of_a_run_gets_the_newest_run(
         with pytest.raises(UserError) as caught:
             command(Path("digits"))
         assert str(caught.value) == (
-            "digits is a recipe, and the folder of a run is wanted: `paramserver train digits` makes "
-            "one"
+            "digits is a recipe, not a run directory: run `paramserver train digits` first"
         )
     ages = {"digits-20260102-000000-ffff": 1, "digits-20260101-000000-0000": 2}
     for name, age in {**ages, "digits-rbm-20260103-000000-0000": 3}.items():
         (tmp_path / "runs" / name).mkdir(parents=True)
         (tmp_path / "runs" / name / "model.safetensors").touch()
         os.utime(tmp_path / "runs" / name / "model.safetensors", (age, age))
-    (tmp_path / "runs/digits-20260104-000000-0000").mkdir()  # it left no model
+    (tmp_path / "runs/digits-20260104-000000-0000").mkdir()  # a run without a model
     for given in ("digits", "digits.toml"):
-        with pytest.raises(UserError, match="its newest is runs/digits-20260101-000000-0000$"):
+        with pytest.raises(UserError, match="its latest run is runs/digits-20260101-000000-0000$"):
             evaluate(Path(given))

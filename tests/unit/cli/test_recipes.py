@@ -1,4 +1,4 @@
-"""`paramserver recipes` lists what is there, with true sizes, and prints files to begin one's own."""
+"""`paramserver recipes` lists recipes with correct parameter counts, and prints them."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ EXAMPLES = {
     "mnist": ((1, 28, 28), 10, 1),
     "text": ((64,), 65, 64),
 }
-"""The shape of an example of each source, its classes, and its answers."""
+"""Per data source: example shape, number of classes, and targets per example."""
 
 
 def like_mnist(folder: Path) -> Dataset:
-    """Return a few images of MNIST's size, as bright as its own."""
+    """Return a small dataset with MNIST's image size and value range."""
     x = np.arange(20 * 784).reshape(20, 1, 28, 28) % 256
     np.savez(folder / "images.npz", x=x.astype(np.uint8), y=np.arange(20) % 10)
     return load_dataset(DataConfig(path=folder / "images.npz", test=0.0))
@@ -47,7 +47,7 @@ def test_each_recipe_has_a_line_with_its_size(
         if recipe.data.reconstruct:
             outputs = math.prod(shape)
         size = Model(config, shape, outputs, positions).size
-        if recipe.pretrain.method is not None:  # it has parameters of its own
+        if recipe.pretrain.method is not None:  # pretraining adds parameters
             dataset = like_mnist(tmp_path) if source == "mnist" else load_dataset(recipe.data)
             model = Pretraining(recipe.model, recipe.pretrain, dataset).model
             size = model.size - model.state
@@ -56,7 +56,7 @@ def test_each_recipe_has_a_line_with_its_size(
         assert len(line) <= 120
 
 
-def test_a_recipe_is_printed_to_begin_with(capsys: pytest.CaptureFixture[str]) -> None:
+def test_printed_recipe_is_loadable(capsys: pytest.CaptureFixture[str]) -> None:
     recipes("iris")
     document = tomllib.loads(capsys.readouterr().out)
     assert load_recipe(document, environ={}).config.data.source == "iris"

@@ -1,4 +1,4 @@
-"""`paramserver runs` says of each run when it was, how it ended and how to go on."""
+"""`paramserver runs` shows each run's time, status and resume command."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paramserver.training.result import Result
 
 
 def write(folder: Path, age: int, result: str | None = None, events: str | None = None) -> None:
-    """Make a run's folder with a checkpoint, last changed ``age`` seconds after the epoch's day 1."""
+    """Create a run directory with a checkpoint, modified ``age`` seconds after 1970-01-02."""
     (folder / "checkpoints" / "1-000000048").mkdir(parents=True)
     for name, text in (("result.json", result), ("events.jsonl", events)):
         if text is not None:
@@ -30,7 +30,7 @@ def listed(capsys: pytest.CaptureFixture[str], folder: Path) -> list[list[str]]:
     return [[cell.strip() for cell in line.split("  ") if cell.strip()] for line in lines]
 
 
-def test_runs_are_listed_by_time_with_their_end(
+def test_runs_are_listed_by_time_with_status(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     done = Result("a", "digits", "done", epochs=30, accuracy=0.97214, test_loss=0.1, loss=0.2)
@@ -39,26 +39,26 @@ def test_runs_are_listed_by_time_with_their_end(
     write(tmp_path / "it's done", 300, done.to_json())
     write(tmp_path / "failed run", 200, failed.to_json())
     write(tmp_path / "my flowers", 100, events=f'{event}\n{{"kind": "pro')
-    write(tmp_path / "damaged", 50, result='{"status": 3')
+    write(tmp_path / "corrupt", 50, result='{"status": 3')
     write(tmp_path / "garbled", 10, events='{"epoch": "x"}\n')
-    (tmp_path / "damaged/recipe.toml").write_text('cluster.zookeeper.auth_file = "mine"\n')
+    (tmp_path / "corrupt/recipe.toml").write_text('cluster.zookeeper.auth_file = "mine"\n')
     (tmp_path / "my flowers/recipe.toml").write_text('name = "iris"\n')
     (tmp_path / "no run").mkdir()
     (tmp_path / "a file").touch()
 
     def resume(name: str, *options: str) -> list[str]:
         words = ("--resume", shlex.quote(str(tmp_path / name)), *options)
-        return [f"go on with: paramserver train {' '.join(words)}"]
+        return [f"resume with: paramserver train {' '.join(words)}"]
 
     found = listed(capsys, tmp_path)
     assert all(row[0].startswith("1970-01-0") for row in found if len(row) > 1)
     assert [row[1:] if len(row) > 1 else row for row in found] == [
-        ["broken off", str(tmp_path / "garbled")],
+        ["interrupted", str(tmp_path / "garbled")],
         resume("garbled"),
-        ["result.json is damaged", str(tmp_path / "damaged")],
-        resume("damaged", "--set", "cluster.zookeeper.auth_file=FILE"),
+        ["result.json is corrupt", str(tmp_path / "corrupt")],
+        resume("corrupt", "--set", "cluster.zookeeper.auth_file=FILE"),
         [
-            *("iris", "broken off after 4 epochs", "training loss 0.5000"),
+            *("iris", "interrupted after 4 epochs", "training loss 0.5000"),
             str(tmp_path / "my flowers"),
         ],
         resume("my flowers"),
@@ -68,7 +68,7 @@ def test_runs_are_listed_by_time_with_their_end(
     ]
 
 
-def test_a_run_under_way_is_no_run_to_go_on_with(
+def test_active_run_has_no_resume_command(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     write(
@@ -79,22 +79,22 @@ def test_a_run_under_way_is_no_run_to_go_on_with(
     )
     with RunDirectory(tmp_path / "one", resuming=True):
         ((_, *row),) = listed(capsys, tmp_path)
-    assert row == ["under way after 7 epochs", str(tmp_path / "one")]
+    assert row == ["running after 7 epochs", str(tmp_path / "one")]
     assert len(listed(capsys, tmp_path / "one")) == 2
 
 
-def test_no_runs_say_how_to_make_one(
+def test_empty_listing_suggests_training(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     runs()
     assert capsys.readouterr() == (
         "",
-        "there is no run in runs: `paramserver train digits` makes a first one\n",
+        "no runs in runs: start one with `paramserver train digits`\n",
     )
 
 
-def test_runs_beside_the_folder_of_runs_are_listed_too(
+def test_runs_in_the_current_directory_are_listed(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

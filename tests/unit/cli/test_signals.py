@@ -1,4 +1,4 @@
-"""A signal while a run is prepared."""
+"""Signal debouncing, and signals that arrive while a run is being prepared."""
 
 import os
 import signal
@@ -10,16 +10,16 @@ import pytest
 from paramserver.cli.signals import DEBOUNCE_INTERVAL, Interrupted, SignalDebouncer, interruptible
 
 
-class Gone:
-    """What a callback can wait for the end of."""
+class Referent:
+    """An object that supports weak references."""
 
 
-def signal_in_a_callback(went_on: list[bool]) -> None:
+def signal_in_a_callback(continued: list[bool]) -> None:
     with interruptible():
-        one = Gone()
+        one = Referent()
         watched = weakref.ref(one, lambda _: os.kill(os.getpid(), signal.SIGHUP))
         del one
-        went_on.append(watched() is None)
+        continued.append(watched() is None)
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def default() -> Iterator[None]:
     signal.signal(signal.SIGHUP, before)
 
 
-def test_what_timeout_sends_twice_is_one_request(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicate_sigterm_is_debounced(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [0.0]
     monkeypatch.setattr("paramserver.cli.signals.time.monotonic", lambda: now[0])
     requests = SignalDebouncer()
@@ -45,9 +45,9 @@ def test_what_timeout_sends_twice_is_one_request(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.usefixtures("default")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_a_signal_in_a_callback_whose_errors_are_ignored_is_not_lost() -> None:
-    went_on: list[bool] = []
+    continued: list[bool] = []
     with pytest.raises(Interrupted) as caught:
-        signal_in_a_callback(went_on)
+        signal_in_a_callback(continued)
     assert caught.value.number == signal.SIGHUP
-    assert went_on == [True]
+    assert continued == [True]
     assert signal.getsignal(signal.SIGHUP) is signal.SIG_DFL

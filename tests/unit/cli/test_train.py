@@ -1,4 +1,4 @@
-"""What `paramserver train` says at the end of a run, and of a folder that it cannot go on from."""
+"""The summary that `paramserver train` prints at the end of a run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from nodes.cli.train import _print_result
 from paramserver.training.result import Result
 
 
-def test_a_summary_has_only_what_there_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_summary_omits_missing_values(capsys: pytest.CaptureFixture[str]) -> None:
     _print_result(Result("a", "digits", "stopped"))
     assert capsys.readouterr().out == "stopped before the first step\n"
     result = Result("a", "digits", "stopped", epochs=1, steps=9, seconds=2.0, samples_per_second=70)
@@ -26,7 +26,7 @@ def test_a_summary_has_only_what_there_is(capsys: pytest.CaptureFixture[str]) ->
     )
 
 
-def test_a_model_of_an_earlier_attempt_is_called_one(
+def test_model_from_an_earlier_attempt_is_labeled(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     model = tmp_path / "model.safetensors"
@@ -40,7 +40,7 @@ def test_a_model_of_an_earlier_attempt_is_called_one(
             model.touch()
     assert lines == [
         f"no model; output: {tmp_path}",
-        f"no new model; {model} is an earlier attempt's",
+        f"no new model; {model} is from an earlier attempt",
         f"model: {model}",
         f"model: {model}",
     ]

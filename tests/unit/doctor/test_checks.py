@@ -1,4 +1,4 @@
-"""The doctor's parts one by one: what it says, what it looks for, and what it makes of it."""
+"""Unit tests of the doctor's report and of each check."""
 
 from __future__ import annotations
 
@@ -33,22 +33,22 @@ def findings(printed: list[str]) -> Findings:
     return Findings(printed.append)
 
 
-# What it says
+# The report
 
 
-def test_without_a_fault_the_end_is_0(findings: Findings, printed: list[str]) -> None:
+def test_exit_code_is_0_without_problems(findings: Findings, printed: list[str]) -> None:
     findings.ok("this")
     findings.note("that")
     assert findings.end() == 0
-    assert printed == ["  ok       this", "  note     that", "", "All is well."]
+    assert printed == ["  ok       this", "  note     that", "", "No problems found."]
 
 
-def test_the_end_repeats_every_fault_with_its_cure(findings: Findings, printed: list[str]) -> None:
+def test_summary_repeats_problems_with_fixes(findings: Findings, printed: list[str]) -> None:
     findings.problem("no wheel", "buy a wheel")
     findings.problem("no road")
     del printed[:]
     assert findings.end() == 3
-    assert printed == ["", "2 faults:", "  1. no wheel", "     buy a wheel", "  2. no road"]
+    assert printed == ["", "2 problems:", "  1. no wheel", "     buy a wheel", "  2. no road"]
 
 
 def test_long_texts_are_wrapped_and_commands_are_not(
@@ -58,12 +58,12 @@ def test_long_texts_are_wrapped_and_commands_are_not(
     findings = Findings(printed.append)
     command = "apt-get install " + " ".join(["package-with-a-name"] * 5)
     findings.problem("one two three four five six seven eight nine ten", command)
-    assert printed == ["  fault    one two three four five six", "           seven eight nine ten"]
+    assert printed == ["  problem  one two three four five six", "           seven eight nine ten"]
     findings.end()
     assert f"     {command}" in printed
 
 
-def test_a_figure_stands_in_the_column_of_its_unit() -> None:
+def test_measurement_is_in_the_column_of_its_unit() -> None:
     measurements = [
         Measurement("matmul", "nn/1x2x3", 123.456, "GFLOP/s"),
         Measurement("matmul", "nt/1x2x3", 12.3456, "GFLOP/s"),
@@ -82,14 +82,14 @@ def test_a_figure_stands_in_the_column_of_its_unit() -> None:
 # Versions
 
 
-def test_every_version_is_said(findings: Findings, printed: list[str]) -> None:
+def test_all_versions_are_reported(findings: Findings, printed: list[str]) -> None:
     versions.check_versions(findings)
     first = [line.split()[0] for line in printed]
     assert first == ["Python", "paramserver", *versions.REQUIRED, *versions.OPTIONAL]
     assert findings.end() == 0
 
 
-def test_a_package_that_is_not_there_is_named(
+def test_missing_package_is_reported(
     findings: Findings, printed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def version(name: str) -> str:
@@ -103,7 +103,7 @@ def test_a_package_that_is_not_there_is_named(
     assert any(line.split()[:2] == ["uvloop", "-"] for line in printed)
 
 
-def test_an_old_python_is_a_fault(findings: Findings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_python_is_a_problem(findings: Findings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "PYTHON", (*sys.version_info[:2], 99))
     versions.check_versions(findings)
     (one,) = findings.problems
@@ -115,7 +115,7 @@ def test_an_old_python_is_a_fault(findings: Findings, monkeypatch: pytest.Monkey
 
 @pytest.fixture
 def tools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A PATH with nothing in it."""
+    """An empty directory that is the only entry of PATH."""
     folder = tmp_path / "bin"
     folder.mkdir()
     monkeypatch.setenv("PATH", str(folder))
@@ -136,26 +136,22 @@ def touch(path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("version", "package"),
-    [
-        ("12.2.0-14", "libgcc-12-dev"),
-        ("14-20240412-0ubuntu1", "libgcc-14-dev"),
-        ("", "libgcc-dev"),
-    ],
+    [("12.2.0-14", "libgcc-12-dev"), ("14-20240412-0ubuntu1", "libgcc-14-dev"), ("", "libgcc-dev")],
 )
-def test_a_bare_system_lacks_what_links(
+def test_missing_linker_packages_are_listed(
     tools: Path, tmp_path: Path, version: str, package: str
 ) -> None:
     tool(tools, "dpkg-query", f"printf %s '{version}'")
     assert system.missing_packages(tmp_path) == ["binutils", "libc6-dev", package]
 
 
-def test_a_system_without_dpkg_is_told_debians_name(tools: Path, tmp_path: Path) -> None:
+def test_debian_names_are_used_without_dpkg(tools: Path, tmp_path: Path) -> None:
     assert system.missing_packages(tmp_path)[-1] == "libgcc-dev"
-    assert system.install_command(["binutils"]).startswith("install what this system's")
+    assert system.install_command(["binutils"]).startswith("install your distribution's")
 
 
 @pytest.mark.parametrize("libc", ["usr/lib64/libc.so", "usr/lib/x86_64-linux-gnu/libc.so"])
-def test_nothing_is_missing_where_all_is_there(tools: Path, tmp_path: Path, libc: str) -> None:
+def test_complete_system_has_no_missing_packages(tools: Path, tmp_path: Path, libc: str) -> None:
     tool(tools, "ld")
     touch(tmp_path / libc)
     touch(tmp_path / "usr/lib/gcc/x86_64-linux-gnu/12/libgcc.a")
@@ -163,7 +159,7 @@ def test_nothing_is_missing_where_all_is_there(tools: Path, tmp_path: Path, libc
 
 
 @pytest.mark.parametrize(("user", "sudo"), [(0, ""), (1000, "sudo ")])
-def test_one_apt_line_brings_them(
+def test_apt_install_command(
     tools: Path, monkeypatch: pytest.MonkeyPatch, user: int, sudo: str
 ) -> None:
     tool(tools, "apt-get")
@@ -175,7 +171,7 @@ def test_one_apt_line_brings_them(
 
 
 @pytest.mark.usefixtures("tools")
-def test_where_pip_has_no_pocl_nothing_is_asked_for(
+def test_no_packages_required_without_a_pocl_wheel(
     findings: Findings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(system, "pocl_wheel_unavailable", lambda: True)
@@ -235,37 +231,35 @@ def test_loopback_ports_work_here() -> None:
     assert ports.check_loopback("127.0.0.1") is None
 
 
-def test_an_address_that_is_not_here_is_a_fault() -> None:
+def test_listening_on_a_foreign_address_fails() -> None:
     problem = ports.check_loopback("192.0.2.1")
     assert problem is not None
     assert problem.startswith("cannot listen: ")
 
 
 @pytest.fixture
-def no_answer(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A resolver that does not answer before the test has ended."""
+def hanging_resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Make DNS lookups block until the test ends."""
     ended = threading.Event()
 
-    def ask(*_: object, flags: int = 0, **__: object) -> list[object]:
+    def getaddrinfo(*_: object, flags: int = 0, **__: object) -> list[object]:
         if flags & socket.AI_NUMERICHOST:
             raise socket.gaierror
         ended.wait()
         return []
 
-    monkeypatch.setattr(socket, "getaddrinfo", ask)
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     yield
     ended.set()
 
 
-@pytest.mark.usefixtures("no_answer")
-async def test_a_resolver_that_is_silent_is_not_waited_for(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.mark.usefixtures("hanging_resolver")
+async def test_dns_lookup_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "TIMEOUT", 0.05)
     assert await ports.resolve("localhost") == []
 
 
-async def test_a_localhost_elsewhere_is_noted(
+async def test_non_loopback_localhost_is_noted(
     findings: Findings, printed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def resolve(_: str) -> list[str]:
@@ -273,14 +267,14 @@ async def test_a_localhost_elsewhere_is_noted(
 
     monkeypatch.setattr(ports, "resolve", resolve)
     await ports.check_ports(findings)
-    assert any("localhost is 192.0.2.1" in line for line in printed)
+    assert any("localhost resolves to 192.0.2.1" in line for line in printed)
 
 
 # Devices
 
 
-class Wrong(NumpyEngine):
-    """A device that sums wrongly."""
+class FaultyEngine(NumpyEngine):
+    """An engine whose column sums are incorrect."""
 
     def run(
         self, operation: Operation, arrays: Sequence[Array | None], *args: Any, **keys: Any
@@ -290,12 +284,12 @@ class Wrong(NumpyEngine):
             arrays[-1].data[:] += 1  # type: ignore[union-attr]
 
 
-def test_a_device_that_computes_wrongly_is_found_out() -> None:
+def test_incorrect_device_results_are_detected() -> None:
     assert find_mismatches(NumpyEngine(numpy_device())) == []
-    assert find_mismatches(Wrong(numpy_device())) == ["column_sum"]
+    assert find_mismatches(FaultyEngine(numpy_device())) == ["column_sum"]
 
 
-def test_without_a_device_it_says_what_hides_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_device_hint_mentions_icd_vendors(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OCL_ICD_VENDORS", raising=False)
     assert devices.no_device_hint().startswith("install one")
     monkeypatch.setenv("OCL_ICD_VENDORS", "/nowhere")

@@ -1,4 +1,4 @@
-"""Children end with their launcher, whatever state they are in."""
+"""Children exit with their launcher, even if they are stopped."""
 
 import os
 import signal
@@ -22,7 +22,7 @@ subprocess.run([sys.executable, "-c", {CHILD!r}, str(read)], pass_fds=[read])
 """
 
 
-def test_a_frozen_child_ends_with_a_launcher_that_was_killed(tmp_path: Path) -> None:
+def test_stopped_child_exits_when_launcher_is_killed(tmp_path: Path) -> None:
     (tmp_path / "launcher.py").write_text(LAUNCHER)
     with Running("launcher", cwd=tmp_path, PYTHONPATH=f"{ROOT}:{tmp_path}") as launcher:
         assert launcher.process.stdout is not None
@@ -33,7 +33,7 @@ def test_a_frozen_child_ends_with_a_launcher_that_was_killed(tmp_path: Path) -> 
         assert gone([child], 2.0) == []
 
 
-def test_a_child_whose_launcher_has_ended_already_does_not_begin(tmp_path: Path) -> None:
+def test_child_does_not_start_after_launcher_exited(tmp_path: Path) -> None:
     read, write = os.pipe()
     os.close(write)
     try:
@@ -49,4 +49,4 @@ def test_a_child_whose_launcher_has_ended_already_does_not_begin(tmp_path: Path)
     finally:
         os.close(read)
     assert done.returncode == 1
-    assert done.stderr.endswith("TryAgain: the launcher has ended\n")
+    assert done.stderr.endswith("TryAgain: the launcher exited\n")

@@ -1,4 +1,4 @@
-"""Local runs are found by other commands of their user."""
+"""Discovery of local runs by the same user's other commands."""
 
 import os
 import signal
@@ -12,7 +12,7 @@ from tests.harness.process import ROOT, Running
 
 
 @pytest.fixture(autouse=True)
-def _homeless(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _no_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", "")
     monkeypatch.setenv("HOME", "/")
     monkeypatch.setenv("TMPDIR", str(tmp_path))
@@ -33,7 +33,7 @@ def test_a_run_is_found_without_a_home(tmp_path: Path) -> None:
     assert list(tmp_path.rglob("*.json")) == []
 
 
-ANNOUNCES = """
+LAUNCHER = """
 import time
 from paramserver.launch.local_runs import register_local_run
 with register_local_run("one", "cluster", "127.0.0.1:1", b"a secret"):
@@ -41,14 +41,12 @@ with register_local_run("one", "cluster", "127.0.0.1:1", b"a secret"):
 """
 
 
-def test_the_secret_is_in_no_file_and_is_gone_with_a_launcher_that_was_killed(
-    tmp_path: Path,
-) -> None:
+def test_secret_is_not_on_disk_and_disappears_with_the_launcher(tmp_path: Path) -> None:
     module = tmp_path / "module"
     module.mkdir()
-    (module / "announces.py").write_text(ANNOUNCES)
+    (module / "launcher.py").write_text(LAUNCHER)
     path = f"{ROOT}:{module}"
-    with Running("announces", cwd=tmp_path, PYTHONPATH=path) as launcher:
+    with Running("launcher", cwd=tmp_path, PYTHONPATH=path) as launcher:
         launcher.wait_until(lambda: any(tmp_path.rglob("*.json")))
         assert find_local_run("one").secret == b"a secret".hex()
         (file,) = tmp_path.rglob("*.json")
@@ -60,16 +58,16 @@ def test_the_secret_is_in_no_file_and_is_gone_with_a_launcher_that_was_killed(
     assert not file.exists()
 
 
-def test_a_run_goes_on_where_nothing_can_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_registration_tolerates_an_unwritable_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", "/proc/nothing")
     with (
         register_local_run("one", "cluster", "127.0.0.1:1", b"secret"),
-        pytest.raises(NotReady, match="no local run is under way"),
+        pytest.raises(NotReady, match="no local run in progress"),
     ):
         find_local_run(None)
 
 
-def test_what_another_user_put_there_is_not_believed(tmp_path: Path) -> None:
+def test_world_writable_state_directory_is_ignored(tmp_path: Path) -> None:
     with register_local_run("one", "cluster", "127.0.0.1:1", b"secret"):
         private = tmp_path / f"paramserver-{os.geteuid()}"
         private.chmod(0o777)

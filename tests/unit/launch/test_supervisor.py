@@ -1,4 +1,4 @@
-"""Which children are started again, when, and what a person reads of it."""
+"""Which children the supervisor restarts, when, and what it reports."""
 
 import errno
 import os
@@ -13,7 +13,7 @@ from paramserver.launch.supervisor import MAX_CRASHES, MIN_UPTIME, Supervisor
 
 
 class Process(subprocess.Popen[bytes]):
-    """A process that has ended with ``code``, or runs if that is None."""
+    """A fake process that exited with ``code``, or is running if ``code`` is None."""
 
     def __init__(self, code: int | None) -> None:
         self.returncode = code
@@ -23,7 +23,7 @@ class Process(subprocess.Popen[bytes]):
 
 
 class FakeChildren(Children):
-    """Children that are not there: each new one ends with the next of ``codes``."""
+    """Launches fake processes, each with the next exit code in ``codes``."""
 
     def __init__(self, *codes: int | None) -> None:
         super().__init__(Path("out"))
@@ -38,58 +38,58 @@ class FakeChildren(Children):
 
 def make_supervisor(children: FakeChildren) -> tuple[Supervisor, list[str]]:
     children.start("peer-1", "nodes", ["start"], {})
-    said: list[str] = []
-    return Supervisor(children, said.append), said
+    reports: list[str] = []
+    return Supervisor(children, reports.append), reports
 
 
-def test_a_child_that_was_killed_is_started_again_at_once() -> None:
+def test_killed_child_restarts_immediately() -> None:
     children = FakeChildren(-signal.SIGKILL, None)
-    supervisor, said = make_supervisor(children)
+    supervisor, reports = make_supervisor(children)
     (dead,) = children.all
     supervisor.poll(100.0)
     supervisor.poll(101.0)
     (fresh,) = children.all
     assert (fresh.name, fresh.command, fresh.ended) == (dead.name, dead.command, False)
     assert (supervisor.replaced, supervisor.gone) == (1, {})
-    assert said == ["peer-1 was killed by signal 9: starting it again"]
+    assert reports == ["peer-1 was killed by signal 9: restarting it"]
 
 
-def test_a_child_that_dies_at_once_each_time_is_given_up() -> None:
-    supervisor, said = make_supervisor(FakeChildren(*[1] * 99))
+def test_crash_loop_backs_off_and_gives_up() -> None:
+    supervisor, reports = make_supervisor(FakeChildren(*[1] * 99))
     for tenth in range(1000):
         supervisor.poll(100 + tenth / 10)
-    assert said == [
-        "peer-1 ended (1): starting it again",
-        "peer-1 ended (1): starting it again in 1 s",
-        "peer-1 ended (1): starting it again in 2 s",
-        "peer-1 ended (1): starting it again in 3 s",
-        "peer-1 ended (1), 5 times in a row: given up; see out/peer-1.log",
+    assert reports == [
+        "peer-1 exited with code 1: restarting it",
+        "peer-1 exited with code 1: restarting it in 1 s",
+        "peer-1 exited with code 1: restarting it in 2 s",
+        "peer-1 exited with code 1: restarting it in 3 s",
+        "peer-1 exited with code 1, 5 times in a row: giving up; see out/peer-1.log",
     ]
     assert supervisor.replaced == MAX_CRASHES - 1
     assert [*supervisor.gone] == ["peer-1"]
 
 
-def test_a_child_that_lived_for_a_while_is_never_given_up() -> None:
-    supervisor, said = make_supervisor(FakeChildren(*[-signal.SIGSEGV] * 99))
+def test_crash_count_resets_after_min_uptime() -> None:
+    supervisor, reports = make_supervisor(FakeChildren(*[-signal.SIGSEGV] * 99))
     for death in range(50):
         supervisor.poll(death * MIN_UPTIME)
     assert supervisor.replaced == 50
-    assert {*said} == {"peer-1 was killed by signal 11: starting it again"}
+    assert {*reports} == {"peer-1 was killed by signal 11: restarting it"}
 
 
 @pytest.mark.parametrize("code", [0, -signal.SIGTERM])
-def test_a_child_that_left_in_good_order_stays_away(code: int) -> None:
-    supervisor, said = make_supervisor(FakeChildren(code, None))
+def test_graceful_exit_is_not_restarted(code: int) -> None:
+    supervisor, reports = make_supervisor(FakeChildren(code, None))
     supervisor.poll(100.0)
-    assert (supervisor.replaced, [*supervisor.gone], said) == (0, ["peer-1"], [])
+    assert (supervisor.replaced, [*supervisor.gone], reports) == (0, ["peer-1"], [])
 
 
-def test_a_system_without_processes_to_spare_is_asked_again() -> None:
+def test_failed_spawn_is_retried() -> None:
     children = FakeChildren(-signal.SIGKILL)
-    supervisor, said = make_supervisor(children)
+    supervisor, reports = make_supervisor(children)
     supervisor.poll(100.0)
-    assert said[1:] == [
-        "peer-1 cannot be started (Resource temporarily unavailable): starting it again in 1 s"
+    assert reports[1:] == [
+        "peer-1 cannot be started (Resource temporarily unavailable): restarting it in 1 s"
     ]
     children.codes = [None]
     supervisor.poll(101.0)

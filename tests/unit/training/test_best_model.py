@@ -1,4 +1,4 @@
-"""The best model's file is the one that the scheduler means, whatever attempt it is from."""
+"""The best-model file matches the scheduler's best validation across attempts."""
 
 from __future__ import annotations
 
@@ -48,35 +48,35 @@ def checkpoint(folder: Path, best: dict[str, Any] | None) -> Any:
     return SimpleNamespace(directory=folder, run={"early_stopping": {"best": best}})
 
 
-def test_what_fits_stays(tmp_path: Path) -> None:
+def test_matching_best_model_is_kept(tmp_path: Path) -> None:
     best = write(tmp_path / BEST_FILE, 3)
     restore_best(checkpoint(tmp_path / "c", best), tmp_path, tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == [BEST_FILE]
 
 
-def test_what_a_life_set_aside_found_is_replaced_by_the_checkpoints(tmp_path: Path) -> None:
+def test_best_model_of_an_abandoned_attempt_is_replaced(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     best = write(tmp_path / "c" / BEST_FILE, 2)
     ahead = write(folder / BEST_FILE, 5)
     restore_best(checkpoint(tmp_path / "c", best), folder, folder)
     assert read_validation(folder / BEST_FILE) == best
     assert read_validation(folder / "best-epoch-5.safetensors") == ahead
-    # The next best takes the name, and the checkpoint keeps its own.
+    # A new best model replaces the file without changing the checkpoint's copy.
     write(folder / BEST_FILE, 7)
     assert read_validation(tmp_path / "c" / BEST_FILE) == best
 
 
-def test_a_checkpoint_has_the_best_of_its_moment(tmp_path: Path) -> None:
+def test_checkpoint_links_the_best_model_at_capture_time(tmp_path: Path) -> None:
     best = write(tmp_path / BEST_FILE, 3)
     pin_best(tmp_path)
     later = write(tmp_path / BEST_FILE, 4)
-    for number, wanted in enumerate((best, later, None)):
+    for number, expected in enumerate((best, later, None)):
         (tmp_path / str(number)).mkdir()
-        link_best(wanted, tmp_path, tmp_path / str(number) / BEST_FILE)
-        assert read_validation(tmp_path / str(number) / BEST_FILE) == wanted
+        link_best(expected, tmp_path, tmp_path / str(number) / BEST_FILE)
+        assert read_validation(tmp_path / str(number) / BEST_FILE) == expected
 
 
-def test_another_folder_gets_the_best_of_the_run(tmp_path: Path) -> None:
+def test_new_output_directory_gets_the_best_model(tmp_path: Path) -> None:
     best = write(tmp_path / "old" / BEST_FILE, 2)
     (tmp_path / "new").mkdir()
     restore_best(checkpoint(tmp_path / "c", best), tmp_path / "old", tmp_path / "new")
@@ -85,25 +85,25 @@ def test_another_folder_gets_the_best_of_the_run(tmp_path: Path) -> None:
     assert not (tmp_path / "new" / BEST_FILE).exists(), "nothing was validated yet"
 
 
-def test_no_model_is_no_error(tmp_path: Path) -> None:
+def test_missing_or_corrupt_model_is_ignored(tmp_path: Path) -> None:
     link(tmp_path / BEST_FILE, tmp_path / "there")
     assert list(tmp_path.iterdir()) == []
-    (tmp_path / "damaged").write_bytes(b"x")
-    assert read_validation(tmp_path / "damaged") is None
+    (tmp_path / "corrupt").write_bytes(b"x")
+    assert read_validation(tmp_path / "corrupt") is None
 
 
-def test_a_disk_without_links_that_is_full_is_an_error_of_ours(
+def test_link_falls_back_to_copy_and_reports_write_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(tmp_path / BEST_FILE, 3)
 
-    def refuse(*_: object) -> None:
+    def deny(*_: object) -> None:
         raise PermissionError(errno.EPERM, "no links here")
 
-    monkeypatch.setattr(os, "link", refuse)
+    monkeypatch.setattr(os, "link", deny)
     link(tmp_path / BEST_FILE, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == (tmp_path / BEST_FILE).read_bytes()
-    monkeypatch.setattr(os, "fsync", lambda _: refuse())
+    monkeypatch.setattr(os, "fsync", lambda _: deny())
     with pytest.raises(NotReady, match="cannot write"):
         link(tmp_path / BEST_FILE, tmp_path / "other")
     assert not (tmp_path / "other").exists()

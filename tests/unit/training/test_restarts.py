@@ -1,4 +1,4 @@
-"""A run that loses slices goes on by itself, as often as it may."""
+"""A run that loses slices restarts automatically, up to its restart limit."""
 
 from pathlib import Path
 
@@ -15,8 +15,8 @@ from tests.harness.cluster import plan_of, recipe_of
 LOST = "lost peer-1 (2 of 5 slices)"
 
 
-class Unlucky(Driver):
-    """The driver of an attempt that loses slices, unless ``left`` attempts did so before."""
+class FailingDriver(Driver):
+    """A driver whose next ``left`` attempts fail with `SlicesLost`."""
 
     def __init__(self, plan: Plan, output: Path, left: int) -> None:
         self.plan, self.output, self.left = plan, output, left
@@ -29,7 +29,7 @@ class Unlucky(Driver):
 
     def next_attempt(self, resume: Resume | None) -> Driver:
         assert resume is None
-        return Unlucky(self.plan, self.output, self.left - 1)
+        return FailingDriver(self.plan, self.output, self.left - 1)
 
 
 @pytest.fixture(scope="module")
@@ -37,12 +37,12 @@ def plan() -> Plan:
     return plan_of(recipe_of())
 
 
-async def test_a_run_without_a_checkpoint_begins_again(
+async def test_run_without_a_checkpoint_restarts_from_scratch(
     plan: Plan, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     drivers: list[Driver] = []
     result = Result("r", "iris")
-    await drive(Unlucky(plan, tmp_path, 2), result, drivers.append, restarts=3)
+    await drive(FailingDriver(plan, tmp_path, 2), result, drivers.append, restarts=3)
     assert (result.restarts, len(drivers)) == (2, 3)
     assert capsys.readouterr().err.splitlines() == [
         f"{LOST}; starting from scratch (restart 1/3)",
@@ -51,27 +51,27 @@ async def test_a_run_without_a_checkpoint_begins_again(
 
 
 @pytest.mark.parametrize("restarts", [0, 2])
-async def test_a_run_that_may_not_go_on_says_how_to(
+async def test_exhausted_restarts_explain_how_to_continue(
     plan: Plan, tmp_path: Path, restarts: int
 ) -> None:
     result = Result("r", "iris")
     with pytest.raises(SlicesLost, match=r"5 slices\); the run has no checkpoint: start it again"):
-        await drive(Unlucky(plan, tmp_path, 9), result, lambda _: None, restarts=restarts)
+        await drive(FailingDriver(plan, tmp_path, 9), result, lambda _: None, restarts=restarts)
     assert result.restarts == restarts
 
 
-async def test_a_run_that_was_to_stop_does_not_begin_again(plan: Plan, tmp_path: Path) -> None:
-    driver, result = Unlucky(plan, tmp_path, 1), Result("r", "iris")
+async def test_stopping_run_does_not_restart(plan: Plan, tmp_path: Path) -> None:
+    driver, result = FailingDriver(plan, tmp_path, 1), Result("r", "iris")
     driver._stop_reason = "SIGTERM"
     with pytest.raises(SlicesLost, match="start it again"):
         await drive(driver, result, lambda _: None, restarts=3)
     assert result.restarts == 0
 
 
-async def test_a_run_that_is_to_stop_while_its_checkpoint_is_read_does_not_begin_again(
+async def test_stop_during_checkpoint_read_prevents_restart(
     plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    driver, result = Unlucky(plan, tmp_path, 1), Result("r", "iris")
+    driver, result = FailingDriver(plan, tmp_path, 1), Result("r", "iris")
     monkeypatch.setattr(
         restarts_module, "latest_resume", lambda *_: setattr(driver, "_stop_reason", "SIGTERM")
     )

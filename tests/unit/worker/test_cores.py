@@ -1,4 +1,4 @@
-"""`paramserver worker` has its kernels use as many cores as it is told to."""
+"""`paramserver worker` limits PoCL's threads to ``device.cores``."""
 
 import os
 
@@ -8,7 +8,7 @@ from nodes.cli import worker as cli
 from paramserver.cli import run_peer
 
 
-def test_a_peer_on_its_own_keeps_to_its_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_standalone_worker_respects_device_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_peer, "run_peer", lambda *_, **__: None)
     monkeypatch.setattr(cli, "start_logging", lambda verbose: None)
     monkeypatch.setenv("POCL_MAX_PTHREAD_COUNT", "7")

@@ -1,4 +1,4 @@
-"""When a worker that takes steps of its own pulls, and what it computes then."""
+"""Downpour SGD: when a worker pulls, and which gradients it accumulates between pushes."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from paramserver.training.worker.downpour import Downpour
 from paramserver.training.worker.prefetch import WeightPrefetcher
 
 
-class Pulls:
-    """Counts the pulls; each brings the weights of ten updates more."""
+class FakePrefetcher:
+    """A fake prefetcher that counts pulls; each pull advances the version by 10."""
 
     def __init__(self) -> None:
         self.iteration = -1
@@ -36,7 +36,7 @@ class Pulls:
 
 
 @pytest.mark.parametrize(
-    ("every", "wanted"),
+    ("every", "expected"),
     [
         (2, [(1, 2, False), (2, 2, True), (3, 1, False), (4, 2, False), (5, 2, True)]),
         (4, [(1, 4, False), (2, 1, False), (3, 4, False)]),
@@ -44,10 +44,10 @@ class Pulls:
         (10, [(1, 4, False), (None, 1, False), (None, 2, False), (2, 2, True)]),
     ],
 )
-async def test_pulls_and_pushes_have_periods_of_their_own(
-    every: int, wanted: list[tuple[int | None, int, bool]]
+async def test_pull_and_push_intervals_are_independent(
+    every: int, expected: list[tuple[int | None, int, bool]]
 ) -> None:
-    taken: list[tuple[int | None, int, bool]] = []
+    calls: list[tuple[int | None, int, bool]] = []
     rates = []
 
     async def accrue(
@@ -58,11 +58,11 @@ async def test_pulls_and_pushes_have_periods_of_their_own(
         out: Floats,
         more: bool,
     ) -> StepResult:
-        taken.append((None if weights is None else int(weights[0]), len(pieces), more))
+        calls.append((None if weights is None else int(weights[0]), len(pieces), more))
         rates.append(rate)
         return StepResult(sum(map(len, pieces)), {"loss": 1.0})
 
-    pulls: Any = Pulls()
+    pulls: Any = FakePrefetcher()
     optimizer = Optimizer(learning_rate=[(0, 1.0), (11, 0.5)])
     own = Downpour(cast(WeightPrefetcher, pulls), 4, every, optimizer, accrue)
     out = np.empty(1, np.float32)
@@ -70,9 +70,9 @@ async def test_pulls_and_pushes_have_periods_of_their_own(
         pieces = [Span(at, at + 8) for at in range(0, 8 * steps, 8)]
         result = await own.train(0, pieces, out)
         assert result.examples == 8 * steps
-    assert taken == wanted
-    # The first pull brings version 10: a push later it is the next one's turn.
-    assert rates == [1.0 if one[0] == 1 else 0.5 for one in taken]
-    pulls.iteration = -1  # an evaluation had other weights
+    assert calls == expected
+    # The first pull returns version 10; the rate drops at version 11, so after the second pull.
+    assert rates == [1.0 if one[0] == 1 else 0.5 for one in calls]
+    pulls.iteration = -1  # an evaluation replaced the weights
     await own.train(0, [Span(0, 8)], out)
-    assert taken[-1][0] == pulls.count, "it pulls again"
+    assert calls[-1][0] == pulls.count, "it pulls again"
