@@ -1,16 +1,16 @@
-"""Coordination: the recipes that a cluster stands on, over one store.
+"""Cluster coordination: membership, leader election and shared documents over a znode store.
 
-    store/         the store: one interface, three back ends
-    layout         the paths of a cluster in the store
-    node_data      what a node holds: JSON with a version, or what is wrong with it
-    watching       read again whenever something may have changed
-    members        the peers that are registered
-    election       the leader, by terms that grow
-    documents      values changed by compare-and-set
-    records        configurations, outcomes, the map: the documents by their meaning
-    removal        peers seen dead are removed
-    coordinator    all of these for one peer
-    connecting     opens the coordinator of a cluster
+    store/         a ZooKeeper-style store with embedded, remote and ZooKeeper backends
+    layout         znode paths of a cluster
+    node_data      versioned JSON encoding and validation of znode data
+    watching       watch-driven refresh loops and retries
+    members        group membership with ephemeral znodes
+    election       leader election with increasing terms and fenced writes
+    documents      JSON documents updated by compare-and-set
+    records        run configurations, run outcomes and the cluster map
+    removal        eviction of failed peers
+    coordinator    all of the above for one peer
+    connecting     connects to a cluster's coordinator
 
-No recipe knows which back end it runs on.
+These recipes (in the sense of Apache Curator) work on every backend.
 """

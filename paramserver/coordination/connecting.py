@@ -1,4 +1,4 @@
-"""Connecting to the coordinator of a cluster: as a member, or to look in from outside."""
+"""Connect to a cluster's coordinator, as a member or as an observer."""
 
 from __future__ import annotations
 
@@ -23,17 +23,22 @@ async def open_store(
     create_chroot: bool = True,
     clock: Clock = time.monotonic,
 ) -> CoordinationStore:
-    """Connect to the coordinator of another process: at ``join``, else the ZooKeeper configured.
+    """Open a session with a coordination store that another process hosts.
 
-    If ``create_chroot``, the path of ZooKeeper's address is made in case it is missing.
+    Args:
+        cluster: Timeouts and the ZooKeeper configuration.
+        join: host:port of the peer that hosts the store, or None to use ZooKeeper.
+        network: Transport used to reach ``join``.
+        create_chroot: Create the ZooKeeper chroot path if it is missing.
+        clock: Monotonic time source, in seconds.
 
     Raises:
-        NotReady: it cannot be reached within the timeout, or refuses this peer.
-        AuthenticationFailed: it does not take the secret, or the credentials.
+        NotReady: The store is unreachable for ``cluster.timeout``, or rejects this peer.
+        AuthenticationFailed: The secret or the ZooKeeper credentials were rejected.
     """
     try:
         if join is None:
-            # Its import would take a tenth of the start of peers that meet without a ZooKeeper.
+            # Imported lazily: it would add 10% to the startup time of peers without ZooKeeper.
             from paramserver.coordination.store.ensemble import open_zookeeper
 
             return await open_zookeeper(
@@ -54,11 +59,13 @@ async def open_store(
 async def connect_observer(
     cluster: ClusterConfig, join: str | None, network: Network
 ) -> AsyncIterator[Coordinator]:
-    """Read a cluster's coordinator without being a member.
+    """Yield a cluster's `Coordinator` without registering as a member.
+
+    The arguments are those of `open_store`.
 
     Raises:
-        NotReady: it cannot be reached, or no longer.
-        AuthenticationFailed: it does not take the secret, or the credentials.
+        NotReady: The cluster does not exist, or its store is or becomes unreachable.
+        AuthenticationFailed: The secret or the ZooKeeper credentials were rejected.
     """
     try:
         store = await open_store(cluster, join, network, create_chroot=False)
@@ -74,7 +81,7 @@ async def connect_observer(
             await coordinator.close()
     except Unsupported as error:
         raise NotReady(
-            f"{join} hosts no coordinator: give --zookeeper, or --join with the peer that does"
+            f"{join} hosts no coordinator: give --zookeeper, or --join the peer that hosts it"
         ) from error
     except Unavailable as error:
         raise NotReady(str(error)) from error

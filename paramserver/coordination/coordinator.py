@@ -1,4 +1,4 @@
-"""The coordinator as one peer uses it: all recipes over one store."""
+"""A peer's entry point to membership, leader election and cluster records."""
 
 from __future__ import annotations
 
@@ -20,11 +20,19 @@ __all__ = ["ABSENT", "Coordinator", "LeaderInfo", "MemberInfo"]
 
 
 class Coordinator:
-    """Members, election, removals and records of one cluster.
+    """Membership, leader election, evictions and records of one cluster.
 
-    Owns ``store`` and closes it. Views and the election move only while `run` runs; reading and
-    writing documents, and registering, need only the store. ``changes`` is notified when members,
-    leader, term, session, configurations or outcomes may have changed.
+    The membership view and the election are updated only while `run` is running. Registering and
+    document reads and writes work without it.
+
+    Args:
+        store: The coordination store; `close` closes it.
+        cluster: Name of the cluster.
+        generation: The configured ``cluster.generation``.
+
+    Attributes:
+        changes: Notified when the members, leader, term, session state, run configurations or run
+            outcomes may have changed.
     """
 
     def __init__(self, store: CoordinationStore, *, cluster: str, generation: int = 1) -> None:
@@ -45,12 +53,12 @@ class Coordinator:
 
     @property
     def host(self) -> str:
-        """The name of the host that this peer reaches the coordinator at."""
+        """Display name of the host that serves the coordination store."""
         return self._store.host
 
     @property
     def session(self) -> StoreSession:
-        """The session with that host."""
+        """This peer's session with the coordination store."""
         return self._store.session
 
     @property
@@ -60,16 +68,17 @@ class Coordinator:
 
     @property
     def quiesced(self) -> bool:
-        """True if every absent member is known to be dead."""
+        """True if all live peers have had time to re-register, so missing members have failed."""
         return self._store.session.quiesced
 
     async def run(self, *, candidate: bool = True) -> None:
-        """Keep the views and, once registered, stand for election, until cancelled or closed.
+        """Watch the cluster until canceled or closed; join the election once registered.
 
-        A peer that is no ``candidate`` never leads.
+        Args:
+            candidate: If False, this peer never becomes the leader.
 
         Raises:
-            NodeExists: in a new session a living peer holds this peer's name.
+            NodeExists: This peer's session expired and another live peer took its name.
         """
         subscriptions: list[Callable[[], None]] = [
             self.members.changes.subscribe(self.removals.clear_reregistered),
@@ -92,7 +101,7 @@ class Coordinator:
                 unsubscribe()
 
     async def close(self) -> None:
-        """Leave the cluster: this peer's nodes go at once. Takes less than two seconds."""
+        """Leave the cluster, deleting this peer's ephemeral znodes. Takes under two seconds."""
         self.removals.close()
         await self._store.close()
 
@@ -101,12 +110,12 @@ class Coordinator:
             self.election.join(self.members.own_info)
 
     async def _watch_runs(self) -> None:
-        """Tell of new configurations and outcomes, until cancelled or closed."""
+        """Notify `changes` of new run configurations and outcomes until canceled or closed."""
         await self._watches.refresh_loop(
             self._refresh,
             on_missing_parent=self._parents.invalidate_cache,
             on_denied=lambda why: self._reader.report(
-                self._layout.base, {self._layout.base: f"it is closed to this peer: {why}"}
+                self._layout.base, {self._layout.base: f"access denied: {why}"}
             ),
         )
 
@@ -121,13 +130,13 @@ class Coordinator:
 
     @property
     def faults(self) -> dict[str, str]:
-        """What is wrong with the cluster's documents, by their paths in the store."""
+        """Error messages for invalid or unreadable znodes, by path."""
         return self._reader.faults
 
     def leader(self) -> LeaderInfo | None:
-        """Return the leader last seen, None if there was none."""
+        """Return the most recently observed leader, or None."""
         return self.election.leader
 
     def members_document(self) -> dict[str, object]:
-        """Return the members by name, as JSON-able values."""
+        """Return the members by name, as JSON-serializable values."""
         return {name: info.dump() for name, info in sorted(self.members.current.items())}

@@ -1,7 +1,8 @@
-"""Documents: JSON values with versions, changed by compare-and-set, followed as they change.
+"""Versioned JSON documents with compare-and-set updates and watches.
 
-Every value carries the id of the request that wrote it. If the answer to a write is lost, a sync and a
-read decide: the id there is its own, or the version is still the old one, or another writer won.
+Each value is stored with the ID of the request that wrote it. If the reply to a write is lost, the
+writer syncs and reads the znode: its own request ID means success, an unchanged version means that
+the write was not applied, and anything else means that another writer got there too.
 """
 
 from __future__ import annotations
@@ -48,17 +49,18 @@ ABSENT = -1
 
 
 Commit = Callable[[Sequence[Op]], Awaitable[list[OpResult]]]
-"""Carries out operations, all or none: a store's ``multi`` or an election's ``fenced``."""
+"""Applies operations atomically: a store's ``multi`` or an election's ``fenced``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A value, the version of its node, and the request that wrote it.
+    """A JSON value read from a znode.
 
-    ``written`` is another one after each write, also in a coordinator that began anew.
-
-    The value is an `InvalidDocument` error if the node holds no document. If this peer may not even read the
-    node, its version is `ABSENT`.
+    Attributes:
+        value: The decoded value, or an `InvalidDocument` error if the znode's data is invalid.
+        version: The znode's version, or `ABSENT` if this peer lacks read permission.
+        request: ID of the request that wrote the value.
+        mzxid: ID of the transaction that last modified the znode.
     """
 
     value: Any
@@ -68,12 +70,12 @@ class Document:
 
     @property
     def written(self) -> tuple[int, str]:
-        """Tells one write from another."""
+        """Unique ID of the write that produced this value, even across a rebuilt store."""
         return self.mzxid, self.request
 
 
 class Documents:
-    """Reads, writes and follows documents by path."""
+    """Reads, writes and watches documents by znode path."""
 
     def __init__(self, store: CoordinationStore, parents: ParentNodes, reader: NodeReader) -> None:
         self._store = store
@@ -84,18 +86,18 @@ class Documents:
         return f"<Documents at {self._store.host}>"
 
     async def get(self, path: str) -> Document | None:
-        """Return a document, None if it does not exist.
+        """Return the document at ``path``, or None if it does not exist.
 
         Raises:
-            Unavailable: the store could not be reached for two session timeouts.
+            Unavailable: The store was unreachable for two session timeouts.
         """
         return await with_retries(self._store.session, path, lambda: self._read(path))
 
-    async def names(self, folder: str) -> list[str]:
-        """Return the names of the documents right below ``folder``, sorted; see `get`."""
+    async def names(self, parent: str) -> list[str]:
+        """Return the sorted child names of the znode ``parent``; raises like `get`."""
         try:
             return await with_retries(
-                self._store.session, folder, lambda: self._store.children(folder)
+                self._store.session, parent, lambda: self._store.children(parent)
             )
         except NoNode:
             return []
@@ -103,17 +105,23 @@ class Documents:
     async def compare_and_set(
         self, path: str, value: object, version: int, *, commit: Commit | None = None
     ) -> int:
-        """Write a document if it still has ``version`` (`ABSENT`: if there is none).
+        """Write a document only if its current version is ``version``.
 
-        Returns its new version. ``commit`` carries out the write; a leader gives its
-        `paramserver.coordination.election.Election.fenced`.
+        Args:
+            path: The znode's path.
+            value: A JSON-serializable value.
+            version: The expected version, or `ABSENT` to create the document.
+            commit: Applies the write; a leader passes `Election.fenced`. Defaults to ``multi``.
+
+        Returns:
+            The new version.
 
         Raises:
-            BadVersion: not written; another writer was first.
-            OutcomeUnknown: this value may have been written before another one was.
-            Unavailable: not written; the store could not be reached for two session timeouts.
-            ValueTooLarge
-            Fenced: not written; ``commit`` refused.
+            BadVersion: Not written: another writer changed the document first.
+            OutcomeUnknown: The reply was lost and the write may or may not have been applied.
+            Unavailable: Not written: the store was unreachable for two session timeouts.
+            ValueTooLarge: The encoded value exceeds the znode size limit.
+            Fenced: Not written: this peer is not the leader.
         """
         request = uuid.uuid4().hex
         data = encode({"request": request, "value": value})
@@ -125,7 +133,7 @@ class Documents:
                 await self._parents.ensure()
                 return _version(await write([op]))
             except (NodeExists, NoNode, BadVersion) as error:
-                raise BadVersion(f"{path} is not at version {version} any more: {error}") from error
+                raise BadVersion(f"{path} is no longer at version {version}: {error}") from error
             except (Unavailable, SessionExpired) as error:
                 if not await wait_to_retry(self._store.session, deadline):
                     raise Unavailable(f"{path} was not written: {error}") from error
@@ -135,15 +143,15 @@ class Documents:
                     return written
 
     async def put(self, path: str, value: object, *, commit: Commit | None = None) -> int:
-        """Write a document over any value, also over one that this peer may not read; see `compare_and_set`.
+        """Overwrite a document, even an unreadable one, and return its new version.
 
-        Returns its new version.
+        Retries `compare_and_set` on version conflicts and raises the same errors.
         """
         deadline = self._store.session.clock() + STORE_RETRY_SESSIONS * self._store.session.timeout
         while True:
             document = await self.get(path)
             version = document.version if document is not None else ABSENT
-            if document is not None and version == ABSENT:  # the node is closed, and not its folder
+            if document is not None and version == ABSENT:  # unreadable, but may be deletable
                 await self.delete(path, commit=commit)
             try:
                 return await self.compare_and_set(path, value, version, commit=commit)
@@ -152,11 +160,11 @@ class Documents:
                     raise
 
     async def delete(self, path: str, *, commit: Commit | None = None) -> None:
-        """Delete a document, if there is one. ``commit`` is as in `compare_and_set`.
+        """Delete a document if it exists. ``commit`` is as in `compare_and_set`.
 
         Raises:
-            Unavailable: the store could not be reached for two session timeouts.
-            Fenced: ``commit`` refused.
+            Unavailable: The store was unreachable for two session timeouts.
+            Fenced: This peer is not the leader.
         """
         write = commit if commit is not None else self._store.multi
 
@@ -169,9 +177,9 @@ class Documents:
             return
 
     def watch(self, path: str) -> DocumentWatcher:
-        """Follow a document: as it is now, None if it is absent, and at each change.
+        """Iterate over a document's current value (None if absent) and later changes.
 
-        A burst of changes may show only the last one.
+        Changes in quick succession may be coalesced into the latest.
         """
         return DocumentWatcher(self._store, path, self._read)
 
@@ -188,13 +196,13 @@ class Documents:
         except InvalidDocument as error:
             value, request = InvalidDocument(str(error)), ""
         except KeyError as error:
-            value, request = InvalidDocument(f"it has no {error}"), ""
+            value, request = InvalidDocument(f"missing key {error}"), ""
         return Document(value, stat.version, request, stat.mzxid)
 
     async def _find_outcome(
         self, path: str, request: str, version: int, deadline: float, lost: OutcomeUnknown
     ) -> int | None:
-        """Find out if a write without an answer was done: return its version, or None if not."""
+        """Resolve a write whose reply was lost: return its version, or None if not applied."""
         while True:
             if not await wait_to_retry(self._store.session, deadline):
                 raise lost
@@ -209,15 +217,15 @@ class Documents:
             if now == version:
                 return None
             if now == version + 1:
-                raise BadVersion(f"{path} is not at version {version} any more") from lost
+                raise BadVersion(f"{path} is no longer at version {version}") from lost
             raise OutcomeUnknown(
-                f"{path} went from version {version} to {now}: it cannot be told if this write was one "
-                "of those in between"
+                f"{path} went from version {version} to {now}: cannot determine whether "
+                "this write was applied"
             ) from lost
 
 
 class DocumentWatcher:
-    """An endless iterator over a document's versions; it ends when the store is closed."""
+    """Async iterator over a document's versions; stops when the store is closed."""
 
     def __init__(
         self, store: CoordinationStore, path: str, read: Callable[[str], Awaitable[Document | None]]

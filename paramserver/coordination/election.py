@@ -1,11 +1,11 @@
-"""The election: the oldest candidate's node wins, and its transaction number makes the term.
+"""Leader election: the oldest candidate znode wins, and its czxid is the leader's term.
 
-Candidates are sequential ephemeral nodes with a GUID in their name, so that a candidate finds its node
-though the answer to its create was lost. Each watches its own node, the one before it (Hunt et al.
-2010, section 2.4, "locks without herd effect") and the leader's. Every write of a leader goes through
-`Election.fenced`, which checks the leader's own node: a deposed leader changes nothing. So it is safe
-to depose a leader that only looked dead. Other nodes in the folder are passed over, and so are those
-that this peer may not read. A candidate whose own node is closed to it deletes it and stands again.
+Candidates are sequential ephemeral znodes. Each name contains a GUID, so a candidate can find its
+znode even if the reply to its create was lost (Curator's protected mode). A candidate watches its
+own znode, its predecessor's (Hunt et al. 2010, section 2.4, "locks without herd effect") and the
+leader's. All leader writes use `Election.fenced`, which checks the leader's znode in the same
+transaction, so it is safe to depose a leader that was wrongly suspected. Invalid and unreadable
+znodes are ignored. A candidate that loses read access to its own znode deletes it and rejoins.
 """
 
 from __future__ import annotations
@@ -38,15 +38,20 @@ from paramserver.errors import BadVersion, Fenced, Forbidden, InvalidDocument, N
 log = logging.getLogger(__name__)
 
 _CANDIDATE = re.compile(rf"[0-9a-f]{{32}}-[0-9]{{{SEQUENCE_DIGITS}}}\Z")
-"""The name of a candidate's node: its GUID and its place in the queue."""
+"""Name of a candidate znode: a GUID and a sequence number."""
 
 UNREADABLE_STAT = Stat(czxid=0, mzxid=0, version=ANY, owner=0)
-"""Stands for the properties of a node that this peer may not read."""
+"""Placeholder stat for a znode that this peer has no permission to read."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Term:
-    """The time of one leader: (the operator's generation, czxid of its election node); terms grow."""
+    """A leadership term, which serves as a monotonically increasing fencing token.
+
+    Attributes:
+        generation: The configured ``cluster.generation``.
+        czxid: ID of the transaction that created the leader's election znode.
+    """
 
     generation: int
     czxid: int
@@ -57,17 +62,26 @@ class Term:
 
     @property
     def valid(self) -> bool:
-        """True if the leader may act under this term now; ask at each use.
+        """True if this peer may act as leader in this term now. Do not cache the result.
 
-        False once suspended, once the lease of the session has run out, once deposed, and for a
-        term that another peer holds.
+        False if the session is suspended, its lease expired, the leader was deposed, or the term
+        belongs to another peer.
         """
         return self._holds is not None and self._holds(self.czxid)
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderInfo:
-    """A leader as other peers see it: name, address, and the election node for ``depose``."""
+    """The leader as observed by any peer.
+
+    Attributes:
+        name: The leader's peer name.
+        incarnation: Distinguishes restarts of that peer.
+        address: The leader's host:port.
+        term: The leader's term.
+        path: Path of the leader's election znode, for `Election.depose`.
+        version: Version of that znode.
+    """
 
     name: str
     incarnation: int
@@ -78,13 +92,13 @@ class LeaderInfo:
 
     @property
     def id(self) -> PeerId:
-        """The incarnation that it is."""
+        """The leader's name and incarnation."""
         return PeerId(self.name, self.incarnation)
 
 
 @dataclass(frozen=True, slots=True)
 class _Candidate:
-    """A candidate's node; ``info`` is None, and ``fault`` says why, if the node describes no peer."""
+    """A candidate znode. If it is invalid, ``info`` is None and ``fault`` gives the reason."""
 
     path: str
     stat: Stat
@@ -94,9 +108,10 @@ class _Candidate:
 
 
 class Election:
-    """The election as one peer sees it; the peer is a candidate once `join` was called.
+    """One peer's view of the leader election. Call `join` to become a candidate.
 
-    ``changes`` is notified when the term held here, or the leader seen, changes.
+    Attributes:
+        changes: Notified when this peer's term or the observed leader changes.
     """
 
     def __init__(
@@ -119,21 +134,21 @@ class Election:
 
     @property
     def term(self) -> Term | None:
-        """The term that this peer holds, None if it does not lead; see also `Term.valid`."""
+        """This peer's term, or None if it is not the leader. See also `Term.valid`."""
         return self._held[0] if self._held is not None else None
 
     @property
     def leads(self) -> bool:
-        """True if this peer may act as the leader now; ask at each use."""
+        """True if this peer may act as the leader now. Do not cache the result."""
         return self._held is not None and self._held[0].valid
 
     @property
     def leader(self) -> LeaderInfo | None:
-        """The leader last seen, None if there was none."""
+        """The most recently observed leader, or None."""
         return self._leader
 
     def join(self, info: MemberInfo) -> None:
-        """Become a candidate at the next look."""
+        """Become a candidate on the next refresh."""
         candidate_data = encode(
             {"name": info.name, "incarnation": info.incarnation, "address": info.address}
         )
@@ -142,7 +157,7 @@ class Election:
             self._watches.invalidate()
 
     async def run(self) -> None:
-        """Look at the election until cancelled or the store is closed."""
+        """Watch the election until canceled or the store is closed."""
         unsubscribe = self._store.session.changes.subscribe(self._on_session_change)
         try:
             await self._watches.refresh_loop(
@@ -155,15 +170,15 @@ class Election:
             self._set_term(None)
 
     async def fenced(self, ops: Sequence[Op]) -> list[OpResult]:
-        """Carry out ``ops``, all or none, if this peer still leads.
+        """Apply ``ops`` atomically, only if this peer is still the leader; return their results.
 
         Raises:
-            Fenced: it does not, or no longer; nothing was written.
-            StoreError: the error of the first op that failed; ``detail["op"]`` is its index.
+            Fenced: This peer is not the leader; nothing was written.
+            StoreError: The error of the first failed operation; ``detail["op"]`` is its index.
         """
         held = self._held
         if held is None or not held[0].valid:
-            raise Fenced("this peer does not lead the cluster now")
+            raise Fenced("this peer is not the cluster leader")
         term, node = held
         try:
             results = await self._store.multi([Check(node.path, node.stat.version), *ops])
@@ -172,19 +187,19 @@ class Election:
                 error.detail["op"] -= 1
                 raise
             self._end_term(node)
-            raise Fenced(f"term {term} is over: another candidate deposed this peer") from error
+            raise Fenced(f"term {term} ended: another candidate deposed this peer") from error
         return results[1:]
 
     async def depose(self, leader: LeaderInfo) -> bool:
-        """Take the term from a leader seen dead; False if its term was over already.
+        """Delete a suspected leader's election znode; return False if its term already ended.
 
         Raises:
-            Fenced: this peer is no candidate.
-            Unavailable, OutcomeUnknown, SessionExpired: look again, and try again if need be.
+            Fenced: This peer is not a candidate.
+            Unavailable, OutcomeUnknown, SessionExpired: Check the leader again and retry.
         """
         own_node = await self._find_own_node()
         if own_node is None:
-            raise Fenced("this peer is no candidate: it cannot depose the leader")
+            raise Fenced("cannot depose the leader: this peer is not a candidate")
         if own_node.path == leader.path:
             return False
         ops: list[Op] = [
@@ -195,7 +210,7 @@ class Election:
             await self._store.multi(ops)
         except (NoNode, BadVersion) as error:
             if error.detail.get("op") == 0:
-                raise Fenced("this peer is no candidate any more") from error
+                raise Fenced("this peer is no longer a candidate") from error
             return False
         finally:
             self._watches.invalidate()
@@ -203,10 +218,13 @@ class Election:
         return True
 
     async def step_down(self) -> bool:
-        """Let the next candidate lead, and stand again behind the others; False if there is none.
+        """Resign and rejoin at the end of the queue.
+
+        Returns:
+            False if this peer is not the leader or is the only candidate.
 
         Raises:
-            Unavailable, OutcomeUnknown, SessionExpired: look again, and try again if need be.
+            Unavailable, OutcomeUnknown, SessionExpired: Check the leader again and retry.
         """
         others = len((await self._list_candidates())[0]) > 1
         if self._held is None or not others:
@@ -221,10 +239,10 @@ class Election:
         return True
 
     async def delete_ops(self, name: str, incarnation: int) -> list[Delete]:
-        """Return the operations that remove a peer from the election.
+        """Return the operations that delete a peer's election znodes.
 
         Raises:
-            Unavailable, SessionExpired
+            Unavailable, SessionExpired: The connection to the store was lost.
         """
         found: list[Delete] = []
         for path in (await self._list_candidates())[0]:
@@ -233,12 +251,12 @@ class Election:
                 found.append(Delete(path, node.stat.version))
         return found
 
-    # Looking
+    # Refreshing the view
 
     def _on_denied(self, why: str) -> None:
-        """Hold no term, and see no leader: the store does not let this peer look."""
+        """Clear the term and the leader, because access to the election znodes was denied."""
         folder = self._layout.election
-        self._reader.report(folder, {folder: f"this peer sees no leader: {why}"})
+        self._reader.report(folder, {folder: f"cannot determine the leader: {why}"})
         self._set_term(None)
         self._set_leader(None)
 
@@ -256,7 +274,7 @@ class Election:
                     prefix, self._candidate_data, ephemeral=True, sequential=True
                 )
             except Forbidden as error:
-                denial = f"this peer cannot stand for election: {error}"
+                denial = f"this peer cannot join the election: {error}"
             own_node = await self._find_own_node()
         if own_node is None:
             self._watches.arm(self._layout.election, "children")
@@ -279,7 +297,7 @@ class Election:
             if node.info is not None:
                 first = node
                 break
-            faults[path] = f"it is no candidate: {node.fault}"
+            faults[path] = f"invalid candidate: {node.fault}"
         self._reader.report(self._layout.election, faults)
         if first is not None:
             self._watches.arm(first.path, "data")
@@ -288,19 +306,19 @@ class Election:
         self._set_leader(first)
 
     async def _list_candidates(self) -> tuple[list[str], dict[str, str]]:
-        """Return the paths of the candidates, oldest first, and what is wrong with other nodes."""
+        """Return the candidate paths, oldest first, and an error message for each other znode."""
         names = await self._store.children(self._layout.election)
         queue = [name for name in names if _CANDIDATE.match(name)]
         queue.sort(key=lambda name: name[-SEQUENCE_DIGITS:])
         others = {
-            f"{self._layout.election}/{name}": "no candidate has this name"
+            f"{self._layout.election}/{name}": "invalid candidate znode name"
             for name in names
             if not _CANDIDATE.match(name)
         }
         return [f"{self._layout.election}/{name}" for name in queue], others
 
     async def _find_own_node(self) -> _Candidate | None:
-        """Find this candidate's node by its GUID; delete those of its dead sessions."""
+        """Find this candidate's znode by its GUID, and delete those from its expired sessions."""
         own: _Candidate | None = None
         for path in (await self._list_candidates())[0]:
             if not path.startswith(f"{self._layout.election}/{self._guid}-"):
@@ -312,7 +330,7 @@ class Election:
                 own = node
             else:
                 if node.stat is UNREADABLE_STAT:
-                    log.warning("standing again, since this peer's node was closed: %s", node.fault)
+                    log.warning("own election znode is unreadable, rejoining: %s", node.fault)
                 await self._delete(path)
         return own
 
@@ -341,13 +359,13 @@ class Election:
             self._set_term(None)
 
     def _end_term(self, node: _Candidate) -> None:
-        """Hold the term of ``node`` no longer, though a look that is under way saw the node."""
+        """End the term of ``node``, and prevent a refresh in progress from restoring it."""
         self._ended_stat = node.stat
         self._set_term(None)
         self._watches.invalidate()
 
     def _set_term(self, node: _Candidate | None) -> None:
-        """Hold the term of ``node``, or none."""
+        """Assume the term of ``node``, or give up leadership if ``node`` is None or outdated."""
         session = self._store.session
         if node is not None and (
             session.state is not SessionState.CONNECTED
@@ -361,7 +379,7 @@ class Election:
         else:
             self._held = Term(self._layout.generation, node.stat.czxid, self._holds), node
         if self.term != before:
-            log.debug("term %s", self.term or f"{before} is over")
+            log.debug("term %s", self.term or f"{before} ended")
             self.changes.notify()
 
     def _holds(self, czxid: int) -> bool:
@@ -374,7 +392,7 @@ class Election:
         )
 
     def _set_leader(self, node: _Candidate | None) -> None:
-        """Note the leader."""
+        """Record the observed leader."""
         seen: LeaderInfo | None = None
         if node is not None and node.info is not None:
             seen = LeaderInfo(

@@ -1,6 +1,6 @@
-"""The paths of a cluster in the store, all below ``/<cluster>/<generation>``, and its folders.
+"""Znode paths of a cluster, all under ``/<cluster>/<generation>``.
 
-The operator sets the generation: raised after the store was wiped, it keeps terms growing.
+After wiping the store, the operator increments the generation so that terms keep increasing.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _NAME = re.compile(r"(?!\.{1,2}\Z)[A-Za-z0-9._-]{1,128}\Z")
 
 
 class Layout:
-    """The paths of one cluster."""
+    """The znode paths of one cluster."""
 
     def __init__(self, cluster: str, generation: int = 1) -> None:
         self.cluster = _validate_name(cluster, "cluster")
@@ -45,7 +45,7 @@ class Layout:
 
 
 class ParentNodes:
-    """The folders that the recipes need, made by the first peer."""
+    """Creates the persistent parent znodes of a cluster on demand."""
 
     def __init__(self, store: CoordinationStore, layout: Layout) -> None:
         self._store = store
@@ -57,14 +57,14 @@ class ParentNodes:
         return f"<ParentNodes of {self._layout.base}>"
 
     def invalidate_cache(self) -> None:
-        """Note that folders may have been deleted."""
+        """Make the next `ensure` check again, because parent znodes may have been deleted."""
         self._session = None
 
     async def ensure(self) -> None:
-        """Make the folders that are missing, once a session for all recipes.
+        """Create missing parent znodes, once per session.
 
         Raises:
-            Unavailable, SessionExpired: the store cannot be reached now.
+            Unavailable, SessionExpired: The connection to the store was lost.
         """
         async with self._lock:
             await self._create_missing()
@@ -93,13 +93,13 @@ class ParentNodes:
 
 
 def is_name(name: str) -> bool:
-    """Return True if a cluster, a peer or a run can have this name."""
+    """Return True if ``name`` is a valid cluster, peer or run name."""
     return _NAME.match(name) is not None
 
 
 def _validate_name(name: str, what: str) -> str:
     if not is_name(name):
         raise ConfigurationError(
-            f"{name!r} cannot name a {what}: use up to 128 letters, digits, dots, dashes or _"
+            f"invalid {what} name {name!r}: use up to 128 letters, digits, dots, dashes or _"
         )
     return name

@@ -1,4 +1,4 @@
-"""The members: every peer is an ephemeral node, and every peer has a view that converges."""
+"""Group membership: one ephemeral znode per peer, and an eventually consistent local view."""
 
 from __future__ import annotations
 
@@ -38,15 +38,22 @@ from paramserver.errors import (
 log = logging.getLogger(__name__)
 
 MAX_MEMBER_BYTES = 16 * 1024
-"""The most bytes of a member's node: the status page shows what is in it."""
+"""Maximum size of a member znode, whose content appears on the status page."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberInfo:
-    """What a peer registers.
+    """The data that a peer registers in its member znode.
 
-    ``address`` serves peers, ``status`` the status page (both host:port). A ``driver`` comes and goes
-    with its run. One that is ``leaving`` gives its slices away, and gets no more.
+    Attributes:
+        name: Peer name, unique in the cluster.
+        incarnation: Distinguishes restarts of the peer.
+        address: host:port for requests from other peers.
+        roles: The peer's roles, such as "shard" or "worker".
+        status: host:port of the status page, if any.
+        device: Description of the compute device, if any.
+        driver: True for a driver, which is a member only during its run.
+        leaving: True while the peer drains: it hands off its slices and is assigned no new ones.
     """
 
     name: str
@@ -63,22 +70,22 @@ class MemberInfo:
 
     @property
     def id(self) -> PeerId:
-        """The incarnation that it is."""
+        """The peer's name and incarnation."""
         return PeerId(self.name, self.incarnation)
 
     def dump(self) -> dict[str, object]:
-        """Return the JSON-able document."""
+        """Return the fields as a JSON-serializable dict."""
         return {**asdict(self), "roles": list(self.roles)}
 
     @classmethod
     def read(cls, reader: NodeReader, data: bytes, stat: Stat) -> MemberInfo:
-        """Return the member that a node describes; unknown keys of a newer release are passed over.
+        """Parse a member or election znode, ignoring unknown keys from newer releases.
 
         Raises:
-            Unreadable: it describes none, or no session holds the node.
+            InvalidDocument: The data is invalid, or the znode is not ephemeral.
         """
         if not stat.owner:
-            raise InvalidDocument("no session holds it, so no peer made it")
+            raise InvalidDocument("znode is not ephemeral, so no peer created it")
         return cls(
             **parse_strict(_MemberSchema, reader.decode(data, MAX_MEMBER_BYTES)).model_dump()
         )
@@ -91,7 +98,7 @@ def _address(text: str) -> str:
 
 
 class _MemberSchema(BaseModel):
-    """The keys of a member's document, as they must be."""
+    """Validation schema for a member znode."""
 
     name: str
     incarnation: Annotated[int, Field(ge=0, lt=1 << 63)]
@@ -105,9 +112,9 @@ class _MemberSchema(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class _Node:
-    """A node among the members at the last look: its session, its member, and what is wrong with it.
+    """A member znode as last read: owning session, parsed member, and error message if invalid.
 
-    If its data cannot be read any more, the member stays as it was in the same session.
+    If the data becomes unreadable, the last valid member is kept while the session is the same.
     """
 
     owner: int
@@ -116,10 +123,11 @@ class _Node:
 
 
 class Members:
-    """The members of the cluster, and this peer among them.
+    """Registers this peer and maintains its view of the cluster's members.
 
-    ``current`` is the newest view, by name. ``changes`` is notified when it changes, and when this peer
-    has registered.
+    Attributes:
+        current: The latest view, by peer name.
+        changes: Notified when the view changes and when this peer registers.
     """
 
     def __init__(
@@ -143,46 +151,46 @@ class Members:
 
     @property
     def own_info(self) -> MemberInfo | None:
-        """What this peer registered, None if it did not."""
+        """The info that this peer registered, or None before `register`."""
         return self._own_info
 
     async def register(self, info: MemberInfo) -> None:
-        """Register this peer, or what has changed of it, and again in each new session from now on.
+        """Register this peer or update its info. `run` re-registers it in each new session.
 
-        The node of an earlier incarnation is waited for, two session timeouts at most, then replaced.
+        Waits up to two session timeouts for the znode of a previous incarnation to expire.
 
         Raises:
-            NodeExists: a living peer holds the name; the text names it.
-            Unavailable: the store could not be reached in that time.
-            Forbidden: the store does not let this peer register.
+            NodeExists: A live peer already uses the name.
+            Unavailable: The store was unreachable for two session timeouts.
+            Forbidden: The store denied permission to register.
         """
         if self._own_info is not None:
-            self._own_info = info  # else a look in between would take the new node for damaged
+            self._own_info = info  # or a concurrent refresh would revert the update
         await self._create_znode(info)
         self._own_info = info
         self._watches.invalidate()
         self.changes.notify()
 
     async def run(self) -> None:
-        """Keep the view, and this peer in it, until cancelled or the store is closed.
+        """Keep the view current and this peer registered until canceled or the store is closed.
 
         Raises:
-            NodeExists: in a new session a living peer holds this peer's name.
+            NodeExists: This peer's session expired and another live peer took its name.
         """
         folder = self._layout.members
         await self._watches.refresh_loop(
             self._refresh,
             on_missing_parent=self._parents.invalidate_cache,
             on_denied=lambda why: self._reader.report(
-                folder, {folder: f"the members stay as they were: {why}"}
+                folder, {folder: f"cannot refresh the member list: {why}"}
             ),
         )
 
     async def read(self) -> list[MemberInfo]:
-        """Return the peers registered now.
+        """Read the registered peers from the store, bypassing the cached view.
 
         Raises:
-            Unavailable: the store could not be reached for two session timeouts.
+            Unavailable: The store was unreachable for two session timeouts.
         """
 
         async def read_all() -> list[_Node | None]:
@@ -194,10 +202,10 @@ class Members:
         return [node.info for node in nodes if node is not None and node.info is not None]
 
     async def delete_ops(self, name: str, incarnation: int) -> list[Delete]:
-        """Return the operations that remove a peer from the members.
+        """Return the operations that delete a peer's member znode.
 
         Raises:
-            Unavailable, SessionExpired
+            Unavailable, SessionExpired: The connection to the store was lost.
         """
         path = self._layout.member(name)
         try:
@@ -214,9 +222,7 @@ class Members:
     async def _refresh(self) -> None:
         await self._parents.ensure()
         own_info, watches = self._own_info, self._watches
-        if own_info is not None and not self._view_matches(
-            own_info
-        ):  # it may have registered what has changed
+        if own_info is not None and not self._view_matches(own_info):  # view may be stale
             self._nodes[own_info.name] = await self._read(own_info.name) or _Node(0, None)
         watches.arm(self._layout.members, "children")
         names = await self._store.children(self._layout.members)
@@ -226,9 +232,7 @@ class Members:
             or not self._view_matches(own_info)
         ):
             if self._registered_session == self._store.session.id:
-                log.warning(
-                    "the node of %s was deleted or changed: registering again", own_info.name
-                )
+                log.warning("znode of %s was deleted or changed: registering again", own_info.name)
             await self._create_znode(own_info)
             self._dirty.add(own_info.name)
             names = sorted({*names, own_info.name})
@@ -244,7 +248,7 @@ class Members:
                 nodes[name] = known
         for name in sorted(self._nodes.keys() - set(names)):
             watches.disarm(f"{self._layout.members}/{name}", "data")
-        # Only now: if a read fails, those before it are repeated.
+        # Clear last, so that all reads are repeated if one fails.
         self._dirty.clear()
         self._nodes = nodes
         if own_info is not None and not self._view_matches(own_info):
@@ -252,7 +256,7 @@ class Members:
         self._reader.report(
             self._layout.members,
             {
-                f"{self._layout.members}/{name}": f"it is no member: {node.fault}"
+                f"{self._layout.members}/{name}": f"invalid member: {node.fault}"
                 for name, node in nodes.items()
                 if node.fault
             },
@@ -263,14 +267,14 @@ class Members:
             self.changes.notify()
 
     def _view_matches(self, own_info: MemberInfo) -> bool:
-        """Return False if this peer's node was seen with another content."""
+        """Return False if this peer's znode, as last read, differs from ``own_info``."""
         node = self._nodes.get(own_info.name)
         return node is None or (node.info == own_info and not node.fault)
 
     async def _read(self, name: str) -> _Node | None:
-        """Read a node among the members, None if it is gone."""
+        """Read a member znode, or return None if it does not exist."""
         if not is_name(name):
-            return _Node(0, None, "no peer can have this name")
+            return _Node(0, None, "invalid peer name")
         try:
             data, stat = await self._store.get(f"{self._layout.members}/{name}")
         except NoNode:
@@ -284,16 +288,16 @@ class Members:
         try:
             info = MemberInfo.read(self._reader, data, stat)
             if info.name != name:
-                raise InvalidDocument(f"it describes {info.name!r:.100}")
+                raise InvalidDocument(f"znode data names another peer: {info.name!r:.100}")
         except InvalidDocument as error:
             same = before is not None and before.owner == stat.owner
             return _Node(stat.owner, before.info if same and before else None, str(error))
         return _Node(stat.owner, info)
 
-    # This peer's own node
+    # Registration
 
     async def _create_znode(self, info: MemberInfo) -> None:
-        """Make this peer's node in this session; replace that of a dead incarnation."""
+        """Create this peer's znode in the current session, replacing a dead incarnation's."""
         async with self._registering:
             session = self._store.session
             seconds = PREDECESSOR_WAIT_SESSIONS * session.timeout
@@ -312,17 +316,17 @@ class Members:
                     return
                 if owner is not None and session.clock() >= deadline:
                     raise NodeExists(
-                        f"the name {info.name!r} belongs to a living peer: {owner.name} "
+                        f"the name {info.name!r} belongs to a live peer: {owner.name} "
                         f"#{owner.incarnation} at {owner.address}; choose another name or stop "
                         "that peer"
                     )
 
     async def _try_create_znode(self, info: MemberInfo) -> tuple[bool, MemberInfo | None]:
-        """Try once to make the node; return True if made, else False and the name's owner if any."""
+        """Try once to create this peer's znode; return (success, current owner of the name)."""
         store, path = self._store, self._layout.member(info.name)
         session = store.session.id
         data = _encode(info)
-        # Watched before the attempt: the owner may go in between.
+        # Set the watch first, so that a deletion during the attempt is not missed.
         changed = store.watch(path, "data")
         try:
             with contextlib.suppress(NodeExists):
@@ -334,7 +338,7 @@ class Members:
             except Forbidden:
                 if self._registered_session != session:
                     raise
-                await store.delete(path, ANY)  # it is this peer's own: somebody has closed it
+                await store.delete(path, ANY)  # our own znode, but its ACL was changed
                 return False, None
             node = self._parse_node(info.name, existing, stat, None)
             if stat.owner == session:
@@ -348,7 +352,7 @@ class Members:
             await asyncio.wait([changed], timeout=PREDECESSOR_POLL_FRACTION * store.session.timeout)
             return False, node.info or replace(info, incarnation=-1, address="an unknown address")
         except NoNode:
-            self._parents.invalidate_cache()  # it may be the folder that is gone
+            self._parents.invalidate_cache()  # the parent may have been deleted
             return False, None
         except BadVersion:
             return False, None

@@ -1,4 +1,4 @@
-"""What a cluster writes down: the runs asked for, how each ended, and the map."""
+"""A cluster's persistent records: run configurations, run outcomes and the cluster map."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from paramserver.errors import InvalidDocument
 
 
 class Records:
-    """The documents of one cluster by their meaning; ``election`` fences a leader's writes.
+    """Typed access to a cluster's documents. Leader writes are fenced by ``election``.
 
-    A document that cannot be read is an `InvalidDocument` error: raised where it is asked for by its name,
-    a value among others.
+    Methods that list documents return an `InvalidDocument` error in place of each invalid value.
+    All requests raise `Unavailable` if the store is unreachable for two session timeouts.
     """
 
     def __init__(
@@ -31,141 +31,117 @@ class Records:
         return f"<Records of {self._layout.base}>"
 
     async def exist(self) -> bool:
-        """Return True if any peer has made this cluster yet.
-
-        Raises:
-            Unavailable
-        """
+        """Return True if any peer has created this cluster's znodes."""
         return bool(await self._documents.names(self._layout.base))
 
     def report(self, source: str, faults: Mapping[str, str]) -> None:
-        """Replace what a ``source`` found wrong before, for the log and the status page.
+        """Replace the document errors reported by ``source``, for the log and the status page.
 
-        ``faults`` is by the path of a document below the cluster's, such as "config/run".
+        Args:
+            source: Identifies the reporter.
+            faults: Error messages by path relative to the cluster's root, such as "config/run".
         """
         self._reader.report(
             source, {f"{self._layout.base}/{path}": text for path, text in faults.items()}
         )
 
-    # Configurations: the runs asked for
+    # Run configurations
 
     async def put_config(self, run: str, config: dict[str, object]) -> int:
-        """Ask for a run, or change its configuration; return the new version.
+        """Submit a run or replace its configuration; return the new version.
 
         Raises:
-            StoreError: see `paramserver.coordination.documents.Documents.put`.
+            StoreError: See `Documents.put`.
         """
         return await self._documents.put(self._layout.config(run), config)
 
     async def get_config(self, run: str) -> dict[str, object] | None:
-        """Return a run's configuration, None if there is none.
+        """Return a run's configuration, or None if there is none.
 
         Raises:
-            Unavailable, Unreadable
+            InvalidDocument: The stored configuration is invalid.
         """
         return await self._value(self._layout.config(run))
 
     async def configs(self) -> dict[str, object]:
-        """Return the configuration of every run asked for, by name.
-
-        Raises:
-            Unavailable
-        """
+        """Return the configurations of all submitted runs, by run name."""
         return _values(await self.config_documents())
 
     async def config_documents(self) -> dict[str, Document]:
-        """Return every run asked for with the version of its configuration, by name.
-
-        Raises:
-            Unavailable
-        """
+        """Return the configurations of all submitted runs with their versions, by run name."""
         return await self._documents_in(self._layout.configs)
 
     async def delete_config(self, run: str, *, as_leader: bool = False) -> None:
-        """Withdraw a run; ``as_leader``: as the leader.
+        """Delete a run's configuration, which withdraws the run.
 
         Raises:
-            Unavailable
-            Fenced: this peer does not lead, or no longer.
+            Fenced: ``as_leader`` is set and this peer is not the leader.
         """
         await self._delete(self._layout.config(run), as_leader)
 
-    # Outcomes: how runs ended
+    # Run outcomes
 
     async def put_outcome(self, run: str, outcome: dict[str, object]) -> int:
-        """Write how a run ended, as the leader; return the new version.
+        """Write a run's outcome as the leader; return the new version.
 
         Raises:
-            Fenced: this peer does not lead, or no longer.
-            StoreError: see `paramserver.coordination.documents.Documents.compare_and_set`.
+            Fenced: This peer is not the leader.
+            StoreError: See `Documents.put`.
         """
         path = self._layout.outcome(run)
         return await self._documents.put(path, outcome, commit=self._election.fenced)
 
     async def get_outcome(self, run: str) -> dict[str, object] | None:
-        """Return how a run ended, None if that is not known or cannot be read.
-
-        Raises:
-            Unavailable
-        """
+        """Return a run's outcome, or None if it is missing or invalid."""
         result = await self._documents.get(self._layout.outcome(run))
         return result.value if result is not None and isinstance(result.value, dict) else None
 
     async def outcomes(self) -> dict[str, dict[str, object] | InvalidDocument]:
-        """Return how runs ended, by name.
-
-        Raises:
-            Unavailable
-        """
+        """Return the outcomes of all finished runs, by run name."""
         result = _values(await self._documents_in(self._layout.outcomes))
         return {
             name: value
             if isinstance(value, dict | InvalidDocument)
-            else InvalidDocument("it is no outcome")
+            else InvalidDocument("outcome is not a JSON object")
             for name, value in result.items()
         }
 
     async def delete_outcome(self, run: str, *, as_leader: bool = False) -> None:
-        """Forget how a run ended; ``as_leader``: as the leader.
+        """Delete a run's outcome.
 
         Raises:
-            Unavailable
-            Fenced: this peer does not lead, or no longer.
+            Fenced: ``as_leader`` is set and this peer is not the leader.
         """
         await self._delete(self._layout.outcome(run), as_leader)
 
-    # The map
+    # The cluster map
 
     async def map_document(self) -> Document | None:
-        """Return the map as a document, None if there is none.
-
-        Raises:
-            Unavailable
-        """
+        """Return the cluster map's document, or None if there is none."""
         return await self._documents.get(self._layout.map)
 
     async def create_map(self, document: dict[str, object]) -> None:
-        """Write the first map of a cluster that no other peer knows of yet.
+        """Write the initial cluster map, unfenced, before other peers can join.
 
         Raises:
-            StoreError: see `paramserver.coordination.documents.Documents.compare_and_set`.
+            StoreError: See `Documents.compare_and_set`.
         """
         await self._documents.compare_and_set(self._layout.map, document, ABSENT)
 
     async def put_map(self, document: dict[str, object], version: int) -> int:
-        """Write the map, as the leader, if it still has ``version``; return its new version.
+        """Compare-and-set the cluster map as the leader; return its new version.
 
         Raises:
-            Fenced: this peer does not lead, or no longer.
-            BadVersion: the map is another meanwhile.
-            StoreError: see `paramserver.coordination.documents.Documents.compare_and_set`.
+            Fenced: This peer is not the leader.
+            BadVersion: The stored map is no longer at ``version``.
+            StoreError: See `Documents.compare_and_set`.
         """
         return await self._documents.compare_and_set(
             self._layout.map, document, version, commit=self._election.fenced
         )
 
     def watch_map(self) -> AsyncIterator[Document | None]:
-        """Follow the map: as it is now, None if absent, and at each change."""
+        """Iterate over the current cluster map (None if absent) and its later changes."""
         return self._documents.watch(self._layout.map)
 
     async def _delete(self, path: str, as_leader: bool) -> None:
@@ -182,7 +158,7 @@ class Records:
         result: dict[str, Document] = {}
         for name in await self._documents.names(folder):
             if not is_name(name):
-                result[name] = Document(InvalidDocument("no run can have this name"), ABSENT, "", 0)
+                result[name] = Document(InvalidDocument("invalid run name"), ABSENT, "", 0)
             elif (document := await self._documents.get(f"{folder}/{name}")) is not None:
                 result[name] = document
         return result
@@ -193,11 +169,7 @@ def _values(documents: Mapping[str, Document]) -> dict[str, object]:
 
 
 def _read(document: Document, path: str) -> Any:
-    """Return a document's value.
-
-    Raises:
-        Unreadable
-    """
+    """Return a document's value, or raise `InvalidDocument` if it is invalid."""
     if isinstance(document.value, InvalidDocument):
         raise InvalidDocument(f"{path} cannot be read: {document.value}")
     return document.value

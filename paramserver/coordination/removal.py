@@ -1,4 +1,4 @@
-"""Removes peers seen dead, and remembers them: a peer that lives registers again at once."""
+"""Eviction of suspected peers. A wrongly evicted peer re-registers immediately."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ MAX_TRACKED_REMOVALS = 1024
 
 
 class Removals:
-    """The peers, by name and incarnation, that this peer removed as the leader.
+    """Tracks the peers, by name and incarnation, that this peer evicted as the leader.
 
-    ``changes`` is notified when a suspect has not come back in time.
+    ``changes`` is notified when an evicted peer's time to re-register has elapsed.
     """
 
     def __init__(self, members: Members, election: Election, changes: Notifier) -> None:
@@ -33,11 +33,11 @@ class Removals:
         return f"<Removals {sorted(self._removed_at)}>"
 
     async def remove(self, name: str, incarnation: int) -> bool:
-        """Remove a peer seen dead from members and election, as the leader; False if it had gone.
+        """Delete a suspected peer's member and election znodes; return False if it has none.
 
         Raises:
-            Fenced: this peer does not lead, or no longer.
-            Unavailable, OutcomeUnknown, SessionExpired: look again, and try again if need be.
+            Fenced: This peer is not the leader.
+            Unavailable, OutcomeUnknown, SessionExpired: Check the peer again and retry.
         """
         ops = [
             *await self._members.delete_ops(name, incarnation),
@@ -46,37 +46,37 @@ class Removals:
         if not ops:
             return False
         loop = asyncio.get_running_loop()
-        # Before the write: if its answer is lost, it may have been carried out.
+        # Record first: the write may be applied even if its reply is lost.
         self._removed_at[name, incarnation] = loop.time()
         try:
             await self._election.fenced(ops)
         except (NoNode, BadVersion) as error:
-            raise Unavailable(f"{name} has changed meanwhile") from error
+            raise Unavailable(f"the znodes of {name} changed during its eviction") from error
         finally:
             self.close()
             self._timer = loop.call_later(REREGISTER_TIMEOUT, self._changes.notify)
-        log.debug("%s was seen dead: removed from the members", name)
+        log.debug("evicted suspected peer %s", name)
         return True
 
     @property
     def removed(self) -> frozenset[tuple[str, int]]:
-        """The peers removed that did not come back in time, so they are dead."""
+        """Evicted peers that did not re-register in time and are considered dead."""
         latest = asyncio.get_running_loop().time() - REREGISTER_TIMEOUT
         return frozenset(peer for peer, at in self._removed_at.items() if at <= latest)
 
     @property
     def suspects(self) -> frozenset[tuple[str, int]]:
-        """The peers removed a moment ago: those that live come back at once."""
+        """Recently evicted peers that may still re-register."""
         return frozenset(self._removed_at) - self.removed
 
     def clear_reregistered(self) -> None:
-        """Forget the peers that have come back."""
+        """Stop tracking evicted peers that have re-registered."""
         for peer in self._members.current.values():
             self._removed_at.pop(peer.id, None)
         while len(self._removed_at) > MAX_TRACKED_REMOVALS:
             del self._removed_at[next(iter(self._removed_at))]
 
     def close(self) -> None:
-        """Notify no more."""
+        """Cancel the pending notification."""
         if self._timer is not None:
             self._timer.cancel()

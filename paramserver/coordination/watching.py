@@ -1,8 +1,7 @@
-"""Makes every view converge to the store: arms watches, then reads, again and again.
+"""Keeps cached views of the store current with watches, and retries after connection loss.
 
-A watch says only that something changed, may fire without cause and fires once. So a view arms its
-watches first, reads after, and looks again when one fires, when the session's state changes, and
-from time to time.
+A watch is one-shot, carries no data and may fire spuriously. A view therefore sets its watches
+before it reads, and refreshes when a watch fires, when the session state changes, and periodically.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 CONNECTION_ERRORS = (Unavailable, OutcomeUnknown, SessionExpired)
-"""Errors that a recipe survives: it looks again when the session is connected."""
+"""Transient errors, after which an operation is retried once the session is connected."""
 
 
 async def wait_to_retry(session: StoreSession, deadline: float) -> bool:
-    """Wait until the store may answer again, or until ``deadline``; return True to try again."""
+    """Wait for the retry delay or for reconnection; return False to give up at ``deadline``."""
     remaining = max(deadline - session.clock(), 0)
     if session.state is SessionState.CONNECTED:
         await asyncio.sleep(min(STORE_RETRY_DELAY, remaining))
@@ -50,10 +49,11 @@ async def wait_to_retry(session: StoreSession, deadline: float) -> bool:
 async def with_retries(
     session: StoreSession, path: str, operation: Callable[[], Awaitable[T]]
 ) -> T:
-    """Do work that may be done twice; repeat it after interruptions of the store.
+    """Run an idempotent ``operation`` on ``path``, retrying after connection errors.
 
     Raises:
-        Unavailable: the store could not be reached for two session timeouts, in which this process ran.
+        Unavailable: The store was unreachable for two session timeouts, not counting time during
+            which this process was suspended.
     """
     deadline = session.clock() + STORE_RETRY_SESSIONS * session.timeout
     awake = PauseAwareClock(session.clock(), session.timeout)
@@ -63,11 +63,11 @@ async def with_retries(
         except CONNECTION_ERRORS as error:
             awake.read(session.clock())
             if not await wait_to_retry(session, deadline + awake.stalled):
-                raise Unavailable(f"no answer about {path}: {error}") from error
+                raise Unavailable(f"cannot access {path}: {error}") from error
 
 
 class WatchSet:
-    """The watches of one view, and the flag that it is stale."""
+    """The watches of one cached view, and a flag that marks the view as stale."""
 
     def __init__(self, store: CoordinationStore) -> None:
         self._store = store
@@ -79,7 +79,7 @@ class WatchSet:
         return f"<WatchSet {sorted(path for path, _ in self._armed)}>"
 
     def arm(self, path: str, kind: WatchKind) -> bool:
-        """Watch ``path``; return False if it is watched already."""
+        """Set a watch on ``path``; return False if one is already set."""
         key = (path, kind)
         if key in self._armed:
             return False
@@ -92,7 +92,7 @@ class WatchSet:
                 return
             error = done.exception()
             if isinstance(error, Forbidden):
-                return  # the look that follows finds the same, and reports it
+                return  # the next refresh hits the same error and reports it
             if error is not None:
                 log.warning("cannot watch %s: %s", path, error)
                 return
@@ -102,18 +102,18 @@ class WatchSet:
         return True
 
     def disarm(self, path: str, kind: WatchKind) -> None:
-        """Watch ``path`` no longer."""
+        """Cancel the watch on ``path``."""
         future = self._armed.pop((path, kind), None)
         if future is not None:
             future.cancel()
 
     def invalidate(self) -> None:
-        """Ask for another look."""
+        """Mark the view as stale, which triggers a refresh."""
         self._stale = True
         self._changes.notify()
 
     async def wait_until_stale(self, seconds: float = STORE_POLL_INTERVAL) -> None:
-        """Wait until the view is stale, at most ``seconds``; a new look begins then."""
+        """Wait up to ``seconds`` for the view to become stale, then clear the flag."""
         await self._changes.until(lambda: self._stale, seconds)
         self._stale = False
 
@@ -124,11 +124,13 @@ class WatchSet:
         on_missing_parent: Callable[[], None],
         on_denied: Callable[[str], None],
     ) -> None:
-        """Call ``refresh`` whenever the view is stale, until cancelled or the store is closed.
+        """Refresh the view whenever it is stale, until canceled or the store is closed.
 
-        Interruptions of the store are waited out. If a folder is missing, ``on_missing_parent`` is called before
-        the next look. If the store does not let this peer look, ``on_denied`` is called with the reason.
-        Other errors of ``refresh`` end this.
+        Args:
+            refresh: Sets watches and reads the store. Retried after connection errors; errors not
+                mentioned here propagate.
+            on_missing_parent: Called before the retry if ``refresh`` raises `NoNode`.
+            on_denied: Called with the error message if the store denies access.
         """
         session = self._store.session
         unsubscribe = session.changes.subscribe(self.invalidate)
@@ -141,11 +143,11 @@ class WatchSet:
                 try:
                     await refresh()
                 except CONNECTION_ERRORS as error:
-                    log.debug("looking again soon: %s", error)
+                    log.debug("refresh failed, retrying: %s", error)
                     self.invalidate()
                     await asyncio.sleep(STORE_RETRY_DELAY)
                 except NoNode as error:
-                    log.warning("a part of the cluster's tree was deleted: %s", error)
+                    log.warning("a parent znode of the cluster was deleted: %s", error)
                     on_missing_parent()
                     self.invalidate()
                     await asyncio.sleep(STORE_RETRY_DELAY)

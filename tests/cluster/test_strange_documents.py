@@ -112,12 +112,12 @@ async def test_training_goes_on_while_the_map_is_spoilt(
 
         gone = {"name": "r", "attempt": 1, "chain": [9], "chain_version": 1}
         for data, why in [
-            (b"", "no JSON: Expecting value"),
-            (b"[1]", "no JSON object"),
+            (b"", "invalid JSON: Expecting value"),
+            (b"[1]", "not a JSON object"),
             (b"\xff\xfe\x00", "codec can't decode"),
-            (b'{"value": 1}', "it has no 'request'"),
+            (b'{"value": 1}', "missing key 'request'"),
             (b"[" * 100_000, "nested too deeply"),
-            (b"x" * MAX_ZNODE_BYTES, "no JSON: Expecting value"),
+            (b"x" * MAX_ZNODE_BYTES, "invalid JSON: Expecting value"),
             (with_value([]), "must be a table of keys, not []"),
             (with_value({}), "serial: missing"),
             (with_value({**value, "serial": 1 << 70}), "serial: must be at most"),
@@ -188,7 +188,7 @@ async def test_training_goes_on_while_strange_documents_are_written(
             while (outcome := await value_of(store, "outcomes/config-2")) is None:
                 await asyncio.sleep(0.01)
         assert outcome["error"] == (
-            "run config-2 was rejected: invalid configuration: it is no JSON object"
+            "run config-2 was rejected: invalid configuration: not a JSON object"
         )
         await training.goes_on()
         await training.stop()

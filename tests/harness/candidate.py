@@ -1,7 +1,7 @@
-"""A candidate as a process of its own: ``python -m tests.harness.candidate ADDRESS NAME LOG T``.
+"""An election candidate process: ``python -m tests.harness.candidate ADDRESS NAME LOG TIMEOUT``.
 
-While it leads it raises the number in the map, and writes a line of JSON for each try: the monotonic
-time before and after, its term, and what came of it. A write whose outcome cannot be told is named so.
+While it is the leader, it increments a counter in the cluster map. It logs one JSON line per
+attempt with the monotonic start and end times, the term and the outcome (possibly "unknown").
 """
 
 from __future__ import annotations

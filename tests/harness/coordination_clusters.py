@@ -1,4 +1,4 @@
-"""Clusters that the conformance suite runs on, and the faults it may inject."""
+"""In-process clusters with fault injection, for the coordination conformance tests."""
 
 import asyncio
 import secrets
@@ -26,7 +26,7 @@ T = 1.0
 
 
 class Faults:
-    """What one peer's way to the coordinator suffers."""
+    """Injects faults into one peer's links to the coordination store."""
 
     def __init__(self, dial: Dial) -> None:
         self.inner = dial
@@ -34,7 +34,7 @@ class Faults:
         self.refuses = False
         self.frozen = False
         self.loses: list[str] = []
-        """The answer to the next write below each of these is lost, and the link with it."""
+        """The next write under each of these paths loses its reply and its link."""
 
     async def dial(self, seconds: float) -> Link:
         if self.refuses:
@@ -45,7 +45,7 @@ class Faults:
         return FaultyLink(await self.inner(seconds), self)
 
     def cut(self, *, refuse: bool) -> None:
-        """Break the links there are, and refuse others or not."""
+        """Break all open links; if ``refuse``, also refuse new connections."""
         self.refuses = refuse
         for end in self._ends:
             if not end.done():
@@ -53,7 +53,7 @@ class Faults:
         self._ends.clear()
 
     def end(self) -> asyncio.Future[None]:
-        """Return a future that is done when what there is now is cut."""
+        """Return a future that completes on the next `cut`."""
         end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._ends.append(end)
         return end
@@ -70,7 +70,7 @@ class FaultyLink:
             raise ConnectionLost("the test has cut the link")
         if self._faults.frozen:
             await asyncio.wait([self._broken], timeout=timeout)
-            raise DeadlineExceeded(f"no answer within {timeout:g} s")
+            raise DeadlineExceeded(f"no reply within {timeout:g} s")
         work = asyncio.ensure_future(self._inner.request(message, timeout=timeout))
         try:
             await asyncio.wait([work, self._broken], return_when=asyncio.FIRST_COMPLETED)
@@ -84,7 +84,7 @@ class FaultyLink:
             if any(part in path for _, path, *_ in message.ops):
                 self._faults.loses.remove(part)
                 self._faults.cut(refuse=self._faults.refuses)
-                raise ConnectionLost(f"the test lost the answer to a write below {part}")
+                raise ConnectionLost(f"the test dropped the reply to a write under {part}")
         return answer
 
     async def close(self) -> None:
@@ -94,7 +94,7 @@ class FaultyLink:
 
 
 class ProxyFaults(FaultProxy):
-    """A way that suffers in the bytes themselves."""
+    """Injects faults at the byte level, through a TCP proxy."""
 
     inner: Dial
     dial: Dial
@@ -104,20 +104,20 @@ AnyFaults = Faults | ProxyFaults
 
 
 class Host(Protocol):
-    """What a coordinator runs on, and the way behind every peer's back."""
+    """A store backend, with direct access that bypasses the peers."""
 
     async def faults(self) -> AnyFaults:
-        """Return the way of one session, and what it suffers."""
+        """Return the fault injector for a new session."""
 
     def end(self, dial: Dial, session: int) -> None:
-        """End the session that has this dial, before anything else happens here."""
+        """Expire a session synchronously, without yielding to the event loop."""
 
     def delete(self, path: str) -> None:
-        """Delete a node, before anything else happens here."""
+        """Delete a znode synchronously, without yielding to the event loop."""
 
 
 class EmbeddedBackend:
-    """A tree of this project's own."""
+    """The built-in znode tree."""
 
     def __init__(self, host: TreeHost, dial: Callable[[], Dial]) -> None:
         self._tree = host.tree
@@ -134,7 +134,7 @@ class EmbeddedBackend:
 
 
 class ZooKeeperBackend:
-    """A folder of its own in a real ZooKeeper, each session's way behind a proxy where asked for."""
+    """A private chroot in a real ZooKeeper, optionally with a fault proxy per session."""
 
     def __init__(self, servers: str, *, proxied: bool) -> None:
         self._servers = servers
@@ -174,13 +174,13 @@ class ZooKeeperBackend:
 
 
 def _run_blocking(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Run ``work`` to its end while this thread's loop stands still."""
+    """Run ``work`` to completion in another thread, blocking this thread's event loop."""
     with ThreadPoolExecutor(1) as pool:
         pool.submit(lambda: asyncio.run(work())).result(10.0)
 
 
 class Cluster:
-    """A coordinator's host and peers with a session each, in this process."""
+    """A store backend and in-process peers, each with its own session."""
 
     def __init__(self, host: Host, clock: Clock, *, single: bool = True) -> None:
         self.clock = clock
@@ -218,7 +218,7 @@ class Cluster:
         self._host.end(self.faults[store].inner, store.session.id)
 
     def delete(self, path: str) -> None:
-        """Delete a node behind every peer's back."""
+        """Delete a znode directly, bypassing the peers."""
         self._host.delete(path)
 
     async def close(self) -> None:
@@ -229,7 +229,7 @@ class Cluster:
 
 
 class Peer:
-    """A peer as far as coordination goes."""
+    """A peer that runs only its `Coordinator`."""
 
     def __init__(self, store: SessionStore, faults: AnyFaults, name: str, incarnation: int) -> None:
         self.store = store
@@ -261,7 +261,7 @@ class Peer:
         return await self.election.changes.until(sees, seconds)
 
     async def crash(self) -> None:
-        """Be gone without a word."""
+        """Stop without closing the session."""
         self.faults.cut(refuse=True)
         self.task.cancel()
         await asyncio.gather(self.task, return_exceptions=True)
@@ -293,7 +293,7 @@ def _assert_no_leaked_tasks() -> None:
 
 
 def run_embedded(scenario: Scenario) -> None:
-    """Play on a tree in this process, in virtual time."""
+    """Run a scenario on the embedded backend, in virtual time."""
 
     async def main() -> None:
         clock = asyncio.get_running_loop().time
@@ -305,7 +305,7 @@ def run_embedded(scenario: Scenario) -> None:
 
 
 def run_remote(scenario: Scenario) -> None:
-    """Play on a tree that every peer reaches over a socket of its own, in real time."""
+    """Run a scenario on the remote backend, with one socket per peer, in real time."""
     from paramserver.coordination.store.remote import dial
     from paramserver.transport.tcp.network import TcpNetwork
     from paramserver.transport.tcp.server import Server
@@ -334,7 +334,7 @@ def run_remote(scenario: Scenario) -> None:
 
 
 def run_zookeeper(scenario: Scenario, servers: str, *, proxied: bool = False) -> None:
-    """Play on a real ZooKeeper, in real time."""
+    """Run a scenario on a real ZooKeeper, in real time."""
 
     async def main() -> None:
         host = ZooKeeperBackend(servers, proxied=proxied)
@@ -346,4 +346,4 @@ def run_zookeeper(scenario: Scenario, servers: str, *, proxied: bool = False) ->
 
 
 RUNNERS = {"embedded": run_embedded, "remote": run_remote}
-"""How to play on what is started for each scenario alone."""
+"""Runners for the backends that are started fresh for each scenario."""

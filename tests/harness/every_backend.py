@@ -1,4 +1,4 @@
-"""Play a scenario on every back end there is."""
+"""Run a scenario on every coordination store backend."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -11,7 +11,7 @@ from tests.harness.coordination_clusters import RUNNERS, Cluster, run_zookeeper
 X = TypeVar("X")
 
 SLACK = 0.3
-"""What a loaded machine may add, in seconds."""
+"""Timing tolerance for a loaded machine, in seconds."""
 
 
 def on_every_backend(

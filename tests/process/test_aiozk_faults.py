@@ -1,4 +1,4 @@
-"""The faults that plain aiozk does not stand: this project's session stands them all."""
+"""The store's session tolerates the faults that plain aiozk does not."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.harness.process import ROOT, environment
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda one: one.__name__)
-async def test_the_session_stands_it(
+async def test_session_tolerates_the_fault(
     scenario: Callable[[Stage], Awaitable[None]], zookeeper: str, tmp_path: Path
 ) -> None:
     assert await play(scenario, zookeeper, SessionClient, tmp_path) is None
 
 
 @pytest.mark.usefixtures("zookeeper")
-def test_the_script_tells_what_becomes_of_both(tmp_path: Path) -> None:
+def test_script_reports_results_for_both_clients(tmp_path: Path) -> None:
     path = f"{ROOT}:{ROOT / 'scripts'}"
     done = run(
         [sys.executable, "-m", "tests.harness.faults", "failed-transaction"],

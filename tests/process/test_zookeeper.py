@@ -1,4 +1,4 @@
-"""A cluster of separate processes that meets at a real ZooKeeper."""
+"""Multi-process clusters coordinated by a real ZooKeeper."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ pytestmark = pytest.mark.usefixtures("zookeeper", "no_orphans")
 
 
 def train_single_process(epochs: int) -> bytes:
-    """Return the weights of digits after so many epochs of minibatches in two microbatches."""
+    """Return the reference digits weights after ``epochs``, with two microbatches per minibatch."""
     return train_alone(load_recipe("digits", flags={"train.epochs": epochs}).config, 2).tobytes()
 
 
 def is_fully_replicated(peer: Running) -> bool:
-    """Say whether a peer serves, and knows of two copies of each slice."""
+    """Return True if the peer is serving and reports two replicas of each slice."""
     if "listening on" not in peer.said:
         return False
     tables = status(peer, "/status")[1]["map"]["tables"].values()
@@ -45,7 +45,7 @@ def is_fully_replicated(peer: Running) -> bool:
         pytest.param("killed", 60.0, marks=[pytest.mark.long, pytest.mark.timeout(180)]),
     ],
 )
-def test_training_goes_on_while_zookeeper_is_away(
+def test_training_continues_during_a_zookeeper_outage(
     tmp_path: Path, fault: str, seconds: float
 ) -> None:
     with (
@@ -59,7 +59,7 @@ def test_training_goes_on_while_zookeeper_is_away(
         if fault == "killed":
             server.kill()
         else:
-            server.freeze()  # for so long that it takes everybody for dead when it wakes
+            server.freeze()  # long enough for all sessions to expire when it resumes
         shard.wait_until(lambda: "degraded" in str(status(shard, "/readyz")))
         assert status(shard, "/readyz")[0] == 200
         seen = status(shard, "/status")[1]
@@ -87,7 +87,7 @@ def test_training_goes_on_while_zookeeper_is_away(
     assert result["repeated_examples"] == 0
 
 
-def test_a_run_whose_slices_are_lost_ends_and_goes_on_from_its_checkpoint(
+def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
     tmp_path: Path, zookeeper: str
 ) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
@@ -102,7 +102,9 @@ def test_a_run_whose_slices_are_lost_ends_and_goes_on_from_its_checkpoint(
             began = time.monotonic()
             os.kill(started["shard-2"].process.pid, signal.SIGKILL)
             code, result = training.finish()
-        assert time.monotonic() - began < SESSION, "it was not seen dead"
+        assert time.monotonic() - began < SESSION, (
+            "the failure was not detected before session expiry"
+        )
         assert (code, result["status"]) == (75, "failed")
         assert re.search(r"lost shard-2 at [\d.:]+ \(\d of \d slices", result["error"])
         with peer(tmp_path, address, "shard-2", **DEVICE) as again:
@@ -115,8 +117,8 @@ def test_a_run_whose_slices_are_lost_ends_and_goes_on_from_its_checkpoint(
 
 
 @pytest.mark.long
-def test_a_run_survives_all_its_shards(tmp_path: Path, zookeeper: str) -> None:
-    # The first one leads the cluster and lends out the run's work. It is back before the next one dies.
+def test_run_survives_the_failure_of_each_shard(tmp_path: Path, zookeeper: str) -> None:
+    # The first shard is both leader and scheduler. It restarts before the next one is killed.
     address = f"{zookeeper}/{tmp_path.name}"
     names = ("shard-1", "shard-2", "worker-1", "worker-2")
     length = ("--epochs", "30", "--set", "train.microbatches=2", "--output", "out")
@@ -127,7 +129,7 @@ def test_a_run_survives_all_its_shards(tmp_path: Path, zookeeper: str) -> None:
     ):
         training.wait_until(lambda: "step" in training.said)
         os.kill(started["shard-1"].process.pid, signal.SIGKILL)
-        # Deposed as seen dead, and not when its session has run out.
+        # Deposed by the failure detector, before its session expires.
         other = started["shard-2"]
         other.wait_until(lambda: leader(other) not in (None, "shard-1"), SESSION / 2)
         again = stack.enter_context(peer(tmp_path, address, "shard-1", **DEVICE))
@@ -139,7 +141,9 @@ def test_a_run_survives_all_its_shards(tmp_path: Path, zookeeper: str) -> None:
     assert final_weights(tmp_path / "out").tobytes() == train_single_process(30)
 
 
-def test_the_dead_make_room_at_once(tmp_path: Path, zookeeper: str) -> None:
+def test_restarted_peer_replaces_its_dead_incarnation_immediately(
+    tmp_path: Path, zookeeper: str
+) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
     with peers(tmp_path, address, "shard", "worker-1") as started:
         shard, worker = started["shard"], started["worker-1"]
@@ -154,7 +158,7 @@ def test_the_dead_make_room_at_once(tmp_path: Path, zookeeper: str) -> None:
         os.kill(worker.process.pid, signal.SIGKILL)
         killed = time.monotonic()
         with peer(tmp_path, address, "worker-1") as again:
-            # The next one may take its place between two looks.
+            # The next incarnation may replace it between two polls.
             shard.wait_until(lambda: incarnation() != before, SESSION / 2)
             assert time.monotonic() - killed < SESSION / 2, "its session was waited for"
             again.wait_until(lambda: "listening on" in again.said)
@@ -162,7 +166,7 @@ def test_the_dead_make_room_at_once(tmp_path: Path, zookeeper: str) -> None:
 
 
 @pytest.mark.long
-def test_an_operator_looks_in_and_asks_from_outside(tmp_path: Path, zookeeper: str) -> None:
+def test_operator_commands_work_through_zookeeper(tmp_path: Path, zookeeper: str) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
     there = ("--zookeeper", address)
 
@@ -208,7 +212,7 @@ def steps_of(training: Running) -> int:
 
 
 @pytest.mark.parametrize("command", [("paramserver", "start"), ("nodes", "start")])
-def test_without_zookeeper_it_is_one_line_with_the_address(
+def test_unreachable_zookeeper_gives_a_one_line_error(
     tmp_path: Path, command: tuple[str, str]
 ) -> None:
     arguments = ("--zookeeper", "127.0.0.1:1", "--set", "cluster.timeout=1")
@@ -225,7 +229,7 @@ def secret(folder: Path, name: str) -> tuple[str, str]:
     return "--secret-file", str(path)
 
 
-def test_who_holds_another_secret_is_no_member(tmp_path: Path, zookeeper: str) -> None:
+def test_peer_with_a_different_secret_is_not_a_member(tmp_path: Path, zookeeper: str) -> None:
     address = f"{zookeeper}/{tmp_path.name}"
     there = ("--zookeeper", address, "--set", "cluster.timeout=10")
     with peer(tmp_path, address, "shard", *secret(tmp_path, "right")) as shard:
@@ -246,7 +250,7 @@ def test_who_holds_another_secret_is_no_member(tmp_path: Path, zookeeper: str) -
 
 
 def delete_atomically(client: KazooClient, top: str) -> None:
-    """Delete a tree in one transaction. A run whose configuration alone is gone was withdrawn."""
+    """Delete a subtree in one transaction; deleting only a run's configuration would cancel it."""
     for _ in range(50):
         nodes = [top]
         with contextlib.suppress(NoNodeError):
@@ -261,7 +265,7 @@ def delete_atomically(client: KazooClient, top: str) -> None:
 
 
 @pytest.mark.long
-def test_a_tree_that_somebody_deletes_ends_nobody(tmp_path: Path, zookeeper: str) -> None:
+def test_peers_survive_deletion_of_the_cluster_znodes(tmp_path: Path, zookeeper: str) -> None:
     chroot = f"/{tmp_path.name}"
     with (
         peers(
@@ -280,7 +284,7 @@ def test_a_tree_that_somebody_deletes_ends_nobody(tmp_path: Path, zookeeper: str
             client.close()
         shard.wait_until(lambda: "was it wiped?" in shard.said)
         shard.wait_until(lambda: {"shard", "worker-1", "worker-2"} <= set(members(shard)))
-        shard.wait_until(lambda: status(shard, "/readyz")[1] == "ok\n")  # all is there again
+        shard.wait_until(lambda: status(shard, "/readyz")[1] == "ok\n")  # the znodes were recreated
         steps = steps_of(training)
         training.wait_until(lambda: steps_of(training) > steps + 100)
         training.signal(signal.SIGTERM)
@@ -289,7 +293,7 @@ def test_a_tree_that_somebody_deletes_ends_nobody(tmp_path: Path, zookeeper: str
         assert {one.process.poll() for one in started.values()} == {None}
 
 
-def test_the_server_for_trials_has_its_port_alone(tmp_path: Path, zookeeper: str) -> None:
+def test_local_server_rejects_a_port_in_use(tmp_path: Path, zookeeper: str) -> None:
     taken = zookeeper.rpartition(":")[2]
     path = f"{ROOT}:{ROOT / 'scripts'}"
     done = run("tests.harness.zookeeper", "--port", taken, cwd=tmp_path, PYTHONPATH=path)
@@ -297,7 +301,7 @@ def test_the_server_for_trials_has_its_port_alone(tmp_path: Path, zookeeper: str
     assert done.stderr == f"zookeeper: port {taken} of 127.0.0.1: Address already in use\n"
 
 
-def test_the_server_for_trials_may_pause(tmp_path: Path) -> None:
+def test_local_server_survives_a_pause(tmp_path: Path) -> None:
     path = f"{ROOT}:{ROOT / 'scripts'}"
     with Running("tests.harness.zookeeper", "--port", "0", cwd=tmp_path, PYTHONPATH=path) as trial:
         trial.wait_until(lambda: "serving" in trial.said)

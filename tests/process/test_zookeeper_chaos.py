@@ -1,4 +1,4 @@
-"""Random faults of networks, servers and processes: leaders change, and what they write is in order."""
+"""Leader writes stay ordered under random network, server and process faults."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SECONDS = float(os.environ.get("PARAMSERVER_CHAOS_SECONDS", "12"))
 T = 1.0
 NAMES = "abcd"
 MEAN_FAULT_INTERVAL = 0.35
-"""Seconds between two faults, in the mean."""
+"""Mean time between faults, in seconds."""
 FAULTS = {
     "reset": 3,
     "end": 3,
@@ -41,11 +41,11 @@ FAULTS = {
     "partition a server": 2,
     "heal": 4,
 }
-"""How often each comes, in comparison."""
+"""Relative frequency of each fault."""
 
 
 class FaultInjector:
-    """Breaks the ways of candidates, the candidates and the servers, and heals them."""
+    """Injects and heals faults in links, candidate processes and ZooKeeper servers."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class FaultInjector:
         self.done: Counter[str] = Counter()
 
     async def inject(self, seconds: float) -> None:
-        """Make trouble for so many seconds, then heal everything."""
+        """Inject random faults for ``seconds``, then heal all of them."""
         loop = asyncio.get_running_loop()
         end = loop.time() + seconds
         while loop.time() < end:
@@ -95,7 +95,7 @@ class FaultInjector:
             case "stop a candidate":
                 self._candidates[name].send_signal(signal.SIGSTOP)
             case "freeze a server" | "kill a server" | "partition a server" if self._unwell is None:
-                # One at a time: without a quorum there is nothing to elect anybody by.
+                # One at a time: no election is possible without a quorum.
                 place = self._chance.randrange(len(self._servers))
                 self._unwell = self._servers[place]
                 if kind == "freeze a server":
@@ -108,13 +108,13 @@ class FaultInjector:
                 await self._heal()
 
     async def _expire(self, name: str) -> bool:
-        """End a candidate's session behind its back, at any server that knows it."""
+        """Force a candidate's session to expire, through any server that knows the session."""
         for way in self._ways[name]:
             way.cut(refuse=True)
         return any([await way.expire() for way in self._ways[name]])
 
     def _partition(self, place: int) -> None:
-        """Microbatch a server from the others, while it goes on to answer clients for a while."""
+        """Partition a server from the ensemble; it keeps serving clients for a while."""
         silent = self._chance.random() < 0.5
         for pair, ways in self._between.items():
             for way in ways if place in pair else ():
@@ -124,7 +124,7 @@ class FaultInjector:
                     way.cut(refuse=True)
 
     def _victim(self) -> str:
-        """Choose a candidate: mostly the one that leads, who wrote last."""
+        """Choose a candidate, usually the leader (the most recent writer)."""
         if self._chance.random() < 0.4:
             return self._chance.choice(NAMES)
         return max(self._folder.glob("*.jsonl"), key=lambda log: log.stat().st_mtime).stem
@@ -142,7 +142,7 @@ class FaultInjector:
 
 
 async def play(folder: Path, ensemble: LocalEnsemble, seconds: float, seed: int) -> Counter[str]:
-    """Have four candidates under random faults; each writes ``folder``/name.jsonl."""
+    """Run four candidates under random faults; each logs to ``folder``/name.jsonl."""
     chance, servers = random.Random(seed), ensemble.servers
     between: dict[tuple[int, int], list[Proxy]] = {}
     ways: dict[str, list[FaultProxy]] = {}
@@ -165,7 +165,7 @@ async def play(folder: Path, ensemble: LocalEnsemble, seconds: float, seed: int)
         trouble = FaultInjector(chance, folder, ways, candidates, servers, between)
         await wait_for_writes(folder, 0)
         await trouble.inject(seconds)
-        # All is well again, so somebody leads again.
+        # All faults are healed, so a leader must emerge.
         await wait_for_writes(folder, written(folder) + 10)
         ended = {name: process.poll() for name, process in candidates.items()}
         said = {name: (folder / f"{name}.txt").read_text()[-2000:] for name in NAMES}
@@ -181,19 +181,19 @@ async def play(folder: Path, ensemble: LocalEnsemble, seconds: float, seed: int)
 
 
 async def wait_for_writes(folder: Path, than: int, seconds: float = 30.0) -> None:
-    """Wait until more numbers were written ``than`` so many."""
+    """Wait until the number of successful writes exceeds ``than``."""
     async with asyncio.timeout(seconds):
         while written(folder) <= than:
             await asyncio.sleep(0.1)  # other processes write them
 
 
 def written(folder: Path) -> int:
-    """Return how many numbers were written so far."""
+    """Return the number of successful writes so far."""
     return sum(one["outcome"] == "written" for one in lines(folder))
 
 
 def lines(folder: Path) -> list[dict[str, Any]]:
-    """Return all tries of all candidates, in the order of their ends."""
+    """Return the write attempts of all candidates, sorted by end time."""
     found = [
         json.loads(line)
         for log in folder.glob("*.jsonl")
@@ -204,7 +204,7 @@ def lines(folder: Path) -> list[dict[str, Any]]:
 
 
 def verify_history(tries: list[dict[str, Any]]) -> dict[str, Any]:
-    """See that what was written is in order; return the figures."""
+    """Assert that the writes are correctly ordered, and return summary statistics."""
     written = [one for one in tries if one["outcome"] == "written"]
     by_number = sorted(written, key=lambda one: one["n"])
     numbers = [one["n"] for one in by_number]
@@ -216,7 +216,7 @@ def verify_history(tries: list[dict[str, Any]]) -> dict[str, Any]:
     for before, after in pairwise(by_number):
         assert before["began"] < after["ended"], "a later number was written before"
         if before["term"] != after["term"]:
-            # A term begins after the one before it could be valid no more.
+            # A term starts only after the previous term's lease has expired.
             assert before["began"] < after["began"]
     times = [one["ended"] for one in by_number]
     return {

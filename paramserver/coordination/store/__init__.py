@@ -1,16 +1,16 @@
-"""The coordination store: one interface, and the back ends that keep its promises.
+"""A ZooKeeper-style coordination store: one interface and three backends.
 
-interface               what a store promises
-session                 the store of one session, over whatever link a dial function makes
-reconnect               what a session does when its link breaks
-watches                 the watches of a session
-link                    what a session needs of a back end
-messages                what travels over a link
-tree                    the embedded store's nodes, sessions and watches, without I/O
-service                 answers messages from a tree
-embedded                back end: a tree in this process
-remote                  back end: a tree in another peer
-ensemble                back end: the servers of a ZooKeeper ensemble
-zookeeper               store messages as ZooKeeper's requests
+interface               the store protocol, its operations and session state
+session                 the client: implements the store over any backend's link
+reconnect               keepalives and reconnection
+watches                 client-side watch registry
+link                    the connection protocol that a backend implements
+messages                request and reply messages
+tree                    in-memory znodes, sessions and watches, without I/O
+service                 serves requests from a tree
+embedded                backend: a tree in this process
+remote                  backend: a tree hosted by another peer
+ensemble                backend: a ZooKeeper ensemble
+zookeeper               translates store messages to ZooKeeper requests
 zookeeper_connection    one connection to one ZooKeeper server
 """

@@ -1,4 +1,4 @@
-"""The embedded back end: a tree in this process, and a store over it."""
+"""The embedded backend: a coordination store hosted in this process."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ class LocalLink:
         self._service = service
 
     async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
-        """Answer a message within ``timeout`` seconds."""
+        """Call the service and return its reply within ``timeout`` seconds."""
         try:
             async with asyncio.timeout(timeout):
                 return await self._service.answer(message)
         except TimeoutError:
             raise DeadlineExceeded(
-                f"no answer from the embedded coordinator to {type(message).__name__} "
+                f"no reply from the embedded coordinator to {type(message).__name__} "
                 f"within {timeout:g} s"
             ) from None
 
     async def close(self) -> None:
-        """Do nothing: there is no connection to end."""
+        """Do nothing: a local link has no connection."""
 
 
 class TreeHost:
-    """A tree, its clock's tick and its service."""
+    """A znode tree with its request service and session expiry timer."""
 
     def __init__(self, clock: Clock = time.monotonic) -> None:
         self._clock = clock
@@ -50,41 +50,42 @@ class TreeHost:
         return f"<TreeHost of {self.tree}>"
 
     async def run(self) -> None:
-        """End silent sessions, until cancelled."""
+        """Expire timed-out sessions on every tick, until canceled."""
         while True:
             await asyncio.sleep(TICK)
             self.tree.tick(self._clock())
 
     async def dial(self, seconds: float) -> Link:
-        """Make a link to the service."""
+        """Return an in-process link to the service."""
         return LocalLink(self.service)
 
 
 class EmbeddedStore(SessionStore):
-    """The store of the process that hosts the tree.
+    """A coordination store that hosts its znode tree in this process.
 
-    Needs a running event loop. Other processes reach ``tree`` through a `StoreService`; closing
-    this store ends its own session and the tick; the tree stays readable.
+    Requires a running event loop. Other processes access ``tree`` through a `StoreService`. The
+    tree stays readable after `close`.
+
+    Args:
+        session_timeout: Timeout of this process's own session, in seconds.
+        clock: Monotonic time source, in seconds.
     """
 
     def __init__(self, *, session_timeout: float, clock: Clock = time.monotonic) -> None:
         self._tree_host = TreeHost(clock)
         super().__init__(
-            self._tree_host.dial,
-            "this process",
-            session_timeout=session_timeout,
-            clock=clock,
+            self._tree_host.dial, "this process", session_timeout=session_timeout, clock=clock
         )
         self._ticking = asyncio.create_task(self._tree_host.run(), name="embedded coordinator")
         self._keeper.start(None)
 
     @property
     def tree(self) -> Tree:
-        """The tree."""
+        """The hosted znode tree."""
         return self._tree_host.tree
 
     async def close(self) -> None:
-        """End this process's session and stop the tick."""
+        """Close this process's session and stop the session expiry timer."""
         await super().close()
         self._ticking.cancel()
         await asyncio.gather(self._ticking, return_exceptions=True)

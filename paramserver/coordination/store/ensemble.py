@@ -1,4 +1,4 @@
-"""The ZooKeeper back end: a session store with links to any server of an ensemble."""
+"""The ZooKeeper backend: a session that can connect to any server of an ensemble."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 class EnsembleDialer:
-    """Dials the servers of one address in turn, for one session."""
+    """Connects one session to the servers of a ZooKeeper ensemble, in round-robin order."""
 
     def __init__(
         self,
@@ -51,10 +51,10 @@ class EnsembleDialer:
         return f"<EnsembleDialer {self._address}>"
 
     async def dial(self, seconds: float) -> Link:
-        """Connect to the first server that answers, after the one tried last.
+        """Connect to the next reachable server, trying each once within ``seconds`` in total.
 
         Raises:
-            Unreachable: none answers.
+            Unreachable: No server accepted the connection.
         """
         self._reset_zxid_if_rebuilt()
         hosts, why = self._address.hosts, "none was tried"
@@ -82,7 +82,7 @@ class EnsembleDialer:
                 self._credentials,
                 create_chroot=self._create_chroot,
             )
-        raise Unreachable(f"ZooKeeper does not answer ({why})")
+        raise Unreachable(f"ZooKeeper is unreachable ({why})")
 
     async def _connect(
         self, host: str, port: int, timeout: float
@@ -95,18 +95,18 @@ class EnsembleDialer:
             )
 
     def _reset_zxid_if_rebuilt(self) -> None:
-        """Forget the last transaction seen, if every server refused us for twice a session's time.
+        """Reset the last seen zxid if all servers rejected the session for two session timeouts.
 
-        A server that has seen less than we have ends the connection. One such server may lag. If all do
-        for longer than the session lasts, the ensemble was made anew, without its history.
+        A server closes the connection of a client whose zxid is ahead of its own. One server may
+        just be lagging; if all of them stay behind, the ensemble was rebuilt and lost its data.
         """
         record, now = self.record, asyncio.get_running_loop().time()
         since = record.refused.values()
         all_rejected = len(since) == len(self._address.hosts)
         if record.zxid and all_rejected and now - max(since) > 2 * self._timeout:
             log.error(
-                "ZooKeeper %s has lost transactions that it had answered: if it was made anew, "
-                "raise cluster.generation on every peer",
+                "ZooKeeper %s lost acknowledged transactions: if the ensemble was rebuilt, "
+                "increase cluster.generation on every peer",
                 self._address,
             )
             record.zxid = 0
@@ -120,14 +120,18 @@ async def open_zookeeper(
     create_chroot: bool = True,
     clock: Clock = time.monotonic,
 ) -> CoordinationStore:
-    """Open a session with the ensemble of ``cluster.zookeeper``, within ``timeout`` seconds.
+    """Open a session with the ZooKeeper ensemble configured in ``cluster.zookeeper``.
 
-    If ``create_chroot``, the path of the address is made in case it is missing.
+    Args:
+        cluster: The session timeout and the ZooKeeper configuration.
+        timeout: Seconds to keep trying to connect.
+        create_chroot: Create the address's chroot path if it is missing.
+        clock: Monotonic time source, in seconds.
 
     Raises:
-        Unavailable: no server could be reached; the text names them.
-        AuthenticationFailed: the ensemble does not take the credentials.
-        ConfigurationError: a file of credentials or certificates is missing or unfit.
+        Unavailable: No server was reachable.
+        AuthenticationFailed: The ensemble rejected the credentials.
+        ConfigurationError: A credentials or certificate file is missing or invalid.
     """
     config = cluster.zookeeper
     assert config.address is not None
@@ -156,7 +160,7 @@ def _credentials(path: Path) -> Credentials:
     secret = read_private_file(path, key)
     user, colon, password = secret.partition(b":")
     if not (user and colon and password):
-        raise ConfigurationError(f"{key}: {path}: must hold user:password")
+        raise ConfigurationError(f"{key}: {path}: must contain user:password")
     return Credentials("digest", secret)
 
 
@@ -172,8 +176,8 @@ def _tls(config: ZooKeeperConfig) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=config.ca_file)
         if config.cert_file is not None:
-            # Without a password OpenSSL would ask the terminal for that of a sealed key.
+            # Without a password OpenSSL would prompt on the terminal for an encrypted key.
             context.load_cert_chain(config.cert_file, config.key_file, password="")
-    except OSError as error:  # ssl's errors are such
+    except OSError as error:  # includes ssl.SSLError
         raise ConfigurationError(f"cluster.zookeeper: {error.strerror or error}") from error
     return context

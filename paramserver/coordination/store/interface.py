@@ -1,12 +1,11 @@
-"""The store's interface: what every back end promises to the recipes above it.
+"""The coordination store interface that every backend implements.
 
-A store is a small tree of nodes as in ZooKeeper (Hunt et al. 2010, "ZooKeeper: Wait-free
-coordination for Internet-scale systems"): nodes carry data and a version, ephemeral nodes go with
-the session that made them, sequential nodes get a growing number, watches fire once.
+A store is a small tree of znodes, as in ZooKeeper (Hunt et al. 2010, "ZooKeeper: Wait-free
+coordination for Internet-scale systems"). Znodes have data and a version, ephemeral znodes are
+deleted when their session ends, sequential znodes get an increasing suffix, and watches fire once.
 
-A request is tried once. A request that was not sent raises `Unavailable`. A write that was sent and got
-no answer raises `OutcomeUnknown`, and the recipe finds out what happened. A read that got no answer
-had no outcome and raises `Unavailable` too.
+The store never retries. A request that was not sent, or a read without a reply, raises
+`Unavailable`. A write without a reply raises `OutcomeUnknown`, which the caller must resolve.
 """
 
 from __future__ import annotations
@@ -28,26 +27,31 @@ ANY = -1
 """The version that matches every version."""
 
 MAX_ZNODE_BYTES = 512 * 1024
-"""The most bytes a node may hold; the client refuses more before it sends anything."""
+"""Maximum size of a znode's data; checked by the client before sending."""
 
 MAX_MULTI_BYTES = 768 * 1024
-"""The most bytes that the operations of one multi may hold together."""
+"""Maximum total data size of the operations in one transaction."""
 
 SEQUENCE_DIGITS = 10
-"""How many digits the number of a sequential node has."""
+"""Number of digits in the suffix of a sequential znode."""
 
 WatchKind = Literal["data", "children"]
-"""``data``: the node is made, changed or deleted; ``children``: nodes right below it are."""
+"""``data`` fires when the znode is created, changed or deleted; ``children`` when its list of
+children changes.
+"""
 
 WatchKey = tuple[str, WatchKind]
 """The path that is watched, and the kind of watch."""
 
 
 class Stat(NamedTuple):
-    """The properties of a node besides its data.
+    """Znode metadata.
 
-    ``czxid`` and ``mzxid`` number the transactions that made and last changed it; ``version``
-    counts its changes; ``owner`` is the session of an ephemeral node, else 0.
+    Attributes:
+        czxid: ID of the transaction that created the znode.
+        mzxid: ID of the transaction that last modified it.
+        version: Number of changes to its data.
+        owner: Session ID for an ephemeral znode, otherwise 0.
     """
 
     czxid: int
@@ -58,7 +62,7 @@ class Stat(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """Demand that a node has this version."""
+    """Fail the transaction unless the znode has this version."""
 
     path: str
     version: int
@@ -66,7 +70,7 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Create:
-    """Make a node; a sequential one gets ten digits appended to its name."""
+    """Create a znode. A sequential znode gets a ten-digit suffix."""
 
     path: str
     data: bytes
@@ -79,7 +83,7 @@ class Create:
 
 @dataclass(frozen=True, slots=True)
 class Set:
-    """Change a node's data, if it has this version."""
+    """Replace a znode's data if its version matches."""
 
     path: str
     data: bytes
@@ -91,7 +95,7 @@ class Set:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Delete a node without children, if it has this version."""
+    """Delete a childless znode if its version matches."""
 
     path: str
     version: int
@@ -101,18 +105,18 @@ Op = Check | Create | Set | Delete
 
 
 class Written(NamedTuple):
-    """A node that was made or changed, and its new stat."""
+    """Path and new stat of a created or modified znode."""
 
     path: str
     stat: Stat
 
 
 OpResult = Written | None
-"""None for check and delete."""
+"""Result of one operation; None for `Check` and `Delete`."""
 
 
 class FiredWatch(NamedTuple):
-    """A watch of this kind that fired; the events of a session are numbered."""
+    """A watch event, with a sequence number that increases within the session."""
 
     number: int
     path: str
@@ -120,10 +124,10 @@ class FiredWatch(NamedTuple):
 
 
 class SessionState(Enum):
-    """The state of a session.
+    """Connection state of a session.
 
-    A new store is SUSPENDED until it reaches its host. From EXPIRED the store opens a new
-    session, under another id, as soon as it can.
+    A new store is SUSPENDED until it connects. After EXPIRED, it opens a new session with a new ID
+    as soon as possible.
     """
 
     CONNECTED = "connected"
@@ -133,19 +137,21 @@ class SessionState(Enum):
 
 
 class StoreSession:
-    """A session with the host: the id that owns ephemeral nodes, and its lease.
+    """Client-side state of a session: the ID that owns ephemeral znodes, and its lease.
 
-    ``timeout`` is T in seconds: a host that hears nothing for T forgets the session. While the
-    clock is below ``lease_deadline`` (the send time of the last request whose answer proves the
-    session, plus ``lease`` of T) the host certainly has not.
+    With a single server, every reply renews the lease. With an ensemble, only replies to writes and
+    syncs do, since other replies may come from a partitioned server. Keepalives also reach the
+    ensemble's leader up to half a tick (at most T/4) late, so there the lease is T/2 and keepalives
+    are more frequent.
 
-    If ``single``, one host serves every peer, and each of its answers proves the session. In an
-    ensemble only the answer to a write or a sync proves it, since all servers agree on those: any
-    other answer may come from a server that is cut off. A sign of life reaches the server that forgets
-    sessions up to half a tick later, T/4 at most; so there the lease is T/2, and signs of life follow
-    each other sooner.
-
-    ``changes`` is notified at each change of state.
+    Attributes:
+        timeout: Session timeout T in seconds; the server expires a session that is idle for T.
+        single: True if one server serves all peers, False for a ZooKeeper ensemble.
+        lease: Lease duration as a fraction of T.
+        lease_deadline: Time before which the session cannot have expired: the send time of the
+            last request that renewed the lease, plus the lease duration.
+        past: IDs of this client's previous sessions.
+        changes: Notified on every state change.
     """
 
     def __init__(
@@ -168,22 +174,22 @@ class StoreSession:
 
     @property
     def leased(self) -> bool:
-        """True if the host cannot have forgotten the session: connected, and the lease runs."""
+        """True if the session is connected and its lease is valid, so it cannot have expired."""
         return self.state is SessionState.CONNECTED and self.clock() < self.lease_deadline
 
     @property
     def lag(self) -> float | None:
-        """Seconds since the last request was sent that got an answer; None before the first."""
+        """Seconds since the last lease-renewing request was sent; None before the first."""
         answered = self.lease_deadline - self.lease * self.timeout
         return self.clock() - answered if answered > float("-inf") else None
 
     @property
     def quiesced(self) -> bool:
-        """True if every peer without ephemeral nodes has gone.
+        """True if a peer without ephemeral znodes can be assumed to have left.
 
-        After a long absence of an ensemble every session is another, and each peer comes back, with its
-        nodes, in its own time. So no peer counts as gone for T and a little more. An interruption of
-        this peer alone, shorter than its lease, says nothing about the others.
+        After a long ensemble outage all sessions have expired and peers re-register at different
+        times, so this is False for T plus a grace period after reconnecting. A disconnection shorter
+        than the lease does not restart that period.
         """
         return self.single or self.clock() - self._connected_at > self.timeout + REJOIN_GRACE
 
@@ -193,10 +199,10 @@ class StoreSession:
         await self.changes.until(lambda: self.state in ends, seconds)
         return self.state is SessionState.CONNECTED
 
-    # For back ends
+    # For backends
 
     def move(self, state: SessionState, *, session: int | None = None) -> None:
-        """Go to ``state``, under the id ``session`` if given, and notify ``changes``."""
+        """Transition to ``state``, adopt the ID ``session`` if given, and notify ``changes``."""
         if session is not None and session != self.id:
             self._left_at = float("-inf")
             if self.id:
@@ -215,92 +221,79 @@ class StoreSession:
         self.changes.notify()
 
     def acknowledge(self, session: int, sent: float) -> None:
-        """Note that a request sent at ``sent`` under the id ``session`` was answered."""
+        """Renew the lease after a reply to a request that ``session`` sent at time ``sent``."""
         if session == self.id:
             self.lease_deadline = max(self.lease_deadline, sent + self.lease * self.timeout)
 
 
 class CoordinationStore(Protocol):
-    """A coordination store, as one session sees it."""
+    """Client interface of a coordination store, bound to one session.
+
+    Every request may raise `Unavailable` or `SessionExpired`; writes also `OutcomeUnknown`.
+    """
 
     @property
     def session(self) -> StoreSession:
-        """The session; it lives as long as the store, its id changes at expiry."""
+        """The session state. The object lives as long as the store; its ID changes on expiry."""
 
     @property
     def host(self) -> str:
-        """The name of the host, for messages."""
+        """Display name of the server, for messages."""
 
     async def create(
         self, path: str, data: bytes, *, ephemeral: bool = False, sequential: bool = False
     ) -> Written:
-        """Make a node; return its path, with the number of a sequential one, and its stat.
+        """Create a znode; return its path (with the suffix, if sequential) and stat.
 
         Raises:
-            NodeExists, NoNode (of the parent), ValueTooLarge, Unavailable, OutcomeUnknown,
-            SessionExpired
+            NodeExists: The path already exists.
+            NoNode: The parent does not exist.
+            ValueTooLarge: ``data`` exceeds `MAX_ZNODE_BYTES`.
         """
 
     async def get(self, path: str) -> tuple[bytes, Stat]:
-        """Return a node's data and stat.
-
-        Raises:
-            NoNode, Unavailable, SessionExpired
-        """
+        """Return a znode's data and stat, or raise `NoNode`."""
 
     async def set(self, path: str, data: bytes, version: int) -> Stat:
-        """Change a node's data, if it has ``version`` (-1: any); return its new stat.
+        """Replace a znode's data if it has ``version`` (or `ANY`); return its new stat.
 
         Raises:
-            NoNode, BadVersion, ValueTooLarge, Unavailable, OutcomeUnknown, SessionExpired
+            NoNode, BadVersion, ValueTooLarge
         """
 
     async def delete(self, path: str, version: int) -> None:
-        """Delete a node, if it has ``version`` (-1: any).
+        """Delete a znode if it has ``version`` (or `ANY`).
 
         Raises:
-            NoNode, BadVersion, NotEmpty, Unavailable, OutcomeUnknown, SessionExpired
+            NoNode, BadVersion, NotEmpty
         """
 
     async def children(self, path: str) -> list[str]:
-        """Return the names right below a node, sorted.
-
-        Raises:
-            NoNode, Unavailable, SessionExpired
-        """
+        """Return the sorted names of a znode's children, or raise `NoNode`."""
 
     async def multi(self, ops: Sequence[Op]) -> list[OpResult]:
-        """Carry out all of ``ops`` or none.
+        """Apply ``ops`` atomically and return their results.
 
         Raises:
-            The error of the first op that fails; ``detail["op"]`` is its index.
+            StoreError: The error of the first failed operation; ``detail["op"]`` is its index.
         """
 
     def watch(self, path: str, kind: WatchKind) -> asyncio.Future[None]:
-        """Return a future that is done once after something changed.
+        """Set a one-shot watch and return a future that completes when it fires.
 
-        A read that begins after this call sees either the state before, and the future will be done
-        when that changes, or the state after. It may be done without cause: after an interruption,
-        or with a new session. A node that does not exist can be watched.
+        Any change not visible to a read started after this call fires the watch. It may also fire
+        spuriously after a reconnect or in a new session. The znode need not exist.
         """
 
     async def sync(self, path: str) -> None:
-        """Make reads that follow see every write finished before, of any session.
-
-        Raises:
-            Unavailable, SessionExpired
-        """
+        """Make subsequent reads see all writes that any session completed before this call."""
 
     async def close(self) -> None:
-        """Leave: end the session and its ephemeral nodes at once if the host can be reached."""
+        """Close the session. Its ephemeral znodes are deleted now if the server is reachable."""
 
 
 def check_size(path: str, data: bytes) -> None:
-    """Refuse a value of more than 512 KiB.
-
-    Raises:
-        ValueTooLarge
-    """
+    """Raise `ValueTooLarge` if ``data`` exceeds `MAX_ZNODE_BYTES`."""
     if len(data) > MAX_ZNODE_BYTES:
         raise ValueTooLarge(
             f"{path} would hold {len(data)} bytes; the coordinator's limit is {MAX_ZNODE_BYTES}"
@@ -308,11 +301,7 @@ def check_size(path: str, data: bytes) -> None:
 
 
 def check_sizes(ops: Sequence[Op]) -> None:
-    """Refuse operations with a value of more than 512 KiB, or of more than 768 KiB together.
-
-    Raises:
-        ValueTooLarge
-    """
+    """Raise `ValueTooLarge` if ``ops`` exceed `MAX_ZNODE_BYTES` each or `MAX_MULTI_BYTES` in all."""
     total = 0
     for op in ops:
         if isinstance(op, Create | Set):

@@ -1,4 +1,4 @@
-"""What a session needs of a back end: a link to the host, and a function that makes one."""
+"""The connection interface that each store backend implements."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ A = TypeVar("A")
 
 
 class Link(Protocol):
-    """A way to the host, until it breaks."""
+    """One connection to the store's server."""
 
     async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
-        """Send a message once and return the answer, within ``timeout`` seconds.
+        """Send a request, without retries, and return the reply within ``timeout`` seconds.
 
         Raises:
-            Unreachable: it was not sent.
-            RequestFailed: it was sent, or may have been, and there is no answer.
-            ParamserverError: the host's answer.
+            Unreachable: The request was not sent.
+            RequestFailed: The request may have been sent, but no reply arrived.
+            ParamserverError: The server replied with an error.
         """
 
     async def close(self) -> None:
-        """End the link; the session outlives it."""
+        """Close the connection but not the session."""
 
 
 Dial = Callable[[float], Awaitable[Link]]
-"""Makes a link within the seconds given.
+"""Opens a link within the given number of seconds.
 
 Raises:
-    Unreachable: the host does not answer.
-    NotReady: it refuses us for good: another secret, cluster or version of the protocol.
+    Unreachable: The server did not respond.
+    NotReady: The server rejected the client: wrong secret, cluster or protocol version.
 """

@@ -1,7 +1,4 @@
-"""Messages between a store's host and its users. Kinds 32 to 63.
-
-An operation of a multi travels as an `OpRecord`, whatever its kind.
-"""
+"""Request and reply messages of the coordination store (message kinds 32 to 63)."""
 
 from __future__ import annotations
 
@@ -22,14 +19,14 @@ from paramserver.wire.registry import RequestMessage, message
 
 
 class Caller(NamedTuple):
-    """Who asks: a session, and which attachment to it."""
+    """The sender of a request: session ID and attachment (connection number in the session)."""
 
     session: int
     attachment: int
 
 
 class OpRecord(NamedTuple):
-    """An operation of the kind "check", "create", "set" or "delete"; the others' fields are empty."""
+    """Wire form of a "check", "create", "set" or "delete" operation; unused fields are empty."""
 
     kind: str
     path: str
@@ -41,7 +38,7 @@ class OpRecord(NamedTuple):
 
 @message(33)
 class SessionOpened:
-    """Answer to `OpenSession`: the caller's session and attachment from now on; T in seconds."""
+    """Reply to `OpenSession`: session ID, attachment and negotiated timeout in seconds."""
 
     session: int
     attachment: int
@@ -50,7 +47,7 @@ class SessionOpened:
 
 @message(32)
 class OpenSession(RequestMessage[SessionOpened]):
-    """Open a session, or take up ``session`` again if that is not 0."""
+    """Resume ``session``, or open a new session if it is 0."""
 
     session: int
     timeout: float
@@ -58,26 +55,26 @@ class OpenSession(RequestMessage[SessionOpened]):
 
 @message(36)
 class Done:
-    """Answer to a request that returns nothing."""
+    """Reply to a request that has no result."""
 
 
 @message(34)
 class CloseSession(RequestMessage[Done]):
-    """End the caller's session."""
+    """Close the caller's session."""
 
     caller: Caller
 
 
 @message(35)
 class KeepAlive(RequestMessage[Done]):
-    """Prove that the caller is alive."""
+    """Heartbeat that keeps the caller's session from expiring."""
 
     caller: Caller
 
 
 @message(38)
 class GetNodeReply:
-    """Answer to `GetNode`."""
+    """Reply to `GetNode`."""
 
     data: bytes
     stat: Stat
@@ -85,7 +82,7 @@ class GetNodeReply:
 
 @message(37)
 class GetNode(RequestMessage[GetNodeReply]):
-    """Ask for a node's data and stat."""
+    """Request a znode's data and stat."""
 
     caller: Caller
     path: str
@@ -93,14 +90,14 @@ class GetNode(RequestMessage[GetNodeReply]):
 
 @message(40)
 class ListChildrenReply:
-    """Answer to `ListChildren`."""
+    """Reply to `ListChildren`."""
 
     names: list[str]
 
 
 @message(39)
 class ListChildren(RequestMessage[ListChildrenReply]):
-    """Ask for the names below a node."""
+    """Request the names of a znode's children."""
 
     caller: Caller
     path: str
@@ -108,14 +105,14 @@ class ListChildren(RequestMessage[ListChildrenReply]):
 
 @message(42)
 class TransactReply:
-    """Answer to `Transact`."""
+    """Reply to `Transact`: one result per operation."""
 
     results: list[OpResult]
 
 
 @message(41)
 class Transact(RequestMessage[TransactReply]):
-    """Carry out all of these operations or none."""
+    """Apply the operations atomically (ZooKeeper's multi)."""
 
     caller: Caller
     ops: list[OpRecord]
@@ -123,7 +120,7 @@ class Transact(RequestMessage[TransactReply]):
 
 @message(43)
 class AddWatch(RequestMessage[Done]):
-    """Tell the caller once when something changes at ``path``."""
+    """Set a one-shot watch on ``path``."""
 
     caller: Caller
     path: str
@@ -132,14 +129,14 @@ class AddWatch(RequestMessage[Done]):
 
 @message(45)
 class AwaitEventsReply:
-    """Answer to `AwaitEvents`: the watches that fired."""
+    """Reply to `AwaitEvents`: the watches that fired."""
 
     events: list[FiredWatch]
 
 
 @message(44)
 class AwaitEvents(RequestMessage[AwaitEventsReply]):
-    """Ask for events numbered beyond ``after``, for ``wait`` seconds at most."""
+    """Long-poll up to ``wait`` seconds for watch events numbered above ``after``."""
 
     caller: Caller
     after: int
@@ -148,7 +145,7 @@ class AwaitEvents(RequestMessage[AwaitEventsReply]):
 
 @message(46)
 class SyncTree(RequestMessage[Done]):
-    """Ask for an answer once the caller can read every write finished before, of any session."""
+    """Wait until all previously completed writes are visible to the caller (ZooKeeper's sync)."""
 
     caller: Caller
     path: str
@@ -168,11 +165,7 @@ def op_to_wire(op: Op) -> OpRecord:
 
 
 def op_from_wire(op: OpRecord) -> Op:
-    """Return the operation of its wire form.
-
-    Raises:
-        BadMessage: there is no such operation.
-    """
+    """Decode an operation, or raise `BadMessage` if its kind is unknown."""
     kind, path, data, version, ephemeral, sequential = op
     match kind:
         case "check":
@@ -183,4 +176,4 @@ def op_from_wire(op: OpRecord) -> Op:
             return Set(path, data, version)
         case "delete":
             return Delete(path, version)
-    raise BadMessage(f"{kind!r} is no operation: check, create, set or delete")
+    raise BadMessage(f"unknown operation {kind!r}: expected check, create, set or delete")

@@ -1,8 +1,7 @@
-"""Keeps one session over links that break: what a store does when it loses its host.
+"""Keeps a session alive across connection failures.
 
-The session outlives links. A link that ends suspends the session at once; the host is dialled again
-with full-jitter backoff, and the same session is taken up. If the host has forgotten it, another
-session is opened.
+When a link fails, the session is suspended immediately. The client reconnects with full-jitter
+exponential backoff and resumes the session, or opens a new one if it has expired.
 """
 
 from __future__ import annotations
@@ -54,14 +53,18 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 
 CLOSE_TIMEOUT = 1.0
-"""The most seconds that the farewell may take."""
+"""Seconds to wait for the reply to `CloseSession`."""
 
 
 class SessionKeeper:
-    """Keeps ``session`` at ``host`` over the links that ``dial`` makes.
+    """Maintains a session: sends keepalives, polls for watch events and reconnects.
 
-    ``fire`` is called with the path and kind of each watch that fired. ``attached`` is called when a
-    link was made, with True if the session is another.
+    Args:
+        dial: Opens a link to the server.
+        host: Display name of the server.
+        session: The session state to update.
+        fire: Called with the path and kind of each watch that fired.
+        attached: Called after each connect, with True if the session is new.
     """
 
     def __init__(
@@ -89,24 +92,24 @@ class SessionKeeper:
 
     @property
     def linked(self) -> bool:
-        """True if there is a link now."""
+        """True if a link is currently open."""
         return self._link is not None
 
-    # Life
+    # Lifecycle
 
     async def open(self, timeout: float) -> None:
-        """Reach the host and open a session, within ``timeout`` seconds; then keep it.
+        """Open a session within ``timeout`` seconds, then maintain it in the background.
 
         Raises:
-            Unavailable: it could not be reached; the text names it.
-            NotReady: it refuses us.
+            Unavailable: The server was unreachable.
+            NotReady: The server rejected this client.
         """
         deadline = self.session.clock() + timeout
         attempt = 0
         cause: ParamserverError | None = None
         while True:
             remaining = deadline - self.session.clock()
-            # Not all the time for one host: it may be frozen, and another well.
+            # Limit each attempt: one server may hang while another is healthy.
             share = max(
                 STORE_CONNECT_TIMEOUT_FRACTION * self.session.timeout, MIN_STORE_CONNECT_TIMEOUT
             )
@@ -114,7 +117,7 @@ class SessionKeeper:
                 link = await self._attach(max(min(remaining, share), 0.001))
                 break
             except (RequestFailed, StoreError) as error:
-                if cause is None or remaining >= share:  # else it had less time to find the reason
+                if cause is None or remaining >= share:  # a shortened attempt's error says less
                     cause = error
                 delay = backoff(attempt)
                 if not attempt:
@@ -128,18 +131,18 @@ class SessionKeeper:
         self.start(link)
 
     def start(self, link: Link | None) -> None:
-        """Keep the session from now on, first over ``link`` if there is one already."""
+        """Start the background task that maintains the session, using ``link`` first if given."""
         self._task = asyncio.create_task(self._run(link), name=f"session at {self.host}")
         self._task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """Close a session that is no longer kept, so that nothing waits for it."""
+        """Mark the session closed when the background task exits, to release its waiters."""
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("%s: the session ended by a fault", self.host, exc_info=error)
+            log.error("%s: the session task crashed", self.host, exc_info=error)
         self.session.move(SessionState.CLOSED)
 
     async def close(self) -> None:
-        """End the session at the host, and keep it no longer; takes a second at most."""
+        """Close the session and stop the background task. Takes at most one second."""
         link = self._link
         self.session.move(SessionState.CLOSED)
         if link is not None:
@@ -154,11 +157,11 @@ class SessionKeeper:
         return self.session.state is SessionState.CLOSED
 
     async def _run(self, link: Link | None) -> None:
-        """Serve the link until it breaks, then make another, until the session is closed."""
+        """Serve each link until it fails, then reconnect, until the session is closed."""
         attempt = 0
         while not self._closed():
             lag, timeout = self.session.lag, self.session.timeout
-            # The host has not missed the session yet: be back before it does.
+            # Retry faster while the session can still be resumed before it expires.
             urgent = lag is not None and lag < timeout
             delay = backoff(
                 attempt, RECONNECT_BACKOFF_FRACTION * timeout if urgent else MAX_RECONNECT_DELAY
@@ -176,7 +179,7 @@ class SessionKeeper:
             except SessionExpired as error:
                 if self._closed():
                     return
-                log.debug("%s: %s: opening another", self.host, error)
+                log.debug("%s: %s: opening a new session", self.host, error)
                 self._suspend(link)
                 self._expire()
                 delay = 0.0
@@ -190,10 +193,10 @@ class SessionKeeper:
             await asyncio.sleep(delay)
             attempt += 1
 
-    # A link begins
+    # Connecting
 
     async def _attach(self, seconds: float) -> Link:
-        """Dial, then open the session or take it up again; it is connected when this returns."""
+        """Connect, open or resume the session, and move it to CONNECTED."""
         session = self.session
         deadline = session.clock() + seconds
         link = await self._dial(seconds)
@@ -229,10 +232,10 @@ class SessionKeeper:
         self._on_attached(renewed)
         return link
 
-    # A link lasts
+    # While connected
 
     async def _serve(self, link: Link) -> None:
-        """Prove that this peer lives, and take events, until the link breaks."""
+        """Send keepalives and poll for watch events until the link fails."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._send_keepalives(link))
@@ -276,17 +279,19 @@ class SessionKeeper:
         writes: bool,
         renews_lease: bool | None = None,
     ) -> A:
-        """Send one request once, and return the answer; ``build_request`` makes the message of a caller.
+        """Send one request, without retries, and return the reply.
 
-        ``renews_lease`` is True if the answer proves the session, as the answer to a write does.
+        Args:
+            build_request: Builds the message for the current `Caller`.
+            writes: True if the request has side effects.
+            renews_lease: True if an ensemble's reply renews the lease. Defaults to ``writes``.
 
         Raises:
-            Unavailable: there is no link; or the link broke or the host failed, and the request was a
-                read.
-            OutcomeUnknown: the link broke after a write was sent, or the host failed at it.
-            SessionExpired
-            AuthenticationFailed: the host does not take the credentials, or others can change the node.
-            StoreError: the host's answer.
+            Unavailable: The request was not sent, or it was a read and got no valid reply.
+            OutcomeUnknown: A write was sent and got no valid reply.
+            SessionExpired: The server expired the session.
+            AuthenticationFailed: The credentials were rejected, or the znode's ACL is too open.
+            StoreError: The server replied with an error.
         """
         session, link, caller = self.session, self._link, self._caller
         renews_lease = session.single or (writes if renews_lease is None else renews_lease)
@@ -315,7 +320,7 @@ class SessionKeeper:
         except AuthenticationFailed:
             raise
         except ParamserverError as error:
-            # It is no answer of a store: the host lacks memory, or has a fault.
+            # Not a store error: the server is out of memory or hit a bug.
             await asyncio.sleep(STORE_RETRY_DELAY)
             self._raise_lost(error, writes)
         if renews_lease:
@@ -323,13 +328,13 @@ class SessionKeeper:
         return reply
 
     def _raise_lost(self, error: ParamserverError, writes: bool) -> NoReturn:
-        text = f"no answer from the coordinator at {self.host}: {error}"
+        text = f"no reply from the coordinator at {self.host}: {error}"
         raise (OutcomeUnknown(text) if writes else Unavailable(text)) from error
 
-    # A link ends
+    # Disconnecting
 
     def _suspend(self, link: Link | None) -> None:
-        """Stop using ``link``: the session is suspended from now on."""
+        """Stop using ``link`` and suspend the session."""
         if link is None or link is not self._link:
             return
         self._link = None
@@ -337,7 +342,7 @@ class SessionKeeper:
             self.session.move(SessionState.SUSPENDED)
 
     def _fail_link(self, link: Link, error: RequestFailed | StoreError) -> None:
-        """Give a link up after a request on it failed with ``error``."""
+        """Abandon ``link`` after a request on it failed with ``error``."""
         if link is not self._link:
             return
         if self._broken is not None and not self._broken.done():
@@ -348,13 +353,13 @@ class SessionKeeper:
             self._expire()
 
     def _expire(self) -> None:
-        """Note that the host has forgotten the session: its nodes and watches are gone."""
+        """Mark the session as expired: the server deleted its ephemeral znodes and watches."""
         if self.session.state is not SessionState.CLOSED:
             self.session.move(SessionState.EXPIRED)
 
 
 def backoff(attempt: int, max_delay: float = MAX_RECONNECT_DELAY) -> float:
-    """Return a pause in seconds: full jitter under a ceiling that doubles up to 2 s or less.
+    """Return a retry delay in seconds: exponential backoff with full jitter, capped at 2 s.
 
     Source: Brooker 2015, "Exponential Backoff and Jitter", AWS Architecture Blog.
     """

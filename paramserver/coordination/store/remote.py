@@ -1,4 +1,4 @@
-"""The remote back end: a store over a connection to the peer that hosts the tree."""
+"""The remote backend: a client of the embedded store that another peer hosts."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ class RemoteLink:
         self._address = address
 
     async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
-        """Send a message once and return the answer, within ``timeout`` seconds."""
+        """Send a request, without retries, and return the reply within ``timeout`` seconds."""
         if self._channel.closed:
-            raise Unreachable(f"the connection to {self._address} has ended")
+            raise Unreachable(f"the connection to {self._address} is closed")
         return await self._channel.request(message, timeout=timeout)
 
     async def close(self) -> None:
@@ -35,7 +35,7 @@ class RemoteLink:
 
 
 def dial(address: str, network: Network) -> Dial:
-    """Return the function that connects to the coordinator's host at ``address``."""
+    """Return a `Dial` function for the peer that hosts the store at ``address``."""
 
     async def connect_once(seconds: float) -> Link:
         return RemoteLink(await network.connect(address, seconds), address)
@@ -51,11 +51,11 @@ async def open_remote(
     timeout: float,
     clock: Clock = time.monotonic,
 ) -> CoordinationStore:
-    """Open a session with the coordinator at ``address`` (host:port), within ``timeout`` seconds.
+    """Open a session with the store at ``address`` (host:port) within ``timeout`` seconds.
 
     Raises:
-        Unavailable: it could not be reached.
-        NotReady: it holds another secret, belongs to another cluster, or speaks another version.
+        Unavailable: The host was unreachable.
+        NotReady: The host has a different secret, cluster name or protocol version.
     """
     store = SessionStore(
         dial(address, network), address, session_timeout=session_timeout, clock=clock

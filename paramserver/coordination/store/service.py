@@ -1,4 +1,4 @@
-"""Answers the store's messages from a tree, for users in this process and in others."""
+"""Serves coordination store requests from a znode tree, to local and remote clients."""
 
 from __future__ import annotations
 
@@ -35,18 +35,21 @@ from paramserver.wire.registry import RequestMessage
 A = TypeVar("A")
 
 MAX_WAIT = 30.0
-"""The most seconds a user may wait for events in one request."""
+"""Maximum duration of one long poll for watch events, in seconds."""
 
 MAX_EVENTS = 500
-"""The most events in one answer."""
+"""Maximum number of watch events per reply."""
 
 
 class StoreService:
-    """Answers the store's messages from a tree.
+    """Serves coordination store requests from a `Tree`.
 
-    ``handlers`` maps each message class to the handler for `paramserver.transport.tcp.server.Server`.
-    Every answer comes at once, except the answer to `AwaitEvents`: requests of one user are carried out
-    in the order of their arrival.
+    All requests except `AwaitEvents` are handled synchronously, so a client's requests are applied
+    in arrival order.
+
+    Args:
+        tree: The znode tree to serve.
+        clock: Monotonic time source, in seconds.
     """
 
     def __init__(self, tree: Tree, clock: Clock = time.monotonic) -> None:
@@ -56,7 +59,7 @@ class StoreService:
             OpenSession: self._open,
             CloseSession: self._close,
             KeepAlive: self._ping,
-            SyncTree: self._ping,  # one tree, in order: a finished write can be read
+            SyncTree: self._ping,  # a single tree is always up to date
             GetNode: self._get,
             ListChildren: self._children,
             Transact: self._transact,
@@ -68,7 +71,7 @@ class StoreService:
 
     @property
     def handlers(self) -> Mapping[type, Handler]:
-        """The handler of each message class."""
+        """Request handlers by message class, for `paramserver.transport.tcp.server.Server`."""
         return {
             AwaitEvents: self._handle_events,
             **dict.fromkeys(self._operations, self._handle_now),
@@ -81,11 +84,11 @@ class StoreService:
         return Response(self._operations[type(request.message)](request.message))
 
     async def answer(self, message: RequestMessage[A]) -> A:
-        """Answer a message with a message.
+        """Handle a request from this process and return the reply.
 
         Raises:
-            StoreError: the tree's answer.
-            Unsupported: the message is not for a store.
+            StoreError: The operation failed.
+            Unsupported: The message is not a store request.
         """
         if isinstance(message, AwaitEvents):
             return cast(A, await self._events(message))
@@ -136,7 +139,7 @@ class StoreService:
             case "data" | "children":
                 self._tree.watch(session, message.path, message.kind)
             case _:
-                raise BadMessage(f"{message.kind!r} is no kind of watch: give data or children")
+                raise BadMessage(f"invalid watch kind {message.kind!r}: use data or children")
         return Done()
 
     async def _events(self, message: AwaitEvents) -> AwaitEventsReply:
@@ -152,5 +155,5 @@ class StoreService:
         await tree.changes(session).until(due, min(message.wait, MAX_WAIT))
         events = tree.events(session, message.after)
         if not tree.attached(session, attachment):
-            raise Unavailable("the session went on over another connection")
+            raise Unavailable("the session moved to another connection")
         return AwaitEventsReply(events=events[:MAX_EVENTS])

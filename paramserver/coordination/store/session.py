@@ -1,8 +1,8 @@
-"""The store of one session: the operations of a store as messages to whatever host serves it.
+"""The coordination store client, shared by all backends.
 
-`paramserver.coordination.store.reconnect` keeps the session when links break. A host that keeps the
-session's watches and unread events meanwhile loses none. If it does not, or has forgotten the session
-so that the store opens another, every watch fires.
+`SessionKeeper` maintains the session across reconnects. If the server retains watches and
+undelivered events while the client is disconnected, none are lost. Otherwise, and after the session
+expires, all watches fire on reconnect.
 """
 
 from __future__ import annotations
@@ -39,12 +39,15 @@ from paramserver.coordination.store.watches import StoreWatches
 
 
 class SessionStore:
-    """A `paramserver.coordination.store.interface.CoordinationStore` over links that ``dial`` makes.
+    """A `CoordinationStore` that sends each operation as a request over a link. Call `open` first.
 
-    ``host`` names the host in messages; T is ``session_timeout`` in seconds. Call `open` first.
-
-    ``single`` is as in `paramserver.coordination.store.interface.StoreSession`; such a host also keeps
-    watches while there is no link.
+    Args:
+        dial: Opens a link to the server.
+        host: Display name of the server.
+        session_timeout: Requested session timeout, in seconds.
+        clock: Monotonic time source, in seconds.
+        single: True for a single server, which retains watches across reconnects; False for a
+            ZooKeeper ensemble. See `StoreSession`.
     """
 
     def __init__(
@@ -67,16 +70,16 @@ class SessionStore:
         return f"<{type(self).__name__} at {self.host}: {self.session}>"
 
     async def open(self, timeout: float) -> None:
-        """Reach the host and open a session, within ``timeout`` seconds.
+        """Connect and open a session within ``timeout`` seconds.
 
         Raises:
-            Unavailable: it could not be reached; the text names it.
-            NotReady: it refuses us.
+            Unavailable: The server was unreachable.
+            NotReady: The server rejected this client.
         """
         await self._keeper.open(timeout)
 
     async def close(self) -> None:
-        """End the session, so that its ephemeral nodes go at once; takes a second at most."""
+        """Close the session, deleting its ephemeral znodes. Takes at most one second."""
         if self.session.state is not SessionState.CLOSED:
             await self._keeper.close()
             await self._watches.close()
@@ -86,13 +89,13 @@ class SessionStore:
     async def create(
         self, path: str, data: bytes, *, ephemeral: bool = False, sequential: bool = False
     ) -> Written:
-        """Make a node; see `paramserver.coordination.store.interface.CoordinationStore.create`."""
+        """Create a znode; see `CoordinationStore.create`."""
         written = (await self.multi([Create(path, data, ephemeral, sequential)]))[0]
         assert written is not None
         return written
 
     async def get(self, path: str) -> tuple[bytes, Stat]:
-        """Return a node's data and stat."""
+        """Return a znode's data and stat."""
         await self._watches.wait_registered()
         node = await self._keeper.request(
             lambda caller: GetNode(caller=caller, path=path), writes=False
@@ -100,17 +103,17 @@ class SessionStore:
         return node.data, node.stat
 
     async def set(self, path: str, data: bytes, version: int) -> Stat:
-        """Change a node's data."""
+        """Replace a znode's data if its version matches."""
         written = (await self.multi([Set(path, data, version)]))[0]
         assert written is not None
         return written.stat
 
     async def delete(self, path: str, version: int) -> None:
-        """Delete a node."""
+        """Delete a znode if its version matches."""
         await self.multi([Delete(path, version)])
 
     async def children(self, path: str) -> list[str]:
-        """Return the names right below a node, sorted."""
+        """Return the sorted names of a znode's children."""
         await self._watches.wait_registered()
         reply = await self._keeper.request(
             lambda caller: ListChildren(caller=caller, path=path), writes=False
@@ -118,7 +121,7 @@ class SessionStore:
         return list(reply.names)
 
     async def multi(self, ops: Sequence[Op]) -> list[OpResult]:
-        """Carry out all of ``ops`` or none."""
+        """Apply ``ops`` atomically and return their results."""
         check_sizes(ops)
         wire = [op_to_wire(op) for op in ops]
         reply = await self._keeper.request(
@@ -127,14 +130,14 @@ class SessionStore:
         return reply.results
 
     async def sync(self, path: str) -> None:
-        """Make reads that follow see every write finished before, of any session."""
+        """Make subsequent reads see all writes that any session completed before this call."""
         await self._watches.wait_registered()
         await self._keeper.request(lambda caller: SyncTree(caller=caller, path=path), writes=False)
 
     # Watches
 
     def watch(self, path: str, kind: WatchKind) -> asyncio.Future[None]:
-        """Return a future that is done once after something changed."""
+        """Set a one-shot watch and return a future that completes when it fires."""
         if self.session.state is SessionState.CLOSED:
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             future.cancel()

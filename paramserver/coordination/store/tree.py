@@ -1,8 +1,8 @@
-"""The embedded store's tree: nodes, sessions and watches in memory, synchronous and without I/O.
+"""State machine of the embedded store: znodes, sessions and watches in memory, without I/O.
 
-Time is an argument. The tree measures its own stalls: if two looks at the clock lie further apart than
-its host's tick allows, the host was stopped, asleep or starved and heard no session. Every session is
-given that time, so that none ends because the host wakes up.
+The caller passes in the current time. A gap of more than `STALL_THRESHOLD` between calls means that
+the host process was suspended or starved and could not receive keepalives. All sessions are
+extended by that gap, so that none expires because of the host's own stall.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ TICK = 0.2
 """How often, in seconds, the host calls `Tree.tick`."""
 
 STALL_THRESHOLD = 2 * TICK
-"""Seconds between two looks at the clock from which on the tree counts as stalled."""
+"""Gap between clock readings, in seconds, above which the host is considered stalled."""
 
 MIN_TIMEOUT, MAX_TIMEOUT = 0.5, 120.0
 MAX_NODES = 100_000
@@ -80,11 +80,11 @@ class _TreeSession:
 
 
 class Tree:
-    """One store: nodes by path, sessions by id.
+    """In-memory znodes by path and sessions by ID.
 
-    ``now`` is the time of the host's monotonic clock, in seconds. Callers name their session and
-    the attachment they got with it. Requests of an attachment that a later one replaced are refused, so
-    that no write sent over a broken connection is carried out after its sender looked for its outcome.
+    Each connection of a session gets a new attachment number, which acts as a fencing token:
+    requests with an older number are rejected, so a delayed write from a failed connection cannot
+    be applied after the client has checked its outcome. ``now`` is monotonic time in seconds.
     """
 
     def __init__(self, now: float) -> None:
@@ -92,7 +92,7 @@ class Tree:
         self._nodes = {"/": _Node(b"", 0, 0)}
         self._bytes = 0
         self._sessions: dict[int, _TreeSession] = {}
-        self._watchers: dict[WatchKey, dict[int, None]] = {}  # they hear of it in this order
+        self._watchers: dict[WatchKey, dict[int, None]] = {}  # in notification order
         self._last_seen = now
 
     def __repr__(self) -> str:
@@ -104,7 +104,7 @@ class Tree:
     # Sessions
 
     def tick(self, now: float) -> list[int]:
-        """Look at the clock; end and return the sessions that were silent for their timeout."""
+        """Expire the sessions that have timed out, and return their IDs."""
         self._compensate_stall(now)
         expired = [
             session_id for session_id, session in self._sessions.items() if session.expires <= now
@@ -114,10 +114,10 @@ class Tree:
         return expired
 
     def open(self, session: int, timeout: float, now: float) -> tuple[int, float]:
-        """Open a session under an id that the caller drew; return its attachment and timeout.
+        """Open a session with a caller-chosen ID; return its attachment and negotiated timeout.
 
         Raises:
-            Unavailable: there are too many sessions.
+            Unavailable: There are too many sessions, or the ID is 0 or in use.
         """
         self._compensate_stall(now)
         if len(self._sessions) >= MAX_SESSIONS or not session or session in self._sessions:
@@ -127,10 +127,10 @@ class Tree:
         return 1, timeout
 
     def attach(self, session: int, now: float) -> tuple[int, float]:
-        """Take a session up again over a new connection; return its attachment and timeout.
+        """Resume a session on a new connection; return its new attachment and its timeout.
 
         Raises:
-            SessionExpired
+            SessionExpired: The session does not exist.
         """
         state = self._find(session, now)
         state.attachment += 1
@@ -139,24 +139,24 @@ class Tree:
         return state.attachment, state.timeout
 
     def touch(self, session: int, attachment: int, now: float) -> None:
-        """Note a sign of life.
+        """Record a heartbeat, extending the session by its timeout.
 
         Raises:
-            SessionExpired
-            Unavailable: a later attachment has taken the session over.
+            SessionExpired: The session does not exist.
+            Unavailable: The session has moved to a newer connection.
         """
         state = self._find(session, now)
         if state.attachment != attachment:
-            raise Unavailable("the session went on over another connection")
+            raise Unavailable("the session moved to another connection")
         state.expires = max(state.expires, now + state.timeout)
 
     def attached(self, session: int, attachment: int) -> bool:
-        """Return True if the session lives and this is its latest attachment."""
+        """Return True if the session is live and ``attachment`` is its current connection."""
         state = self._sessions.get(session)
         return state is not None and state.attachment == attachment
 
     def end(self, session: int) -> None:
-        """End a session: its ephemeral nodes and watches are gone."""
+        """End a session, deleting its ephemeral znodes and watches."""
         state = self._sessions.pop(session, None)
         if state is None:
             return
@@ -170,15 +170,15 @@ class Tree:
         state.changes.notify()
 
     def changes(self, session: int) -> Notifier:
-        """Return what is notified at a session's events, at another attachment, and at its end.
+        """Return the notifier for a session's watch events, reconnects and end.
 
         Raises:
-            SessionExpired
+            SessionExpired: The session does not exist.
         """
         return self._require_session(session).changes
 
     def sessions(self) -> list[int]:
-        """Return the ids of the living sessions."""
+        """Return the IDs of the live sessions."""
         return list(self._sessions)
 
     def _compensate_stall(self, now: float) -> None:
@@ -198,33 +198,25 @@ class Tree:
     def _require_session(self, session: int) -> _TreeSession:
         state = self._sessions.get(session)
         if state is None:
-            raise SessionExpired(f"session {session:x} is over")
+            raise SessionExpired(f"session {session:x} expired")
         return state
 
     # Reading and watching
 
     def get(self, path: str) -> tuple[bytes, Stat]:
-        """Return a node's data and stat.
-
-        Raises:
-            NoNode
-        """
+        """Return a znode's data and stat, or raise `NoNode`."""
         node = self._node(path)
         return node.data, node.stat()
 
     def children(self, path: str) -> list[str]:
-        """Return the names right below a node, sorted.
-
-        Raises:
-            NoNode
-        """
+        """Return the sorted names of a znode's children, or raise `NoNode`."""
         return sorted(self._node(path).children)
 
     def watch(self, session: int, path: str, kind: WatchKind) -> None:
-        """Arm a watch: the next change becomes one event of the session. Again is no error.
+        """Set a one-shot watch for a session. Idempotent.
 
         Raises:
-            Unavailable: the session has too many.
+            Unavailable: The session has too many watches.
         """
         _parent_of(path)
         state = self._sessions[session]
@@ -236,10 +228,10 @@ class Tree:
         self._watchers.setdefault((path, kind), {})[session] = None
 
     def events(self, session: int, after: int) -> list[FiredWatch]:
-        """Return a session's events after ``after``; forget those before.
+        """Acknowledge a session's watch events up to number ``after``, and return the rest.
 
         Raises:
-            SessionExpired
+            SessionExpired: The session does not exist.
         """
         state = self._require_session(session)
         state.fired = {key: number for key, number in state.fired.items() if number > after}
@@ -248,11 +240,10 @@ class Tree:
     # Writing
 
     def multi(self, session: int, ops: Sequence[Op]) -> list[OpResult]:
-        """Carry out all of ``ops`` under one transaction number, or none.
+        """Apply ``ops`` atomically under one zxid and return their results.
 
         Raises:
-            NoNode, NodeExists, BadVersion, NotEmpty, ValueTooLarge, Unavailable: the first op that
-                failed; ``detail["op"]`` is its index.
+            StoreError: The error of the first failed operation; ``detail["op"]`` is its index.
         """
         if len(ops) > MAX_OPS:
             raise ValueTooLarge(f"a multi of {len(ops)} operations; the limit is {MAX_OPS}")
@@ -274,11 +265,7 @@ class Tree:
         return results
 
     def _apply(
-        self,
-        session: int,
-        op: Op,
-        undo: list[Callable[[], None]],
-        fire: list[Callable[[], None]],
+        self, session: int, op: Op, undo: list[Callable[[], None]], fire: list[Callable[[], None]]
     ) -> OpResult:
         match op:
             case Check(path, version):
@@ -310,7 +297,7 @@ class Tree:
         if parent is None:
             raise NoNode(f"{_parent_of(op.path)} does not exist")
         if parent.owner:
-            raise StoreError(f"{_parent_of(op.path)} is ephemeral: nothing can lie below it")
+            raise StoreError(f"{_parent_of(op.path)} is ephemeral and cannot have children")
         path = op.path
         if op.sequential:
             number = parent.next_sequence
@@ -371,7 +358,7 @@ class Tree:
     # Events
 
     def _fire_entry(self, path: str) -> None:
-        """Fire the watches that a node's creation or deletion concerns."""
+        """Fire the watches triggered by creating or deleting the znode at ``path``."""
         self._fire((path, "data"))
         self._fire((path, "children"))
         self._fire((_parent_of(path), "children"))
@@ -394,7 +381,7 @@ class Tree:
 
 
 def _parent_of(path: str) -> str:
-    """Check ``path``, and return the path above it."""
+    """Validate ``path`` and return its parent's path."""
     parts = path.split("/")
     if (
         len(path) > MAX_PATH
@@ -402,7 +389,7 @@ def _parent_of(path: str) -> str:
         or parts[0]
         or (path != "/" and any(part in ("", ".", "..") for part in parts[1:]))
     ):
-        raise StoreError(f"{path[:80]!r} is no path: it must look like /a/b")
+        raise StoreError(f"invalid znode path {path[:80]!r}: expected the form /a/b")
     return path.rpartition("/")[0] or "/"
 
 

@@ -1,4 +1,4 @@
-"""The watches of one session: they outlive links, and each fires once."""
+"""Client-side registry of a session's one-shot watches, which survive reconnects."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ class _StoreWatch:
 
 
 class StoreWatches:
-    """Watches by path and kind. ``arm`` tells the host of one; ``linked`` is True if there is a link.
+    """Pending watches by path and kind. One that could not be registered fires on reconnect.
 
-    A watch that could not be armed fires when the next link is made.
+    Args:
+        arm: Registers a watch with the server.
+        linked: Returns True while the client is connected.
     """
 
     def __init__(
@@ -34,7 +36,7 @@ class StoreWatches:
         return f"<StoreWatches {sorted(self._watches)}>"
 
     def add(self, path: str, kind: WatchKind) -> asyncio.Future[None]:
-        """Return a future that is done once the watch fires."""
+        """Add a watch and return a future that completes when it fires."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         key = (path, kind)
         watch = self._watches.get(key)
@@ -49,12 +51,12 @@ class StoreWatches:
         return future
 
     async def wait_registered(self) -> None:
-        """Wait until the host knows every watch."""
+        """Wait for all in-flight watch registrations to finish."""
         while self._arming:
             await asyncio.wait(tuple(self._arming))
 
     def fire(self, path: str, kind: WatchKind) -> None:
-        """Fire a watch: something changed, or may have."""
+        """Complete the futures of a watch and remove it."""
         watch = self._watches.pop((path, kind), None)
         if watch is not None:
             for future in tuple(watch.futures):
@@ -62,7 +64,7 @@ class StoreWatches:
                     future.set_result(None)
 
     def fire_unregistered(self, *, everything: bool) -> None:
-        """Fire the watches that the host does not hold: those never armed, or ``everything``."""
+        """Fire the watches never registered with the server, or all of them if ``everything``."""
         for key, watch in tuple(self._watches.items()):
             if everything or not watch.armed:
                 self.fire(*key)

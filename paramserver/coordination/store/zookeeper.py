@@ -1,10 +1,9 @@
-"""A link of a session store over one ZooKeeper connection: store messages as ZooKeeper's requests.
+"""Translates coordination store messages to ZooKeeper requests on one connection.
 
-`paramserver.coordination.store.reconnect` keeps the session, alike for every back end: one attempt a
-request, outcome unknown if its answer is lost, the lease on the clock of the last answer.
+Reconnection and leases are handled by `SessionKeeper`, as for every backend.
 
-ZooKeeper forgets a connection's watches with it. They are not set again: every watch fires when a
-connection was lost, and its waiter reads again, which the store's interface allows.
+ZooKeeper discards watches when their connection closes. Instead of restoring them, the client fires
+all watches on reconnect and the watchers read again; the store interface allows spurious events.
 """
 
 from __future__ import annotations
@@ -61,27 +60,27 @@ from paramserver.wire.registry import RequestMessage
 A = TypeVar("A")
 
 ROLLED_BACK_CODES = (0, -2)
-"""ZooKeeper's answer to the operations of a multi in which another one failed."""
+"""ZooKeeper's result codes for the other operations of a multi in which one failed."""
 MAX_EVENTS = 65536
 MODIFY_PERMISSIONS = 0b11110
-"""The permissions to write, create, delete and administer."""
+"""ACL bits for write, create, delete and admin."""
 DIGESTS = ("sha1", "sha256", "sha384", "sha512", "sha3_256", "sha3_384", "sha3_512")
-"""The algorithms by which ZooKeeper may digest credentials: sha1 unless its servers are configured."""
+"""Hash algorithms that ZooKeeper's digest authentication may use; sha1 is the default."""
 CREATED, DELETED, CHANGED, CHILDREN = 1, 2, 3, 4
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """The cluster's credentials at ZooKeeper: an authentication scheme with its secret, as digest."""
+    """ZooKeeper credentials: an authentication scheme, such as "digest", and its secret."""
 
     scheme: str
     secret: bytes = field(repr=False)
 
     def guards(self, acl: Iterable[Any]) -> bool:
-        """Return True if a node with this ACL can be changed with these credentials alone.
+        """Return True if ``acl`` lets only holders of these credentials modify the znode.
 
-        ZooKeeper also enters the certificate of the peer that made the node, if it has one. A stranger
-        may enter one too, but not the digest of our credentials beside it.
+        x509 entries are allowed, because ZooKeeper adds the creator's client certificate to the ACL.
+        An attacker can add a certificate too, but not our credentials' digest next to it.
         """
         user = self.secret.partition(b":")[0].decode(errors="replace")
         own = set()
@@ -95,16 +94,16 @@ class Credentials:
 
 
 class ZooKeeperLink:
-    """A `paramserver.coordination.store.link.Link` over one connection.
+    """A `Link` over one ZooKeeper connection.
 
     Args:
-        reader: the connection's bytes.
-        writer: the connection's other direction.
-        host: host:port, for messages.
-        chroot: the path below which the cluster's tree lies, empty or beginning with a slash.
-        record: what outlasts this connection.
-        credentials: given anew to every connection; nodes are then the cluster's alone.
-        make: True if the path is made in case it is missing.
+        reader: The connection's input stream.
+        writer: The connection's output stream.
+        host: The server's host:port, for messages.
+        chroot: Prefix of all znode paths; empty or starting with a slash.
+        record: Session state that persists across connections.
+        credentials: Sent on every connection. If given, new znodes are restricted to them.
+        create_chroot: Create the chroot path if it is missing.
     """
 
     def __init__(
@@ -127,12 +126,7 @@ class ZooKeeperLink:
         self._events: deque[FiredWatch] = deque()
         self._changes = Notifier()
         self._connection = ZooKeeperConnection(
-            reader,
-            writer,
-            host,
-            record,
-            on_event=self._on_event,
-            on_end=self._changes.notify,
+            reader, writer, host, record, on_event=self._on_event, on_end=self._changes.notify
         )
 
     def __repr__(self) -> str:
@@ -141,30 +135,30 @@ class ZooKeeperLink:
     # The link
 
     async def request(self, message: RequestMessage[A], *, timeout: float) -> A:
-        """Send a message once and return the answer, within ``timeout`` seconds.
+        """Send a request, without retries, and return the reply within ``timeout`` seconds.
 
         Raises:
-            Unreachable: it was not sent.
-            RequestFailed: it was sent, and there is no answer.
-            StoreError: ZooKeeper's answer.
-            AuthenticationFailed: it does not take the credentials.
+            Unreachable: The request was not sent.
+            RequestFailed: The request was sent, but no valid reply arrived.
+            StoreError: ZooKeeper replied with an error.
+            AuthenticationFailed: ZooKeeper rejected the credentials.
         """
         try:
             async with asyncio.timeout(timeout):
                 return cast(A, await self._dispatch(message))
         except DECODE_ERRORS as error:
-            self._connection.end(f"a damaged answer: {error}")
+            self._connection.end(f"a corrupt reply: {error}")
             raise ConnectionLost(
-                f"ZooKeeper at {self._host} sent a damaged answer to {type(message).__name__}"
+                f"ZooKeeper at {self._host} sent a corrupt reply to {type(message).__name__}"
             ) from error
         except TimeoutError:
             raise DeadlineExceeded(
-                f"no answer from ZooKeeper at {self._host} to {type(message).__name__} within "
+                f"no reply from ZooKeeper at {self._host} to {type(message).__name__} within "
                 f"{timeout:g} s"
             ) from None
 
     async def close(self) -> None:
-        """End the connection; the session outlives it."""
+        """Close the connection but not the session."""
         await self._connection.close()
 
     async def _dispatch(self, message: object) -> object:
@@ -172,7 +166,7 @@ class ZooKeeperLink:
             case OpenSession():
                 return await self._open(message)
             case KeepAlive():
-                # Not a ping: a server that is cut off from the others answers pings by itself.
+                # Not a ping: a server partitioned from the quorum still replies to pings.
                 await self._connection.call(protocol.SyncRequest(path="/"), "/")
                 return Done()
             case GetNode(path=path):
@@ -199,7 +193,7 @@ class ZooKeeperLink:
             case CloseSession():
                 await self._connection.call(protocol.CloseRequest(), "/")
                 return Done()
-        raise Unsupported(f"ZooKeeper has no answer to {type(message).__name__}")
+        raise Unsupported(f"ZooKeeper does not support {type(message).__name__}")
 
     # The session
 
@@ -219,13 +213,13 @@ class ZooKeeperLink:
             response = protocol.ConnectResponse.deserialize(await self._connection.read())
         except (OSError, EOFError, *DECODE_ERRORS) as error:
             record.refused.setdefault(self._host, asyncio.get_running_loop().time())
-            self._connection.end("it ended before the session was opened")
+            self._connection.end("closed during the handshake")
             raise ConnectionLost(
-                f"ZooKeeper at {self._host} ended the connection before it opened a session"
+                f"ZooKeeper at {self._host} closed the connection during the handshake"
             ) from error
         record.refused.clear()
         if not response.session_id:
-            raise SessionExpired(f"ZooKeeper at {self._host} has forgotten the session")
+            raise SessionExpired(f"ZooKeeper at {self._host} expired the session")
         record.session, record.password = response.session_id, response.password
         self._connection.start()
         if self._credentials is not None:
@@ -242,7 +236,7 @@ class ZooKeeperLink:
             await self._connection.call(request, "/")
         except ErrorCode as error:
             raise AuthenticationFailed(
-                f"ZooKeeper at {self._host} does not take the credentials ({credentials.scheme}): "
+                f"ZooKeeper at {self._host} rejected the credentials ({credentials.scheme}): "
                 "see cluster.zookeeper.auth_file"
             ) from error
 
@@ -251,7 +245,7 @@ class ZooKeeperLink:
         for depth in range(len(names)):
             path = "/" + "/".join(names[: depth + 1])
             try:
-                # Asked first: without the right to write above it, the error would not say it exists.
+                # Check first: without permission on the parent, create gives NoAuth, not NodeExists.
                 await self._connection.call(protocol.ExistsRequest(path=path, watch=False), path)
                 continue
             except NoNode:
@@ -263,8 +257,8 @@ class ZooKeeperLink:
                 continue
             except Forbidden as error:
                 raise AuthenticationFailed(
-                    f"{path} cannot be made at ZooKeeper {self._host}: create it there, or give "
-                    "credentials that may (cluster.zookeeper.auth_file)"
+                    f"cannot create {path} at ZooKeeper {self._host}: create it manually, or set "
+                    "credentials with permission (cluster.zookeeper.auth_file)"
                 ) from error
 
     # Nodes
@@ -276,7 +270,7 @@ class ZooKeeperLink:
         return path[len(self._chroot) :] or "/"
 
     async def _exists(self, path: str) -> bool:
-        """Watch a node, there or not; return True if it is there."""
+        """Set a data watch on ``path``; return True if the znode exists."""
         request = protocol.ExistsRequest(path=self._full(path), watch=True)
         try:
             await self._connection.call(request, path)
@@ -292,13 +286,13 @@ class ZooKeeperLink:
         return sorted(response.children)
 
     async def _watch_children(self, path: str) -> None:
-        """Watch the names below a node; if there is no node, watch for its creation."""
+        """Watch a znode's children, or its creation if it does not exist."""
         while True:
             try:
                 await self._children(path, watch=True)
             except NoNode:
                 if await self._exists(path):
-                    continue  # it was made in between
+                    continue  # created concurrently
             return
 
     async def _transact(self, ops: Sequence[OpRecord]) -> list[OpResult]:
@@ -316,7 +310,7 @@ class ZooKeeperLink:
                 if result.error_code not in ROLLED_BACK_CODES:
                     raise self._connection.error(result.error_code, op.path, op=index)
             elif isinstance(result, protocol.CreateResponse | protocol.Create2Response):
-                # In a multi ZooKeeper tells the path only; the transaction's number is the reply's.
+                # A multi returns only the path; take the zxid from the reply header.
                 owner = self._record.session if op.ephemeral else 0
                 results.append(Written(self._own(result.path), Stat(zxid, zxid, 0, owner)))
             elif isinstance(result, protocol.SetDataResponse):
@@ -334,7 +328,7 @@ class ZooKeeperLink:
             except NoNode:
                 if not self._create_chroot or op.path.count("/") > 1:
                     raise
-                await self._ensure_chroot()  # somebody has deleted it
+                await self._ensure_chroot()  # the chroot was deleted
                 payload = await self._connection.call(self._operation(op), op.path, op=0)
         except NodeExists:
             if self._credentials is not None:
@@ -344,17 +338,13 @@ class ZooKeeperLink:
         return Written(self._own(response.path), _stat(response.stat))
 
     async def _check_acl(self, path: str, credentials: Credentials) -> None:
-        """Check that a node that was there before is the cluster's alone, as ours are.
-
-        Raises:
-            AuthenticationFailed: others may change it.
-        """
+        """Raise `AuthenticationFailed` if clients without ``credentials`` can modify the znode."""
         request = protocol.GetACLRequest(path=self._full(path))
         response = protocol.GetACLResponse.deserialize(await self._connection.call(request, path))
         if not credentials.guards(response.acl):
             raise AuthenticationFailed(
-                f"{path} at ZooKeeper {self._host} was made without the cluster's credentials, and "
-                "others can change it: give another path or cluster.name on every peer"
+                f"{path} at ZooKeeper {self._host} was created without the cluster's credentials "
+                "and others can modify it: use another path or cluster.name on every peer"
             )
 
     def _operation(self, op: OpRecord) -> Any:
@@ -398,7 +388,7 @@ class ZooKeeperLink:
             self._record.events += 1
             self._events.append(FiredWatch(self._record.events, self._own(event.path), kind))
         if len(self._events) > MAX_EVENTS:
-            raise EOFError(f"more than {MAX_EVENTS} events were not taken")
+            raise EOFError(f"more than {MAX_EVENTS} unconsumed watch events")
         self._changes.notify()
 
 

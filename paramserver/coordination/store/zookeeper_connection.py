@@ -1,8 +1,8 @@
-"""One connection to one ZooKeeper server: frames, requests by number, and its error codes.
+"""One connection to a ZooKeeper server: framing, matching replies by xid, and error codes.
 
-aiozk 0.32.0 makes and reads the records; its connection and session are not used. They notice a
-closed socket only when the session runs out, read a frozen server's greeting without a timeout,
-retry writes blindly and report no expiry (`scripts/aiozk-faults` shows it).
+aiozk 0.32.0 is used only to serialize records. Its own connection and session detect a closed
+socket only at the session timeout, wait for the handshake without a timeout, retry non-idempotent
+writes and do not report session expiry (`scripts/aiozk-faults` reproduces this).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from paramserver.errors import (
 SIZE = struct.Struct("!i")
 HEADER = struct.Struct("!iqi")  # xid, zxid, error
 MAX_FRAME_BYTES = 16 << 20
-"""The most bytes of one answer; ZooKeeper's own limit is 1 MiB unless it is told otherwise."""
+"""Maximum size of a reply. ZooKeeper's own default limit is 1 MiB."""
 CLOSE_TIMEOUT = 0.5
 
 ERRORS: dict[int, type[StoreError]] = {
@@ -48,18 +48,23 @@ ERRORS: dict[int, type[StoreError]] = {
 }
 UNKNOWN_CODES = set(range(-128, 0)) - response_error_xref.keys()
 for _code in UNKNOWN_CODES:
-    # aiozk prints codes that it does not know; a class is what makes a code known to it.
+    # aiozk prints unknown error codes; defining a subclass registers the code.
     type(f"Error{-_code}", (ResponseError,), {"error_code": _code})
 DECODE_ERRORS = (struct.error, ValueError, KeyError, TypeError)
-"""What aiozk raises over bytes that are no record."""
+"""Exceptions that aiozk raises for a malformed record."""
 
 
 @dataclass(slots=True)
 class SessionRecord:
-    """What outlasts the connections of one session: its password, and what it has seen.
+    """ZooKeeper session state that persists across connections.
 
-    ``refused`` holds the servers that ended the connection when they were told of the session, with
-    the loop's time of the first refusal in a row.
+    Attributes:
+        session: The session ID, or 0 before the first connection.
+        password: The password needed to resume the session.
+        zxid: The highest transaction ID seen.
+        events: Number of watch events received.
+        refused: Servers that closed the connection during the handshake, each with the event loop
+            time of its first consecutive rejection.
     """
 
     session: int = 0
@@ -70,7 +75,7 @@ class SessionRecord:
 
 
 class ErrorCode(Exception):
-    """ZooKeeper's answer is an error code."""
+    """ZooKeeper replied with an error code."""
 
     def __init__(self, code: int) -> None:
         super().__init__(code)
@@ -78,10 +83,9 @@ class ErrorCode(Exception):
 
 
 class ZooKeeperConnection:
-    """Sends requests to ``host`` (host:port) and matches the answers.
+    """Sends requests to ``host`` (host:port) and matches replies to them by xid.
 
-    ``on_event`` is called with the record of each watch event, ``on_end`` once when the connection
-    has ended.
+    ``on_event`` is called with each watch event's payload, and ``on_end`` once on disconnection.
     """
 
     def __init__(
@@ -104,7 +108,7 @@ class ZooKeeperConnection:
         self._xid = 0
         self._pending: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
         self._special: dict[int, deque[asyncio.Future[tuple[int, bytes]]]] = {
-            protocol.AUTH_XID: deque(),
+            protocol.AUTH_XID: deque()
         }
         self._reading: asyncio.Task[None] | None = None
 
@@ -114,17 +118,17 @@ class ZooKeeperConnection:
     # Requests
 
     async def call(self, request: Any, path: str, **detail: object) -> bytes:
-        """Send a request and return the answer's record; see `call_with_zxid`."""
+        """Send a request and return the reply's payload; see `call_with_zxid`."""
         return (await self.call_with_zxid(request, path, **detail))[1]
 
     async def call_with_zxid(self, request: Any, path: str, **detail: object) -> tuple[int, bytes]:
-        """Send a request and return the answer's transaction number and record.
+        """Send a request and return the reply's zxid and payload.
 
         Raises:
-            Unreachable: the connection had ended.
-            ConnectionLost: it ended before the answer came.
-            StoreError: the answer is an error; ``detail`` goes into it.
-            ErrorCode: the credentials are refused.
+            Unreachable: The connection was already closed.
+            ConnectionLost: The connection closed before the reply arrived.
+            StoreError: The reply is an error; ``detail`` is attached to it.
+            ErrorCode: The credentials were rejected.
         """
         if self.close_reason is not None:
             raise Unreachable(f"the connection to ZooKeeper at {self.host}: {self.close_reason}")
@@ -145,49 +149,45 @@ class ZooKeeperConnection:
             raise self.error(error.code, path, **detail) from None
 
     def error(self, code: int, path: str, **detail: object) -> ParamserverError:
-        """Return the error of a code; a code that says nothing of the request ends the connection."""
+        """Map an error code to an exception. An unexpected code also closes the connection."""
         kind = ERRORS.get(code)
         if kind is None:
             self.end(f"error {code}")
             return ConnectionLost(f"ZooKeeper at {self.host} failed at {path}: error {code}")
         if kind is Forbidden:
             text = (
-                f"ZooKeeper at {self.host} does not let us touch {path}: give the credentials that "
-                "made it (cluster.zookeeper.auth_file)"
+                f"ZooKeeper at {self.host} denied access to {path}: set the credentials that "
+                "created it (cluster.zookeeper.auth_file)"
             )
             return kind(text, **detail)
-        reason = "the session is over" if kind is SessionExpired else kind.__name__
+        reason = "session expired" if kind is SessionExpired else kind.__name__
         return kind(f"{path}: {reason}", **detail)
 
     # Frames
 
     def write(self, payload: bytes) -> None:
-        """Write one frame; if the connection has ended, the next `read` says so."""
-        if not self._writer.is_closing():  # uvloop raises RuntimeError at a closed one
+        """Write one frame. If the connection is closed, the next `read` raises."""
+        if not self._writer.is_closing():  # uvloop raises RuntimeError on a closed transport
             self._writer.write(SIZE.pack(len(payload)) + payload)
 
     async def read(self) -> bytes:
-        """Return the next frame.
-
-        Raises:
-            EOFError, OSError: the connection has ended.
-        """
+        """Return the next frame, or raise `EOFError` or `OSError` if the connection is closed."""
         (size,) = SIZE.unpack(await self._reader.readexactly(SIZE.size))
         if not 0 <= size <= MAX_FRAME_BYTES:
-            raise EOFError(f"a frame of {size} bytes")
+            raise EOFError(f"invalid frame size {size}")
         return await self._reader.readexactly(size)
 
     def start(self) -> None:
-        """Take answers and events from now on."""
+        """Start the background task that reads replies and watch events."""
         self._reading = asyncio.create_task(self._read_loop(), name=f"ZooKeeper at {self.host}")
 
     async def _read_loop(self) -> None:
-        why = "it ended"
+        why = "connection closed"
         try:
             while True:
                 self._on_frame(await self.read())
         except (OSError, EOFError, *DECODE_ERRORS) as error:
-            why = f"it ended: {error}"
+            why = f"connection closed: {error}"
         finally:
             self.end(why)
 
@@ -208,10 +208,10 @@ class ZooKeeperConnection:
         else:
             future.set_result((zxid, payload))
 
-    # The end
+    # Closing
 
     def end(self, why: str) -> None:
-        """End the connection: fail every request in flight."""
+        """Close the socket and fail all in-flight requests, giving ``why`` as the reason."""
         if self.close_reason is not None:
             return
         self.close_reason = why
@@ -221,13 +221,13 @@ class ZooKeeperConnection:
         for future in (*self._pending.values(), *special):
             if not future.done():
                 future.set_exception(error)
-                future.exception()  # its requester may have gone
+                future.exception()  # mark as retrieved: the caller may have been canceled
         self._pending.clear()
         self._on_end()
 
     async def close(self) -> None:
-        """End the connection, within half a second."""
-        self.end("it was closed here")
+        """Close the connection and wait up to half a second for the socket to close."""
+        self.end("closed by the client")
         if self._reading is not None:
             self._reading.cancel()
             await asyncio.gather(self._reading, return_exceptions=True)
@@ -235,4 +235,4 @@ class ZooKeeperConnection:
             async with asyncio.timeout(CLOSE_TIMEOUT):
                 await self._writer.wait_closed()
         except (OSError, TimeoutError):
-            self._writer.transport.abort()  # bytes that the server does not take are dropped
+            self._writer.transport.abort()  # discard unsent bytes

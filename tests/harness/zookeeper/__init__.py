@@ -1,6 +1,6 @@
-"""A real ZooKeeper on this machine, for tests and trials: ``scripts/zookeeper``.
+"""Runs a local ZooKeeper for tests and experiments: ``scripts/zookeeper``.
 
-jars      finds ZooKeeper's programs
-server    one server, or an ensemble: each server is a process
-__main__  the command, which runs them in the foreground
+jars      locates the ZooKeeper jars
+server    a server or an ensemble, one process per server
+__main__  the command that runs them in the foreground
 """

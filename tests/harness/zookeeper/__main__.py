@@ -21,15 +21,13 @@ from tests.harness.zookeeper.server import LocalEnsemble, NotServing
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 
-@app.command(
-    help="Run a real ZooKeeper on this machine, for trials; without --data it keeps nothing."
-)
+@app.command(help="Run a local ZooKeeper for testing. Without --data, its data is deleted on exit.")
 def zookeeper(
     servers: Annotated[int, typer.Option(min=1, max=9, help="1, or an ensemble of 3 or more.")] = 1,
     port: Annotated[int, typer.Option(help="The first server's port; 0: any free ports.")] = 2181,
-    data: Annotated[Path | None, typer.Option(help="The folder to keep the data in.")] = None,
+    data: Annotated[Path | None, typer.Option(help="Directory for persistent data.")] = None,
     tick: Annotated[
-        int, typer.Option(min=50, help="Milliseconds; a session lasts 2 to 20.")
+        int, typer.Option(min=50, help="tickTime in ms; session timeouts are 2 to 20 ticks.")
     ] = 2000,
 ) -> None:
     """Start the servers, print their address once they serve, and wait for a signal."""
@@ -43,13 +41,13 @@ def zookeeper(
             print("serving until Ctrl-C", file=sys.stderr)
             while all(server.runs() for server in ensemble.servers):
                 time.sleep(1.0)
-            raise NotServing(f"a server has ended: see the log in {folder}")
+            raise NotServing(f"a server exited: see the log in {folder}")
     except (ZooKeeperNotInstalled, NotServing) as error:
         raise NotReady(str(error)) from error
 
 
 class _Terminated(BaseException):
-    """A signal asked this process to end."""
+    """A termination signal was received."""
 
 
 def _end(_number: int, _frame: FrameType | None) -> None:

@@ -1,4 +1,4 @@
-"""Finds ZooKeeper's programs: installed by Debian's package, or unpacked into the venv."""
+"""Locates the ZooKeeper jars: installed by the Debian package, or unpacked into the venv."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ SYSTEM = Path("/usr/share/java")
 UNPACKED = Path(sys.prefix) / "zookeeper/usr/share/java"
 """Where the scripts unpack the Debian packages when they run without root."""
 NAMES = ("zookeeper.jar", "slf4j-simple.jar")
-"""The manifests of these name the others, which are in the same folder."""
+"""Jars whose manifests reference all other required jars in the same directory."""
 
 
 class ZooKeeperNotInstalled(Exception):
-    """ZooKeeper or Java is missing; the text says how to get it."""
+    """ZooKeeper or Java is missing; the message says how to install it."""
 
 
 def class_path() -> str:

@@ -1,4 +1,4 @@
-"""ZooKeeper servers as child processes, which end with their parent."""
+"""ZooKeeper servers as child processes that are killed when their parent exits."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ HEAP = ("-Xms16m", "-Xmx96m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 HOST = "127.0.0.1"
 TICK = 2000
-"""Milliseconds of a tick, as in the configuration that `docs/operations.md` shows."""
+"""ZooKeeper's tickTime in milliseconds, as in `docs/operations.md`."""
 
 
 class NotServing(Exception):
-    """A server does not serve; the text has the end of its log."""
+    """A server failed to start or exited."""
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that are free now, below the range from which systems take ephemeral ports."""
+    """Return ``count`` unused ports below the operating system's ephemeral port range."""
     rng, found = random.Random(), set[int]()
     while len(found) < count:
         port = rng.randrange(20000, 32000)
@@ -38,10 +38,15 @@ def free_ports(count: int) -> list[int]:
 
 
 class ZooKeeperServer:
-    """One server, whose data stay in ``folder`` when it ends.
+    """One ZooKeeper server process, whose data persists in ``folder``.
 
-    In an ensemble ``others`` has the lines of the configuration that name the servers, and this one is
-    ``number``. ``tick`` is in milliseconds; a session timeout is 2 to 20 ticks.
+    Args:
+        folder: Directory for the configuration, data and log.
+        port: Client port.
+        tick: tickTime in milliseconds; session timeouts are 2 to 20 ticks.
+        number: The server's ``myid`` in an ensemble, otherwise 0.
+        others: The ensemble's ``server.N=`` configuration lines.
+        more: Additional configuration lines.
     """
 
     def __init__(
@@ -82,10 +87,10 @@ class ZooKeeperServer:
         return f"<ZooKeeperServer {self.address} in {self._folder}>"
 
     def start(self) -> None:
-        """Start the process unless it runs; see `wait`.
+        """Start the process if it is not running; see `wait`.
 
         Raises:
-            NotServing: another process has the port.
+            NotServing: The port is in use.
         """
         if self.runs():
             return
@@ -106,17 +111,17 @@ class ZooKeeperServer:
             )
 
     def wait(self, seconds: float = 30.0) -> None:
-        """Wait until it serves.
+        """Wait until the server accepts clients.
 
         Raises:
-            NotServing: it has ended, or does not serve within ``seconds``.
+            NotServing: The process exited, or was not ready within ``seconds``.
         """
         end = time.monotonic() + seconds
         while not self.serves():
             ended = self._process is None or self._process.poll() is not None
             if ended or time.monotonic() > end:
                 last = self.log.read_text(errors="replace").splitlines()[-5:]
-                raise NotServing(f"ZooKeeper at {self.address} does not serve: {' | '.join(last)}")
+                raise NotServing(f"ZooKeeper at {self.address} is not serving: {' | '.join(last)}")
             time.sleep(0.05)
 
     def runs(self) -> bool:
@@ -124,7 +129,7 @@ class ZooKeeperServer:
         return self._process is not None and self._process.poll() is None
 
     def serves(self) -> bool:
-        """Return True if it answers clients now."""
+        """Return True if the server is ready for clients."""
         return b"Mode:" in self._four_letter_word(b"srvr")
 
     def has(self, session: int) -> bool:
@@ -134,7 +139,7 @@ class ZooKeeperServer:
         )
 
     def _four_letter_word(self, word: bytes) -> bytes:
-        """Return the answer to one of ZooKeeper's four-letter words, empty if there is none."""
+        """Send a four-letter-word command; return the reply, or empty bytes on failure."""
         try:
             with socket.create_connection((HOST, self._port), 1.0) as connection:
                 connection.sendall(word)
@@ -144,19 +149,19 @@ class ZooKeeperServer:
             return b""
 
     def stop(self) -> None:
-        """End it by SIGTERM, and wait."""
+        """Send SIGTERM and wait for the process to exit."""
         self._end(signal.SIGTERM)
 
     def kill(self) -> None:
-        """Kill it, and wait."""
+        """Send SIGKILL and wait for the process to exit."""
         self._end(signal.SIGKILL)
 
     def freeze(self) -> None:
-        """Stop its process; its sockets stay open."""
+        """Suspend the process with SIGSTOP; its sockets stay open."""
         self._signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Continue its process."""
+        """Resume the process with SIGCONT."""
         self._signal(signal.SIGCONT)
 
     def _signal(self, number: signal.Signals) -> None:
@@ -190,10 +195,10 @@ class EnsembleLink:
 
 
 class LocalEnsemble:
-    """``count`` servers with their data in ``folder``. As a context manager it starts and ends them.
+    """An ensemble of ``count`` local servers; the context manager starts and kills them.
 
-    With ``apart`` a server does not know the ports of the others: the caller forwards the ports of
-    ``links`` to their targets, and can interrupt them.
+    With ``apart``, servers connect to each other through the ports in ``links``. The caller must
+    proxy those ports to their targets, and can thereby inject partitions.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Random faults in virtual time: never two valid leaders, terms grow, and all converges after."""
+"""Random faults in virtual time: at most one valid leader, increasing terms, and convergence."""
 
 import asyncio
 import random
@@ -17,10 +17,10 @@ SECONDS = 40.0
 NAMES = "abcd"
 
 NETWORK_FAULTS = ("cut", "refuse", "freeze", "lose", "heal")
-"""What networks do: a lease outlives none of it, so two terms are never valid at once."""
+"""Network faults. Leases guarantee that two terms are never valid at once under these."""
 
 FORCED_FAULTS = (*NETWORK_FAULTS, "expire", "depose")
-"""What ends a term early, so that a frozen leader may believe in it still: the fence must hold."""
+"""Adds faults that end a term early, unnoticed by a frozen leader; fencing must reject its writes."""
 
 
 async def inject_fault(
@@ -59,7 +59,7 @@ def heal(peer: Peer) -> None:
 
 
 async def count(peer: Peer, wins: list[tuple[Term, int]]) -> None:
-    """Raise the number in the map whenever this peer leads; note each success."""
+    """Increment the counter in the cluster map while this peer is leader; record each success."""
     while True:
         await peer.leads(T)
         try:
@@ -100,7 +100,7 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
         wrong: list[tuple[float, list[Term]]] = []
 
         def look() -> None:
-            """Note every moment with two valid terms, or with an earlier one than there was."""
+            """Record a violation if two terms are valid at once or the term decreases."""
             valid = [term for p in peers if (term := p.election.term) is not None and term.valid]
             if len(valid) > 1 or min(valid, default=terms[-1]) < terms[-1]:
                 wrong.append((cluster.clock(), valid))
@@ -114,7 +114,7 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
             assert len(terms) > 1, "nobody led"
         for peer in peers:
             heal(peer)
-        await elapse(T)  # by then every request that the trouble swallowed has been given up
+        await elapse(T)  # let all requests lost to faults time out
         for peer in peers:
             assert await peer.sees(*NAMES), f"{peer.info.name} sees {peer.members}"
             assert all(peer.members.current[p.info.name] == p.info for p in peers)

@@ -1,4 +1,4 @@
-"""What every recipe promises on every back end."""
+"""Conformance tests for membership, election and documents on every backend."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,7 @@ async def test_members_that_joined_are_seen(cluster: Cluster) -> None:
 
 
 @on_every_backend
-async def test_a_clean_leave_is_seen_at_once(cluster: Cluster) -> None:
+async def test_graceful_leave_is_seen_immediately(cluster: Cluster) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b")
     assert await a.sees("a", "b")
     began = cluster.clock()
@@ -43,7 +43,7 @@ async def test_a_clean_leave_is_seen_at_once(cluster: Cluster) -> None:
 
 
 @on_every_backend
-async def test_a_crash_is_seen_when_the_session_runs_out(cluster: Cluster) -> None:
+async def test_crash_is_seen_on_session_expiry(cluster: Cluster) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b")
     assert await a.sees("a", "b")
     began = cluster.clock()
@@ -63,7 +63,7 @@ async def test_a_peer_registers_again_in_a_new_session(cluster: Cluster) -> None
 
 
 @on_every_backend
-async def test_a_look_at_the_members_outlasts_an_interruption(cluster: Cluster) -> None:
+async def test_reading_members_survives_connection_loss(cluster: Cluster) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b", register=False)
     assert await b.sees("a")
     b.faults.cut(refuse=True)
@@ -84,17 +84,17 @@ async def test_a_restarted_peer_replaces_its_earlier_incarnation(cluster: Cluste
 
 
 @on_every_backend
-async def test_a_living_foreign_owner_of_the_name_is_named(cluster: Cluster) -> None:
+async def test_name_conflict_reports_the_live_owner(cluster: Cluster) -> None:
     await cluster.peer("a", incarnation=1)
     other = await cluster.peer("a", incarnation=2, register=False)
-    with pytest.raises(NodeExists, match=r"'a' belongs to a living peer: a #1 at a:1"):
+    with pytest.raises(NodeExists, match=r"'a' belongs to a live peer: a #1 at a:1"):
         await other.register()
     assert await other.sees("a")
     assert other.members.current["a"].incarnation == 1
 
 
 @on_every_backend
-async def test_a_registration_survives_a_lost_answer(cluster: Cluster) -> None:
+async def test_registration_survives_a_lost_reply(cluster: Cluster) -> None:
     a = await cluster.peer("a", register=False)
     assert await a.sees()
     a.faults.loses.append("/members/")
@@ -103,7 +103,7 @@ async def test_a_registration_survives_a_lost_answer(cluster: Cluster) -> None:
     assert await a.sees("a")
 
 
-def test_a_name_that_would_leave_its_folder_is_refused() -> None:
+def test_name_with_path_traversal_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         peer = await cluster.peer("../x", register=False)
         with pytest.raises(ConfigurationError):
@@ -126,7 +126,7 @@ async def first_to_lead(peers: list[Peer]) -> Peer:
 
 
 async def leader_and_other(cluster: Cluster) -> tuple[Peer, Peer]:
-    """Register two peers; the first leads, unless a loaded machine kept it from its session."""
+    """Register two peers and return (leader, follower); under load either may win."""
     one, two = [await cluster.peer(name) for name in "ab"]
     leader = await first_to_lead([one, two])
     return (one, two) if leader is one else (two, one)
@@ -150,7 +150,7 @@ async def test_one_term_is_valid_at_a_time_and_terms_grow(cluster: Cluster) -> N
     terms = []
     living = list(peers)
     while living:
-        # The first to register, unless a loaded machine kept it from its session for too long.
+        # Usually the first to register, but its session may expire under load.
         leader = await first_to_lead(living)
         for peer in living:
             assert await peer.follows(leader.info.name)
@@ -167,7 +167,7 @@ async def test_one_term_is_valid_at_a_time_and_terms_grow(cluster: Cluster) -> N
 
 
 @on_every_backend
-async def test_a_lone_candidate_wins_though_the_answer_to_its_create_was_lost(
+async def test_sole_candidate_wins_after_a_lost_create_reply(
     cluster: Cluster,
 ) -> None:
     a = await cluster.peer("a", register=False)
@@ -180,7 +180,7 @@ async def test_a_lone_candidate_wins_though_the_answer_to_its_create_was_lost(
 
 
 @on_every_backend
-async def test_a_term_ends_with_suspension_and_is_taken_up_again(cluster: Cluster) -> None:
+async def test_term_ends_on_suspension_and_resumes_on_reconnect(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
     term = a.election.term
@@ -197,7 +197,7 @@ async def test_a_term_ends_with_suspension_and_is_taken_up_again(cluster: Cluste
 
 
 @on_every_backend
-async def test_the_lease_ends_a_term_before_the_host_forgets_a_silent_session(
+async def test_lease_expires_before_the_session(
     cluster: Cluster,
 ) -> None:
     a, b = await leader_and_other(cluster)
@@ -245,11 +245,11 @@ async def test_a_deposed_leader_is_fenced(cluster: Cluster) -> None:
 
 
 @on_every_backend
-async def test_a_leader_that_steps_down_stands_again_behind_the_others(cluster: Cluster) -> None:
+async def test_leader_that_steps_down_rejoins_the_queue(cluster: Cluster) -> None:
     a, b = await leader_and_other(cluster)
     async with asyncio.timeout(5.0):
         while not await a.election.step_down():
-            await asyncio.sleep(0.01)  # the other does not stand yet
+            await asyncio.sleep(0.01)  # the other peer is not a candidate yet
     assert a.election.term is None
     assert await b.leads()
     assert await a.follows(b.info.name)
@@ -257,7 +257,7 @@ async def test_a_leader_that_steps_down_stands_again_behind_the_others(cluster: 
 
 
 @on_every_backend
-async def test_a_term_that_was_given_up_does_not_come_back_with_a_look_under_way(
+async def test_concurrent_refresh_does_not_restore_a_resigned_term(
     cluster: Cluster,
 ) -> None:
     peers = await leader_and_other(cluster)
@@ -266,7 +266,7 @@ async def test_a_term_that_was_given_up_does_not_come_back_with_a_look_under_way
         (b,) = (peer for peer in peers if peer is not a)
         assert await b.follows(a.info.name)
         given_up = a.election.term
-        a.store.session.changes.notify()  # so that it looks again
+        a.store.session.changes.notify()  # trigger a refresh
         for _ in range(turns):
             await asyncio.sleep(0)
         async with asyncio.timeout(5.0):
@@ -287,7 +287,7 @@ async def test_the_only_candidate_does_not_step_down(cluster: Cluster) -> None:
 
 
 @on_every_backend
-async def test_a_stale_leader_is_fenced_by_its_node_and_not_by_hearsay(cluster: Cluster) -> None:
+async def test_stale_leader_is_fenced_by_the_store(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
     other = await cluster.store()
@@ -306,14 +306,14 @@ async def test_a_stale_leader_is_fenced_by_its_node_and_not_by_hearsay(cluster: 
 
 
 @on_every_backend
-async def test_a_leader_whose_folder_was_deleted_leads_again(cluster: Cluster) -> None:
+async def test_leader_is_reelected_after_the_election_znode_is_deleted(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
     other = await cluster.store()
     await other.sync("/")
     folder = "/test/1/election"
     (candidate,) = await other.children(folder)
-    # Its next node has the same name: the numbers in a new folder begin anew.
+    # Its next znode has the same name: sequence numbers restart under a new parent.
     for path in (f"{folder}/{candidate}", folder):
         cluster.delete(path)
     with pytest.raises(Fenced, match="deposed"):
@@ -321,7 +321,7 @@ async def test_a_leader_whose_folder_was_deleted_leads_again(cluster: Cluster) -
     assert await a.leads()
 
 
-def test_a_peer_registers_again_whenever_the_folder_of_members_goes() -> None:
+def test_peer_reregisters_after_the_members_znode_is_deleted() -> None:
     async def scenario(cluster: Cluster) -> None:
         a, other = await cluster.peer("a"), await cluster.store()
         for turns in range(40):
@@ -338,7 +338,7 @@ def test_a_peer_registers_again_whenever_the_folder_of_members_goes() -> None:
 
 
 @on_every_backend
-async def test_a_peer_that_is_no_candidate_cannot_lead_or_depose(cluster: Cluster) -> None:
+async def test_non_candidate_cannot_lead_or_depose(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
     watcher = await cluster.peer("w", register=False)
@@ -352,7 +352,7 @@ async def test_a_peer_that_is_no_candidate_cannot_lead_or_depose(cluster: Cluste
 
 
 @on_every_backend
-async def test_a_peer_seen_dead_leaves_nothing_and_a_living_peer_comes_back(
+async def test_eviction_deletes_znodes_and_a_live_peer_reregisters(
     cluster: Cluster,
 ) -> None:
     a, b = await leader_and_other(cluster)
@@ -387,7 +387,7 @@ async def test_a_peer_seen_dead_leaves_nothing_and_a_living_peer_comes_back(
 
 
 @on_every_backend
-async def test_of_racing_swaps_exactly_one_wins(cluster: Cluster) -> None:
+async def test_exactly_one_concurrent_compare_and_set_wins(cluster: Cluster) -> None:
     stores = [await cluster.peer(f"p{i}", register=False) for i in range(5)]
     path = "/test/1/map"
     version = ABSENT
@@ -409,7 +409,7 @@ async def test_of_racing_swaps_exactly_one_wins(cluster: Cluster) -> None:
 
 
 @on_every_backend
-async def test_the_outcome_of_a_write_is_found_though_its_answer_was_lost(cluster: Cluster) -> None:
+async def test_write_outcome_is_resolved_after_a_lost_reply(cluster: Cluster) -> None:
     a, b = [await cluster.peer(name, register=False) for name in "ab"]
     await a.coordinator.records.configs()
     documents = a.coordinator.documents
@@ -430,12 +430,12 @@ async def test_the_outcome_of_a_write_is_found_though_its_answer_was_lost(cluste
 
 
 @on_every_backend
-async def test_a_write_whose_answer_was_lost_and_that_others_overwrote(cluster: Cluster) -> None:
+async def test_overwritten_write_with_a_lost_reply_has_unknown_outcome(cluster: Cluster) -> None:
     a, b = [await cluster.peer(name, register=False) for name in "ab"]
     path = "/test/1/map"
     await b.coordinator.documents.put(path, 0)
     assert await a.sees()
-    a.faults.loses.append(path)  # and no write of its views, which make their folders
+    a.faults.loses.append(path)  # not the writes that create parent znodes
     lost = asyncio.create_task(a.coordinator.documents.compare_and_set(path, 1, 0))
 
     async def overwrite() -> None:
@@ -448,12 +448,12 @@ async def test_a_write_whose_answer_was_lost_and_that_others_overwrote(cluster: 
     writing = asyncio.create_task(within(overwrite()))
     await writing
     a.faults.refuses = False
-    with pytest.raises(OutcomeUnknown, match="cannot be told"):
+    with pytest.raises(OutcomeUnknown, match="cannot determine"):
         await lost
 
 
 @on_every_backend
-async def test_runs_are_asked_for_and_end(cluster: Cluster) -> None:
+async def test_run_configs_and_outcomes_round_trip(cluster: Cluster) -> None:
     a, b = await leader_and_other(cluster)
     noticed = asyncio.Event()
     assert await b.coordinator.records.outcomes() == {}
@@ -474,7 +474,7 @@ async def test_runs_are_asked_for_and_end(cluster: Cluster) -> None:
 
 
 @on_every_backend
-async def test_following_converges_over_bursts_deletions_and_interruptions(
+async def test_watch_converges_after_bursts_deletions_and_reconnects(
     cluster: Cluster,
 ) -> None:
     a, b = [await cluster.peer(name, register=False) for name in "ab"]
@@ -536,7 +536,7 @@ async def test_closing_during_an_outage_is_quick(cluster: Cluster) -> None:
 
 
 @on_every_backend
-async def test_what_people_see(cluster: Cluster) -> None:
+async def test_status_properties_and_reprs(cluster: Cluster) -> None:
     a = await cluster.peer("a")
     assert await a.leads()
     leader = a.coordinator.leader()

@@ -1,4 +1,4 @@
-"""What every back end promises of its store."""
+"""Conformance tests for the store interface on every backend."""
 
 import asyncio
 
@@ -27,7 +27,7 @@ from tests.harness.every_backend import on_every_backend, within
 
 
 @on_every_backend
-async def test_nodes_can_be_made_read_changed_and_deleted(cluster: Cluster) -> None:
+async def test_znode_create_get_set_delete(cluster: Cluster) -> None:
     store = await cluster.store()
     path, made = await store.create("/a", b"one")
     assert (path, made.version, made.owner) == ("/a", 0, 0)
@@ -79,7 +79,7 @@ async def test_a_multi_does_all_or_nothing(cluster: Cluster) -> None:
 
 
 @on_every_backend
-async def test_ephemerals_go_with_their_session_and_another_begins(cluster: Cluster) -> None:
+async def test_session_expiry_deletes_ephemerals_and_opens_a_new_session(cluster: Cluster) -> None:
     one, two = await cluster.store(), await cluster.store()
     _, stat = await one.create("/a", b"", ephemeral=True)
     assert stat.owner == one.session.id
@@ -154,7 +154,7 @@ async def test_a_lost_link_suspends_and_nothing_is_sent(cluster: Cluster) -> Non
 
 
 @on_every_backend
-async def test_a_lost_answer_is_said_to_be_unknown(cluster: Cluster) -> None:
+async def test_lost_write_reply_raises_outcome_unknown(cluster: Cluster) -> None:
     store = await cluster.store()
     cluster.faults[store].loses.append("/a")
     with pytest.raises(OutcomeUnknown):

@@ -1,4 +1,4 @@
-"""Nodes that no peer wrote, among those of peers: they are passed over, and named."""
+"""Invalid znodes written by other clients are ignored and reported."""
 
 import asyncio
 import json
@@ -39,7 +39,7 @@ async def faults(peer: Peer, *paths: str) -> None:
 
 
 @on_every_backend
-async def test_strange_nodes_are_no_members_whether_they_were_there_before_or_not(
+async def test_invalid_znodes_are_not_members(
     cluster: Cluster,
 ) -> None:
     stranger = await cluster.store()
@@ -58,14 +58,14 @@ async def test_strange_nodes_are_no_members_whether_they_were_there_before_or_no
         await faults(peer, *(f"{MEMBERS}/{name}" for name in (*names, "kept")))
         assert peer.members.current["a"] == a.info
     assert "must be host:port, not 'nowhere'" in a.coordinator.faults[f"{MEMBERS}/bad-address"]
-    assert "no session holds it" in a.coordinator.faults[f"{MEMBERS}/kept"]
+    assert "not ephemeral" in a.coordinator.faults[f"{MEMBERS}/kept"]
     for name in (*names, "kept"):
         await stranger.delete(f"{MEMBERS}/{name}", -1)
     await faults(a)
 
 
 @on_every_backend
-async def test_a_member_whose_node_is_written_over_stays_and_writes_it_again(
+async def test_member_restores_its_overwritten_znode(
     cluster: Cluster,
 ) -> None:
     a, b = await cluster.peer("a"), await cluster.peer("b")
@@ -85,7 +85,7 @@ async def test_a_member_whose_node_is_written_over_stays_and_writes_it_again(
 
 
 @on_every_backend
-async def test_a_node_without_a_session_keeps_no_peer_from_its_name(cluster: Cluster) -> None:
+async def test_persistent_znode_does_not_block_a_peer_name(cluster: Cluster) -> None:
     stranger = await cluster.store()
     for path in ("/test", "/test/1", MEMBERS):
         await stranger.create(path, b"")
@@ -97,13 +97,13 @@ async def test_a_node_without_a_session_keeps_no_peer_from_its_name(cluster: Clu
 
 
 @on_every_backend
-async def test_strange_nodes_in_the_election_lead_nobody(cluster: Cluster) -> None:
+async def test_invalid_election_znodes_never_lead(cluster: Cluster) -> None:
     stranger = await cluster.store()
     for path in ("/test", "/test/1", ELECTION):
         await stranger.create(path, b"")
     first = [f"{ELECTION}/{guid:032x}-{0:0{SEQUENCE_DIGITS}d}" for guid in range(3)]
     await stranger.create(first[0], b"\xff", ephemeral=True)
-    await stranger.create(first[1], document())  # no session holds it, so it would lead for ever
+    await stranger.create(first[1], document())  # persistent, so it would lead forever
     await stranger.create(first[2], document(address=5), ephemeral=True)
     for name in ("0", "lock-0000000000", "\u00e9"):
         await stranger.create(f"{ELECTION}/{name}", b"", ephemeral=True)
@@ -112,7 +112,7 @@ async def test_strange_nodes_in_the_election_lead_nobody(cluster: Cluster) -> No
     b = await cluster.peer("b")
     assert await b.follows("a")
     await faults(b, *first, *(f"{ELECTION}/{name}" for name in ("0", "lock-0000000000", "\u00e9")))
-    # A candidate whose node is written over stands again, behind the others.
+    # A candidate whose znode is overwritten rejoins at the end of the queue.
     leader = b.election.leader
     assert leader is not None
     await b.store.set(leader.path, b"junk", -1)

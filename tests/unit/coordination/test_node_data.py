@@ -1,4 +1,4 @@
-"""The data of nodes, whoever wrote them: read, or refused with a reason that is logged once."""
+"""Untrusted znode data is either decoded or rejected with a reason that is logged once."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ from paramserver.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.errors import InvalidDocument
 
 
-def test_what_was_written_is_read_with_its_version() -> None:
+def test_encode_decode_round_trip() -> None:
     assert NodeReader().decode(encode({"a": [1, None]})) == {"version": VERSION, "a": [1, None]}
 
 
 @pytest.mark.parametrize(
     ("data", "fault"),
     [
-        (b"", "it is no JSON"),
-        (b"\xff\xfe\x00", "it is no JSON"),
-        (b"[1]", "it is no JSON object"),
-        (b'"text"', "it is no JSON object"),
-        (b'{"rate": NaN}', "NaN is no number of JSON"),
-        (b'{"rate": -Infinity}', "-Infinity is no number of JSON"),
-        (b'{"n": ' + b"9" * 5000 + b"}", "it is no JSON"),
-        (b"[" * 100_000, "it is nested too deeply"),
-        (b'{"a":' * 100 + b"1" + b"}" * 100, "it is nested deeper than 64 levels"),
-        (b"x" * (MAX_ZNODE_BYTES + 1), "it has 524289 bytes; the limit is 524288"),
+        (b"", "invalid JSON"),
+        (b"\xff\xfe\x00", "invalid JSON"),
+        (b"[1]", "not a JSON object"),
+        (b'"text"', "not a JSON object"),
+        (b'{"rate": NaN}', "NaN is not a valid JSON number"),
+        (b'{"rate": -Infinity}', "-Infinity is not a valid JSON number"),
+        (b'{"n": ' + b"9" * 5000 + b"}", "invalid JSON"),
+        (b"[" * 100_000, "JSON is nested too deeply"),
+        (b'{"a":' * 100 + b"1" + b"}" * 100, "JSON is nested deeper than 64 levels"),
+        (b"x" * (MAX_ZNODE_BYTES + 1), "data is 524289 bytes; the limit is 524288"),
     ],
 )
-def test_what_is_no_document_is_refused_with_the_reason(data: bytes, fault: str) -> None:
+def test_invalid_data_is_rejected_with_a_reason(data: bytes, fault: str) -> None:
     with pytest.raises(InvalidDocument) as caught:
         NodeReader().decode(data)
     assert fault in str(caught.value)
 
 
 @given(st.binary(max_size=50))
-def test_no_bytes_make_another_error(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_invalid_document(data: bytes) -> None:
     with contextlib.suppress(InvalidDocument):
         assert isinstance(NodeReader().decode(data), dict)
 
 
-def test_a_newer_release_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_newer_version_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     reader = NodeReader()
     newer = json.dumps({"version": VERSION + 1, "colour": "red"}).encode()
     for _ in range(3):
@@ -54,8 +54,7 @@ def test_a_newer_release_is_named_once(caplog: pytest.LogCaptureFixture) -> None
     reader.decode(newer)
     assert len(caplog.records) == 1
     assert (
-        "a newer release writes this cluster's documents (version 2; this one knows 1)"
-        in caplog.text
+        "a newer release writes this cluster's documents (version 2; supported: 1)" in caplog.text
     )
 
 
@@ -74,8 +73,8 @@ def test_a_fault_is_logged_once_as_one_line_for_as_long_as_it_lasts(
     assert len(caplog.records) == 3
 
 
-def test_of_many_faults_some_are_named_and_the_others_counted() -> None:
+def test_reported_faults_are_capped() -> None:
     reader = NodeReader()
     reader.report("/members", {f"/members/{i}": "junk" for i in range(10_000)})
     assert len(reader.faults) == MAX_REPORTED_FAULTS + 1
-    assert reader.faults["/members"] == f"{10_000 - MAX_REPORTED_FAULTS} more nodes cannot be read"
+    assert reader.faults["/members"] == f"{10_000 - MAX_REPORTED_FAULTS} more invalid znodes"

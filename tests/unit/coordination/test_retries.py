@@ -1,4 +1,4 @@
-"""Patience with a store that cannot be reached counts the time in which this process runs."""
+"""The retry timeout for an unreachable store excludes time during which the process is suspended."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TIMEOUT = 4.0
 
 
 async def ask(asleep: float) -> int:
-    """Return the attempts that work needs which fails once, after so many seconds of sleep."""
+    """Return the attempt count of an operation that fails once, after a suspend of ``asleep`` s."""
     loop, attempts = virtual_loop(), 0
     session = StoreSession(TIMEOUT, loop.time)
 
@@ -33,24 +33,24 @@ async def ask(asleep: float) -> int:
 
 
 async def time_until_failure() -> float:
-    """Return how long work is tried that never succeeds."""
+    """Return how long an operation that always fails is retried."""
     loop = virtual_loop()
     session, began = StoreSession(TIMEOUT, loop.time), loop.time()
 
     async def work() -> None:
         raise Unavailable("it is gone")
 
-    with pytest.raises(Unavailable, match="no answer about /a: it is gone"):
+    with pytest.raises(Unavailable, match="cannot access /a: it is gone"):
         await with_retries(session, "/a", work)
     return loop.time() - began
 
 
-def test_a_machine_that_slept_tries_again() -> None:
+def test_retry_continues_after_a_suspend() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         assert runner.run(ask(asleep=100 * TIMEOUT)) == 2
 
 
-def test_a_store_that_is_gone_is_given_up() -> None:
+def test_retry_times_out_on_an_unreachable_store() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         assert runner.run(time_until_failure()) == pytest.approx(
             STORE_RETRY_SESSIONS * TIMEOUT, abs=0.1

@@ -1,4 +1,4 @@
-"""What a session promises beyond the recipes: opening, ending, limits, the peer that errors name."""
+"""Store sessions: opening, closing, reconnecting, limits and error messages."""
 
 import asyncio
 import time
@@ -39,12 +39,12 @@ async def serve(service: StoreService, stack: AsyncExitStack, port: int = 0) -> 
     return server
 
 
-async def test_a_host_that_is_not_there_is_named() -> None:
+async def test_unreachable_host_is_named_in_the_error() -> None:
     with pytest.raises(Unavailable, match=r"cannot reach the coordinator at 127\.0\.0\.1:1 "):
         await open_at("127.0.0.1:1", timeout=0.2)
 
 
-async def test_a_wrong_secret_ends_the_opening_at_once() -> None:
+async def test_wrong_secret_fails_without_retries() -> None:
     async with AsyncExitStack() as stack:
         server = await serve(TreeHost().service, stack)
         began = time.monotonic()
@@ -53,7 +53,7 @@ async def test_a_wrong_secret_ends_the_opening_at_once() -> None:
         assert time.monotonic() - began < 2.0
 
 
-async def test_a_host_that_goes_is_noticed_at_once_and_one_that_comes_back_is_joined() -> None:
+async def test_host_restart_is_detected_and_the_client_reconnects() -> None:
     async with AsyncExitStack() as stack:
         server = await serve(TreeHost().service, stack)
         address = server.address
@@ -90,7 +90,7 @@ async def test_a_host_that_goes_is_noticed_at_once_and_one_that_comes_back_is_jo
         await asyncio.gather(running, watching, return_exceptions=True)
 
 
-async def test_the_host_s_own_store_needs_no_opening_and_serves_others() -> None:
+async def test_embedded_store_connects_itself_and_serves_remote_clients() -> None:
     async with AsyncExitStack() as stack:
         hosted = EmbeddedStore(session_timeout=T)
         stack.push_async_callback(hosted.close)
@@ -124,7 +124,7 @@ async def test_the_host_s_own_store_needs_no_opening_and_serves_others() -> None
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_a_foreign_message_is_not_served() -> None:
+async def test_non_store_message_is_unsupported() -> None:
     service = TreeHost().service
     with pytest.raises(Unsupported):
         await service.answer(object())
@@ -135,7 +135,7 @@ def in_virtual_time(main: Coroutine[None, None, None]) -> None:
         runner.run(main)
 
 
-def test_an_opening_gives_up_at_its_timeout() -> None:
+def test_open_times_out() -> None:
     async def main() -> None:
         clock = asyncio.get_running_loop().time
         faults = Faults(TreeHost(clock).dial)
@@ -150,7 +150,7 @@ def test_an_opening_gives_up_at_its_timeout() -> None:
     in_virtual_time(main())
 
 
-def test_an_opening_gives_the_reason_of_an_attempt_that_had_time_to_find_one() -> None:
+def test_open_reports_the_error_of_a_full_length_attempt() -> None:
     async def main() -> None:
         async def dial(seconds: float) -> Link:
             if seconds < 0.9:
@@ -169,7 +169,7 @@ def test_an_opening_gives_the_reason_of_an_attempt_that_had_time_to_find_one() -
     in_virtual_time(main())
 
 
-def test_a_wait_for_events_ends_and_frees_what_it_held() -> None:
+def test_event_long_poll_ends_and_releases_resources() -> None:
     async def main() -> None:
         clock = asyncio.get_running_loop().time
         host = TreeHost(clock)
@@ -198,7 +198,7 @@ def test_a_wait_for_events_ends_and_frees_what_it_held() -> None:
 
 
 def test_backoff_grows_no_further_than_two_seconds() -> None:
-    """A host away for a minute is found within two seconds and a dial of its return."""
+    """After a one-minute outage, the client reconnects within two seconds plus one dial."""
 
     async def main() -> None:
         clock = asyncio.get_running_loop().time

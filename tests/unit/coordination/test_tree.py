@@ -74,7 +74,7 @@ def test_a_node_keeps_its_data_and_counts_its_versions(tree: Tree) -> None:
         (Create("/" + "x" * 2000, b""), StoreError),
     ],
 )
-def test_what_cannot_be_done_is_refused_and_changes_nothing(
+def test_invalid_operation_is_rejected_without_side_effects(
     tree: Tree, op: Op, error: type[StoreError]
 ) -> None:
     create(tree, "/a")
@@ -96,7 +96,7 @@ def test_a_multi_has_one_transaction_number_and_a_bounded_length(tree: Tree) -> 
         tree.multi(A, [Check("/a", 0)] * (MAX_OPS + 1))
 
 
-def test_sequential_nodes_are_numbered_in_ten_digits_and_never_again(tree: Tree) -> None:
+def test_sequence_numbers_have_ten_digits_and_are_not_reused(tree: Tree) -> None:
     create(tree, "/q")
     assert create(tree, "/q/x-", sequential=True) == "/q/x-0000000000"
     tree.multi(A, [Delete("/q/x-0000000000", -1)])
@@ -106,7 +106,7 @@ def test_sequential_nodes_are_numbered_in_ten_digits_and_never_again(tree: Tree)
     assert create(tree, "/q/z-", sequential=True) == "/q/z-0000000002"
 
 
-def test_ephemeral_nodes_go_with_their_session_alone(tree: Tree) -> None:
+def test_ephemeral_znodes_are_deleted_only_with_their_session(tree: Tree) -> None:
     create(tree, "/a", ephemeral=True)
     create(tree, "/b", ephemeral=True, session=B)
     create(tree, "/c")
@@ -118,7 +118,7 @@ def test_ephemeral_nodes_go_with_their_session_alone(tree: Tree) -> None:
 
 @pytest.mark.parametrize("heard", [0.0, 0.1, 1.0, 1.9])
 def test_a_silent_session_ends_within_a_tick_of_its_timeout(tree: Tree, heard: float) -> None:
-    """Heard last at ``heard``, dead at 2.0: it is gone within [2T/3, T + tick] of its death."""
+    """With a last heartbeat at ``heard`` and a crash at 2.0, expiry takes 2T/3 to T + tick."""
     create(tree, "/a", ephemeral=True)
     tree.touch(A, 1, heard)
     dead = 2.0
@@ -132,7 +132,7 @@ def test_a_silent_session_ends_within_a_tick_of_its_timeout(tree: Tree, heard: f
     assert tree.sessions() == [B]
 
 
-def test_a_stalled_host_ends_no_session_when_it_wakes(tree: Tree) -> None:
+def test_host_stall_expires_no_session(tree: Tree) -> None:
     create(tree, "/a", ephemeral=True)
     assert advance(tree, 0, 2.0) == []
     assert tree.tick(1000.0) == []
@@ -142,20 +142,20 @@ def test_a_stalled_host_ends_no_session_when_it_wakes(tree: Tree) -> None:
     assert tree.children("/") == ["a"]
 
 
-def test_a_stall_is_seen_by_whatever_looks_at_the_clock_first(tree: Tree) -> None:
+def test_stall_is_detected_by_any_call(tree: Tree) -> None:
     tree.touch(A, 1, 1000.0)
     tree.touch(B, 1, 1000.1)
     assert tree.sessions() == [A, B]
 
 
-def test_a_session_that_is_late_itself_is_over_before_the_tick(tree: Tree) -> None:
+def test_timed_out_session_expires_before_the_next_tick(tree: Tree) -> None:
     for step in range(1, 60):
         tree.touch(B, 1, step * 0.1)
     with pytest.raises(SessionExpired):
         tree.touch(A, 1, 6.0)
 
 
-def test_the_latest_attachment_alone_speaks_for_a_session(tree: Tree) -> None:
+def test_old_attachment_is_fenced(tree: Tree) -> None:
     assert tree.attach(A, 1.0)[0] == 2
     with pytest.raises(Unavailable):
         tree.touch(A, 1, 1.0)
@@ -207,7 +207,7 @@ def test_a_watch_fires_once_and_its_event_stays_until_acknowledged(tree: Tree) -
     assert tree.events(B, 1) == [(2, "/a", "data")]
 
 
-def test_a_refused_multi_fires_nothing(tree: Tree) -> None:
+def test_failed_multi_fires_no_watch(tree: Tree) -> None:
     create(tree, "/a")
     tree.watch(B, "/a", "data")
     with pytest.raises(BadVersion):
@@ -235,7 +235,7 @@ OPS = st.one_of(
 
 def snapshot(tree: Tree) -> object:
     nodes = {
-        path: (node.data, node.stat(), node.numbered, frozenset(node.children))
+        path: (node.data, node.stat(), node.next_sequence, frozenset(node.children))
         for path, node in tree._nodes.items()
     }
     owned = {one: frozenset(session.ephemerals) for one, session in tree._sessions.items()}

@@ -1,4 +1,4 @@
-"""What ZooKeeper has and the project's own tree has not: paths, credentials, servers that lie."""
+"""ZooKeeper-specific behavior: chroots, credentials, TLS and misbehaving servers."""
 
 import asyncio
 import json
@@ -67,7 +67,7 @@ def auth_file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def self_signed_certificate(tmp_path: Path) -> tuple[Path, Path]:
-    """A certificate of 127.0.0.1's own, and its key."""
+    """A self-signed certificate for 127.0.0.1, and its key."""
     certificate, key = tmp_path / "certificate", tmp_path / "key"
     command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"]
     command += ["-subj", "/CN=localhost", "-addext", "subjectAltName=IP:127.0.0.1"]
@@ -123,7 +123,7 @@ def read(address: str, base: str) -> dict[str, Any]:
         client.close()
 
 
-async def test_with_credentials_the_tree_is_the_clusters_alone(
+async def test_credentials_restrict_znode_access(
     zookeeper: str, path: str, auth_file: Path
 ) -> None:
     def touch(*auth: str) -> None:
@@ -150,7 +150,7 @@ async def test_with_credentials_the_tree_is_the_clusters_alone(
         await leading(found, work)
 
 
-async def test_what_was_made_without_credentials_is_refused(
+async def test_znodes_created_without_credentials_are_rejected(
     zookeeper: str, path: str, auth_file: Path
 ) -> None:
     async def nothing(_: Coordinator) -> None:
@@ -159,11 +159,11 @@ async def test_what_was_made_without_credentials_is_refused(
     async with store(f"{zookeeper}{path}") as found:
         await leading(found, nothing)
     async with store(f"{zookeeper}{path}", auth_file=str(auth_file)) as found:
-        with pytest.raises(AuthenticationFailed, match="made without the cluster's credentials"):
+        with pytest.raises(AuthenticationFailed, match="created without the cluster's credentials"):
             await leading(found, nothing)
 
 
-async def test_what_the_same_credentials_made_is_taken_over(
+async def test_znodes_created_with_the_same_credentials_are_reused(
     zookeeper: str, path: str, auth_file: Path
 ) -> None:
     async with store(f"{zookeeper}{path}", auth_file=str(auth_file)) as found:
@@ -227,12 +227,12 @@ async def state(found: CoordinationStore, wanted: SessionState) -> bool:
     return True
 
 
-async def test_a_frozen_server_is_left_for_another(tmp_path: Path) -> None:
+async def test_client_fails_over_from_a_frozen_server(tmp_path: Path) -> None:
     with LocalEnsemble(tmp_path, 3, tick=200) as ensemble:
         async with store(ensemble.address) as found:
             session = found.session.id
             await found.create("/a", b"")
-            # A server that leads is missed by the others too, which takes them longer.
+            # If the frozen server is the ensemble's leader, failover takes longer.
             frozen = next(one for one in ensemble.servers if one.has(session))
             frozen.freeze()
             assert await state(found, SessionState.SUSPENDED)
@@ -250,7 +250,7 @@ async def test_a_frozen_server_is_left_for_another(tmp_path: Path) -> None:
         pytest.param(struct.pack("!i", 100) + b"cut", id="cut off"),
     ],
 )
-async def test_a_server_that_is_none_is_refused(answer: bytes) -> None:
+async def test_non_zookeeper_server_is_rejected(answer: bytes) -> None:
     async def lie(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(answer)
@@ -265,9 +265,9 @@ async def test_a_server_that_is_none_is_refused(answer: bytes) -> None:
 
 @pytest.mark.parametrize(
     ("content", "mode", "words"),
-    [("lab:secret", 0o644, "chmod 600"), ("lab", 0o600, "must hold user:password")],
+    [("lab:secret", 0o644, "chmod 600"), ("lab", 0o600, "must contain user:password")],
 )
-async def test_a_file_of_credentials_that_is_none(
+async def test_invalid_credentials_file_is_rejected(
     tmp_path: Path, content: str, mode: int, words: str
 ) -> None:
     file = tmp_path / "auth"
@@ -279,7 +279,7 @@ async def test_a_file_of_credentials_that_is_none(
         await open_zookeeper(config("127.0.0.1:1", auth_file="/nothing"), timeout=1.0)
 
 
-async def test_certificates_that_are_none(tmp_path: Path) -> None:
+async def test_invalid_certificate_files_are_rejected(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     for path, words in (("/nothing", "No such file"), (str(tmp_path / "pipe"), "it is a pipe")):
         given = config("127.0.0.1:1", tls=True, ca_file=path)
@@ -287,7 +287,7 @@ async def test_certificates_that_are_none(tmp_path: Path) -> None:
             await open_zookeeper(given, timeout=1.0)
 
 
-async def test_a_sealed_key_is_refused_and_no_password_asked_for(
+async def test_encrypted_key_is_rejected_without_a_prompt(
     tmp_path: Path, self_signed_certificate: tuple[Path, Path]
 ) -> None:
     certificate, key = self_signed_certificate
@@ -299,7 +299,7 @@ async def test_a_sealed_key_is_refused_and_no_password_asked_for(
         await open_zookeeper(given, timeout=1.0)
 
 
-async def test_the_way_to_zookeeper_can_be_encrypted(
+async def test_connection_over_tls(
     zookeeper: str, path: str, self_signed_certificate: tuple[Path, Path]
 ) -> None:
     certificate, key = self_signed_certificate
@@ -357,7 +357,7 @@ async def two_peers(address: str) -> AsyncIterator[tuple[Coordinator, Coordinato
 
 
 async def until(peer: Coordinator, what: Callable[[Coordinator], object]) -> None:
-    """Have a peer look at the election until something is true of it."""
+    """Refresh a peer's election view until the predicate ``what`` holds."""
     async with asyncio.timeout(5.0):
         while not what(peer):
             peer.election._watches.invalidate()
@@ -365,7 +365,7 @@ async def until(peer: Coordinator, what: Callable[[Coordinator], object]) -> Non
 
 
 def close(zookeeper: str, node: str, data: bytes | None = None, *, closed: bool = True) -> None:
-    """Close a node to all but one stranger, or open it again; let the stranger write ``data``."""
+    """Restrict a znode's ACL to another user, or reopen it; optionally overwrite its ``data``."""
     client = KazooClient(zookeeper, auth_data=[("digest", "stranger:word")])
     client.start(5)
     try:
@@ -378,40 +378,38 @@ def close(zookeeper: str, node: str, data: bytes | None = None, *, closed: bool 
         client.close()
 
 
-async def test_nodes_that_are_closed_to_the_peers_end_none_of_them(
-    zookeeper: str, path: str
-) -> None:
+async def test_peers_survive_unreadable_znodes(zookeeper: str, path: str) -> None:
     base = f"{path}/lab/3"
 
     async def closed(node: str, *how: Any, **more: Any) -> None:
         await asyncio.to_thread(close, zookeeper, node, *how, **more)
 
     async with two_peers(f"{zookeeper}{path}") as (a, b):
-        # A stranger's node stands before all others, and is passed over.
+        # A foreign znode at the head of the queue is ignored.
         first = f"/lab/3/election/{0:032x}-{0:010d}"
         await a.election._store.create(first, b"")
         await closed(f"{path}{first}")
         for peer in (a, b):
-            await until(peer, lambda peer: "does not let us touch" in peer.faults.get(first, ""))
+            await until(peer, lambda peer: "denied access to" in peer.faults.get(first, ""))
         leader = b.leader()
         assert leader is not None
         assert (leader.name, a.election.leads) == ("a", True)
         await a.election._store.delete(first, -1)
-        # A leader whose own node is closed leads no more, and stands again behind the other.
+        # A leader that cannot read its own znode resigns and rejoins the queue.
         await closed(f"{path}{leader.path}")
         with pytest.raises(Fenced):
             await a.records.put_map({"serial": 1}, -1)
         await until(b, lambda b: b.election.leads)
         await until(a, lambda a: a.faults == {} and a.leader() == b.leader())
-        # Nobody can see the election: nobody leads, and nobody asks without a pause.
+        # With the election unreadable, there is no leader and no busy polling.
         await closed(f"{base}/election")
         for peer in (a, b):
-            await until(peer, lambda peer: "sees no leader" in str(peer.faults))
+            await until(peer, lambda peer: "cannot determine the leader" in str(peer.faults))
             await until(peer, lambda peer: not peer.election._watches._stale)
             assert (peer.election.term, peer.leader()) == (None, None)
         await closed(f"{base}/election", closed=False)
         await until(b, lambda b: b.election.leads)
-        # A member whose node is closed stays one.
+        # A member whose znode is unreadable remains a member.
         gone: list[object] = []
         b.members.changes.subscribe(lambda: "a" in b.members.current or gone.append(1))
         await closed(f"{base}/members/a", b"junk")
@@ -420,9 +418,7 @@ async def test_nodes_that_are_closed_to_the_peers_end_none_of_them(
         assert not gone
 
 
-async def test_a_leader_writes_an_outcome_over_one_that_it_may_not_read(
-    zookeeper: str, path: str
-) -> None:
+async def test_leader_overwrites_an_unreadable_outcome(zookeeper: str, path: str) -> None:
     async def work(coordinator: Coordinator) -> None:
         records = coordinator.records
         for closed in (False, True):

@@ -1,4 +1,4 @@
-"""A connection to ZooKeeper that has ended, before its reader has noticed."""
+"""A ZooKeeper connection that closed before its reader task noticed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.harness.wire import both_loops
 
 
 @both_loops
-async def test_a_request_over_a_connection_that_has_just_ended_fails_as_any_other() -> None:
+async def test_request_on_a_just_closed_connection_raises_connection_lost() -> None:
     async def hang_up(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
 
@@ -28,5 +28,5 @@ async def test_a_request_over_a_connection_that_has_just_ended_fails_as_any_othe
         asked = asyncio.create_task(connection.call(protocol.SyncRequest(path="/"), "/"))
         await asyncio.sleep(0)
         connection.start()
-        with pytest.raises(ConnectionLost, match="it ended"):
+        with pytest.raises(ConnectionLost, match="connection closed"):
             await asked
