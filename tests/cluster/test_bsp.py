@@ -1,4 +1,4 @@
-"""bsp depends on neither workers nor shards, nor on the order in which microbatches arrive."""
+"""BSP results are independent of the topology and of the order in which microbatches arrive."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from tests.harness.cluster import plan_of, recipe_of, train, train_alone
 Doubles = npt.NDArray[np.float64]
 
 
-async def test_weights_are_the_same_bits_on_any_workers(tmp_path: Path) -> None:
-    # Not on the numpy device: its products are BLAS's, whose threads decide how they are summed.
+async def test_weights_are_bit_identical_on_any_topology(tmp_path: Path) -> None:
+    # Not on the numpy device: BLAS summation order depends on its thread count.
     layers = [
         {"units": 16, "activation": "identity"},
-        {"type": "batch_norm", "activation": "relu"},  # whose running moments travel along
+        {"type": "batch_norm", "activation": "relu"},  # running statistics are synchronized too
         {"type": "dropout", "rate": 0.1},
         {},
     ]
@@ -48,7 +48,7 @@ async def test_weights_are_the_same_bits_on_any_workers(tmp_path: Path) -> None:
     assert set(seen.values()) == {alone}, seen
 
 
-async def test_pretraining_is_the_same_bits_on_any_workers(tmp_path: Path) -> None:
+async def test_pretraining_is_bit_identical_on_any_topology(tmp_path: Path) -> None:
     recipe = recipe_of(
         model={
             "layers": [{"units": 12, "activation": "sigmoid"}, {"units": 8, "frozen": True}, {}]
@@ -75,7 +75,7 @@ async def test_pretraining_is_the_same_bits_on_any_workers(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("mode", [pytest.param("delta", marks=pytest.mark.long), "average"])
-async def test_local_training_is_the_same_bits_on_any_workers(tmp_path: Path, mode: str) -> None:
+async def test_local_training_is_bit_identical_on_any_topology(tmp_path: Path, mode: str) -> None:
     recipe = recipe_of(
         mode=mode,
         train={
@@ -106,8 +106,8 @@ async def test_local_training_is_the_same_bits_on_any_workers(tmp_path: Path, mo
     assert set(seen.values()) == {alone}, seen
 
 
-def whole_batch_steps(seed: int, batch: int, epochs: int, rate: float, mu: float) -> Doubles:
-    """Train 64-16-10 on digits by whole minibatches in float64, written out on its own."""
+def reference_weights(seed: int, batch: int, epochs: int, rate: float, mu: float) -> Doubles:
+    """Train a 64-16-10 MLP on digits with unsplit minibatches: an independent float64 reference."""
     plan = plan_of(recipe_of(seed=seed))
     data = plan.task.dataset
     x = data.train_x.astype(np.float64) * data.scale
@@ -121,26 +121,26 @@ def whole_batch_steps(seed: int, batch: int, epochs: int, rate: float, mu: float
             w1, b1, w2, b2 = np.split(w, cuts)
             hidden = np.maximum(x[rows] @ w1.reshape(64, 16) + b1, 0)
             logits = hidden @ w2.reshape(16, 10) + b2
-            delta = np.exp(logits - logits.max(axis=1, keepdims=True))
-            delta /= delta.sum(axis=1, keepdims=True)
-            delta[np.arange(len(rows)), data.train_y[rows]] -= 1
-            delta /= len(rows)
-            inner = (delta @ w2.reshape(16, 10).T) * (hidden > 0)
-            microbatches = [
-                x[rows].T @ inner,
-                inner.sum(axis=0),
-                hidden.T @ delta,
-                delta.sum(axis=0),
+            grad_logits = np.exp(logits - logits.max(axis=1, keepdims=True))
+            grad_logits /= grad_logits.sum(axis=1, keepdims=True)
+            grad_logits[np.arange(len(rows)), data.train_y[rows]] -= 1
+            grad_logits /= len(rows)
+            grad_hidden = (grad_logits @ w2.reshape(16, 10).T) * (hidden > 0)
+            grads = [
+                x[rows].T @ grad_hidden,
+                grad_hidden.sum(axis=0),
+                hidden.T @ grad_logits,
+                grad_logits.sum(axis=0),
             ]
-            velocity = mu * velocity + np.concatenate(
-                [microbatch.ravel() for microbatch in microbatches]
-            )
+            velocity = mu * velocity + np.concatenate([grad.ravel() for grad in grads])
             w = w - rate * velocity
     return w
 
 
 @pytest.mark.parametrize("device", ["numpy", "auto"])
-async def test_a_hundred_steps_are_those_of_the_whole_batch(tmp_path: Path, device: str) -> None:
+async def test_hundred_steps_match_a_float64_minibatch_reference(
+    tmp_path: Path, device: str
+) -> None:
     recipe = recipe_of(
         train={
             "epochs": 4,
@@ -152,11 +152,11 @@ async def test_a_hundred_steps_are_those_of_the_whole_batch(tmp_path: Path, devi
     )
     result, weights = await train(recipe, tmp_path, shards=2, workers=3, device=device)
     assert result.steps == 100
-    exact = whole_batch_steps(1, 58, 4, 0.05, 0.5)
+    exact = reference_weights(1, 58, 4, 0.05, 0.5)
     assert np.abs(weights - exact).max() / np.abs(exact).max() < 1e-5
 
 
-async def test_a_step_may_have_fewer_examples_than_microbatches(tmp_path: Path) -> None:
+async def test_step_with_fewer_examples_than_microbatches(tmp_path: Path) -> None:
     recipe = recipe_of(
         train={"epochs": 1, "batch_size": 1437, "microbatches": 3, "learning_rate": 0.01}
     )
@@ -167,27 +167,27 @@ async def test_a_step_may_have_fewer_examples_than_microbatches(tmp_path: Path) 
         assert np.array_equal(weights, alone), f"{peers} peers"
 
 
-async def test_shards_that_lack_memory_now_and_then_change_no_bit(
+async def test_transient_shard_oom_keeps_weights_bit_identical(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     recipe = recipe_of(
         train={"epochs": 1, "batch_size": 240, "microbatches": 3, "optimizer": "momentum"}
     )
     alone = train_alone(recipe, 3)
-    asked = itertools.count(1)
+    calls = itertools.count(1)
 
-    def now_and_then(real: Callable[..., Any], error: Exception) -> Callable[..., Any]:
-        def give(*arguments: Any) -> Any:
-            if next(asked) % 5 == 0:
+    def fail_every_fifth(real: Callable[..., Any], error: Exception) -> Callable[..., Any]:
+        def allocate(*arguments: Any) -> Any:
+            if next(calls) % 5 == 0:
                 raise error
             return real(*arguments)
 
-        return give
+        return allocate
 
-    monkeypatch.setattr(memory, "aligned", now_and_then(memory.aligned, MemoryError()))
-    copies = now_and_then(optimizer._copy_state, HostOutOfMemory("no memory"))
+    monkeypatch.setattr(memory, "aligned", fail_every_fifth(memory.aligned, MemoryError()))
+    copies = fail_every_fifth(optimizer._copy_state, HostOutOfMemory("no memory"))
     monkeypatch.setattr(optimizer, "_copy_state", copies)
     result, weights = await train(recipe, tmp_path, shards=2, workers=2, device="auto")
-    assert next(asked) > 15
+    assert next(calls) > 15
     assert (result.status, result.examples) == ("done", 1438)
     assert np.array_equal(weights, alone)

@@ -1,4 +1,4 @@
-"""Runs that cannot go on, because of what their updates come to: they end, and say why."""
+"""Runs whose updates overflow, raise or diverge fail with an error that gives the reason."""
 
 from __future__ import annotations
 
@@ -16,9 +16,7 @@ from tests.harness.computes import Huge
 
 
 @pytest.mark.parametrize("peers", [1, 2])
-async def test_a_step_whose_sum_overflows_ends_the_run_as_diverged(
-    tmp_path: Path, peers: int
-) -> None:
+async def test_gradient_sum_overflow_fails_the_run_as_diverged(tmp_path: Path, peers: int) -> None:
     wrap = dict.fromkeys([f"peer-{index}" for index in range(peers)], Huge)
     result, _ = await train(recipe_of(train__microbatches=2), tmp_path, both=peers, wrap=wrap)
     assert result.status == "failed"
@@ -28,14 +26,14 @@ async def test_a_step_whose_sum_overflows_ends_the_run_as_diverged(
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "asp"])
-async def test_a_quarantined_table_ends_its_run(
+async def test_quarantined_table_fails_the_run(
     tmp_path: Path, consistency: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = OptimizerRunner.apply
 
     def apply(runner: OptimizerRunner, updates: Sequence[Update]) -> bool:
         if updates[0].step == 5:
-            raise IndexError("a fault that nobody thought of")
+            raise IndexError("injected fault")
         return real(runner, updates)
 
     monkeypatch.setattr(OptimizerRunner, "apply", apply)
@@ -47,14 +45,9 @@ async def test_a_quarantined_table_ends_its_run(
 
 @pytest.mark.parametrize(
     ("consistency", "mode", "local_steps"),
-    [
-        ("bsp", "gradient", 1),
-        ("ssp", "gradient", 1),
-        ("asp", "delta", 4),
-        ("bsp", "average", 4),
-    ],
+    [("bsp", "gradient", 1), ("ssp", "gradient", 1), ("asp", "delta", 4), ("bsp", "average", 4)],
 )
-async def test_a_loss_that_explodes_ends_the_run_and_the_best_model_is_kept(
+async def test_exploding_loss_fails_the_run_and_keeps_the_best_model(
     tmp_path: Path, consistency: str, mode: str, local_steps: int
 ) -> None:
     recipe = recipe_of(
@@ -77,7 +70,7 @@ async def test_a_loss_that_explodes_ends_the_run_and_the_best_model_is_kept(
     np.testing.assert_array_equal(weights, read_model(tmp_path / BEST_FILE).weights)
 
 
-async def test_without_validation_the_model_of_the_last_checkpoint_is_kept(tmp_path: Path) -> None:
+async def test_divergence_without_validation_keeps_the_last_checkpoint(tmp_path: Path) -> None:
     recipe = recipe_of(
         train__epochs=40,
         train__learning_rate=[[0, 0.1], [200, 10_000.0]],
@@ -86,4 +79,4 @@ async def test_without_validation_the_model_of_the_last_checkpoint_is_kept(tmp_p
     )
     result, weights = await train(recipe, tmp_path, both=2)
     assert "kept the model of the last checkpoint" in str(result.error)
-    assert 0 < np.abs(weights).max() < 10, "no checkpoint was taken of exploded weights"
+    assert 0 < np.abs(weights).max() < 10, "diverged weights must not be checkpointed"

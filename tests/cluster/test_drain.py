@@ -1,4 +1,4 @@
-"""A peer that is told to leave does so soon, whatever has become of the others."""
+"""A draining peer shuts down promptly, even if other peers are unreachable."""
 
 from __future__ import annotations
 
@@ -22,34 +22,34 @@ from paramserver.training.result import Result
 from paramserver.wire.messages.scheduler import Heartbeat, Report, WatchRun
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 
-SOON = 6.0
+DRAIN_LIMIT = 6.0
 
 
 @contextlib.asynccontextmanager
-async def training(folder: Path, **topology: int) -> AsyncIterator[tuple[Cluster, Any]]:
-    """Run a cluster that trains for ever, and yield it with the task that has the result."""
+async def training(directory: Path, **topology: int) -> AsyncIterator[tuple[Cluster, Any]]:
+    """Start an endless run; yield the cluster and the task that returns the run's result."""
     plan = plan_of(recipe_of(train__epochs=100_000))
     steps = asyncio.Event()
     async with cluster(**topology) as running:
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         task = asyncio.create_task(
-            running.train(plan, spec, folder, lambda state: state["steps"] and steps.set())
+            running.train(plan, spec, directory, lambda state: state["steps"] and steps.set())
         )
         await steps.wait()
         yield running, task
 
 
-@pytest.mark.parametrize("copies", [1, 2])
-async def test_a_peer_with_slices_does_not_wait_for_a_coordinator_that_is_gone(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, copies: int
+@pytest.mark.parametrize("replicas", [1, 2])
+async def test_drain_does_not_wait_for_an_unreachable_coordinator(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, replicas: int
 ) -> None:
-    async with training(tmp_path, both=copies, replicas=copies) as (running, task):
-        await running.host._listener.close(0.1)  # the peers can reach it no more
+    async with training(tmp_path, both=replicas, replicas=replicas) as (running, task):
+        await running.host._listener.close(0.1)  # the coordinator becomes unreachable
         leaving = next(one for one in running.peers if one.runs.is_primary(running.host.view.map))
         assert await leaving.coordinator.changes.until(
-            lambda: leaving.coordinator.state != "connected", SOON
+            lambda: leaving.coordinator.state != "connected", DRAIN_LIMIT
         )
-        async with asyncio.timeout(copies * SOON):
+        async with asyncio.timeout(replicas * DRAIN_LIMIT):
             await leaving.drain()
         result: Result = (await task)[0]
     assert "the coordinator is unreachable" in caplog.text
@@ -57,18 +57,18 @@ async def test_a_peer_with_slices_does_not_wait_for_a_coordinator_that_is_gone(
     assert result.checkpoint is not None
 
 
-async def test_the_only_shard_waits_for_the_driver_to_save_though_the_coordinator_is_gone(
+async def test_last_shard_waits_for_the_final_checkpoint_without_a_coordinator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saving, may_save, steps = asyncio.Event(), asyncio.Event(), asyncio.Event()
     save_final = RunSaver.save_final
 
-    async def keep_late(self: RunSaver, *how: Any) -> None:
+    async def delayed_save(self: RunSaver, *how: Any) -> None:
         saving.set()
         await may_save.wait()
         await save_final(self, *how)
 
-    monkeypatch.setattr(RunSaver, "save_final", keep_late)
+    monkeypatch.setattr(RunSaver, "save_final", delayed_save)
     monkeypatch.setattr(drain, "LEAVE_TIMEOUT", 0.9)
     plan = plan_of(recipe_of(train__epochs=100_000, cluster__timeout=1.0))
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
@@ -86,12 +86,12 @@ async def test_the_only_shard_waits_for_the_driver_to_save_though_the_coordinato
             assert not (await asyncio.wait({leaving}, timeout=1.5))[0]
             may_save.set()
             result: Result = (await task)[0]
-        await asyncio.wait_for(leaving, SOON)
+        await asyncio.wait_for(leaving, DRAIN_LIMIT)
     assert result.status == "stopped"
     assert result.checkpoint is not None
 
 
-async def test_a_peer_gives_its_slices_away_though_the_coordinator_is_gone_for_a_moment(
+async def test_slices_are_handed_off_despite_a_brief_coordinator_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with training(tmp_path, both=3, replicas=2) as (running, task):
@@ -112,13 +112,13 @@ async def test_a_peer_gives_its_slices_away_though_the_coordinator_is_gone_for_a
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_peer_whose_slices_another_has_too_stops_no_run(
+async def test_draining_a_replicated_peer_does_not_stop_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def in_vain(self: Drain) -> None:
-        """A third peer does not get them in time."""
+    async def skip_handoff(self: Drain) -> None:
+        """Simulate a handoff that does not complete in time."""
 
-    monkeypatch.setattr(Drain, "_hand_off_slices", in_vain)
+    monkeypatch.setattr(Drain, "_hand_off_slices", skip_handoff)
     async with training(tmp_path, both=3, replicas=2) as (running, task):
         view = running.host.view
         leaving = next(one for one in running.peers if one.runs.is_primary(view.map))
@@ -128,7 +128,7 @@ async def test_a_peer_whose_slices_another_has_too_stops_no_run(
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_run_that_waits_is_not_given_to_a_peer_that_leaves(tmp_path: Path) -> None:
+async def test_queued_run_is_not_placed_on_a_draining_peer(tmp_path: Path) -> None:
     async with training(tmp_path, both=1) as (running, task):
         view, records = running.host.view, running.host.coordinator.records
         plan = plan_of(recipe_of())
@@ -138,18 +138,18 @@ async def test_a_run_that_waits_is_not_given_to_a_peer_that_leaves(tmp_path: Pat
         running.peers[0].requests.handlers[WatchRun] = asked.append
         await records.put_config(spec.name, spec.model_dump(mode="json"))
         async with open_client(
-            Client, [running.host.address], cluster="local", secret=SECRET, timeout=SOON
+            Client, [running.host.address], cluster="local", secret=SECRET, timeout=DRAIN_LIMIT
         ) as client:
-            await client.create_table("t", [1.0])  # for that the leader looks at the runs
-        assert not asked, "whether the first run has ended is its driver's business"
+            await client.create_table("t", [1.0])  # makes the leader reconcile the runs
+        assert not asked, "the leader must not poll the first run; its driver does"
         await running.peers[0].drain()
         assert (await task)[0].status == "stopped"
         here = running.host.coordinator.members
-        await here.changes.until(lambda: here.current["peer-0"].leaving, SOON)
+        await here.changes.until(lambda: here.current["peer-0"].leaving, DRAIN_LIMIT)
         assert view.map.run is None
 
 
-async def test_a_peer_with_slices_does_not_wait_for_a_driver_that_is_gone(
+async def test_drain_does_not_wait_for_a_dead_driver(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     plan = plan_of(recipe_of(train__epochs=100_000))
@@ -164,12 +164,12 @@ async def test_a_peer_with_slices_does_not_wait_for_a_driver_that_is_gone(
             orphan = spec.model_copy(update={"driver": tuple(driver.me)})
             await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
             assert await view.changes.until(lambda: view.map.run is not None, 5.0)
-        async with asyncio.timeout(SOON):
+        async with asyncio.timeout(DRAIN_LIMIT):
             await running.peers[0].drain()
     assert "its driver driver is unreachable" in caplog.text
 
 
-async def test_a_worker_does_not_wait_for_a_scheduler_that_does_not_answer(
+async def test_drain_does_not_wait_for_an_unresponsive_scheduler(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def hang(_: Any) -> None:
@@ -177,14 +177,14 @@ async def test_a_worker_does_not_wait_for_a_scheduler_that_does_not_answer(
 
     async with training(tmp_path, shards=1, workers=1) as (running, task):
         running.peers[0].requests.handlers.update({Report: hang, Heartbeat: hang})
-        async with asyncio.timeout(SOON):
+        async with asyncio.timeout(DRAIN_LIMIT):
             await running.peers[1].drain()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
     assert "the scheduler is unreachable" in caplog.text
 
 
-async def test_a_peer_gives_the_run_away_and_its_worker_leaves_in_good_order(
+async def test_drain_hands_off_the_scheduler_and_its_worker_leaves_gracefully(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with training(tmp_path, both=3, replicas=2) as (running, task):
@@ -198,4 +198,4 @@ async def test_a_peer_gives_the_run_away_and_its_worker_leaves_in_good_order(
     assert scheduler is not leaving
     assert run is not None
     assert f"{leaving.me.name} left" in str(run["events"])
-    assert "registering again" not in caplog.text, "it said itself that it is leaving"
+    assert "registering again" not in caplog.text, "a worker that left must not rejoin"

@@ -1,4 +1,4 @@
-"""The metrics of the test data: counted by the workers, added up by the driver."""
+"""Test set metrics: accumulated by the workers and merged by the driver."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from paramserver.training.task import StepResult
 from tests.harness.cluster import recipe_of, train
 
 
-async def test_metrics_are_the_same_bits_on_any_workers(tmp_path: Path) -> None:
+async def test_metrics_are_bit_identical_for_any_worker_count(tmp_path: Path) -> None:
     found = []
     for number, workers in enumerate([1, 3]):
         recipe = recipe_of(train__microbatches=3, data__test=0.7)  # two ranges of test data
-        folder = tmp_path / str(number)
-        result, _ = await train(recipe, folder, shards=1, workers=workers)
+        directory = tmp_path / str(number)
+        result, _ = await train(recipe, directory, shards=1, workers=workers)
         assert result.metrics is not None
         found.append(result.metrics)
     assert found[0] == found[1]
     assert found[0]["accuracy"] == result.accuracy
     assert found[0]["loss"] == pytest.approx(result.test_loss)
     data = load_dataset(recipe.data)
-    model = evaluate_model(load(folder), (data.test_x, data.test_y), device="numpy")
+    model = evaluate_model(load(directory), (data.test_x, data.test_y), device="numpy")
     assert found[0] == {name: _near(model[name]) for name in found[0]}
 
 
@@ -35,14 +35,12 @@ def _near(value: Any) -> Any:
     return pytest.approx(value, rel=1e-5) if isinstance(value, float) else value
 
 
-async def test_a_regression_has_them_in_its_own_units(tmp_path: Path) -> None:
+async def test_regression_metrics_use_the_target_units(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     lines = [f"{one},{one * one % 7},{1000 + 5 * one}" for one in range(200)]
     path.write_text("a,b,y\n" + "\n".join(lines))
     recipe = recipe_of(
-        data={"path": str(path), "task": "regression"},
-        model={"layers": [{}]},
-        train__epochs=20,
+        data={"path": str(path), "task": "regression"}, model={"layers": [{}]}, train__epochs=20
     )
     result, _ = await train(recipe, tmp_path / "run", shards=1, workers=2)
     assert (result.accuracy, "accuracy" in result.history) == (None, False)
@@ -51,16 +49,16 @@ async def test_a_regression_has_them_in_its_own_units(tmp_path: Path) -> None:
     assert result.metrics["loss"] == pytest.approx(result.test_loss, rel=1e-4)
 
 
-async def test_workers_that_count_nothing_leave_a_result_without_metrics(
+async def test_missing_metric_state_falls_back_to_loss_and_accuracy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     evaluate = ModelCompute.evaluate
 
-    def as_earlier(self: ModelCompute, *where: Any) -> StepResult:
+    def without_metric_state(self: ModelCompute, *where: Any) -> StepResult:
         one = evaluate(self, *where)
         return StepResult(one.examples, one.sums, one.finite)
 
-    monkeypatch.setattr(ModelCompute, "evaluate", as_earlier)
+    monkeypatch.setattr(ModelCompute, "evaluate", without_metric_state)
     result, _ = await train(recipe_of(train__epochs=1), tmp_path, shards=1, workers=1)
     assert (result.status, list(result.metrics)) == ("done", ["loss", "accuracy"])
     assert result.accuracy is not None

@@ -1,4 +1,4 @@
-"""Local training in ssp and asp: differences are added, each push covers a period."""
+"""Local training: each push carries the weight delta or average after several local steps."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TRAIN = {
 
 
 @pytest.mark.parametrize("consistency", ["ssp", "asp"])
-async def test_one_worker_adds_what_it_learns_in_each_local_steps(
+async def test_single_worker_delta_mode_matches_local_training(
     tmp_path: Path, consistency: str
 ) -> None:
     recipe = recipe_of(mode="delta", consistency=consistency, staleness=0, train=TRAIN)
@@ -50,7 +50,7 @@ async def test_one_worker_adds_what_it_learns_in_each_local_steps(
     np.testing.assert_array_equal(weights, alone)
 
 
-async def test_workers_add_side_by_side(tmp_path: Path) -> None:
+async def test_delta_mode_converges_with_concurrent_workers(tmp_path: Path) -> None:
     recipe = recipe_of(
         mode="delta", consistency="asp", train={**TRAIN, "epochs": 4, "learning_rate": 0.02}
     )
@@ -61,7 +61,7 @@ async def test_workers_add_side_by_side(tmp_path: Path) -> None:
     assert result.accuracy > 0.8
 
 
-async def test_local_training_that_diverged_is_named(tmp_path: Path) -> None:
+async def test_diverged_local_training_is_reported(tmp_path: Path) -> None:
     recipe = recipe_of(mode="average", train={"local_steps": 3})
     result, _ = await train(
         recipe, tmp_path, both=1, wrap={"peer-0": lambda compute: Poisoned(compute, honest=True)}
@@ -72,8 +72,8 @@ async def test_local_training_that_diverged_is_named(tmp_path: Path) -> None:
     )
 
 
-async def test_iterative_reduce_is_the_mean_of_what_ten_workers_learned(tmp_path: Path) -> None:
-    # 100 examples, 10 for each of 10 workers; their results are averaged and handed out again.
+async def test_iterative_reduce_averages_ten_local_models(tmp_path: Path) -> None:
+    # 100 examples, 10 for each of 10 workers; their results are averaged and broadcast.
     rng = np.random.default_rng(1)
     x, y = rng.standard_normal((100, 3)).astype(np.float32), rng.standard_normal(100)
     np.savez(tmp_path / "data.npz", x=x, y=y.astype(np.float32))

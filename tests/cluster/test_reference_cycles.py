@@ -15,7 +15,7 @@ import pytest
 import paramserver
 from paramserver.client.connect import Client, open_client
 from paramserver.errors import DeadlineExceeded, NonFinite, RequestFailed, UserError
-from tests.cluster.test_replication import is_whole, start_shard
+from tests.cluster.test_replication import is_fully_replicated, start_shard
 from tests.cluster.test_tables import behind_proxy
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
 from tests.harness.cycles import no_buffers_in_cycles
@@ -144,7 +144,7 @@ async def test_catch_up_of_a_joining_replica() -> None:
         async with contextlib.AsyncExitStack() as stack:
             with no_buffers_in_cycles():
                 await stack.enter_async_context(await start_shard(running, "joining"))
-                await until(lambda: is_whole(running))
+                await until(lambda: is_fully_replicated(running))
                 await table.push(array())
 
 

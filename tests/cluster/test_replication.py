@@ -1,4 +1,4 @@
-"""Shards that end while others have copies of their slices, over real connections."""
+"""Failover and re-replication of shards over real connections."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SHARDS, PUSHES = 3, 40
 
 
 async def start_shard(running: Cluster, name: str) -> AsyncExitStack:
-    """Start one more shard; close what is returned to end it."""
+    """Start another shard; closing the returned stack stops it."""
     shard = Peer(
         running.host.config,
         new_identity(name),
@@ -44,33 +44,33 @@ async def start_shard(running: Cluster, name: str) -> AsyncExitStack:
     return life
 
 
-def is_whole(running: Cluster) -> bool:
-    """Return True if every slice has two copies."""
+def is_fully_replicated(running: Cluster) -> bool:
+    """Return True if every slice has two replicas."""
     return all(len(chain.members) == 2 for chain in running.host.view.map.chains)
 
 
-def cut_link(one: Peer, other: Peer, kind: type = object) -> None:
-    """Let no request of a peer, of one kind or any, reach another one, which others reach."""
-    ask = one.pool.request
+def cut_link(source: Peer, target: Peer, kind: type = object) -> None:
+    """Make requests of type `kind` from `source` to `target` fail; other links keep working."""
+    send = source.pool.request
 
     async def request(address: str, message: object, *body: Any, **how: Any) -> Any:
-        if address == other.address and isinstance(message, kind):
+        if address == target.address and isinstance(message, kind):
             await asyncio.sleep(0)
             raise Unreachable("the link is cut")
-        return await ask(address, message, *body, **how)
+        return await send(address, message, *body, **how)
 
-    one.pool.request = request  # type: ignore[method-assign]
+    source.pool.request = request  # type: ignore[method-assign]
 
 
 async def push(table: TableClient, half: asyncio.Event) -> None:
-    """Push ones, and tell when half of them are there."""
+    """Push a gradient of ones `PUSHES` times, and set `half` at the midpoint."""
     for number in range(PUSHES):
         await table.push(np.ones(SIZE, np.float32))
         if number == PUSHES // 2:
             half.set()
 
 
-async def test_all_shards_are_replaced_while_pushes_go_on_and_each_counts_once() -> None:
+async def test_pushes_apply_exactly_once_while_all_shards_are_replaced() -> None:
     async with (
         cluster(replicas=2) as running,
         open_client(
@@ -86,17 +86,15 @@ async def test_all_shards_are_replaced_while_pushes_go_on_and_each_counts_once()
             await shards.pop(0).aclose()
             await pushing
             shards.append(await start_shard(running, f"shard-{SHARDS + life}"))
-            await until(lambda: is_whole(running), 30.0)
+            await until(lambda: is_fully_replicated(running), 30.0)
         assert (await table.pull() == -SHARDS * PUSHES).all()
         while shards:
             await shards.pop().aclose()
 
 
-async def test_a_table_that_an_error_has_stopped_can_still_be_pulled(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_quarantined_table_can_still_be_pulled(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(runner: OptimizerRunner, updates: list[Update]) -> bool:
-        raise IndexError("a fault that nobody thought of")
+        raise IndexError("injected fault")
 
     async with (
         cluster(shards=2, replicas=2) as running,
@@ -113,7 +111,7 @@ async def test_a_table_that_an_error_has_stopped_can_still_be_pulled(
         assert (await table.pull() == -1).all()
 
 
-async def test_a_table_that_is_stopped_keeps_no_other_from_its_copies() -> None:
+async def test_diverged_table_does_not_block_rereplication_of_others() -> None:
     async with (
         cluster(replicas=2) as running,
         open_client(
@@ -125,12 +123,12 @@ async def test_a_table_that_is_stopped_keeps_no_other_from_its_copies() -> None:
         for shard in shards:
             others.push_async_callback(shard.aclose)
         table = await client.create_table("good", np.zeros(SIZE, np.float32), optimizer=PLAIN)
-        spoilt = await client.create_table(
+        diverged = await client.create_table(
             "bad", np.zeros(SIZE, np.float32), optimizer=PLAIN, microbatches=2
         )
         huge = np.full(SIZE, 3e38, np.float32)
         microbatches = (
-            spoilt.push_microbatch(huge, step=0, microbatch=microbatch) for microbatch in range(2)
+            diverged.push_microbatch(huge, step=0, microbatch=microbatch) for microbatch in range(2)
         )
         assert any(
             isinstance(one, NonFinite)
@@ -149,7 +147,7 @@ async def test_a_table_that_is_stopped_keeps_no_other_from_its_copies() -> None:
         assert (await table.pull() == -1).all()
 
 
-async def test_a_link_between_two_shards_that_is_cut_stops_no_pushes() -> None:
+async def test_pushes_survive_a_cut_link_between_shards() -> None:
     async with (
         cluster(shards=3, replicas=2) as running,
         open_client(
@@ -159,48 +157,48 @@ async def test_a_link_between_two_shards_that_is_cut_stops_no_pushes() -> None:
         table = await client.create_table("t", np.zeros(SIZE, np.float32), optimizer=PLAIN)
         cut_link(*running.peers[:2])
         await table.push(np.ones(SIZE, np.float32))
-        await until(lambda: is_whole(running))
+        await until(lambda: is_fully_replicated(running))
         assert (await table.pull() == -1).all()
 
 
 @asynccontextmanager
-async def training(folder: Path) -> AsyncIterator[tuple[Cluster, Callable[[], Awaitable[None]]]]:
-    """Train on three shards; yield the cluster, and what waits for ten more steps."""
+async def training(directory: Path) -> AsyncIterator[tuple[Cluster, Callable[[], Awaitable[None]]]]:
+    """Train on three shards; yield the cluster and a function that waits for ten more steps."""
     steps = [0]
     plan = plan_of(recipe_of(train__epochs=100_000, consistency="asp"))
     spec = plan.spec(workers=1, min_workers=1, min_shards=3)
 
-    async def goes_on() -> None:
+    async def wait_for_progress() -> None:
         before = steps[-1]
         await until(lambda: steps[-1] > before + 10)
 
     async with cluster(shards=3, workers=1, replicas=2) as running:
         task = asyncio.create_task(
-            running.train(plan, spec, folder, lambda state: steps.append(state["steps"]))
+            running.train(plan, spec, directory, lambda state: steps.append(state["steps"]))
         )
         await until(lambda: steps[-1] > 0)
-        yield running, goes_on
+        yield running, wait_for_progress
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_run_goes_on_if_its_scheduler_cannot_reach_a_backup_or_a_newcomer(
+async def test_run_continues_if_the_scheduler_cannot_reach_a_backup_or_joining_replica(
     tmp_path: Path,
 ) -> None:
-    async with training(tmp_path) as (running, goes_on):
+    async with training(tmp_path) as (running, wait_for_progress):
         view, peers = running.host.view, {peer.me: peer for peer in running.peers}
         scheduler, backup = (peers[one.id] for one in view.map.chains_of_run[0].members)
-        (newcomer,) = (
+        (joining,) = (
             one for one in running.peers if "shard" in one.roles and one not in (scheduler, backup)
         )
 
         def belongs(peer: Peer) -> bool:
             return peer.me in [one.id for one in view.map.chains_of_run[0].members]
 
-        cut_link(scheduler, newcomer, ReplicateSlices)  # it gets the run's commands, and no slices
+        cut_link(scheduler, joining, ReplicateSlices)  # commands arrive, slices do not
         cut_link(scheduler, backup)
         await until(lambda: not belongs(backup))
-        await goes_on()
-        await until(lambda: belongs(newcomer))
-        cut_link(scheduler, newcomer)
-        await goes_on()
+        await wait_for_progress()
+        await until(lambda: belongs(joining))
+        cut_link(scheduler, joining)
+        await wait_for_progress()

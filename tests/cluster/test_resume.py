@@ -1,4 +1,4 @@
-"""A run that goes on from a checkpoint: the same bits in bsp, every example once in asp."""
+"""Resuming from a checkpoint is bit-identical in BSP and counts every example once in ASP."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def digest(weights: Floats) -> str:
     return hashlib.sha256(weights).hexdigest()
 
 
-async def go_on(
+async def resume_run(
     recipe: Any, checkpoint: Checkpoint, output: Path, *, shards: int, workers: int
 ) -> tuple[Result, Floats]:
-    """Resume a run from a checkpoint on a cluster of its own."""
+    """Resume a run from a checkpoint on a new cluster."""
     plan = plan_of(recipe)
     plan = replace(
         plan, run=checkpoint.spec.name, resume=resume_plan(checkpoint, plan, output).resume
@@ -47,11 +47,13 @@ async def go_on(
         return await running.train(plan, spec, output, lambda _: None)
 
 
-async def some_checkpoints(recipe: Any, output: Path) -> tuple[Result, Floats, list[Checkpoint]]:
-    """Train with a checkpoint as often as there can be; return all that were made."""
+async def train_with_checkpoints(
+    recipe: Any, output: Path
+) -> tuple[Result, Floats, list[Checkpoint]]:
+    """Train a recipe; return the result, the final weights and all retained checkpoints."""
     result, weights = await train(recipe, output, shards=2, workers=2, device="auto")
     directories = sorted((output / CHECKPOINTS_DIR).iterdir())
-    return result, weights, [load(folder) for folder in directories]
+    return result, weights, [load(directory) for directory in directories]
 
 
 @pytest.mark.parametrize(
@@ -74,31 +76,29 @@ async def some_checkpoints(recipe: Any, output: Path) -> tuple[Result, Floats, l
         pytest.param(PERSISTENT, id="pretraining"),
     ],
 )
-async def test_a_resumed_bsp_run_ends_with_the_same_bits(
-    tmp_path: Path, changes: dict[str, Any]
-) -> None:
+async def test_resumed_bsp_run_is_bit_identical(tmp_path: Path, changes: dict[str, Any]) -> None:
     often = {"every": 0.001, "keep": 100}
     recipe = recipe_of(
         **{"train__epochs": 3, "train__microbatches": 2, "checkpoint": often, **changes}
     )
-    whole, weights, made = await some_checkpoints(recipe, tmp_path / "1")
-    midway = [one for one in made if 0 < one.step < whole.steps]
+    baseline, weights, checkpoints = await train_with_checkpoints(recipe, tmp_path / "1")
+    midway = [one for one in checkpoints if 0 < one.step < baseline.steps]
     assert midway
-    assert made[-1].step == whole.steps
+    assert checkpoints[-1].step == baseline.steps
     for number, (one, shards, workers) in enumerate(
-        [(midway[0], 1, 3), (midway[-1], 3, 1), (made[-1], 1, 1)]
+        [(midway[0], 1, 3), (midway[-1], 3, 1), (checkpoints[-1], 1, 1)]
     ):
-        result, again = await go_on(
+        result, again = await resume_run(
             recipe, one, tmp_path / f"again{number}", shards=shards, workers=workers
         )
         assert (result.status, result.steps, result.examples) == (
             "done",
-            whole.steps,
-            whole.examples,
+            baseline.steps,
+            baseline.examples,
         )
-        assert result.pushes["applied"] == whole.pushes["applied"]
-        assert result.loss == whole.loss
-        assert result.test_loss == whole.test_loss
+        assert result.pushes["applied"] == baseline.pushes["applied"]
+        assert result.loss == baseline.loss
+        assert result.test_loss == baseline.test_loss
         assert digest(again) == digest(weights)
 
 
@@ -118,7 +118,7 @@ async def test_a_resumed_bsp_run_ends_with_the_same_bits(
         ),
     ],
 )
-async def test_a_resumed_asp_run_counts_every_example_once(
+async def test_resumed_asp_run_counts_every_example_once(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:
     recipe = recipe_of(
@@ -127,40 +127,40 @@ async def test_a_resumed_asp_run_counts_every_example_once(
         train__learning_rate=0.05,
         checkpoint={"every": 0.001, "keep": 1000},
     )
-    whole, _, made = await some_checkpoints(recipe, tmp_path / "1")
-    assert whole.examples == 4 * 1438
-    midway = [one for one in made if 0 < one.step < whole.steps]
+    baseline, _, checkpoints = await train_with_checkpoints(recipe, tmp_path / "1")
+    assert baseline.examples == 4 * 1438
+    midway = [one for one in checkpoints if 0 < one.step < baseline.steps]
     assert midway
     for number, one in enumerate({midway[0].step: midway[0], midway[-1].step: midway[-1]}.values()):
-        result, _ = await go_on(recipe, one, tmp_path / f"again{number}", shards=1, workers=3)
+        result, _ = await resume_run(recipe, one, tmp_path / f"again{number}", shards=1, workers=3)
         assert (result.status, result.epochs) == ("done", 4)
-        assert result.examples == whole.examples
+        assert result.examples == baseline.examples
         ahead = int(one.versions[:, 0].max()) - one.run["steps"]
         assert 0 <= ahead * 64 <= result.repeated_examples
         assert result.repeated_examples <= (ahead + 3) * 64
 
 
-async def test_a_finished_run_goes_on_for_more_epochs(tmp_path: Path) -> None:
+async def test_finished_run_resumes_for_more_epochs(tmp_path: Path) -> None:
     short = recipe_of(train__epochs=1, train__microbatches=2)
-    done, _, made = await some_checkpoints(short, tmp_path / "1")
+    done, _, checkpoints = await train_with_checkpoints(short, tmp_path / "1")
     longer = recipe_of(train__epochs=2, train__microbatches=2)
     straight, expected = await train(longer, tmp_path / "2", shards=1, workers=1, device="auto")
-    result, weights = await go_on(longer, made[-1], tmp_path / "3", shards=1, workers=2)
+    result, weights = await resume_run(longer, checkpoints[-1], tmp_path / "3", shards=1, workers=2)
     assert result.epochs == 2
     assert result.steps == straight.steps == 2 * done.steps
     assert digest(weights) == digest(expected)
 
 
-async def test_an_attempt_that_died_in_the_cluster_before_its_first_checkpoint_is_set_aside(
+async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoint(
     tmp_path: Path,
 ) -> None:
     recipe = recipe_of(train__epochs=2, train__microbatches=2)
-    whole, weights, made = await some_checkpoints(recipe, tmp_path / "1")
+    baseline, weights, checkpoints = await train_with_checkpoints(recipe, tmp_path / "1")
     longer = recipe_of(train__epochs=4, train__microbatches=2)
     _, expected = await train(longer, tmp_path / "2", shards=1, workers=1, device="auto")
     plan = plan_of(longer)
-    resume = resume_plan(made[-1], plan, tmp_path / "3").resume
-    plan = replace(plan, run=whole.run, resume=resume)
+    resume = resume_plan(checkpoints[-1], plan, tmp_path / "3").resume
+    plan = replace(plan, run=baseline.run, resume=resume)
     spec = plan.spec(workers=2, min_workers=2, min_shards=1)
     async with cluster(shards=1, workers=2, device="auto") as running:
         dead = spec.model_copy(update={"driver": ("dead", 1)})
@@ -182,22 +182,22 @@ async def test_an_attempt_that_died_in_the_cluster_before_its_first_checkpoint_i
     assert load(Path(str(result.checkpoint))).spec.attempt == dead.attempt + 1
 
 
-async def test_a_run_may_go_on_with_another_minibatch_and_rate(tmp_path: Path) -> None:
+async def test_resume_with_a_different_batch_size_and_learning_rate(tmp_path: Path) -> None:
     often = {"every": 0.001, "keep": 100}
     recipe = recipe_of(train__epochs=4, train__microbatches=2, checkpoint=often)
-    whole, _, made = await some_checkpoints(recipe, tmp_path / "1")
-    midway = next(one for one in made if 0 < one.step < whole.steps)
+    baseline, _, checkpoints = await train_with_checkpoints(recipe, tmp_path / "1")
+    midway = next(one for one in checkpoints if 0 < one.step < baseline.steps)
     other = recipe_of(
         train__epochs=4, train__microbatches=2, train__batch_size=32, train__learning_rate=0.01
     )
     seen = set()
     for number, (shards, workers) in enumerate([(1, 1), (2, 3)]):
-        folder = tmp_path / f"again{number}"
-        result, weights = await go_on(other, midway, folder, shards=shards, workers=workers)
-        assert (result.status, result.epochs, result.examples) == ("done", 4, whole.examples)
+        directory = tmp_path / f"again{number}"
+        result, weights = await resume_run(other, midway, directory, shards=shards, workers=workers)
+        assert (result.status, result.epochs, result.examples) == ("done", 4, baseline.examples)
         seen.add((result.steps, digest(weights)))
     ((steps, _),) = seen
-    assert steps > whole.steps
+    assert steps > baseline.steps
     last = load(Path(str(result.checkpoint)))
     again = resume_plan(last, plan_of(other), tmp_path / "2").resume
-    assert again.batch_size == 32, "its own checkpoint can be read again"
+    assert again.batch_size == 32, "the resumed run's checkpoint must be resumable"

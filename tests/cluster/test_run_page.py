@@ -1,4 +1,4 @@
-"""What the status page of a run's driver shows: what the run waits for, how it goes, how it ended."""
+"""The driver's status page shows what a run is waiting for, its progress and its outcome."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of, until
 from tests.harness.computes import worker_role
 
 
-async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:
+async def test_driver_status_page_follows_the_run(tmp_path: Path) -> None:
     plan = plan_of(recipe_of(train__epochs=2, data__validation=0.1))
     spec = plan.spec(workers=2, min_workers=2, min_shards=1)
     page = RunPage(Result(run=plan.run, recipe="test"))
@@ -59,5 +59,5 @@ async def test_the_drivers_page_follows_its_run(tmp_path: Path) -> None:
         assert all(worker["samples_per_second"] > 0 for worker in run["workers"].values())
         with pytest.raises(TryAgain):
             async with page.attach(host):
-                raise TryAgain("the run is out of reach")
-        assert (shown()["status"], shown()["error"]) == ("failed", "the run is out of reach")
+                raise TryAgain("the run is unreachable")
+        assert (shown()["status"], shown()["error"]) == ("failed", "the run is unreachable")

@@ -1,4 +1,4 @@
-"""Runs of one cluster, one after another, and what becomes of runs without a driver."""
+"""Consecutive runs on one cluster, and orphaned runs whose driver died."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.harness.computes import Poisoned, worker_role
 from tests.harness.faults.proxy import Proxy
 
 
-async def test_a_cluster_works_on_one_run_after_the_other(tmp_path: Path) -> None:
+async def test_cluster_executes_consecutive_runs(tmp_path: Path) -> None:
     async with cluster(both=2) as running:
         for consistency in ("bsp", "asp", "ssp"):
             plan = plan_of(recipe_of(consistency=consistency, train__epochs=1))
@@ -35,7 +35,7 @@ async def test_a_cluster_works_on_one_run_after_the_other(tmp_path: Path) -> Non
             assert len(weights) == plan.task.model.size
         for peer in running.peers:
             await peer.view.changes.until(lambda peer=peer: not peer.view.map.tables, 5.0)
-            assert not peer.store.tables, "slices of runs that are over are let go"
+            assert not peer.store.tables, "slices of finished runs must be freed"
         await until(lambda: all(peer.runs.last_document() for peer in running.peers))
         seen = [peer._status.document() for peer in running.peers]
         assert [one["run"] for one in seen] == [None, None]
@@ -46,7 +46,7 @@ async def test_a_cluster_works_on_one_run_after_the_other(tmp_path: Path) -> Non
         assert all(one["time"] >= here["ended"] for one in seen)
 
 
-async def test_a_run_whose_driver_died_makes_way_for_the_next(tmp_path: Path) -> None:
+async def test_orphaned_run_does_not_block_the_next(tmp_path: Path) -> None:
     async with cluster(both=2) as running:
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=2, min_workers=2, min_shards=2)
@@ -65,7 +65,7 @@ async def test_a_run_whose_driver_died_makes_way_for_the_next(tmp_path: Path) ->
         assert (result.status, result.examples) == ("done", 1438)
 
 
-async def test_a_worker_that_joins_in_mid_run_gets_work(tmp_path: Path) -> None:
+async def test_worker_joining_mid_run_gets_work(tmp_path: Path) -> None:
     async with cluster(both=1) as running:
         plan = plan_of(recipe_of(consistency="asp", train__epochs=12, train__batch_size=16))
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
@@ -79,9 +79,7 @@ async def test_a_worker_that_joins_in_mid_run_gets_work(tmp_path: Path) -> None:
         assert seen == {"peer-0", "late"}
 
 
-async def test_a_run_that_no_worker_can_work_on_fails_at_once_with_their_words(
-    tmp_path: Path,
-) -> None:
+async def test_run_fails_fast_with_the_workers_errors_if_none_can_start(tmp_path: Path) -> None:
     def refuse(_: Compute) -> Compute:
         raise DataError("/data/mine.csv: no such file")
 
@@ -91,10 +89,10 @@ async def test_a_run_that_no_worker_can_work_on_fails_at_once_with_their_words(
         result, _ = await running.train(plan, spec, tmp_path, lambda _: None)
         assert (result.status, result.exit_code) == ("failed", 2)
         assert "peer-0: /data/mine.csv: no such file" in str(result.error)
-        assert len(running.host.coordinator.members.current) == 3, "the peers stay"
+        assert len(running.host.coordinator.members.current) == 3, "the peers must survive"
 
 
-async def test_a_worker_dropped_from_one_run_computes_in_the_next(tmp_path: Path) -> None:
+async def test_evicted_worker_joins_the_next_run(tmp_path: Path) -> None:
     poison = [True]
 
     class Once(Poisoned):
@@ -113,7 +111,7 @@ async def test_a_worker_dropped_from_one_run_computes_in_the_next(tmp_path: Path
         assert set(states[-1]["workers"]) == {"peer-0", "peer-1"}
 
 
-async def test_a_run_whose_driver_died_in_mid_run_is_withdrawn_after_a_while() -> None:
+async def test_orphaned_run_is_withdrawn_after_recovery_timeout() -> None:
     async with cluster(both=2) as running:
         plan = plan_of(recipe_of(train__epochs=100_000))
         spec = plan.spec(workers=2, min_workers=2, min_shards=2)
@@ -130,9 +128,7 @@ async def test_a_run_whose_driver_died_in_mid_run_is_withdrawn_after_a_while() -
         assert await running.host.coordinator.records.configs() == {}
 
 
-async def test_a_run_withdrawn_while_a_worker_prepares_leaves_the_worker_for_the_next(
-    tmp_path: Path,
-) -> None:
+async def test_worker_survives_withdrawal_of_the_run_it_is_preparing(tmp_path: Path) -> None:
     preparing, withdrawn = threading.Event(), threading.Event()
 
     def wait(compute: Compute) -> Compute:
@@ -156,19 +152,19 @@ async def test_a_run_withdrawn_while_a_worker_prepares_leaves_the_worker_for_the
         assert (result.status, result.examples) == ("done", 1438)
 
 
-async def test_a_worker_that_learns_late_of_another_attempt_lives_and_works_on_it(
+async def test_worker_with_a_stale_map_joins_the_new_attempt(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.DEBUG)
     async with cluster(shards=1) as running:
         host = running.host
-        way = Proxy(host.address)
+        proxy = Proxy(host.address)
         late = Peer(
             host.config,
             new_identity("late"),
             SECRET,
             role=worker_role("numpy"),
-            join=await way.start(),
+            join=await proxy.start(),
         )
         async with late.running():
             spec = plan_of(recipe_of(train__epochs=100_000)).spec(
@@ -182,20 +178,20 @@ async def test_a_worker_that_learns_late_of_another_attempt_lives_and_works_on_i
                 return running.peers[0].runs.document() or {}
 
             await until(lambda: state().get("steps", 0) > 0)
-            way.frozen = True
+            proxy.frozen = True
             again = spec.model_copy(update={"attempt": spec.attempt + 1, "epochs": 1})
             await records.put_config(spec.name, again.model_dump(mode="json"))
             await until(lambda: "is at attempt 2, not 1" in caplog.text)
             assert late.view.map.run is not None
             assert late.view.map.run.attempt == 1
-            way.frozen = False
+            proxy.frozen = False
             await until(lambda: state().get("phase") == "finished")
             assert (state()["status"], state()["examples"]) == ("done", 1438)
             assert list(state()["workers"]) == ["late"]
-        await way.close()
+        await proxy.close()
 
 
-async def test_a_run_that_the_map_has_no_room_for_fails_and_says_so(
+async def test_run_fails_if_the_cluster_map_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit = 8000

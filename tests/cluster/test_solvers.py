@@ -1,4 +1,4 @@
-"""Runs whose weights a solver makes: the same bits on any workers and shards, also after a resume."""
+"""Solver runs (L-BFGS, conjugate gradient) are bit-identical on any topology and after a resume."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from paramserver.training.driver.best_model import BEST_FILE
 from paramserver.training.driver.driver import Driver
 from paramserver.training.task import Compute, StepResult
 from paramserver_kernels.factory import open_engine
-from tests.cluster.test_resume import go_on
+from tests.cluster.test_resume import resume_run
 from tests.harness.cluster import (
     cluster,
     final_weights,
@@ -38,10 +38,12 @@ from tests.harness.cluster import (
 SOLVER = {"epochs": 12, "microbatches": 3, "solver": "lbfgs", "l2": 0.1}
 
 
-async def solve(folder: Path, workers: int, shards: int, **changes: object) -> tuple[float, Floats]:
+async def solve(
+    directory: Path, workers: int, shards: int, **changes: object
+) -> tuple[float, Floats]:
     recipe = recipe_of(model={"layers": [{"units": 10}]}, train={**SOLVER, **changes})
-    make_folder(folder)
-    result, weights = await train(recipe, folder, shards=shards, workers=workers, device="auto")
+    make_folder(directory)
+    result, weights = await train(recipe, directory, shards=shards, workers=workers, device="auto")
     assert (result.status, result.repeated_examples) == ("done", 0)
     assert result.objective is not None
     return result.objective, weights
@@ -50,15 +52,15 @@ async def solve(folder: Path, workers: int, shards: int, **changes: object) -> t
 @pytest.mark.parametrize(
     "solver", ["lbfgs", "cg", pytest.param("line_gradient_descent", marks=pytest.mark.long)]
 )
-async def test_a_solver_gives_the_same_bits_on_any_workers(tmp_path: Path, solver: str) -> None:
+async def test_solver_is_bit_identical_on_any_topology(tmp_path: Path, solver: str) -> None:
     alone, weights = await solve(tmp_path / "1", 1, 1, solver=solver, epochs=20)
     several, others = await solve(tmp_path / "2", 2, 3, solver=solver, epochs=20)
     assert alone == several
     assert (weights == others).all()
-    assert alone < 1438 * 0.6, "the loss of random weights is 2.3 an example"
+    assert alone < 1438 * 0.6, "the loss of random weights is 2.3 per example"
 
 
-async def test_a_solver_goes_from_minibatch_to_minibatch(tmp_path: Path) -> None:
+async def test_solver_iterates_over_minibatches(tmp_path: Path) -> None:
     recipe = recipe_of(
         model={"layers": [{"units": 10}]}, train={**SOLVER, "batch_size": 500, "local_steps": 4}
     )
@@ -71,7 +73,7 @@ async def test_a_solver_goes_from_minibatch_to_minibatch(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     "minibatches", [{"batch_size": 1438}, {"batch_size": 500, "local_steps": 7}]
 )
-async def test_a_run_that_was_stopped_goes_on_to_the_same_bits(
+async def test_stopped_run_resumes_bit_identically(
     tmp_path: Path, minibatches: dict[str, int]
 ) -> None:
     recipe = recipe_of(
@@ -93,43 +95,44 @@ async def test_a_run_that_was_stopped_goes_on_to_the_same_bits(
         )
     assert (result.status, result.stopped_because) == ("stopped", "enough")
     assert result.checkpoint is not None
-    again, weights = await go_on(
+    again, weights = await resume_run(
         recipe, load(Path(result.checkpoint)), tmp_path / "2", shards=2, workers=2
     )
-    whole, expected = await train(recipe, tmp_path / "3", shards=1, workers=1, device="auto")
-    assert result.steps < whole.steps
-    assert again.objective == whole.objective
+    baseline, expected = await train(recipe, tmp_path / "3", shards=1, workers=1, device="auto")
+    assert result.steps < baseline.steps
+    assert again.objective == baseline.objective
     assert (weights == expected).all()
     assert again.validation is not None
-    assert whole.validation is not None
+    assert baseline.validation is not None
     assert (
-        again.validation["best"]["metrics"]["loss"] == whole.validation["best"]["metrics"]["loss"]
+        again.validation["best"]["metrics"]["loss"]
+        == baseline.validation["best"]["metrics"]["loss"]
     )
 
 
 @pytest.mark.parametrize("minibatches", [{}, {"batch_size": 800, "local_steps": 6}])
-async def test_a_run_that_is_done_only_tests_its_weights_again(
+async def test_resuming_a_finished_run_only_evaluates(
     tmp_path: Path, minibatches: dict[str, int]
 ) -> None:
     recipe = recipe_of(model={"layers": [{"units": 10}]}, train={**SOLVER, **minibatches})
-    whole, expected = await train(recipe, tmp_path / "1", shards=1, workers=1, device="auto")
-    assert whole.checkpoint is not None
+    baseline, expected = await train(recipe, tmp_path / "1", shards=1, workers=1, device="auto")
+    assert baseline.checkpoint is not None
     began = time.monotonic()
-    again, weights = await go_on(
-        recipe, load(Path(whole.checkpoint)), tmp_path / "2", shards=1, workers=1
+    again, weights = await resume_run(
+        recipe, load(Path(baseline.checkpoint)), tmp_path / "2", shards=1, workers=1
     )
     assert time.monotonic() - began < recipe.cluster.recovery_timeout, (
-        "the solver's end is waited for"
+        "must not wait for a solver that has finished"
     )
-    assert (again.steps, again.objective) == (whole.steps, whole.objective)
-    assert (again.loss, again.stopped_because) == (whole.loss, whole.stopped_because)
+    assert (again.steps, again.objective) == (baseline.steps, baseline.objective)
+    assert (again.loss, again.stopped_because) == (baseline.loss, baseline.stopped_because)
     assert (weights == expected).all()
 
 
 @pytest.mark.parametrize(
     ("before", "after", "minibatches"),
     [
-        # One pass after the first one accepts no step.
+        # The line search accepts no step in the second pass.
         ({"train__epochs": 2}, {"train__epochs": 9}, {"batch_size": 1438}),
         (
             {"train__epochs": 7, "early_stopping__patience": 1},
@@ -142,13 +145,10 @@ async def test_a_run_that_is_done_only_tests_its_weights_again(
             {"batch_size": 1438},
         ),
     ],
-    ids=["no step yet", "a minibatch is over", "its time was over"],
+    ids=["no accepted step", "minibatch boundary", "time limit"],
 )
-async def test_a_run_that_gets_more_goes_on_as_if_it_had_had_it_before(
-    tmp_path: Path,
-    before: dict[str, Any],
-    after: dict[str, Any],
-    minibatches: dict[str, int],
+async def test_resume_with_higher_limits_matches_an_uninterrupted_run(
+    tmp_path: Path, before: dict[str, Any], after: dict[str, Any], minibatches: dict[str, int]
 ) -> None:
     def recipe(limits: dict[str, Any]) -> Recipe:
         keys = {f"train__{key}": value for key, value in {**SOLVER, **minibatches}.items()}
@@ -161,22 +161,26 @@ async def test_a_run_that_gets_more_goes_on_as_if_it_had_had_it_before(
     short, _ = await train(recipe(before), tmp_path / "1", shards=1, workers=1, device="auto")
     assert short.checkpoint is not None
     longer = recipe(after)
-    again, weights = await go_on(
+    again, weights = await resume_run(
         longer, load(Path(short.checkpoint)), tmp_path / "2", shards=1, workers=1
     )
-    whole, expected = await train(longer, tmp_path / "3", shards=1, workers=1, device="auto")
-    assert short.steps < whole.steps <= again.steps
-    assert (again.objective, again.stopped_because) == (whole.objective, whole.stopped_because)
+    baseline, expected = await train(longer, tmp_path / "3", shards=1, workers=1, device="auto")
+    assert short.steps < baseline.steps <= again.steps
+    assert (again.objective, again.stopped_because) == (
+        baseline.objective,
+        baseline.stopped_because,
+    )
     assert (weights == expected).all()
     assert again.validation is not None
-    assert whole.validation is not None
+    assert baseline.validation is not None
     assert (
-        again.validation["last"]["metrics"]["loss"] == whole.validation["last"]["metrics"]["loss"]
+        again.validation["last"]["metrics"]["loss"]
+        == baseline.validation["last"]["metrics"]["loss"]
     )
 
 
 @pytest.mark.parametrize("stopped", [True, False])
-async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
+async def test_run_ending_without_workers_keeps_the_best_iterate(
     tmp_path: Path, stopped: bool
 ) -> None:
     recipe = recipe_of(
@@ -187,7 +191,7 @@ async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
     plan = plan_of(recipe)
     steps = 0
 
-    def note(state: dict[str, Any]) -> None:
+    def on_progress(state: dict[str, Any]) -> None:
         nonlocal steps
         steps = state["steps"]
 
@@ -195,7 +199,7 @@ async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
         drivers: list[Driver] = []
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         training = asyncio.ensure_future(
-            running.train(plan, spec, tmp_path / "run", note, on_driver=drivers.append)
+            running.train(plan, spec, tmp_path / "run", on_progress, on_driver=drivers.append)
         )
         await until(lambda: steps > 12)
         await running.peers[1].drain()
@@ -203,8 +207,8 @@ async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
             drivers[0].stop("enough")
         result, _ = await training
     assert (result.status, result.exit_code) == (("stopped", 0) if stopped else ("failed", 75))
-    folder = Path(str(result.checkpoint))
-    state, weights = SolverState.read(folder), final_weights(folder)
+    directory = Path(str(result.checkpoint))
+    state, weights = SolverState.read(directory), final_weights(directory)
     assert state is not None
     assert state.values is not None
     assert state.values["point"]["objective"] == result.objective
@@ -217,12 +221,14 @@ async def test_a_run_that_ends_without_workers_keeps_the_lowest_point(
     assert result.loss == pytest.approx(found / 1438, rel=1e-5)
 
 
-@pytest.mark.parametrize("way", ["stopped", "unable"])
-async def test_a_run_that_ends_before_its_first_weights_says_why(tmp_path: Path, way: str) -> None:
-    begun = threading.Event()
+@pytest.mark.parametrize("ending", ["stopped", "failed"])
+async def test_run_ending_before_initialization_reports_the_reason(
+    tmp_path: Path, ending: str
+) -> None:
+    started = threading.Event()
 
     class Slow:
-        """Makes the first weights late, or cannot make them."""
+        """Delays weight initialization, and optionally fails it."""
 
         def __init__(self, inner: Compute) -> None:
             self._inner = inner
@@ -231,9 +237,9 @@ async def test_a_run_that_ends_before_its_first_weights_says_why(tmp_path: Path,
             return getattr(self._inner, name)
 
         def initial_weights(self, seed: int) -> Floats:
-            begun.set()
+            started.set()
             time.sleep(0.5)
-            if way == "unable":
+            if ending == "failed":
                 raise ConfigurationError("its device is out of memory")
             return self._inner.initial_weights(seed)
 
@@ -244,18 +250,18 @@ async def test_a_run_that_ends_before_its_first_weights_says_why(tmp_path: Path,
         training = asyncio.ensure_future(
             running.train(plan, spec, tmp_path, lambda _: None, on_driver=drivers.append)
         )
-        await until(begun.is_set)
-        if way == "stopped":
+        await until(started.is_set)
+        if ending == "stopped":
             drivers[0].stop("enough")
         result, _ = await training
-    if way == "stopped":
+    if ending == "stopped":
         assert (result.status, result.stopped_because) == ("stopped", "enough")
     else:
         assert (result.status, result.exit_code) == ("failed", 2)
         assert "out of memory" in str(result.error)
 
 
-async def test_a_solver_over_all_data_is_validated_at_its_end(tmp_path: Path) -> None:
+async def test_full_batch_solver_is_validated_at_the_end(tmp_path: Path) -> None:
     recipe = recipe_of(
         model={"layers": [{"units": 10}]}, data__validation=0.2, train={**SOLVER, "epochs": 7}
     )
@@ -267,7 +273,7 @@ async def test_a_solver_over_all_data_is_validated_at_its_end(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(
-    ("changed", "says"),
+    ("changed", "message"),
     [
         ({"train__epochs": 1}, "train.epochs: the first pass of a solver only measures"),
         (
@@ -284,20 +290,20 @@ async def test_a_solver_over_all_data_is_validated_at_its_end(tmp_path: Path) ->
         ),
     ],
 )
-def test_what_a_solver_cannot_do_is_refused(changed: dict[str, Any], says: str) -> None:
+def test_unsupported_solver_settings_are_rejected(changed: dict[str, Any], message: str) -> None:
     plan = plan_of(recipe_of(train=SOLVER, **changed))
-    with pytest.raises(ConfigurationError, match=says):
+    with pytest.raises(ConfigurationError, match=message):
         check_solver(plan.task.recipe, plan.task.model, plan.task.dataset)
 
 
-def test_what_a_recipe_for_an_optimizer_says_in_vain_is_told() -> None:
+def test_solver_warns_about_small_batches_and_ignored_keys() -> None:
     plan = plan_of(recipe_of(train={**SOLVER, "batch_size": 32, "learning_rate": 0.1}))
     few, ignored = check_solver(plan.task.recipe, plan.task.model, plan.task.dataset)
     assert few.startswith("train.batch_size = 32 is too small")
     assert ignored == "a solver replaces the optimizer, and ignores train.learning_rate"
 
 
-def test_the_minibatches_of_a_solver_are_of_about_one_size() -> None:
+def test_solver_minibatches_are_balanced() -> None:
     sizes = []
     for wanted in (2000, 1437, 500):
         plan = plan_of(recipe_of(train={**SOLVER, "batch_size": wanted}))
@@ -305,7 +311,7 @@ def test_the_minibatches_of_a_solver_are_of_about_one_size() -> None:
     assert sizes == [1438, 719, 480]
 
 
-async def test_a_solver_stops_when_validation_gets_no_better(tmp_path: Path) -> None:
+async def test_solver_early_stopping(tmp_path: Path) -> None:
     recipe = recipe_of(
         model={"layers": [{"units": 10}]},
         data__validation=0.2,
@@ -320,7 +326,7 @@ async def test_a_solver_stops_when_validation_gets_no_better(tmp_path: Path) -> 
     assert (tmp_path / BEST_FILE).exists()
 
 
-async def test_a_trial_that_overflows_is_no_fault(tmp_path: Path) -> None:
+async def test_line_search_recovers_from_overflow(tmp_path: Path) -> None:
     def overflow(compute: Compute) -> Compute:
         return Overflowing(compute)
 
@@ -332,7 +338,7 @@ async def test_a_trial_that_overflows_is_no_fault(tmp_path: Path) -> None:
 
 
 class Overflowing:
-    """Finds no finite loss in the second step."""
+    """Wraps a `Compute` and reports an infinite loss at step 1."""
 
     def __init__(self, compute: Compute) -> None:
         self._compute = compute
@@ -341,7 +347,7 @@ class Overflowing:
         return getattr(self._compute, name)
 
     def gradient(self, *where: Any) -> StepResult:
-        """Compute as the other does, but for one step."""
+        """Delegate to the wrapped `Compute`, replacing the loss of step 1 with infinity."""
         found = self._compute.gradient(*where)
         return (
             replace(found, sums={"loss": math.inf}, finite=False) if where[-1].step == 1 else found

@@ -1,4 +1,4 @@
-"""ssp and asp: how stale a worker may be, and what overlaps."""
+"""Staleness bounds and the overlap of communication with computation in SSP and ASP."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from paramserver.wire.messages.shard import Pull
 from tests.harness.cluster import cluster, plan_of, recipe_of, train
 from tests.harness.computes import Poisoned, Wrapped
 
-PATIENCE = 0.5
-"""Seconds after which a slowed worker goes on: the others may have run out of work."""
+MAX_WAIT = 0.5
+"""Seconds after which a blocked worker continues, since the others may have run out of work."""
 
 
 class Steps:
-    """How many gradients each worker has computed, to be waited for."""
+    """Thread-safe named counters, such as gradients per worker, that a test can wait on."""
 
     def __init__(self) -> None:
         self.done: dict[str, int] = {}
@@ -33,7 +33,7 @@ class Steps:
 
     def wait_for(self, name: str, number: int) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: self.done.get(name, 0) >= number, PATIENCE)
+            self._changed.wait_for(lambda: self.done.get(name, 0) >= number, MAX_WAIT)
 
 
 def slowed(lead: int) -> dict[str, Callable[[Compute], Compute]]:
@@ -53,7 +53,7 @@ def slowed(lead: int) -> dict[str, Callable[[Compute], Compute]]:
 
 
 @pytest.mark.parametrize("bound", [1, 3])
-async def test_staleness_reaches_the_bound_of_ssp_and_never_passes_it(
+async def test_ssp_staleness_reaches_but_never_exceeds_the_bound(
     tmp_path: Path, bound: int
 ) -> None:
     recipe = recipe_of(consistency="ssp", staleness=bound, train__batch_size=16, train__epochs=1)
@@ -64,7 +64,7 @@ async def test_staleness_reaches_the_bound_of_ssp_and_never_passes_it(
     assert result.staleness["versions_mean"] > 0
 
 
-async def test_staleness_passes_any_bound_in_asp(tmp_path: Path) -> None:
+async def test_asp_staleness_is_unbounded(tmp_path: Path) -> None:
     recipe = recipe_of(consistency="asp", train__batch_size=16, train__epochs=1)
     result, _ = await train(recipe, tmp_path, shards=1, workers=2, wrap=slowed(10))
     assert result.status == "done"
@@ -73,9 +73,7 @@ async def test_staleness_passes_any_bound_in_asp(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("consistency", ["ssp", "asp"])
-async def test_the_next_pull_leaves_before_this_minibatch_is_computed(
-    tmp_path: Path, consistency: str
-) -> None:
+async def test_next_pull_overlaps_computation(tmp_path: Path, consistency: str) -> None:
     recipe = recipe_of(consistency=consistency, train__batch_size=128, train__epochs=1)
     plan = plan_of(recipe)
     pulls = Steps()
@@ -83,7 +81,7 @@ async def test_the_next_pull_leaves_before_this_minibatch_is_computed(
 
     def watch(inner: Compute) -> Compute:
         def before() -> None:
-            # Weights of this step were pulled; one more pull is the next step's.
+            # This step's weights are already pulled, so one more pull is the prefetch.
             wanted = len(seen) + 2
             pulls.wait_for("pull", wanted)
             seen.append(pulls.done.get("pull", 0) >= wanted)
@@ -108,7 +106,7 @@ async def test_the_next_pull_leaves_before_this_minibatch_is_computed(
 
 @pytest.mark.parametrize("honest", [True, False])
 @pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
-async def test_a_nan_is_refused_its_worker_named_and_the_others_finish(
+async def test_worker_producing_nan_is_evicted_and_the_others_finish(
     tmp_path: Path, consistency: str, honest: bool
 ) -> None:
     recipe = recipe_of(consistency=consistency, train__epochs=1)
@@ -128,9 +126,7 @@ async def test_a_nan_is_refused_its_worker_named_and_the_others_finish(
     assert result.pushes["rejected"] == (0 if honest else 1)
 
 
-async def test_a_run_in_which_every_worker_sees_nan_fails_and_says_that_it_diverged(
-    tmp_path: Path,
-) -> None:
+async def test_run_fails_as_diverged_if_every_worker_produces_nan(tmp_path: Path) -> None:
     recipe = recipe_of(train__epochs=1)
     wrap = {f"peer-{i}": lambda inner: Poisoned(inner, True) for i in range(2)}
     result, _ = await train(recipe, tmp_path, both=2, wrap=wrap)

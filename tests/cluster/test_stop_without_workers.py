@@ -1,4 +1,4 @@
-"""A run ends though its workers, its scheduler or a shard are heard no more."""
+"""A run ends even if its workers, its scheduler or a shard stop responding."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from paramserver.wire.messages.scheduler import Heartbeat, Report, StopRun, Watc
 from tests.harness.cluster import cluster, plan_of, recipe_of, train_alone
 
 
-async def lose(_: Any) -> None:
-    """Never answer."""
+async def hang(_: Any) -> None:
+    """Handle a request by never replying."""
     await asyncio.Event().wait()
 
 
-async def test_a_step_that_the_shards_have_and_no_worker_reported_is_saved(tmp_path: Path) -> None:
+async def test_applied_but_unreported_step_is_checkpointed(tmp_path: Path) -> None:
     recipe = recipe_of(train__epochs=10_000, cluster__timeout=1.0)
     plan = plan_of(recipe)
     drivers: list[Driver] = []
@@ -29,14 +29,14 @@ async def test_a_step_that_the_shards_have_and_no_worker_reported_is_saved(tmp_p
     async with cluster(shards=1, workers=1, timeout=1.0) as running:
         handlers = running.peers[0].requests.handlers
 
-        def note(state: dict[str, Any]) -> None:
-            if state["steps"]:  # from now on the worker is heard no more
-                handlers.update({Report: lose, Heartbeat: lose})
+        def on_progress(state: dict[str, Any]) -> None:
+            if state["steps"]:  # drop all further messages from the worker
+                handlers.update({Report: hang, Heartbeat: hang})
             if state["evicted"]:
                 drivers[0].stop("enough")
 
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-        result, weights = await running.train(plan, spec, tmp_path, note, drivers.append)
+        result, weights = await running.train(plan, spec, tmp_path, on_progress, drivers.append)
     assert (result.status, result.stopped_because) == ("stopped", "enough")
     saved = load_latest(tmp_path, print)
     assert saved.run["steps"] == result.steps + 1
@@ -44,31 +44,31 @@ async def test_a_step_that_the_shards_have_and_no_worker_reported_is_saved(tmp_p
     assert np.allclose(weights, alone, atol=1e-5)
 
 
-async def test_a_run_out_of_reach_ends_a_timeout_after_it_was_to_stop(tmp_path: Path) -> None:
+async def test_stopping_an_unreachable_run_times_out(tmp_path: Path) -> None:
     plan = plan_of(recipe_of(train__epochs=10_000, cluster__timeout=1.0))
     drivers: list[Driver] = []
 
     async with cluster(shards=1, workers=1, timeout=1.0) as running:
         handlers = running.peers[0].requests.handlers
 
-        def note(state: dict[str, Any]) -> None:
+        def on_progress(state: dict[str, Any]) -> None:
             if state["steps"]:
-                handlers.update({WatchRun: lose, StopRun: lose})
+                handlers.update({WatchRun: hang, StopRun: hang})
                 drivers[0].stop("enough")
 
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
         assert spec.recovery_timeout == 60
         with pytest.raises(TryAgain, match="a peer did not respond within 1 s"):
             async with asyncio.timeout(20):
-                await running.train(plan, spec, tmp_path, note, drivers.append)
+                await running.train(plan, spec, tmp_path, on_progress, drivers.append)
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-async def test_a_run_that_lacks_a_shard_and_the_coordinator_ends(
+async def test_run_ends_after_losing_a_shard_and_the_coordinator(
     tmp_path: Path, stopped: bool
 ) -> None:
-    patience = {"timeout": 1.0, "recovery_timeout": 60.0 if stopped else 0.3}
-    plan = plan_of(recipe_of(train__epochs=10_000, cluster=patience))
+    timeouts = {"timeout": 1.0, "recovery_timeout": 60.0 if stopped else 0.3}
+    plan = plan_of(recipe_of(train__epochs=10_000, cluster=timeouts))
     spec = plan.spec(workers=1, min_workers=1, min_shards=2)
     steps = asyncio.Event()
     drivers: list[Driver] = []

@@ -1,4 +1,4 @@
-"""Validation on the cluster: merged exactly, the best model kept, training stopped in time."""
+"""Distributed validation: exact merging of metrics, the best model, and early stopping."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.harness.cluster import recipe_of, train
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
-async def test_a_run_stops_when_validation_gets_no_better(tmp_path: Path, consistency: str) -> None:
+async def test_early_stopping(tmp_path: Path, consistency: str) -> None:
     recipe = recipe_of(
         consistency=consistency,
         train__epochs=200,
@@ -30,11 +30,11 @@ async def test_a_run_stops_when_validation_gets_no_better(tmp_path: Path, consis
     best, last = result.validation["best"], result.validation["last"]
     assert last["epoch"] == result.epochs == best["epoch"] + 2 < 200
     assert last["metrics"]["accuracy"] <= best["metrics"]["accuracy"]
-    assert result.examples == result.epochs * 1151  # each epoch whole: 1438 less a fifth
+    assert result.examples == result.epochs * 1151  # full epochs of 80 % of 1438
     assert (result.accuracy or 0.0) > 0.8, "the test data are evaluated at the end"
 
 
-async def test_validation_is_the_same_on_any_workers_and_the_best_weights_are_kept(
+async def test_validation_is_bit_identical_on_any_topology_and_keeps_the_best_model(
     tmp_path: Path,
 ) -> None:
     seen: list[Any] = []
@@ -46,13 +46,15 @@ async def test_validation_is_the_same_on_any_workers_and_the_best_weights_are_ke
             data__validation=0.3,
             early_stopping={"metric": "accuracy"},
         )
-        folder = tmp_path / str(number)
-        folder.mkdir()
-        result, weights = await train(recipe, folder, shards=shards, workers=workers, device="auto")
-        tensors = load_file(folder / BEST_FILE)
+        directory = tmp_path / str(number)
+        directory.mkdir()
+        result, weights = await train(
+            recipe, directory, shards=shards, workers=workers, device="auto"
+        )
+        tensors = load_file(directory / BEST_FILE)
         best = np.concatenate([tensors[name].ravel() for name in sorted(tensors)])
         assert result.validation is not None
-        for place in (folder, Path(str(result.checkpoint))):
+        for place in (directory, Path(str(result.checkpoint))):
             assert read_validation(place / BEST_FILE) == result.validation["best"]
         seen.append((result.validation, result.test_loss, best.tobytes(), weights.tobytes()))
     assert seen[0] == seen[1]

@@ -24,7 +24,7 @@ from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.messages.vectors import Compute
 from paramserver.wire.registry import encode
-from tests.cluster.test_replication import is_whole, start_shard
+from tests.cluster.test_replication import is_fully_replicated, start_shard
 from tests.harness.cluster import SECRET, cluster, until
 
 SIZE = 50_000
@@ -107,7 +107,7 @@ async def test_vectors_survive_failover_with_exactly_once_requests() -> None:
                         drop=[previous_sum(total)],
                     )
                 shards.append(await start_shard(running, f"shard-{3 + generation}"))
-                await until(lambda: is_whole(running), 30.0)
+                await until(lambda: is_fully_replicated(running), 30.0)
             assert (await vectors.get(f"sum {total}") == total).all()
             assert (await table.pull() == total).all()
         while shards:

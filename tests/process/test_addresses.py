@@ -1,4 +1,4 @@
-"""A machine that has IPv6 only trains, serves and is asked like any other."""
+"""Training, serving and status queries work on an IPv6-only host."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ONLY_IPV6 = "ip link set lo up && ip -4 addr del 127.0.0.1/8 dev lo"
 
 
 def ipv6_machine() -> tuple[str, ...]:
-    """Return what to write before a command that is to have no IPv4; skip the test if that fails."""
+    """Return a command prefix that disables IPv4; skip the test if namespaces are unavailable."""
     unshare = (shutil.which("unshare") or "none", "--map-root-user", "--net", "bash", "-c")
     try:
         subprocess.run([*unshare, ONLY_IPV6], check=True, capture_output=True)
@@ -26,7 +26,7 @@ def ipv6_machine() -> tuple[str, ...]:
     return (*unshare, f'{ONLY_IPV6} && exec "$@"', "bash")
 
 
-def test_a_local_run_needs_no_ipv4(tmp_path: Path) -> None:
+def test_local_run_needs_no_ipv4(tmp_path: Path) -> None:
     arguments = ("train", "iris", "--epochs", "2", "--device", "numpy", "--json")
     with Running(
         *("nodes", *arguments, "--set", "cluster.host=::1"), cwd=tmp_path, prefix=ipv6_machine()
@@ -36,7 +36,7 @@ def test_a_local_run_needs_no_ipv4(tmp_path: Path) -> None:
         assert "status page: http://[::1]:" in training.said
 
 
-def test_an_ipv6_address_is_written_as_everywhere(tmp_path: Path) -> None:
+def test_ipv6_address_is_printed_in_brackets(tmp_path: Path) -> None:
     listen = ("serve", "--embedded", "--listen", "[::1]:0", "--set", "device.select=numpy")
     with Running("paramserver", *listen, cwd=tmp_path) as peer:
         peer.wait_until(lambda: "others join" in peer.said)

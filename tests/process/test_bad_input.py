@@ -1,4 +1,4 @@
-"""Bad input of any kind: one clear line, the right exit code, nothing left running."""
+"""Invalid input gives a one-line error and the right exit code, and leaves no process running."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 
 
 def fails(code: int, *arguments: str, cwd: Path, **env: str) -> str:
-    """Run `node` and return the one line it ends with; the result says the same as JSON."""
+    """Run a command that must exit with `code`; return its error line, checked against the JSON."""
     done = run("nodes", *arguments, cwd=cwd, **env)
     assert done.returncode == code, done.stderr
     assert "Traceback" not in done.stderr
@@ -37,7 +37,7 @@ def fails(code: int, *arguments: str, cwd: Path, **env: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "expected"),
     [
         (["digitz"], "digits"),
         (["digits", "--set", "train.learning_rate=-1"], "train.learning_rate"),
@@ -46,13 +46,13 @@ def fails(code: int, *arguments: str, cwd: Path, **env: str) -> str:
         (["digits", "--join", "nowhere"], "--join nowhere: write it as host:port"),
     ],
 )
-def test_a_wrong_argument_is_named(tmp_path: Path, arguments: list[str], says: str) -> None:
+def test_invalid_argument_is_reported(tmp_path: Path, arguments: list[str], expected: str) -> None:
     code = 3 if "abacus" in arguments else 2
-    assert says in fails(code, "train", *arguments, "--json", cwd=tmp_path)
+    assert expected in fails(code, "train", *arguments, "--json", cwd=tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "expected"),
     [
         (["config", "check", "PIPE"], "it is a pipe, not a file"),
         (["config", "check", "/dev/zero"], "it is a device, not a file"),
@@ -62,26 +62,28 @@ def test_a_wrong_argument_is_named(tmp_path: Path, arguments: list[str], says: s
         (["start", "--join", "127.0.0.1:1", "--secret-file", "PIPE"], "it is a pipe, not a file"),
     ],
 )
-def test_what_never_ends_is_not_read(tmp_path: Path, arguments: list[str], says: str) -> None:
+def test_pipes_and_devices_are_not_read(
+    tmp_path: Path, arguments: list[str], expected: str
+) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "checkpoint").mkdir()
     os.mkfifo(tmp_path / "checkpoint" / "manifest.json")
     given = [str(tmp_path / "pipe") if one == "PIPE" else one for one in arguments]
-    assert says in fails(2, *given, cwd=tmp_path)
+    assert expected in fails(2, *given, cwd=tmp_path)
 
 
-def test_a_forged_checkpoint_is_one_line(tmp_path: Path) -> None:
-    folder = save(tmp_path, 48)
-    manifest = json.loads((folder / "manifest.json").read_text())
+def test_forged_checkpoint_is_a_one_line_error(tmp_path: Path) -> None:
+    directory = save(tmp_path, 48)
+    manifest = json.loads((directory / "manifest.json").read_text())
     del manifest["checksum"]
     manifest["spec"]["attempt"] = 1 << 40
     checksum = xxhash.xxh3_128_hexdigest(json.dumps(manifest, sort_keys=True).encode())
-    (folder / "manifest.json").write_text(json.dumps({**manifest, "checksum": checksum}))
-    line = fails(2, "train", "--resume", str(folder), "--json", cwd=tmp_path)
+    (directory / "manifest.json").write_text(json.dumps({**manifest, "checksum": checksum}))
+    line = fails(2, "train", "--resume", str(directory), "--json", cwd=tmp_path)
     assert "manifest.json is corrupt: spec: attempt: Input should be less than" in line
 
 
-def test_every_fault_of_a_file_has_a_line_of_its_own(tmp_path: Path) -> None:
+def test_each_config_error_gets_its_own_line(tmp_path: Path) -> None:
     (tmp_path / "bad.toml").write_text(
         '[model]\nlayers = [{units = 4}, {units = 0}]\n[data]\nsource = "digits"\n[train]\nepoch = 3\n'
     )
@@ -92,7 +94,7 @@ def test_every_fault_of_a_file_has_a_line_of_its_own(tmp_path: Path) -> None:
     assert any("bad.toml: train.epoch: unknown key" in line for line in lines)
 
 
-def test_missing_mnist_names_both_ways_to_get_it(tmp_path: Path) -> None:
+def test_missing_mnist_error_names_both_remedies(tmp_path: Path) -> None:
     empty = tmp_path / "empty"
     empty.mkdir()
     line = fails(
@@ -104,28 +106,28 @@ def test_missing_mnist_names_both_ways_to_get_it(tmp_path: Path) -> None:
     )
     assert "data.path" in line
     assert "PARAMSERVER_DATA" in line
-    assert not (tmp_path / "runs").exists(), "nothing is left of a run that could not begin"
+    assert not (tmp_path / "runs").exists(), "a run that never started must leave no files"
 
 
-def test_a_truncated_file_is_named(tmp_path: Path, data_dir: Path) -> None:
-    folder = tmp_path / "mnist"
-    shutil.copytree(data_dir / "mnist", folder)
-    path = folder / "t10k-images-idx3-ubyte.gz"
+def test_truncated_file_is_reported(tmp_path: Path, data_dir: Path) -> None:
+    directory = tmp_path / "mnist"
+    shutil.copytree(data_dir / "mnist", directory)
+    path = directory / "t10k-images-idx3-ubyte.gz"
     raw = gzip.decompress(path.read_bytes())
     path.chmod(0o600)
     path.write_bytes(gzip.compress(raw[:-1000], 1))
-    line = fails(2, "train", "mnist", "--data", str(folder), "--json", cwd=tmp_path)
+    line = fails(2, "train", "mnist", "--data", str(directory), "--json", cwd=tmp_path)
     assert "t10k-images-idx3-ubyte" in line
 
 
-def test_a_csv_with_a_bad_cell_is_named_by_line(tmp_path: Path) -> None:
+def test_invalid_csv_cell_is_reported_with_its_line(tmp_path: Path) -> None:
     (tmp_path / "mine.csv").write_text("a,b,label\n1,2,0\n3,inf,1\n")
     (tmp_path / "mine.toml").write_text(
         '[model]\nlayers = [{units = 4}, {}]\n[data]\npath = "mine.csv"\n'
     )
     (tmp_path / "kept").mkdir()
     (tmp_path / "kept" / "notes.txt").touch()
-    for output in ("new/folder", "kept", "not/../kept"):
+    for output in ("new/directory", "kept", "not/../kept"):
         line = fails(2, "train", "mine.toml", "--json", "--output", output, cwd=tmp_path)
         assert "mine.csv" in line
         assert "3" in line
@@ -133,7 +135,7 @@ def test_a_csv_with_a_bad_cell_is_named_by_line(tmp_path: Path) -> None:
         assert [path.name for path in (tmp_path / "kept").iterdir()] == ["notes.txt"]
 
 
-def test_a_port_in_use_is_named(tmp_path: Path) -> None:
+def test_port_in_use_is_reported(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -154,14 +156,14 @@ def test_no_device_says_what_to_install(tmp_path: Path) -> None:
     assert "numpy" in line
 
 
-def test_a_worker_without_its_device_ends_the_run_with_its_words(tmp_path: Path) -> None:
+def test_worker_with_an_unknown_device_exits_with_code_3(tmp_path: Path) -> None:
     done = run("nodes", "start", "--join", "127.0.0.1:1", "--device", "abacus", cwd=tmp_path)
     assert done.returncode == 3
     assert "abacus" in done.stderr
 
 
 @pytest.mark.skipif(not devices(), reason="no OpenCL device on this host")
-def test_a_model_that_is_more_than_its_memory_names_the_setting(tmp_path: Path) -> None:
+def test_device_memory_errors_name_the_setting(tmp_path: Path) -> None:
     line = fails(2, "train", "digits", "--json", "--set", "device.memory=20000", cwd=tmp_path)
     assert "is limited to 20,000 bytes by device.memory = 20000" in line
     line = fails(
@@ -170,7 +172,7 @@ def test_a_model_that_is_more_than_its_memory_names_the_setting(tmp_path: Path) 
     assert "device.memory applies only to OpenCL devices" in line
 
 
-def test_nobody_at_the_address_is_said_so(tmp_path: Path) -> None:
+def test_unreachable_join_address_is_reported(tmp_path: Path) -> None:
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{nobody.getsockname()[1]}"
@@ -181,7 +183,7 @@ def test_nobody_at_the_address_is_said_so(tmp_path: Path) -> None:
     assert address in line
 
 
-def test_a_wrong_secret_and_garbage_are_refused_and_the_peer_lives(tmp_path: Path) -> None:
+def test_peer_survives_a_wrong_secret_and_garbage(tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).write_text(name * 20)
         (tmp_path / name).chmod(0o600)
@@ -211,16 +213,16 @@ def test_a_wrong_secret_and_garbage_are_refused_and_the_peer_lives(tmp_path: Pat
         running.process.wait(10)
 
 
-def test_visitors_of_the_status_page_do_not_keep_peers_out(tmp_path: Path) -> None:
+def test_status_page_connections_do_not_exhaust_file_descriptors(tmp_path: Path) -> None:
     start = ("start", "--embedded", "--roles", "none")
     few = ("prlimit", "--nofile=200:200")
     with Running("paramserver", *start, cwd=tmp_path, prefix=few) as running:
         running.wait_until(lambda: "others join" in running.said)
         host, page = re.findall(r"http://([\d.]+):(\d+)/", running.said)[0]
         address = re.findall(r"--join (\S+);", running.said)[0]
-        with contextlib.ExitStack() as visitors:
+        with contextlib.ExitStack() as connections:
             for _ in range(400):
-                visitors.enter_context(socket.create_connection((host, int(page)), 5))
+                connections.enter_context(socket.create_connection((host, int(page)), 5))
             done = run("paramserver", "config", "get", "--join", address, cwd=tmp_path)
             assert done.returncode == 0, done.stderr + running.said
             assert "has no run" in done.stderr
@@ -230,7 +232,7 @@ def test_visitors_of_the_status_page_do_not_keep_peers_out(tmp_path: Path) -> No
         running.process.wait(10)
 
 
-def test_beyond_loopback_without_a_secret_is_refused(tmp_path: Path) -> None:
+def test_non_loopback_address_requires_a_secret(tmp_path: Path) -> None:
     done = run("paramserver", "start", "--embedded", "--listen", "0.0.0.0:0", cwd=tmp_path)
     assert done.returncode == 2
     assert "secret" in done.stderr

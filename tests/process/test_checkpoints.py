@@ -1,4 +1,4 @@
-"""Checkpoints as a person meets them: everything killed and resumed, asked for, disks that are full."""
+"""Checkpoints through the CLI: kill and resume, graceful shutdown, and on-demand checkpoints."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ def kill_all(running: Running) -> None:
     assert gone(pids[1:], 3.0) == []
 
 
-def survive(tmp_path: Path, seed: int, kills: int, epochs: int, longest: float) -> None:
-    """Kill a run at random moments, resume each time on other peers, and compare the weights."""
-    chance = random.Random(seed)
+def kill_and_resume(tmp_path: Path, seed: int, kills: int, epochs: int, max_delay: float) -> None:
+    """Kill a run at random times, resume it on random topologies, and compare the final weights."""
+    rng = random.Random(seed)
     arguments = [*DIGITS, "--epochs", str(epochs)]
     frequent = ["--set", "checkpoint.every=0.2"]
     made = tmp_path / "killed" / "checkpoints"
     command = [*arguments, "--output", "killed", *frequent]
     killed = 0
     while True:
-        topology = chance.choice(TOPOLOGIES)
+        topology = rng.choice(TOPOLOGIES)
         with Running("nodes", *command, *topology, cwd=tmp_path) as running:
             if killed >= kills:
                 code, result = running.finish(400.0)
@@ -53,12 +53,12 @@ def survive(tmp_path: Path, seed: int, kills: int, epochs: int, longest: float) 
                 break
             running.wait_until(lambda: "step" in running.said)
             try:
-                running.process.wait(chance.uniform(0.0, longest))
+                running.process.wait(rng.uniform(0.0, max_delay))
             except subprocess.TimeoutExpired:
                 kill_all(running)
                 killed += 1
             else:
-                raise AssertionError(f"the run was over after {killed} kills: {running.said}")
+                raise AssertionError(f"the run finished after only {killed} kills: {running.said}")
         if made.is_dir() and any(made.glob("[!.]*")):
             command = ["train", "--json", "--resume", "killed", *frequent]
     assert (result["epochs"], result["examples"]) == (epochs, epochs * 1438)
@@ -67,19 +67,17 @@ def survive(tmp_path: Path, seed: int, kills: int, epochs: int, longest: float) 
     assert weights.tobytes() == alone.tobytes()
 
 
-def test_a_run_killed_and_resumed_elsewhere_ends_with_the_same_bits(
-    tmp_path: Path, seed: int
-) -> None:
-    survive(tmp_path, seed, kills=1, epochs=8, longest=0.1)
+def test_killed_run_resumes_bit_identically_on_another_topology(tmp_path: Path, seed: int) -> None:
+    kill_and_resume(tmp_path, seed, kills=1, epochs=8, max_delay=0.1)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_twenty_kills_at_random_moments(tmp_path: Path, seed: int) -> None:
-    survive(tmp_path, seed, kills=20, epochs=300, longest=1.0)
+    kill_and_resume(tmp_path, seed, kills=20, epochs=300, max_delay=1.0)
 
 
-def test_a_peer_with_the_only_copies_that_is_told_to_go_has_the_run_saved(tmp_path: Path) -> None:
+def test_sigterm_to_the_last_replica_checkpoints_the_run(tmp_path: Path) -> None:
     copies = ("--set", "cluster.replicas=1")
     arguments = ["train", "digits", "--epochs", "100000", "--json", *copies]
     with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
@@ -96,11 +94,11 @@ def test_a_peer_with_the_only_copies_that_is_told_to_go_has_the_run_saved(tmp_pa
 
 
 @pytest.mark.long
-def test_a_peer_that_is_told_to_go_gives_its_slices_away(tmp_path: Path) -> None:
+def test_sigterm_hands_off_slices(tmp_path: Path) -> None:
     arguments = ["train", "digits", "--epochs", "8", "--peers", "3", "--json"]
     with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
         running.wait_until(lambda: "3 workers" in running.said)
-        leaver = running.children()["peer-0"]  # it began with the first slices and the run
+        leaver = running.children()["peer-0"]  # holds the first slices and the scheduler
         os.kill(leaver, signal.SIGTERM)
         assert gone([leaver], 20.0) == []
         code, result = running.finish()
@@ -109,7 +107,7 @@ def test_a_peer_that_is_told_to_go_gives_its_slices_away(tmp_path: Path) -> None
 
 
 @pytest.mark.long
-def test_a_checkpoint_that_was_copied_away_brings_its_best_model(tmp_path: Path) -> None:
+def test_copied_checkpoint_includes_its_best_model(tmp_path: Path) -> None:
     small = ("--peers", "1", "--device", "numpy")
     arguments = [*("train", "digits", "--epochs", "2", "--set", "data.validation=0.2"), *small]
     done = run("nodes", *arguments, "--json", "--output", "one", cwd=tmp_path)
@@ -119,14 +117,14 @@ def test_a_checkpoint_that_was_copied_away_brings_its_best_model(tmp_path: Path)
     arguments = ["train", "--resume", str(copy), "--epochs", "3", "--json"]
     again = run("nodes", *arguments, cwd=tmp_path)
     assert again.returncode == 0, again.stderr
-    folder = json.loads(again.stdout)["output"]
-    assert (tmp_path / folder / "best.safetensors").exists()
+    directory = json.loads(again.stdout)["output"]
+    assert (tmp_path / directory / "best.safetensors").exists()
     twice = run("nodes", *arguments, cwd=tmp_path)
-    assert twice.returncode == 2, "the run there may be further on"
-    assert f"continue with --resume {folder}" in twice.stderr
+    assert twice.returncode == 2, "must not overwrite a run that may be further along"
+    assert f"continue with --resume {directory}" in twice.stderr
 
 
-def test_a_worker_that_is_told_to_go_leaves_in_good_order(tmp_path: Path) -> None:
+def test_sigterm_shuts_a_worker_down_gracefully(tmp_path: Path) -> None:
     arguments = [
         *("train", "digits", "--json", "--consistency", "asp", "--epochs", "30"),
         *("--shards", "1", "--workers", "2", "--device", "numpy"),
@@ -142,7 +140,7 @@ def test_a_worker_that_is_told_to_go_leaves_in_good_order(tmp_path: Path) -> Non
     assert result["repeated_examples"] == 0
 
 
-def test_a_checkpoint_can_be_asked_for_and_the_minibatch_changed(tmp_path: Path) -> None:
+def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
     env = {"XDG_STATE_HOME": str(tmp_path / "state")}
     none = run("paramserver", "checkpoint", cwd=tmp_path, **env)
     assert none.returncode == 3
@@ -160,12 +158,12 @@ def test_a_checkpoint_can_be_asked_for_and_the_minibatch_changed(tmp_path: Path)
         assert json.loads(configured.stdout)["recipe"]["train"]["epochs"] == 100_000
         asked = run("paramserver", "checkpoint", cwd=tmp_path, **env)
         assert asked.returncode == 0, asked.stderr
-        folder = Path(asked.stdout.strip())
-        assert (folder / "manifest.json").exists()
-        output = folder.parent.parent
+        directory = Path(asked.stdout.strip())
+        assert (directory / "manifest.json").exists()
+        output = directory.parent.parent
         for arguments in (["--resume", str(output)], ["digits", "--output", str(output)]):
             twice = run("nodes", "train", *arguments, cwd=tmp_path, **env)
-            assert twice.returncode == 2, "its launcher is alive"
+            assert twice.returncode == 2, "the running launcher must lock the directory"
             assert str(output) in twice.stderr
         for value, code in (("32", 0), ("1000000", 2), ("many", 2)):
             done = run("paramserver", "set", f"train.batch_size={value}", cwd=tmp_path, **env)
@@ -174,7 +172,7 @@ def test_a_checkpoint_can_be_asked_for_and_the_minibatch_changed(tmp_path: Path)
         running.signal(signal.SIGTERM)
         running.finish(20)
     done = run(
-        *("nodes", "train", "--resume", str(folder), "--set", "train.optimizer=adam", "--json"),
+        *("nodes", "train", "--resume", str(directory), "--set", "train.optimizer=adam", "--json"),
         cwd=tmp_path,
     )
     assert done.returncode == 2

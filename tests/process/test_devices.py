@@ -1,4 +1,4 @@
-"""Devices on machines as people have them: a CPU that the compiler does not know, drivers that fail."""
+"""Device selection with CPUs unknown to the compiler, and with drivers that crash or hang."""
 
 from __future__ import annotations
 
@@ -21,15 +21,17 @@ from tests.harness.process import run
 
 UNKNOWN_CPU = str(Path(__file__).parents[1] / "harness" / "unknown_cpu")
 PIP_POCL = next((info for info in devices() if "PoCL 3.0-rc2" in info.software), None)
-OWN = host_isa_level()
+HOST_LEVEL = host_isa_level()
 
 needs_pip_pocl = pytest.mark.skipif(PIP_POCL is None, reason="pip's PoCL 3.0 is not installed here")
-needs_level = pytest.mark.skipif(OWN is None, reason="this is no x86-64 CPU of level v2 or above")
+needs_level = pytest.mark.skipif(
+    HOST_LEVEL is None, reason="this is no x86-64 CPU of level v2 or above"
+)
 
 
 @needs_pip_pocl
 @needs_level
-def test_a_run_on_a_cpu_that_the_compiler_does_not_know(tmp_path: Path) -> None:
+def test_run_on_a_cpu_unknown_to_the_compiler(tmp_path: Path) -> None:
     done = run(
         *("nodes", "train", "digits", "--epochs=3", "--json", "--device", "PoCL 3.0"),
         cwd=tmp_path,
@@ -38,11 +40,11 @@ def test_a_run_on_a_cpu_that_the_compiler_does_not_know(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert result["accuracy"] >= 0.85
-    assert f"for {OWN}" in result["device"]
+    assert f"for {HOST_LEVEL}" in result["device"]
 
 
 @needs_pip_pocl
-def test_as_found_the_compilers_words_say_why_it_fails(tmp_path: Path) -> None:
+def test_native_target_failure_shows_the_compiler_error(tmp_path: Path) -> None:
     done = run(
         *("nodes", "train", "digits", "--json", "--device", "PoCL 3.0"),
         "--set=device.target_cpu=native",
@@ -58,7 +60,7 @@ def test_as_found_the_compilers_words_say_why_it_fails(tmp_path: Path) -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_no_device_is_one_line_and_code_3(tmp_path: Path) -> None:
+def test_missing_device_is_a_one_line_error_with_code_3(tmp_path: Path) -> None:
     done = run("nodes", "train", "digits", "--json", cwd=tmp_path, POCL_DEVICES="none")
     if any(info.platform != POCL for info in devices()):
         pytest.skip("this host has a device beside PoCL's")
@@ -69,7 +71,7 @@ def test_no_device_is_one_line_and_code_3(tmp_path: Path) -> None:
     assert not (tmp_path / "runs").exists() or not list((tmp_path / "runs").iterdir())
 
 
-TRY = """
+SELF_TEST_SCRIPT = """
 import sys
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.device.discovery import devices
@@ -82,13 +84,13 @@ print(info.target, run_self_test(info))
 @needs_pip_pocl
 @needs_level
 @pytest.mark.long
-def test_what_was_built_for_one_level_is_not_taken_for_another(tmp_path: Path) -> None:
+def test_kernel_cache_is_separate_for_each_isa_level(tmp_path: Path) -> None:
     names = list(ISA_LEVELS)
-    levels = names[: names.index(str(OWN)) + 1][-2:]
+    levels = names[: names.index(str(HOST_LEVEL)) + 1][-2:]
     widths = {"x86-64-v2": "4", "x86-64-v3": "8", "x86-64-v4": "16"}
     for level in (*levels, *reversed(levels), "native", *levels):
         done = subprocess.run(
-            [sys.executable, "-c", TRY, level],
+            [sys.executable, "-c", SELF_TEST_SCRIPT, level],
             env={
                 **{name: of for name, of in os.environ.items() if not name.startswith("POCL_")},
                 "POCL_CACHE_DIR": str(tmp_path / "pocl"),
@@ -123,69 +125,67 @@ def cpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> DeviceInfo:
     return PIP_POCL
 
 
-def link_by(folder: Path, line: str) -> None:
-    path = folder / "bin" / "ld"
+def fake_linker(directory: Path, line: str) -> None:
+    path = directory / "bin" / "ld"
     path.write_text(LINKER.format(line))
     path.chmod(0o755)
 
 
-def test_a_driver_that_ends_its_process_is_passed_over_with_its_last_words(
+def test_driver_crash_is_reported_with_its_stderr_and_cached(
     cpu: DeviceInfo, tmp_path: Path
 ) -> None:
-    link_by(tmp_path, "echo 'ld: cannot find -lgcc' >&2; exit 1")
+    fake_linker(tmp_path, "echo 'ld: cannot find -lgcc' >&2; exit 1")
     found = probe.probe_device(cpu, lambda _: None)
     assert not found.ok
     assert "crashed with SIGABRT" in found.reason
     assert "cannot find -lgcc" in found.reason
     assert "\n" not in found.reason
     (tmp_path / "bin" / "ld").unlink()
-    assert probe.probe_device(cpu, lambda _: None) == found  # kept
+    assert probe.probe_device(cpu, lambda _: None) == found  # cached
     assert probe.probe_device(cpu, lambda _: None, found.timestamp) == found
     repaired = probe.probe_device(cpu, lambda _: None, time.time())
     assert repaired.ok
     assert repaired.width in (4, 8, 16)
-    link_by(tmp_path, "exit 1")
-    assert (
-        probe.probe_device(cpu, lambda _: None, time.time()) == repaired
-    )  # costs nothing any more
+    fake_linker(tmp_path, "exit 1")
+    assert probe.probe_device(cpu, lambda _: None, time.time()) == repaired  # cached
 
 
-def test_a_driver_that_ends_every_search_for_devices_ends_no_run_without_a_word(
+def test_driver_crash_during_discovery_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(probe, "kernel_cache_directory", lambda: tmp_path)
     monkeypatch.setenv("OCL_ICD_VENDORS", str(tmp_path))
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))  # of the child alone
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))  # affects only the child process
     driver = tmp_path / "pyopencl.py"
     aborts = "import os\nos.write(2, b'LLVM ERROR: twice')\nos.abort()\n"
     driver.write_text(aborts)
-    probe.check_drivers(pytest.fail)  # only pip's driver, which is not tried
+    probe.check_drivers(pytest.fail)  # only pip's driver, which is not probed
     (tmp_path / "gpu.icd").touch()
     with pytest.raises(DeviceError, match=r"SIGABRT: LLVM ERROR: twice; .*gpu\.icd.*numpy"):
         select_device("cpu")
     driver.write_text("raise ImportError\n")
     probe.check_drivers(lambda _: None)
     driver.write_text(aborts)
-    probe.check_drivers(pytest.fail)  # costs nothing any more
+    probe.check_drivers(pytest.fail)  # cached
 
 
-def test_a_driver_that_hangs_is_ended_at_the_timeout(
+def test_hanging_driver_is_killed_at_the_timeout(
     cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(probe, "PROBE_TIMEOUT", 8.0)
     monkeypatch.setattr(probe, "PROGRESS_DELAY", 0.5)
-    link_by(tmp_path, f"echo $$ >{tmp_path}/pid; exec sleep 600")
-    told: list[str] = []
-    found = probe.probe_device(cpu, told.append)
+    fake_linker(tmp_path, f"echo $$ >{tmp_path}/pid; exec sleep 600")
+    messages: list[str] = []
+    found = probe.probe_device(cpu, messages.append)
     assert found.reason == "timed out after 8 s"
-    assert told == [f"probing device {cpu} (first use only, up to 8 s)"]
+    assert messages == [f"probing device {cpu} (first use only, up to 8 s)"]
     pid = int((tmp_path / "pid").read_text())
     assert not Path(f"/proc/{pid}/cmdline").exists() or "sleep" not in Path(
         f"/proc/{pid}/cmdline"
     ).read_text(errors="replace")
 
 
-def test_a_damaged_record_is_tried_again(
+def test_corrupt_probe_cache_is_regenerated(
     cpu: DeviceInfo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = probe.probe_device(cpu, lambda _: None)

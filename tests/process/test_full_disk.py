@@ -1,4 +1,4 @@
-"""Checkpoints on a disk that is really full, while their writer is killed."""
+"""Checkpoints survive a full file system and a writer that is killed."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ for number in range(rounds):
     filler = fill(parent.parent, leave=400_000 if kills else chance.randrange(50_000))
     child = os.fork()
     if child == 0:
-        left = [number // 2]  # the next one dies a step later
+        left = [number // 2]  # each round is killed one file operation later
 
         def hook(event, arguments):
             if event in STEPS:
@@ -60,9 +60,7 @@ print(killed, full)
 """
 
 
-def test_the_last_good_checkpoint_loads_after_fifty_full_disks_and_kills(
-    tmp_path: Path, seed: int
-) -> None:
+def test_last_checkpoint_survives_fifty_full_disks_and_kills(tmp_path: Path, seed: int) -> None:
     disk = tmp_path / "disk"
     done = subprocess.run(
         [*small_disk(disk, "400k"), sys.executable, "-c", LOOP, str(disk), "50", str(seed)],
@@ -75,16 +73,16 @@ def test_the_last_good_checkpoint_loads_after_fifty_full_disks_and_kills(
     )
     assert done.returncode == 0, done.stderr
     killed, full = map(int, done.stdout.split())
-    assert killed > 15, "it has about 18 steps, and is killed at each of them"
+    assert killed > 15, "a save has about 18 file operations, and is killed at each"
     assert full == 25
 
 
 def steps(running: Running) -> int:
-    """Return the count of steps in the last line of progress."""
+    """Return the step count in the last progress line."""
     return int(re.findall(r"step ([\d,]+)", running.said)[-1].replace(",", ""))
 
 
-def test_training_goes_on_while_the_disk_is_full(tmp_path: Path) -> None:
+def test_training_continues_while_the_disk_is_full(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     arguments = [
         *("train", "digits", "--epochs", "100000", "--json"),

@@ -1,4 +1,4 @@
-"""Kernels are built once on a host, whoever needs them."""
+"""Processes on one host share the kernel cache, so each kernel is built once."""
 
 import shutil
 from pathlib import Path
@@ -19,11 +19,11 @@ exec {ld} "$@"
     all(info.platform != POCL for info in devices()), reason="PoCL is not installed here"
 )
 @pytest.mark.long
-def test_the_processes_of_a_run_build_each_kernel_once(tmp_path: Path) -> None:
+def test_each_kernel_is_built_once_per_host(tmp_path: Path) -> None:
     # PoCL calls the linker once for each kernel that it compiles.
     bin_, linked, cache = tmp_path / "bin", tmp_path / "linked", tmp_path / "pocl"
-    for folder in (bin_, cache):
-        folder.mkdir()
+    for directory in (bin_, cache):
+        directory.mkdir()
     (bin_ / "ld").write_text(LD.format(ld=shutil.which("ld")))
     (bin_ / "ld").chmod(0o755)
     for epochs in ("1", "2"):

@@ -1,4 +1,4 @@
-"""`nodes.train` from a program of one's own: in a running loop, with own data, interrupted."""
+"""`nodes.train` from a user script: in a running event loop, with user data, and interrupted."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ asyncio.run(main())
 """
 
 
-def test_a_program_trains_in_its_loop_and_with_its_data(tmp_path: Path) -> None:
+def test_train_inside_a_running_loop_with_user_data(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(IN_A_LOOP)
     done = subprocess.run(
         [sys.executable, "-W", "error", "program.py"],
@@ -88,8 +88,8 @@ def test_a_program_trains_in_its_loop_and_with_its_data(tmp_path: Path) -> None:
     assert own["history"].keys() == {"epoch", "step", "loss", "accuracy", "seconds"}
     assert set(np.load(tmp_path / "own" / "data.npz")) == {"x", "y"}
     assert found["own"] > 0.8
-    assert iris["examples"] == 20 * 120, "its test rows stay its test rows"
-    assert found["iris"] > 0.8, "the model prepares raw rows as the data set did"
+    assert iris["examples"] == 20 * 120, "the dataset's test split must be preserved"
+    assert found["iris"] > 0.8, "the model must apply the dataset's preprocessing"
     assert found["names"] == ["setosa", "versicolor", "virginica"]
     bogus, device, data, output = found["faults"]
     assert bogus[0] == "ConfigurationError"
@@ -97,7 +97,7 @@ def test_a_program_trains_in_its_loop_and_with_its_data(tmp_path: Path) -> None:
     assert device[0] == "NotReady"
     assert data == ["DataError", "data: array 'y' has shape [5], but the features have 300 rows"]
     assert output[0] == "UserError"
-    assert len(list((tmp_path / "runs").iterdir())) == 2, "what was refused leaves no folder"
+    assert len(list((tmp_path / "runs").iterdir())) == 2, "rejected calls must leave no directory"
 
 
 INTERRUPTED = """
@@ -120,7 +120,7 @@ finally:
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
 )
-def test_a_signal_ends_the_run_in_good_order_and_then_the_program(
+def test_signal_stops_the_run_gracefully_and_then_the_script(
     tmp_path: Path, number: signal.Signals
 ) -> None:
     (tmp_path / "interrupted.py").write_text(INTERRUPTED)
@@ -129,7 +129,7 @@ def test_a_signal_ends_the_run_in_good_order_and_then_the_program(
         children = list(running.children().values())
         running.signal(number)
         assert running.process.wait(20) == -number
-        assert gone(children, 0.5) == [], "the call ends after its peers"
+        assert gone(children, 0.5) == [], "the peers must exit before the call returns"
         said = running.said
     assert "stopping gracefully" in said
     assert ("KeyboardInterrupt: run digits-" in said) == (number is signal.SIGINT)

@@ -1,4 +1,4 @@
-"""Local training on MNIST: its accuracy, and how rarely it pushes."""
+"""Local training on MNIST reaches its accuracy with far fewer pushes."""
 
 import json
 import statistics
@@ -9,8 +9,8 @@ import pytest
 from tests.harness.process import run
 
 COSINE = 'train.learning_rate={kind="cosine", start=0.0003, steps=235}'
-AGED = ["--set", COSINE, "--set", "train.warmup=20"]
-"""Added differences that are a few updates old need a lower rate than a mean of all microbatches does."""
+LOW_RATE = ["--set", COSINE, "--set", "train.warmup=20"]
+"""Stale deltas need a lower learning rate than synchronous averaging does."""
 ADAGRAD = [
     *("--set", "train.optimizer=adagrad"),
     *("--set", "train.learning_rate=0.02"),
@@ -24,18 +24,18 @@ ADAGRAD = [
     [
         ("average", "bsp", []),
         ("delta", "bsp", []),
-        ("delta", "ssp", AGED),
-        ("delta", "asp", AGED),
+        ("delta", "ssp", LOW_RATE),
+        ("delta", "asp", LOW_RATE),
         ("downpour", "asp", ADAGRAD),
     ],
 )
-def test_mnist_is_learnt_with_a_tenth_of_the_pushes(
+def test_mnist_converges_with_a_tenth_of_the_pushes(
     tmp_path: Path, data_dir: Path, mode: str, consistency: str, more: list[str]
 ) -> None:
     reached = []
     for seed in (0, 1, 2):
-        told = [f"mode={mode}", "train.local_steps=10", f"seed={seed}"]
-        sets = [word for one in told for word in ("--set", one)]
+        settings = [f"mode={mode}", "train.local_steps=10", f"seed={seed}"]
+        sets = [word for one in settings for word in ("--set", one)]
         done = run(
             *("nodes", "train", "mnist", "--json", "--epochs", "5"),
             *("--consistency", consistency, *sets, *more),
@@ -46,7 +46,7 @@ def test_mnist_is_learnt_with_a_tenth_of_the_pushes(
         assert done.returncode == 0, done.stderr
         result = json.loads(done.stdout)
         assert result["examples"] == 300_000
-        # Gradients take 5 epochs of 469 steps, each of them as many bytes.
+        # Gradient mode would push the same number of bytes 469 times per epoch.
         assert result["steps"] <= 5 * 469 / 8
         reached.append(result["accuracy"])
     assert statistics.median(reached) >= 0.965, reached

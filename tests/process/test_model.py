@@ -1,4 +1,4 @@
-"""`node evaluate` and `node predict` on a model that was really trained."""
+"""The `evaluate` and `predict` commands on a trained model."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
-    """A run's folder, and its result."""
-    folder = tmp_path_factory.mktemp("trained")
+    """The directory and the result of a finished run."""
+    directory = tmp_path_factory.mktemp("trained")
     done = run(
         *("nodes", "train", "digits", "--json", "--epochs", "8", "--peers", "1", "--output", "run"),
         *("--set", "data.validation=0.1"),
-        cwd=folder,
+        cwd=directory,
     )
     assert done.returncode == 0, done.stderr
-    return folder / "run", json.loads(done.stdout)
+    return directory / "run", json.loads(done.stdout)
 
 
 @pytest.fixture(scope="module")
 def digits(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """All images as a CSV with the label last, as the bundled set numbers their levels: 0 to 16."""
+    """The digits dataset as a CSV: pixel values from 0 to 16, then the label."""
     path = tmp_path_factory.mktemp("data") / "digits.csv"
     images, labels = load_digits(return_X_y=True)
     np.savetxt(path, np.column_stack([images, labels]), "%d", ",")
     return path
 
 
-def test_the_command_and_the_library_predict_the_same(
+def test_cli_and_library_predictions_match(
     tmp_path: Path, trained: tuple[Path, dict[str, Any]], digits: Path
 ) -> None:
     images, labels = load_digits(return_X_y=True)
@@ -59,14 +59,14 @@ def test_the_command_and_the_library_predict_the_same(
     assert np.mean(classes == labels) > 0.9
 
     np.save(tmp_path / "images.npy", images.astype(np.uint8).reshape(-1, 8, 8))
-    arguments = ["images.npy", "--device", "auto", "-o", "chances.npy"]
+    arguments = ["images.npy", "--device", "auto", "-o", "probabilities.npy"]
     done = run("nodes", "predict", str(trained[0]), *arguments, cwd=tmp_path)
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert "device: 0:" in done.stderr
-    np.testing.assert_allclose(np.load(tmp_path / "chances.npy"), wanted, rtol=1e-5, atol=0)
+    np.testing.assert_allclose(np.load(tmp_path / "probabilities.npy"), wanted, rtol=1e-5, atol=0)
 
 
-def test_evaluation_gives_what_the_run_did(
+def test_evaluate_matches_the_run_result(
     tmp_path: Path, trained: tuple[Path, dict[str, Any]], digits: Path
 ) -> None:
     done = run("nodes", "evaluate", str(trained[0]), "--json", cwd=tmp_path)
@@ -87,7 +87,7 @@ def test_evaluation_gives_what_the_run_did(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "expected"),
     [
         (["predict", "rows.csv", "MODEL"], "the model comes first, as in `paramserver predict "),
         (["evaluate", "rows.csv"], "rows.csv: this is a data file, not a model: pass a run"),
@@ -96,8 +96,8 @@ def test_evaluation_gives_what_the_run_did(
         (["evaluate", "OTHER"], "changed since training"),
     ],
 )
-def test_a_wrong_argument_is_one_line(
-    tmp_path: Path, trained: tuple[Path, dict[str, Any]], arguments: list[str], says: str
+def test_invalid_argument_is_a_one_line_error(
+    tmp_path: Path, trained: tuple[Path, dict[str, Any]], arguments: list[str], expected: str
 ) -> None:
     (tmp_path / "rows.csv").write_text("1,2,3\n")
     model = nodes.load(trained[0])
@@ -111,24 +111,20 @@ def test_a_wrong_argument_is_one_line(
     assert done.stdout == ""
     (line,) = done.stderr.splitlines()
     assert line.startswith("node: ")
-    assert says in line
+    assert expected in line
 
 
 @pytest.mark.parametrize(
-    ("redirection", "code", "says"),
-    [
-        ("| head -n 1", 1, None),
-        (">&-", 0, None),
-        (">/dev/full", 1, "No space left on device"),
-    ],
+    ("redirection", "code", "expected"),
+    [("| head -n 1", 1, None), (">&-", 0, None), (">/dev/full", 1, "No space left on device")],
 )
-def test_a_closed_or_full_stdout_leaves_no_traceback(
+def test_closed_or_full_stdout_leaves_no_traceback(
     tmp_path: Path,
     trained: tuple[Path, dict[str, Any]],
     digits: Path,
     redirection: str,
     code: int,
-    says: str | None,
+    expected: str | None,
 ) -> None:
     line = f"{sys.executable} -m nodes predict {trained[0]} {digits} {redirection}"
     done = subprocess.run(
@@ -143,12 +139,12 @@ def test_a_closed_or_full_stdout_leaves_no_traceback(
     assert done.returncode == code, done.stderr
     assert "Traceback" not in done.stderr
     assert "Exception ignored" not in done.stderr
-    assert says is None or says in done.stderr
+    assert expected is None or expected in done.stderr
 
 
-def test_a_regression_from_a_file_to_predictions(tmp_path: Path) -> None:
-    chance = np.random.default_rng(1)
-    points = chance.uniform(-3, 3, (400, 2))
+def test_regression_from_csv_to_predictions(tmp_path: Path) -> None:
+    rng = np.random.default_rng(1)
+    points = rng.uniform(-3, 3, (400, 2))
     plane = 2 * points[:, 0] - 3 * points[:, 1] + 1
     rows = np.column_stack([points, plane])
     np.savetxt(tmp_path / "plane.csv", rows, "%.6f", ",", header="a,b,y", comments="")
@@ -164,9 +160,9 @@ def test_a_regression_from_a_file_to_predictions(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert result["accuracy"] is None
-    assert result["test_loss"] < 0.02, "of a target with variance 1"
+    assert result["test_loss"] < 0.02, "the target is standardized to variance 1"
     assert result["metrics"]["r2"] > 0.98
-    assert result["metrics"]["mae"] < 1, "in the units of y, whose deviation is 6"
+    assert result["metrics"]["mae"] < 1, "in the units of y, whose standard deviation is 6"
     done = run("nodes", "evaluate", "run", "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     metrics = json.loads(done.stdout)

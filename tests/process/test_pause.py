@@ -1,4 +1,4 @@
-"""Processes that are frozen and thawed, as by `docker pause` or Slurm: all work again at once."""
+"""Runs recover promptly when processes are frozen and thawed, as by `docker pause` or Slurm."""
 
 from __future__ import annotations
 
@@ -19,32 +19,32 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 TIMEOUT = 1.0
 RECOVERY_TIMEOUT = 7.0
 EPOCHS = 10_000
-"""More than a test lets the run do."""
-SOON = 5.0
-"""Seconds after the thaw in which every worker must have brought new work."""
+"""More epochs than any test completes."""
+RECOVERY_LIMIT = 5.0
+"""Seconds after the thaw within which every worker must make progress."""
 
 
 def freeze_and_thaw(
-    folder: Path, what: What, consistency: str, seconds: float, zookeeper: str | None = None
+    directory: Path, what: What, consistency: str, seconds: float, zookeeper: str | None = None
 ) -> None:
-    """Freeze a microbatch of a run for so long; see that all workers come back, and that nothing is lost."""
-    # Only the time in which others could have come back counts against a run.
-    patience = (
+    """Freeze `what` for `seconds`; check that all workers recover and that no update is lost."""
+    # Time during which every process is frozen must not count toward the recovery timeout.
+    options = (
         ("--set", f"cluster.recovery_timeout={RECOVERY_TIMEOUT}") if what == "everything" else ()
     )
     with PausedRun(
-        folder, consistency, zookeeper, epochs=EPOCHS, timeout=TIMEOUT, options=patience
+        directory, consistency, zookeeper, epochs=EPOCHS, timeout=TIMEOUT, options=options
     ) as paused:
         paused.freeze(what)
-        time.sleep(seconds)  # how long they are frozen is what is tried
+        time.sleep(seconds)  # the freeze duration is the parameter under test
         paused.thaw()
-        paused.seconds_until_back(SOON)
+        paused.seconds_until_back(RECOVERY_LIMIT)
         paused.ask_to_end()
         _, result = paused.finish()
         assert result["status"] == "stopped", paused.said
     if consistency == "bsp":
         recipe = load_recipe("digits", flags={"train.epochs": EPOCHS}).config
-        weights = read_model(folder / "run" / "model.safetensors").weights
+        weights = read_model(directory / "run" / "model.safetensors").weights
         alone = train_alone(recipe, 2, steps=result["steps"])
         assert weights.tobytes() == alone.tobytes()
 
@@ -53,11 +53,11 @@ def freeze_and_thaw(
     ("what", "consistency"),
     [("everything", "bsp"), pytest.param("worker", "asp", marks=pytest.mark.long)],
 )
-def test_everybody_is_back_soon_after_the_thaw(
+def test_workers_recover_promptly_after_a_freeze(
     tmp_path: Path, what: What, consistency: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", RESTING)
-    if consistency != "bsp":  # whose weights are compared
+    if consistency != "bsp":  # BSP weights are compared with the default device's
         monkeypatch.setenv("PARAMSERVER_DEVICE__SELECT", "numpy")
     freeze_and_thaw(tmp_path, what, consistency, 2 * TIMEOUT)
 
@@ -71,21 +71,21 @@ EVERY = [
 
 
 @pytest.mark.parametrize(("what", "consistency", "seconds"), EVERY)
-def test_any_microbatch_may_freeze_for_any_time(
+def test_run_survives_any_freeze(
     tmp_path: Path, what: What, consistency: str, seconds: float
 ) -> None:
     freeze_and_thaw(tmp_path, what, consistency, seconds)
 
 
 @pytest.mark.parametrize(("what", "consistency", "seconds"), EVERY)
-def test_any_microbatch_may_freeze_for_any_time_while_sessions_end_at_a_zookeeper(
+def test_run_survives_any_freeze_with_zookeeper(
     tmp_path: Path, zookeeper: str, what: What, consistency: str, seconds: float
 ) -> None:
     freeze_and_thaw(tmp_path, what, consistency, seconds, f"{zookeeper}/{tmp_path.name}")
 
 
 @pytest.mark.long
-def test_a_run_without_workers_is_saved_when_it_is_told_to_end(tmp_path: Path) -> None:
+def test_run_without_workers_is_checkpointed_on_sigterm(tmp_path: Path) -> None:
     with PausedRun(tmp_path, "bsp", epochs=EPOCHS, timeout=TIMEOUT) as paused:
         paused.freeze("workers")
         paused.wait_until(lambda: paused.said.count(" was evicted: ") == 2)

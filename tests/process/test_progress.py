@@ -1,4 +1,4 @@
-"""Progress in a terminal: the command on a pseudo-terminal, its bytes shown on a small screen."""
+"""The progress display, run on a pseudo-terminal and rendered by a minimal terminal emulator."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from tests.harness.process import UNHURRIED, Running, environment, gone
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
-SIZE = ("COLUMNS", "LINES")  # where they are set, a program asks the terminal for nothing
+SIZE = ("COLUMNS", "LINES")  # these override the terminal's size
 TOKENS = re.compile(r"\x1b\[([?\d;]*)([A-Za-z])|([\r\n])|([^\x1b\r\n])", re.DOTALL)
 
 
 class Screen:
-    """What a terminal shows that breaks long lines, and breaks them anew when it is resized.
+    """A terminal emulator that wraps long lines and reflows them on resize.
 
-    It knows what the display uses: carriage return, line feed, cursor up, erase line, colours.
+    Supports what the display uses: carriage return, line feed, cursor up, erase line and colors.
     """
 
     def __init__(self, columns: int) -> None:
         self.columns = columns
         self.rows: list[list[str]] = [[]]
-        self.broken: set[int] = set()  # rows that go on in the next
+        self.wrapped: set[int] = set()  # rows that wrap onto the next
         self.row = self.column = 0
 
     def feed(self, text: str) -> None:
-        """Show what was written."""
+        """Render terminal output."""
         for arguments, command, control, letter in TOKENS.findall(text):
             if letter:
                 self._put(letter)
@@ -52,13 +52,13 @@ class Screen:
             elif command == "K":
                 assert arguments == "2"
                 self.rows[self.row] = []
-                self.broken.discard(self.row)
+                self.wrapped.discard(self.row)
             else:
                 assert command == "m", f"an unknown sequence: {arguments}{command}"
 
     def _put(self, letter: str) -> None:
         if self.column == self.columns:
-            self.broken.add(self.row)
+            self.wrapped.add(self.row)
             self._down()
             self.column = 0
         row = self.rows[self.row]
@@ -72,17 +72,17 @@ class Screen:
             self.rows.append([])
 
     def resize(self, columns: int) -> None:
-        """Break every line anew."""
-        starts = [0, *(row + 1 for row in range(len(self.rows)) if row not in self.broken)]
+        """Reflow all lines to the new width."""
+        starts = [0, *(row + 1 for row in range(len(self.rows)) if row not in self.wrapped)]
         lines = [list(chain(*self.rows[a:b])) for a, b in pairwise(starts)]
         last = len(self.rows) - 1
         assert self.row == last, "the cursor is at the end"
-        self.columns, self.rows, self.broken = columns, [], set()
+        self.columns, self.rows, self.wrapped = columns, [], set()
         for line in lines:
             for start in range(0, max(len(line), 1), columns):
                 self.rows.append(line[start : start + columns])
                 if start + columns < len(line):
-                    self.broken.add(len(self.rows) - 1)
+                    self.wrapped.add(len(self.rows) - 1)
         self.row, self.column = len(self.rows) - 1, len(self.rows[-1])
 
     def lines(self) -> list[str]:
@@ -91,14 +91,14 @@ class Screen:
 
 
 class InTerminal(Running):
-    """A command that has a terminal of its own."""
+    """A command running on its own pseudo-terminal."""
 
     def __init__(self, *arguments: str, cwd: Path, columns: int) -> None:
         self.terminal, theirs = os.openpty()
         self.screen = Screen(columns)
         self.raw = ""
         self._resize(columns)
-        # A run ends with its last line here, unless a test says otherwise.
+        # Exit without keeping the status page open, unless a test overrides this.
         variables = {
             "PARAMSERVER_STATUS__LINGER": "0",
             **environment(TERM="xterm-256color", **UNHURRIED),
@@ -153,7 +153,7 @@ class InTerminal(Running):
             self.terminal = -1
 
     def end(self, seconds: float = 20.0) -> int:
-        """Wait for the command's end, reading what it writes."""
+        """Wait for the command to exit while reading its output; return the exit code."""
         handle = os.pidfd_open(self.process.pid)
         try:
             while not select.select([handle], [], [], 0.05)[0]:
@@ -169,7 +169,7 @@ class InTerminal(Running):
 ENDLESS = ("nodes", "train", "digits", "--epochs", "100000", "--output", "out")
 
 
-def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
+def test_terminal_shows_progress_until_the_run_ends(tmp_path: Path) -> None:
     arguments = [*ENDLESS, "--shards", "1", "--workers", "2", "--set", "cluster.timeout=5"]
     with InTerminal(*arguments, cwd=tmp_path, columns=120) as running:
         running.wait_until(lambda: re.search(r"lr 0.0\d  2 workers", running.said) is not None)
@@ -185,13 +185,17 @@ def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
         assert running.end() == -signal.SIGINT
         lines = [line for line in running.said.splitlines() if line]
         raw = running.raw
-    told = [line for line in lines if line.startswith("epoch")]
-    assert re.fullmatch(r"epoch \d+/100000  step [\d,]+  loss .*  accuracy .*  [\d.]+ s", told[-1])
-    lines = [line for line in lines if line not in told]
+    epoch_lines = [line for line in lines if line.startswith("epoch")]
+    assert re.fullmatch(
+        r"epoch \d+/100000  step [\d,]+  loss .*  accuracy .*  [\d.]+ s", epoch_lines[-1]
+    )
+    lines = [line for line in lines if line not in epoch_lines]
     assert max(map(len, lines)) <= 80
     start = lines.index("stopping gracefully; interrupt again to stop immediately")
     assert any(line.startswith("worker-1 was evicted: ") for line in lines[:start])
-    assert not any("━" in line or "examples/s" in line for line in lines[:start]), "a frame is left"
+    assert not any("━" in line or "examples/s" in line for line in lines[:start]), (
+        "stale progress bar"
+    )
     frame = [" ".join(line.split()[:2]) for line in lines[start + 1 : start + 4]]
     assert frame[:2] == ["stopped in", f"loss {lines[start + 2].split()[1]}"]
     assert frame[2] == "1 worker,"
@@ -200,7 +204,7 @@ def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
         "model: out/model.safetensors",
         "resume with: paramserver train --resume out",
     ]
-    assert "\x1b[?25l" not in raw, "the cursor is never hidden, so it cannot stay so"
+    assert "\x1b[?25l" not in raw, "the cursor must never be hidden"
     events = [json.loads(line) for line in (tmp_path / "out/events.jsonl").read_text().splitlines()]
     epochs = [one["epoch"] for one in events if one["kind"] == "epoch"]
     assert epochs == list(range(1, len(epochs) + 1))
@@ -208,9 +212,7 @@ def test_a_terminal_shows_the_run_to_its_end(tmp_path: Path) -> None:
     assert (events[-1]["kind"], events[-1]["status"]) == ("end", "stopped")
 
 
-def test_a_typed_line_ends_the_page_and_is_left_for_the_shell(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_typed_line_closes_the_status_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PARAMSERVER_STATUS__LINGER", "60")
     command = ("nodes", "train", "iris", "--epochs", "1", "--output", "out")
     with InTerminal(*command, cwd=tmp_path, columns=100) as running:
@@ -219,7 +221,7 @@ def test_a_typed_line_ends_the_page_and_is_left_for_the_shell(
         assert running.end(5.0) == 0
 
 
-def test_a_second_ctrl_c_leaves_the_cursor_on_a_line_of_its_own(tmp_path: Path) -> None:
+def test_second_ctrl_c_leaves_the_cursor_on_a_new_line(tmp_path: Path) -> None:
     with InTerminal(*ENDLESS, cwd=tmp_path, columns=80) as running:
         running.wait_until(lambda: "examples/s" in running.said)
         children = list(running.children().values())
@@ -234,7 +236,7 @@ def test_a_second_ctrl_c_leaves_the_cursor_on_a_line_of_its_own(tmp_path: Path) 
         assert gone(children, 2.0) == []
 
 
-def test_a_terminal_that_goes_away_stops_the_run_in_good_order(tmp_path: Path) -> None:
+def test_terminal_hangup_stops_the_run_gracefully(tmp_path: Path) -> None:
     with InTerminal(*ENDLESS, cwd=tmp_path, columns=80) as running:
         running.wait_until(lambda: "examples/s" in running.said)
         running.hang_up()

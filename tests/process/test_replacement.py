@@ -1,4 +1,4 @@
-"""`node train` goes on when its peers are killed, and ends with the same model."""
+"""Training continues when peers are killed, and produces a bit-identical model."""
 
 import hashlib
 import json
@@ -16,21 +16,21 @@ EPOCHS = 6
 TRAIN = ("train", "digits", "--json", "--epochs", str(EPOCHS), "--set", "train.microbatches=4")
 
 
-def digest(folder: Path) -> str:
-    return hashlib.sha256((folder / "model.safetensors").read_bytes()).hexdigest()
+def digest(directory: Path) -> str:
+    return hashlib.sha256((directory / "model.safetensors").read_bytes()).hexdigest()
 
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The SHA-256 of the model that the run leaves if nothing dies."""
-    folder = tmp_path_factory.mktemp("undisturbed")
+    """The SHA-256 of the model from a run without faults."""
+    directory = tmp_path_factory.mktemp("undisturbed")
     alone = ("--peers", "1", "--device", "numpy", "--output", "out")
-    done = run("nodes", *TRAIN, *alone, cwd=folder)
+    done = run("nodes", *TRAIN, *alone, cwd=directory)
     assert done.returncode == 0, done.stderr
-    return digest(folder / "out")
+    return digest(directory / "out")
 
 
-def test_a_peer_that_is_killed_is_replaced(tmp_path: Path, undisturbed: str) -> None:
+def test_killed_peer_is_replaced(tmp_path: Path, undisturbed: str) -> None:
     arguments = [*TRAIN, "--peers", "3", "--set", "cluster.replicas=2", "--output", "out"]
     with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
         running.wait_until(lambda: "training on 3 workers" in running.said)
@@ -48,7 +48,7 @@ def test_a_peer_that_is_killed_is_replaced(tmp_path: Path, undisturbed: str) -> 
 
 
 @pytest.mark.parametrize("victim", ["peer-0", pytest.param("peer-1", marks=pytest.mark.long)])
-def test_the_others_go_on_at_once_when_a_peer_is_killed(tmp_path: Path, victim: str) -> None:
+def test_training_continues_promptly_after_a_peer_is_killed(tmp_path: Path, victim: str) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     unhurried = ("--set", "cluster.timeout=60")  # a request may wait for a quarter of that
     with Running("nodes", *arguments, *unhurried, cwd=tmp_path) as running:
@@ -63,7 +63,7 @@ def test_the_others_go_on_at_once_when_a_peer_is_killed(tmp_path: Path, victim: 
 
 
 @pytest.mark.long
-def test_a_run_whose_peers_all_die_goes_on_from_its_checkpoint(
+def test_run_restarts_from_its_checkpoint_if_all_peers_die(
     tmp_path: Path, undisturbed: str
 ) -> None:
     arguments = [*TRAIN, "--peers", "2", "--set", "checkpoint.every=0.3", "--output", "out"]
@@ -82,7 +82,7 @@ def test_a_run_whose_peers_all_die_goes_on_from_its_checkpoint(
 
 
 @pytest.mark.long
-def test_the_next_attempt_begins_without_a_peer_that_was_told_to_leave(tmp_path: Path) -> None:
+def test_restart_excludes_a_drained_peer(tmp_path: Path) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     checkpoints = ("--set", "checkpoint.every=0.3", "--output", "out")
     with Running("nodes", *arguments, *checkpoints, cwd=tmp_path, **UNHURRIED) as running:
@@ -100,9 +100,7 @@ def test_the_next_attempt_begins_without_a_peer_that_was_told_to_leave(tmp_path:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
-async def test_peers_that_are_killed_every_few_seconds(
-    tmp_path: Path, consistency: str, seed: int
-) -> None:
+async def test_peers_killed_every_few_seconds(tmp_path: Path, consistency: str, seed: int) -> None:
     training = Training("digits", epochs=60, peers=3, consistency=consistency)
     async for outcome in play(training, 5.0, 3, random.Random(seed), tmp_path):
         assert not outcome.wrong, outcome

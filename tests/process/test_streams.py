@@ -1,4 +1,4 @@
-"""Closed and full streams: a run goes on without them, or says in a line why it cannot."""
+"""With closed or full standard streams, a run continues or fails with a one-line error."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TRAIN = f"{sys.executable} -m nodes train iris --peers 1 --device numpy"
 
 
 def shell(command: str, cwd: Path) -> subprocess.CompletedProcess[str]:
-    """Run a line of shell."""
+    """Run a shell command."""
     return subprocess.run(
         ["bash", "-c", command],
         cwd=cwd,
@@ -37,20 +37,20 @@ def shell(command: str, cwd: Path) -> subprocess.CompletedProcess[str]:
         "<&- >&- 2>&-",
     ],
 )
-def test_a_run_needs_no_standard_stream(tmp_path: Path, closed: str) -> None:
+def test_run_needs_no_standard_streams(tmp_path: Path, closed: str) -> None:
     done = shell(f"{TRAIN} --epochs 2 --output out {closed}", tmp_path)
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "out" / "model.safetensors").exists()
 
 
-def test_progress_that_nobody_reads_does_not_stop_a_run(tmp_path: Path) -> None:
+def test_broken_progress_pipe_does_not_stop_the_run(tmp_path: Path) -> None:
     line = f"{TRAIN} --epochs 5 --output out 2>&1 >result | head -n 1"
     done = shell(f"set -o pipefail; {line}", tmp_path)
     assert done.returncode == 0, done.stderr
     assert "done after 5 epochs" in (tmp_path / "result").read_text()
 
 
-def test_a_result_that_cannot_be_printed_is_one_line(tmp_path: Path) -> None:
+def test_unwritable_stdout_is_a_one_line_error(tmp_path: Path) -> None:
     done = shell(f"{TRAIN} --epochs 2 --json --output out >/dev/full", tmp_path)
     assert done.returncode == 1
     assert "Traceback" not in done.stderr

@@ -28,26 +28,26 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
     with Running("paramserver", *start, "--set", "device.select=numpy", cwd=tmp_path) as peer:
         peer.wait_until(lambda: "others join" in peer.said)
         (address,) = re.findall(r"--join ([\d.:]+)", peer.said)
-        there = ("--join", address)
+        join = ("--join", address)
         await create_tables(address)
-        listed = run("paramserver", "tables", *there, cwd=tmp_path)
+        listed = run("paramserver", "tables", *join, cwd=tmp_path)
         assert listed.stdout.splitlines() == [
             f"line         3 values        sgd   1 slice in 1 copy: 1 at shard ({address})",
             f"net/encoder  100,000 values  adam  17 slices in 1 copy: 17 at shard ({address})",
         ]
-        told = json.loads(run("paramserver", "tables", "--json", *there, cwd=tmp_path).stdout)
-        assert told["line"] == {
+        tables = json.loads(run("paramserver", "tables", "--json", *join, cwd=tmp_path).stdout)
+        assert tables["line"] == {
             "size": 3,
             "optimizer": "sgd",
             "slices": 1,
             "replicas": 1,
             "peers": [{"name": "shard", "address": address, "slices": 1, "backups": 0}],
         }
-        dropped = run("paramserver", "tables", "drop", "line", *there, cwd=tmp_path)
+        dropped = run("paramserver", "tables", "drop", "line", *join, cwd=tmp_path)
         assert (dropped.returncode, dropped.stderr) == (0, "dropped table line\n")
         for words, text in [
             (("drop", "line"), "no table 'line' in the cluster; existing tables: net/encoder"),
             (("line",), "tables line: expected `tables` or `tables drop NAME`"),
         ]:
-            wrong = run("paramserver", "tables", *there, *words, cwd=tmp_path)
+            wrong = run("paramserver", "tables", *join, *words, cwd=tmp_path)
             assert (wrong.returncode, wrong.stderr) == (2, f"paramserver: {text}\n")

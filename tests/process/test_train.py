@@ -1,4 +1,4 @@
-"""`node train` with real processes: results, deaths, signals."""
+"""The `train` command with real processes: results, peer failures and signals."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.harness.process import UNHURRIED, Running, gone, run
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 
-def test_digits_reaches_its_accuracy_and_leaves_model_and_logs(tmp_path: Path) -> None:
+def test_digits_reaches_its_accuracy_and_writes_model_and_logs(tmp_path: Path) -> None:
     done = run("nodes", "train", "digits", "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
@@ -49,7 +49,7 @@ def test_dedicated_shards_and_workers(tmp_path: Path, consistency: str, peers: s
 
 
 @pytest.mark.long  # the README's commands do the same with two topologies
-def test_bsp_gives_the_same_file_with_any_topology(tmp_path: Path) -> None:
+def test_bsp_model_file_is_identical_on_any_topology(tmp_path: Path) -> None:
     seen = set()
     for number, topology in enumerate(
         (["--peers", "1"], ["--peers", "3"], ["--shards", "2", "--workers", "2"])
@@ -77,7 +77,7 @@ def test_bsp_gives_the_same_file_with_any_topology(tmp_path: Path) -> None:
 @pytest.mark.long  # `test_replacement` kills a peer in each run of the tests
 @pytest.mark.parametrize("consistency", ["bsp", "asp"])
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_worker_that_dies_or_freezes_is_replaced_by_the_others(
+def test_work_of_a_dead_or_frozen_worker_is_reassigned(
     tmp_path: Path, consistency: str, number: signal.Signals
 ) -> None:
     arguments = [
@@ -103,7 +103,7 @@ def test_a_worker_that_dies_or_freezes_is_replaced_by_the_others(
     assert gone([victim], 3.0) == []
 
 
-def test_peers_leave_within_two_seconds_when_the_launcher_is_killed(tmp_path: Path) -> None:
+def test_peers_exit_within_two_seconds_when_the_launcher_is_killed(tmp_path: Path) -> None:
     with Running(
         *("nodes", "train", "digits", "--epochs", "10000"), cwd=tmp_path, **UNHURRIED
     ) as running:
@@ -116,29 +116,29 @@ def test_peers_leave_within_two_seconds_when_the_launcher_is_killed(tmp_path: Pa
         assert gone(children, 2.0) == []
 
 
-def test_peers_leave_when_the_launcher_dies_before_they_know_where_to_join(tmp_path: Path) -> None:
+def test_peers_exit_if_the_launcher_dies_before_bootstrap(tmp_path: Path) -> None:
     with Running("nodes", "train", "digits", cwd=tmp_path) as running:
         running.wait_until(lambda: len(running.children()) == 2)
         children = list(running.children().values())
         running.signal(signal.SIGKILL)
-        assert gone(children, 5.0) == [], "they look when their imports are done"
+        assert gone(children, 5.0) == [], "peers check the launcher after their imports"
 
 
-def test_a_signal_stops_the_run_in_good_order(tmp_path: Path) -> None:
+def test_signal_stops_the_run_gracefully(tmp_path: Path) -> None:
     # test_progress.py sends SIGINT and SIGHUP, through a terminal.
     arguments = ["train", "digits", "--epochs", "10000", "--json"]
     with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
         running.wait_until(lambda: "step" in running.said)
         running.signal(signal.SIGTERM)
         code, result = running.finish(20)
-    assert code == -signal.SIGTERM, "the exit status tells of the signal"
+    assert code == -signal.SIGTERM, "the exit status must report the signal"
     assert result["status"] == "stopped"
     assert result["steps"] > 0
     assert (tmp_path / result["output"] / "model.safetensors").exists()
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_a_signal_before_the_run_began_ends_it_as_stopped(tmp_path: Path, late: bool) -> None:
+def test_signal_before_the_run_starts_reports_stopped(tmp_path: Path, late: bool) -> None:
     with Running("nodes", "train", "digits", "--json", cwd=tmp_path) as running:
         running.wait_until(lambda: len(running.children()) == 2)
         children = list(running.children().values())
@@ -152,8 +152,8 @@ def test_a_signal_before_the_run_began_ends_it_as_stopped(tmp_path: Path, late: 
     assert (tmp_path / "runs").exists() == (result["output"] is not None)
 
 
-def test_a_run_that_loses_a_peer_with_slices_says_which(tmp_path: Path) -> None:
-    never = (
+def test_losing_the_last_replica_names_the_peer(tmp_path: Path) -> None:
+    no_recovery = (
         "--set",
         "train.max_restarts=0",
         "--set",
@@ -161,7 +161,7 @@ def test_a_run_that_loses_a_peer_with_slices_says_which(tmp_path: Path) -> None:
         "--set",
         "cluster.timeout=5",
     )
-    arguments = ["train", "digits", "--epochs", "10000", "--json", *never]
+    arguments = ["train", "digits", "--epochs", "10000", "--json", *no_recovery]
     with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
         running.wait_until(lambda: "step" in running.said)
         os.kill(running.children()["peer-1"], signal.SIGKILL)

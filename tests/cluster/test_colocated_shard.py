@@ -1,4 +1,4 @@
-"""A worker and a shard of one peer: what is asked without a socket is answered as over one."""
+"""In-process requests from a worker to its colocated shard behave like those over a socket."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from paramserver.shard.applier import Applier
 from tests.harness.cluster import cluster, plan_of, recipe_of
 
 
-async def test_a_worker_outwaits_the_kernels_of_its_own_shard(
+async def test_worker_waits_for_its_colocated_shard_to_build_kernels(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     build = Applier._build
 
     def build_slowly(applier: Applier, optimizer: Any) -> Any:
-        time.sleep(0.8)  # beyond what one pull waits
+        time.sleep(0.8)  # longer than one long poll
         return build(applier, optimizer)
 
     monkeypatch.setattr(Applier, "_build", build_slowly)

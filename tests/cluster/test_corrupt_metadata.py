@@ -1,4 +1,4 @@
-"""Documents that no peer of this release wrote: the peers stay, and training goes on."""
+"""Corrupt or unknown documents in the coordination store stop neither peers nor training."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ JUNK = (b"", b"\xff\xfe", b"[1, 2]", b'{"value": 1}', b"{" * 10_000, b"x" * MAX_
 
 
 @pytest.fixture(params=["embedded", "zookeeper"])
-def meeting(request: pytest.FixtureRequest) -> str | None:
-    """The ZooKeeper at which a cluster meets, None for the coordinator of its host."""
+def zookeeper_address(request: pytest.FixtureRequest) -> str | None:
+    """The cluster's ZooKeeper address, or None for the embedded coordinator."""
     if request.param == "embedded":
         return None
-    return f"{request.getfixturevalue('zookeeper')}/strange-{secrets.token_hex(4)}"
+    return f"{request.getfixturevalue('zookeeper')}/corrupt-{secrets.token_hex(4)}"
 
 
 @contextlib.asynccontextmanager
-async def stranger(host: Peer) -> AsyncIterator[CoordinationStore]:
-    """Open a way to write into the cluster's coordinator behind every peer's back."""
+async def raw_store(host: Peer) -> AsyncIterator[CoordinationStore]:
+    """Open a direct connection to the cluster's coordination store, bypassing the peers."""
     cluster = host.config.cluster
     join = host.address if cluster.zookeeper.address is None else None
     store = await open_store(
-        cluster, join, TcpNetwork(Identity(cluster.name, "stranger", 1), SECRET)
+        cluster, join, TcpNetwork(Identity(cluster.name, "intruder", 1), SECRET)
     )
     try:
         yield store
@@ -63,14 +63,16 @@ async def value_of(store: CoordinationStore, name: str) -> Any:
 
 
 def faults(peer: Peer) -> dict[str, str]:
-    """Return what a peer says of the cluster's documents; it is degraded if there is anything."""
-    found = {path.removeprefix(f"{BASE}/"): why for path, why in peer.coordinator.faults.items()}
+    """Return a peer's errors by document name; check that it is degraded exactly if it has any."""
+    found = {
+        path.removeprefix(f"{BASE}/"): reason for path, reason in peer.coordinator.faults.items()
+    }
     assert (peer._status.ready()[0] == "degraded") == bool(found)
     return found
 
 
 class Training:
-    """A run that goes on until it is told to stop."""
+    """A background run that continues until it is stopped."""
 
     def __init__(self, running: Cluster, output: Path) -> None:
         plan = plan_of(recipe_of(consistency="asp", train__epochs=1_000_000))
@@ -82,7 +84,7 @@ class Training:
             running.train(plan, spec, output, self._states.append, self._drivers.append)
         )
 
-    async def goes_on(self) -> None:
+    async def wait_for_progress(self) -> None:
         steps = self._steps()
         await until(lambda: self.task.done() or self._steps() > steps)
         assert not self.task.done(), self.task.result()
@@ -96,12 +98,15 @@ class Training:
         assert (result.status, result.repeated_examples) == ("stopped", 0)
 
 
-async def test_training_goes_on_while_the_map_is_spoilt(
-    meeting: str | None, tmp_path: Path
+async def test_training_continues_while_the_map_is_corrupt(
+    zookeeper_address: str | None, tmp_path: Path
 ) -> None:
-    async with cluster(both=2, zookeeper=meeting) as running, stranger(running.host) as store:
+    async with (
+        cluster(both=2, zookeeper=zookeeper_address) as running,
+        raw_store(running.host) as store,
+    ):
         training = Training(running, tmp_path)
-        await training.goes_on()
+        await training.wait_for_progress()
         peers = (running.host, *running.peers)
         known = running.host.view.map
         document = json.loads((await store.get(f"{BASE}/map"))[0])
@@ -111,7 +116,7 @@ async def test_training_goes_on_while_the_map_is_spoilt(
             return json.dumps({**document, "value": value}).encode()
 
         gone = {"name": "r", "attempt": 1, "chain": [9], "chain_version": 1}
-        for data, why in [
+        for data, reason in [
             (b"", "invalid JSON: Expecting value"),
             (b"[1]", "not a JSON object"),
             (b"\xff\xfe\x00", "codec can't decode"),
@@ -125,60 +130,68 @@ async def test_training_goes_on_while_the_map_is_spoilt(
             (with_value({**value, "run": gone}), "the run has an invalid chain (9,) for 2 members"),
         ]:
             await store.set(f"{BASE}/map", data, ANY)
-            await until(lambda why=why: all(why in faults(one).get("map", "") for one in peers))  # type: ignore[misc]
-            await training.goes_on()
-            assert (await store.get(f"{BASE}/map"))[0] == data, "the leader wrote over it"
+            await until(
+                lambda reason=reason: all(reason in faults(one).get("map", "") for one in peers)
+            )  # type: ignore[misc]
+            await training.wait_for_progress()
+            assert (await store.get(f"{BASE}/map"))[0] == data, "the leader overwrote the map"
         older = {"serial": 0, "members": [], "tables": {}, "run": None}
-        for spoil in (
+        for corrupt in (
             store.delete(f"{BASE}/map", ANY),
             write(store, f"{BASE}/map", with_value(older)),
         ):
-            await spoil
+            await corrupt
             async with asyncio.timeout(5.0):
                 while await value_of(store, "map") != value:
                     await asyncio.sleep(0.01)
             await until(lambda: not any(faults(one) for one in peers))
         assert all(one.view.map == known for one in peers)
-        await training.goes_on()
+        await training.wait_for_progress()
         await training.stop()
 
 
-async def test_an_older_leader_keeps_what_a_newer_release_wrote(
-    meeting: str | None, tmp_path: Path
+async def test_leader_preserves_unknown_keys_in_the_map(
+    zookeeper_address: str | None, tmp_path: Path
 ) -> None:
-    async with cluster(both=2, zookeeper=meeting) as running, stranger(running.host) as store:
+    async with (
+        cluster(both=2, zookeeper=zookeeper_address) as running,
+        raw_store(running.host) as store,
+    ):
         training = Training(running, tmp_path)
-        await training.goes_on()
+        await training.wait_for_progress()
         document = json.loads((await store.get(f"{BASE}/map"))[0])
         newer = document["value"]
         newer["serial"] += 1
-        newer["colour"] = "red"
+        newer["color"] = "red"
         newer["tables"][f"{training.name}/model"]["spec"]["codec"] = "later"
         await store.set(f"{BASE}/map", json.dumps({**document, "version": 2}).encode(), ANY)
         peers = (running.host, *running.peers)
         await until(lambda: all(one.view.map.serial == newer["serial"] for one in peers))
-        await training.goes_on()
+        await training.wait_for_progress()
         await training.stop()
         await until(lambda: all(one.view.map.run is None for one in peers))
         written = await value_of(store, "map")
-        assert (written["colour"], written["tables"]) == ("red", {})
+        assert (written["color"], written["tables"]) == ("red", {})
 
 
-async def test_training_goes_on_while_strange_documents_are_written(
-    meeting: str | None, tmp_path: Path
+async def test_training_continues_while_invalid_documents_are_written(
+    zookeeper_address: str | None, tmp_path: Path
 ) -> None:
-    async with cluster(both=2, zookeeper=meeting) as running, stranger(running.host) as store:
+    async with (
+        cluster(both=2, zookeeper=zookeeper_address) as running,
+        raw_store(running.host) as store,
+    ):
         training = Training(running, tmp_path)
-        await training.goes_on()
+        await training.wait_for_progress()
         (leader,) = (one for one in running.peers if one.coordinator.election.leads)
         text = json.dumps({"request": "", "value": "text"}).encode()
         names = [*(f"{number}" for number in range(len(JUNK))), "text", "a name", "\u00e9"]
-        for folder in ("outcomes", "config", "members"):
-            paths = [f"{folder}/{folder}-{name}" for name in names]
+        for directory in ("outcomes", "config", "members"):
+            paths = [f"{directory}/{directory}-{name}" for name in names]
             for path, data in zip(paths, (*JUNK, text, text, text), strict=True):
                 await write(store, f"{BASE}/{path}", data)
             await until(lambda paths=paths: faults(leader).keys() >= {*paths})  # type: ignore[misc]
-            await training.goes_on()
+            await training.wait_for_progress()
         await write(store, f"{BASE}/outcomes/{training.name}", text)
         for name in ("peer-0", "peer-1"):
             await store.set(f"{BASE}/members/{name}", b"junk", ANY)
@@ -190,27 +203,29 @@ async def test_training_goes_on_while_strange_documents_are_written(
         assert outcome["error"] == (
             "run config-2 was rejected: invalid configuration: not a JSON object"
         )
-        await training.goes_on()
+        await training.wait_for_progress()
         await training.stop()
 
 
-async def test_peers_start_among_strange_documents(meeting: str | None, tmp_path: Path) -> None:
-    async def scribble(host: Peer) -> None:
-        async with stranger(host) as store:
+async def test_peers_start_despite_invalid_documents(
+    zookeeper_address: str | None, tmp_path: Path
+) -> None:
+    async def write_junk(host: Peer) -> None:
+        async with raw_store(host) as store:
             for number, data in enumerate(JUNK):
-                for folder in ("members", "election", "config", "outcomes"):
-                    await write(store, f"{BASE}/{folder}/{number}", data)
+                for directory in ("members", "election", "config", "outcomes"):
+                    await write(store, f"{BASE}/{directory}/{number}", data)
             await write(store, f"{BASE}/members/peer-0", b"junk")
             await write(store, f"{BASE}/map", b"junk")
 
     async with (
-        cluster(both=2, zookeeper=meeting, before=scribble) as running,
-        stranger(running.host) as store,
+        cluster(both=2, zookeeper=zookeeper_address, before=write_junk) as running,
+        raw_store(running.host) as store,
     ):
         for peer in running.peers:
             await until(lambda peer=peer: "No run can start" in faults(peer).get("map", ""))  # type: ignore[misc]
             assert "/local/1/map: invalid cluster map" in peer._status.ready()[1]
         training = Training(running, tmp_path)
         await store.delete(f"{BASE}/map", ANY)
-        await training.goes_on()
+        await training.wait_for_progress()
         await training.stop()

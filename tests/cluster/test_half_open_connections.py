@@ -1,4 +1,4 @@
-"""A client whose connections lose one direction: each push arrives all the same, and once."""
+"""Pushes are applied exactly once when a connection silently drops one direction."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ OWN, ADVERTISED = "127.0.0.2", "127.0.0.3"
 TIMEOUT = 4.0
 
 
-@pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "answers lost"])
-async def test_a_push_arrives_once_within_its_timeout(to_clients: bool) -> None:
+@pytest.mark.parametrize("to_clients", [False, True], ids=["requests lost", "replies lost"])
+async def test_push_is_applied_exactly_once_within_its_timeout(to_clients: bool) -> None:
     shard = Peer(
         PeerConfig(cluster=ClusterConfig(host=OWN, advertise=ADVERTISED, insecure=True)),
         new_identity("shard"),
@@ -29,13 +29,13 @@ async def test_a_push_arrives_once_within_its_timeout(to_clients: bool) -> None:
     )
     async with shard.running():
         port = int(shard.address.rpartition(":")[2])
-        way = Proxy(f"{OWN}:{port}", port, host=ADVERTISED)
-        await way.start()
+        proxy = Proxy(f"{OWN}:{port}", port, host=ADVERTISED)
+        await proxy.start()
         try:
             async with paramserver.connect(shard.address, timeout=TIMEOUT) as client:
                 table = await client.create_table("weights", np.zeros(4, np.float32))
-                way.lose(to_clients=to_clients)
+                proxy.lose(to_clients=to_clients)
                 await table.push(np.full(4, -1, np.float32))
                 assert np.allclose(await table.pull(), 0.1)
         finally:
-            await way.close()
+            await proxy.close()

@@ -1,4 +1,4 @@
-"""A coordinator that loses the map and all runs: the cluster goes on, with its run and its tables."""
+"""Runs and tables survive when the coordination store loses the cluster map and all run configs."""
 
 from __future__ import annotations
 
@@ -16,40 +16,49 @@ from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.coordination.store.interface import ANY, CoordinationStore, Delete
 from paramserver.peer.peer import Peer
 from paramserver_kernels.factory import open_optimizer_device
-from tests.cluster.test_strange_documents import BASE, Training, meeting, stranger, value_of
+from tests.cluster.test_corrupt_metadata import (
+    BASE,
+    Training,
+    raw_store,
+    value_of,
+    zookeeper_address,
+)
 from tests.harness.cluster import SECRET, cluster, until
 
-__all__ = ["meeting"]
+__all__ = ["zookeeper_address"]
 
 TWO = np.full(4, 2, np.float32)
 
 
 async def wipe(store: CoordinationStore) -> None:
-    """Delete the map and all runs that are asked for, at once."""
+    """Atomically delete the cluster map and all run configs."""
     runs = [f"{BASE}/config/{name}" for name in await store.children(f"{BASE}/config")]
     await store.multi([Delete(path, ANY) for path in (*runs, f"{BASE}/map")])
 
 
-async def test_a_run_goes_on_and_tables_can_be_made_after_the_coordinator_was_wiped(
-    meeting: str | None, tmp_path: Path
+async def test_run_and_table_creation_survive_metadata_loss(
+    zookeeper_address: str | None, tmp_path: Path
 ) -> None:
-    async with cluster(both=2, zookeeper=meeting) as running, stranger(running.host) as store:
+    async with (
+        cluster(both=2, zookeeper=zookeeper_address) as running,
+        raw_store(running.host) as store,
+    ):
         training = Training(running, tmp_path)
-        await training.goes_on()
+        await training.wait_for_progress()
         known = running.host.view.map
         address = running.peers[0].address
         async with open_client(
             Client, [address], cluster="local", secret=SECRET, timeout=8.0
         ) as client:
             await wipe(store)
-            table = await client.create_table("made-then", TWO)
+            table = await client.create_table("after-wipe", TWO)
             assert (await table.pull() == 2).all()
         placed = running.host.view.map
         assert placed.run == known.run
-        assert placed.tables.keys() == {*known.tables, "made-then"}
+        assert placed.tables.keys() == {*known.tables, "after-wipe"}
         assert await value_of(store, f"config/{training.name}") is not None
-        await training.goes_on()
-        # Whoever withdraws the run, and leaves the map, means it.
+        await training.wait_for_progress()
+        # Deleting only the run's config is a deliberate withdrawal, not data loss.
         await store.delete(f"{BASE}/config/{training.name}", ANY)
         await until(lambda: running.host.view.map.run is None)
         assert await value_of(store, f"config/{training.name}") is None
@@ -57,10 +66,10 @@ async def test_a_run_goes_on_and_tables_can_be_made_after_the_coordinator_was_wi
         await asyncio.gather(training.task, return_exceptions=True)
 
 
-async def test_a_shard_leaves_soon_after_the_coordinator_was_wiped(tmp_path: Path) -> None:
-    async with cluster(both=2) as running, stranger(running.host) as store:
+async def test_shard_drains_promptly_after_metadata_loss(tmp_path: Path) -> None:
+    async with cluster(both=2) as running, raw_store(running.host) as store:
         training = Training(running, tmp_path)
-        await training.goes_on()
+        await training.wait_for_progress()
         await wipe(store)
         async with asyncio.timeout(6.0):
             await running.peers[1].drain()
@@ -68,8 +77,8 @@ async def test_a_shard_leaves_soon_after_the_coordinator_was_wiped(tmp_path: Pat
         assert (result.status, result.checkpoint is not None) == ("stopped", True)
 
 
-async def test_a_newcomer_that_leads_learns_the_map_before_it_writes_one() -> None:
-    async with cluster(shards=1) as running, stranger(running.host) as store:
+async def test_new_leader_recovers_the_map_before_writing_one() -> None:
+    async with cluster(shards=1) as running, raw_store(running.host) as store:
         (shard,) = running.peers
         async with open_client(
             Client, [shard.address], cluster="local", secret=SECRET, timeout=8.0
@@ -83,9 +92,7 @@ async def test_a_newcomer_that_leads_learns_the_map_before_it_writes_one() -> No
             assert (await first.pull() == 2).all()
 
 
-async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follows_it_again() -> (
-    None
-):
+async def test_member_with_a_newer_map_serial_follows_a_restarted_coordinator() -> None:
     config = PeerConfig(cluster=ClusterConfig(timeout=4.0))
     engine = partial(open_optimizer_device, "numpy")
     host = Peer(config, new_identity("host"), SECRET, shard=True, open_optimizer_device=engine)
@@ -98,7 +105,7 @@ async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follow
             join=host.address,
             open_optimizer_device=engine,
         )
-        # The clock of the coordinator's machine went back with its restart.
+        # Simulate the coordinator's clock going backward across a restart.
         later = host.view.map.serial + 3_600_000
         member.view.update(ClusterMap(serial=later))
         async with (
@@ -113,7 +120,7 @@ async def test_a_member_that_knows_a_map_of_the_coordinators_earlier_life_follow
             assert (await table.pull() == 0).all()
 
 
-async def test_tables_outlive_a_restart_of_the_peer_that_hosts_the_coordinator() -> None:
+async def test_tables_survive_a_restart_of_the_coordinator_host() -> None:
     engine = partial(open_optimizer_device, "numpy")
 
     def peer(name: str, port: int = 0, join: str | None = None) -> Peer:
@@ -130,9 +137,9 @@ async def test_tables_outlive_a_restart_of_the_peer_that_hosts_the_coordinator()
         async with peer("host").running() as host:
             for name in ("b", "c"):
                 await members.enter_async_context(peer(name, join=host.address).running())
-            async with client(host) as program:
-                await program.create_table("kept", TWO)
+            async with client(host) as user:
+                await user.create_table("kept", TWO)
         port = int(host.address.rpartition(":")[2])
-        async with peer("host", port).running() as host, client(host) as program:
-            await program.create_table("new", TWO)
-            assert (await (await program.open_table("kept")).pull() == 2).all()
+        async with peer("host", port).running() as host, client(host) as user:
+            await user.create_table("new", TWO)
+            assert (await (await user.open_table("kept")).pull() == 2).all()

@@ -1,4 +1,4 @@
-"""A peer gives its cluster up if the coordinator's peer is gone, unless a run is under way."""
+"""A peer exits if the coordinator stays unreachable, but not while a run is in progress."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.harness.cluster import SECRET, until
 CONFIG = PeerConfig(cluster=ClusterConfig(timeout=2.0, recovery_timeout=0.5))
 
 
-async def test_without_a_run_it_ends_after_its_patience() -> None:
+async def test_exits_after_recovery_timeout_without_a_run() -> None:
     host = Peer(CONFIG, new_identity("host"), SECRET)
     async with host.running():
         spare = Peer(CONFIG, new_identity("spare"), SECRET, join=host.address)
@@ -36,12 +36,12 @@ async def test_without_a_run_it_ends_after_its_patience() -> None:
 
 
 @pytest.mark.parametrize("last", ["finished", None])
-async def test_a_run_under_way_is_brought_to_its_end(
+async def test_waits_for_the_active_run_to_finish(
     last: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     phases = ["train", None, "validate", last, last]
 
-    async def ask() -> dict[str, str] | None:
+    async def fetch_summary() -> dict[str, str] | None:
         phase = phases.pop(0)
         return {"phase": phase} if phase is not None else None
 
@@ -50,12 +50,14 @@ async def test_a_run_under_way_is_brought_to_its_end(
         spare = Peer(CONFIG, new_identity("spare"), SECRET, join=host.address)
         spare_runs = spare.running()
         await spare_runs.__aenter__()
-    monkeypatch.setattr(spare.runs, "fetch_summary", ask)
-    under_way = RunEntry(name="r", attempt=1, chain=(0,), chain_version=1)
-    spare.view.map = spare.view.map.model_copy(update={"run": under_way})
+    monkeypatch.setattr(spare.runs, "fetch_summary", fetch_summary)
+    active = RunEntry(name="r", attempt=1, chain=(0,), chain_version=1)
+    spare.view.map = spare.view.map.model_copy(update={"run": active})
     try:
         with pytest.raises(TryAgain):
             await asyncio.wait_for(watch_coordinator(spare), 10.0)
-        assert phases == [], "the driver had time to fetch the model, and the scheduler to answer"
+        assert phases == [], (
+            "the peer must wait for the scheduler's reply and the driver's last pull"
+        )
     finally:
         await spare_runs.__aexit__(None, None, None)

@@ -1,4 +1,4 @@
-"""A resume on a cluster that lacks peers: it says which, and leaves the run as it was."""
+"""Resuming on a cluster with too few peers names what is missing and changes no files."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, cluster, recipe_of, train
 
 
-def content(folder: Path) -> dict[str, bytes]:
+def content(directory: Path) -> dict[str, bytes]:
     return {
-        str(path.relative_to(folder)): path.read_bytes()
-        for path in folder.rglob("*")
+        str(path.relative_to(directory)): path.read_bytes()
+        for path in directory.rglob("*")
         if path.is_file() and path.name not in (".lock", "events.jsonl")
     }
 
 
-async def resume(folder: Path, address: str, *sets: str) -> Result:
-    """Resume a run as the command does, on the cluster at ``address``."""
-    checkpoint = load_latest(folder, print)
+async def resume(directory: Path, address: str, *sets: str) -> Result:
+    """Resume a run on the cluster at ``address``, as the CLI does."""
+    checkpoint = load_latest(directory, print)
     recipe = resumed_recipe(checkpoint, sets, {})
     result = Result(run=checkpoint.spec.name, recipe=recipe.name)
     session = TrainingSession(result, join=address, checkpoint=checkpoint)
@@ -38,32 +38,30 @@ async def resume(folder: Path, address: str, *sets: str) -> Result:
     return result
 
 
-async def test_a_resume_that_cannot_begin_names_what_lacks_and_changes_nothing(
-    tmp_path: Path,
-) -> None:
-    folder, secret = tmp_path / "my runs", tmp_path / "secret"
+async def test_resume_reports_missing_peers_and_leaves_the_run_unchanged(tmp_path: Path) -> None:
+    directory, secret = tmp_path / "my runs", tmp_path / "secret"
     secret.write_bytes(SECRET)
     secret.chmod(0o600)
-    folder.mkdir()
-    await train(recipe_of(data__validation=0.2), folder, both=1)
-    (folder / "result.json").write_text('{"status": "done"}')
-    (folder / "best.safetensors").write_bytes(b"of a later epoch than the checkpoint")
-    before, said = content(folder), list[str]()
+    directory.mkdir()
+    await train(recipe_of(data__validation=0.2), directory, both=1)
+    (directory / "result.json").write_text('{"status": "done"}')
+    (directory / "best.safetensors").write_bytes(b"of a later epoch than the checkpoint")
+    before, said = content(directory), list[str]()
     sets = [f"cluster.secret_file={secret}", "train.epochs=3"]
     async with cluster(workers=1) as running:
         address = running.host.address
         with redirect_echo(said.append), pytest.raises(NotReady) as caught:
-            await resume(folder, address, *sets, "cluster.recovery_timeout=0.6")
+            await resume(directory, address, *sets, "cluster.recovery_timeout=0.6")
     options = ["--join", address, "--set", f"cluster.secret_file={secret}"]
     for text in (str(caught.value), next(line for line in said if "waiting" in line)):
         assert f"cluster local at {address} lacks a shard" in text
         assert f"`{shlex.join(['paramserver', 'serve', *options])}`" in text
         assert (
-            f"on this machine with `paramserver train --resume '{folder}' --set train.epochs=3`"
+            f"on this machine with `paramserver train --resume '{directory}' --set train.epochs=3`"
             in text
         )
-    assert content(folder) == before
+    assert content(directory) == before
     async with cluster(both=1) as running:
-        result = await resume(folder, running.host.address, *sets)
+        result = await resume(directory, running.host.address, *sets)
     assert (result.status, result.epochs, result.resume) == ("done", 3, None)
-    assert json.loads((folder / "result.json").read_text())["epochs"] == 3
+    assert json.loads((directory / "result.json").read_text())["epochs"] == 3

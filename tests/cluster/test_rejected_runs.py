@@ -1,4 +1,4 @@
-"""Runs that cannot be done as they are asked for: refused by name, and the peers take the next one."""
+"""Invalid runs are rejected with a reason, and the peers remain available for the next run."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from tests.harness.cluster import cluster, plan_of, recipe_of, until
 from tests.harness.computes import Wrapped
 
 
-async def test_a_run_of_a_newer_release_is_refused_at_once_in_one_line(tmp_path: Path) -> None:
+async def test_run_spec_with_unknown_keys_is_rejected_immediately(tmp_path: Path) -> None:
     class Newer(RunSpec):
-        colour: str = "red"
+        color: str = "red"
 
     async with cluster(both=1) as running:
         plan = plan_of(recipe_of(train__epochs=1))
@@ -28,7 +28,7 @@ async def test_a_run_of_a_newer_release_is_refused_at_once_in_one_line(tmp_path:
             with pytest.raises(UserError) as caught:
                 await running.train(plan, Newer(**spec.model_dump()), tmp_path, lambda _: None)
         assert str(caught.value).startswith(
-            f"run {plan.run} was rejected: invalid configuration: colour: unknown key"
+            f"run {plan.run} was rejected: invalid configuration: color: unknown key"
         )
         result, _ = await running.train(plan, spec, tmp_path, lambda _: None)
         assert result.status == "done"
@@ -48,15 +48,15 @@ RECIPE = recipe_of(train__epochs=1)
     ],
     ids=["types", "many", "path", "size", "data"],
 )
-async def test_workers_decline_a_recipe_that_they_cannot_follow_and_take_the_next_run(
+async def test_workers_reject_an_invalid_recipe_and_join_the_next_run(
     changes: dict[str, Any], reason: str, tmp_path: Path
 ) -> None:
     plan = plan_of(RECIPE)
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)
-    strange = spec.model_copy(update={"name": "strange", **changes})
+    invalid = spec.model_copy(update={"name": "invalid", **changes})
     async with cluster(shards=1, workers=1) as running:
         records = running.host.coordinator.records
-        await records.put_config("strange", strange.model_dump(mode="json"))
+        await records.put_config("invalid", invalid.model_dump(mode="json"))
         run = running.peers[0].runs
         await until(lambda: (run.document() or {}).get("error") is not None)
         assert reason in str((run.document() or {})["error"])
@@ -64,18 +64,18 @@ async def test_workers_decline_a_recipe_that_they_cannot_follow_and_take_the_nex
         assert result.status == "done"
 
 
-async def test_a_worker_whose_pushes_are_refused_takes_the_next_run(
+async def test_worker_with_rejected_pushes_joins_the_next_run(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     plan = plan_of(recipe_of(consistency="asp", train__epochs=1_000_000))
     spec = plan.spec(workers=1, min_workers=1, min_shards=2)
-    going, stands = threading.Event(), threading.Event()
-    going.set()
+    released, blocked = threading.Event(), threading.Event()
+    released.set()
 
     def before() -> None:
-        if not going.is_set():
-            stands.set()
-            going.wait(30)
+        if not released.is_set():
+            blocked.set()
+            released.wait(30)
 
     slow = {"worker-2": lambda inner: Wrapped(inner, before, lambda: None)}
     async with cluster(shards=2, workers=1, wrap=slow) as running:
@@ -83,10 +83,10 @@ async def test_a_worker_whose_pushes_are_refused_takes_the_next_run(
         await coordinator.records.put_config(plan.run, spec.model_dump(mode="json"))
         scheduler = running.peers[0].runs
         await until(lambda: (scheduler.document() or {}).get("steps", 0) > 0)
-        # Somebody gives all slices to the other shard, which has no weights for them, while the worker
-        # has weights and no gradient yet.
-        going.clear()
-        await until(stands.is_set)
+        # Move all slices to the other shard, which has no weights for them, while the worker is
+        # between its pull and its push.
+        released.clear()
+        await until(blocked.is_set)
         moved = view.map.dump()
         moved["serial"] += 1
         entry = moved["tables"][spec.table_name]
@@ -94,7 +94,7 @@ async def test_a_worker_whose_pushes_are_refused_takes_the_next_run(
             block[1] = [1]
         await coordinator.documents.put("/local/1/map", moved)
         await until(lambda: all(one.view.map.serial >= moved["serial"] for one in running.peers))
-        going.set()
+        released.set()
         await until(lambda: f"stopped computing for run {plan.run}" in caplog.text)
         await coordinator.records.delete_config(plan.run)
         plan = plan_of(RECIPE)
@@ -104,15 +104,15 @@ async def test_a_worker_whose_pushes_are_refused_takes_the_next_run(
 
 
 @pytest.mark.parametrize(
-    ("asked", "error"),
+    ("message_type", "error"),
     [
-        (Push, ZeroDivisionError("a fault that nobody thought of")),
+        (Push, ZeroDivisionError("injected fault")),
         (Pull, BadMessage("the message cannot be read")),
-        (Report, UserError("an error that is none of a scheduler's")),
+        (Report, UserError("an error that no scheduler raises")),
     ],
 )
-async def test_a_peer_that_fails_at_a_request_ends_a_run_and_no_worker(
-    asked: type, error: Exception, tmp_path: Path, caplog: pytest.LogCaptureFixture
+async def test_request_handler_error_ends_the_run_but_not_the_worker(
+    message_type: type, error: Exception, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(_: Any) -> None:
         raise error
@@ -123,10 +123,10 @@ async def test_a_peer_that_fails_at_a_request_ends_a_run_and_no_worker(
         records, shard = running.host.coordinator.records, running.peers[0]
         await records.put_config(plan.run, spec.model_dump(mode="json"))
         await until(lambda: (shard.runs.document() or {}).get("steps", 0) > 0)
-        serving = shard.requests.handlers[asked]
-        shard.requests.handlers[asked] = fail
+        serving = shard.requests.handlers[message_type]
+        shard.requests.handlers[message_type] = fail
         await until(lambda: f"stopped computing for run {plan.run}" in caplog.text)
-        shard.requests.handlers[asked] = serving
+        shard.requests.handlers[message_type] = serving
         await records.delete_config(plan.run)
         plan = plan_of(RECIPE)
         result, _ = await running.train(
@@ -135,7 +135,7 @@ async def test_a_peer_that_fails_at_a_request_ends_a_run_and_no_worker(
         assert result.status == "done"
 
 
-async def test_an_outcome_that_comes_late_ends_its_own_attempt_alone(tmp_path: Path) -> None:
+async def test_outcome_of_an_earlier_attempt_is_ignored(tmp_path: Path) -> None:
     plan = plan_of(RECIPE)
     spec = plan.spec(workers=1, min_workers=1, min_shards=1).model_copy(update={"attempt": 3})
     async with cluster(shards=1) as running:
@@ -145,12 +145,12 @@ async def test_an_outcome_that_comes_late_ends_its_own_attempt_alone(tmp_path: P
         async with asyncio.timeout(5.0):
             while await documents.get(f"/local/1/config/{plan.run}") is None:
                 await asyncio.sleep(0.01)
-        told = {"status": "failed", "error": "lost shard-9", "attempt": 2}
-        await documents.put(path, told)
+        outcome = {"status": "failed", "error": "lost shard-9", "attempt": 2}
+        await documents.put(path, outcome)
         async with asyncio.timeout(5.0):
-            while await documents.get(path) is not None:  # the leader forgets it
+            while await documents.get(path) is not None:  # the leader deletes it
                 await asyncio.sleep(0.01)
         assert not waiting.done()
-        await documents.put(path, {**told, "attempt": 3})
+        await documents.put(path, {**outcome, "attempt": 3})
         with pytest.raises(ParamserverError, match="lost shard-9"):
             await waiting

@@ -1,4 +1,4 @@
-"""A worker that lives and brings nothing: others do its work, and it is named."""
+"""A live worker that makes no progress is reported as a straggler and its work is reassigned."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.harness.computes import Wrapped
 from tests.harness.faults.proxy import Proxy
 
 
-class Way(Proxy):
-    """A way to a peer; once ``silent``, its answers are lost, and those of new connections too."""
+class ReplyDroppingProxy(Proxy):
+    """A proxy that, once ``silent`` is set, drops all replies, also on new connections."""
 
     silent = False
 
@@ -27,9 +27,11 @@ class Way(Proxy):
         back: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> tuple[Coroutine[Any, Any, None], Coroutine[Any, Any, None]]:
-        return self._pass(reader, there), self._answers(back, writer)
+        return self._pass(reader, there), self._forward_replies(back, writer)
 
-    async def _answers(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    async def _forward_replies(
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter
+    ) -> None:
         while chunk := await source.read(65536):
             if not self.silent:
                 sink.write(chunk)
@@ -37,7 +39,7 @@ class Way(Proxy):
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
-async def test_the_others_do_the_work_of_a_worker_that_gets_no_answer_from_a_shard(
+async def test_work_is_reassigned_from_a_worker_cut_off_from_a_shard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, consistency: str
 ) -> None:
     wide = [{"units": 64, "activation": "relu"}, {"units": 10}]  # so that both shards hold slices
@@ -46,17 +48,17 @@ async def test_the_others_do_the_work_of_a_worker_that_gets_no_answer_from_a_sha
     )
     plan = plan_of(recipe)
     named: dict[str, str] = {}
-    ways: list[Way] = []
+    proxies: list[ReplyDroppingProxy] = []
 
-    def fall_silent() -> None:
-        ways[0].silent = True
+    def drop_replies() -> None:
+        proxies[0].silent = True
 
-    wrap = {"worker-3": lambda inner: Wrapped(inner, fall_silent, lambda: None)}
+    wrap = {"worker-3": lambda inner: Wrapped(inner, drop_replies, lambda: None)}
     async with cluster(shards=2, workers=2, timeout=1.0, wrap=wrap) as running:
         shard = running.peers[1].address
-        way = Way(shard)
-        ways.append(way)
-        detour, connect = await way.start(), network.connect
+        proxy = ReplyDroppingProxy(shard)
+        proxies.append(proxy)
+        detour, connect = await proxy.start(), network.connect
 
         async def dial(address: str, identity: Any, *rest: Any, **more: Any) -> Any:
             cut_off = (identity.name, address) == ("worker-3", shard)
@@ -64,16 +66,16 @@ async def test_the_others_do_the_work_of_a_worker_that_gets_no_answer_from_a_sha
 
         monkeypatch.setattr(network, "connect", dial)
 
-        def note(state: dict[str, Any]) -> None:
+        def on_progress(state: dict[str, Any]) -> None:
             for event in state["events"]:
                 if event["kind"] in ("straggling", "evicted"):
                     named[event["worker"]] = event["reason"]
 
         spec = plan.spec(workers=2, min_workers=2, min_shards=2)
         try:
-            result, _ = await running.train(plan, spec, tmp_path, note)
+            result, _ = await running.train(plan, spec, tmp_path, on_progress)
         finally:
-            await way.close()
+            await proxy.close()
     assert (result.status, result.examples) == ("done", 2 * 1438)
     assert list(named) == ["worker-3"]
     assert "no progress" in named["worker-3"]

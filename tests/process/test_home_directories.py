@@ -1,4 +1,4 @@
-"""The command works whatever home it is given, and leaves nothing where it does not belong."""
+"""The CLI works with any HOME, and writes only to the run directory and a private cache."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 
 needs_device = pytest.mark.skipif(not devices(), reason="no OpenCL device on this host")
 
-OURSELVES = Stranger(os.geteuid(), ())
-READ_ONLY = "a read-only folder"
-"""Stands for a home that is there and can be read by anyone."""
+CURRENT_USER = Stranger(os.geteuid(), ())
+READ_ONLY = "a read-only directory"
+"""Placeholder for a home directory that exists and is read-only."""
 
 
 @dataclass(frozen=True)
 class Machine:
-    """Folders that any user can reach: a temporary one, and one that can only be read."""
+    """Directories accessible to all users: a temporary directory and a read-only home."""
 
     base: Path
 
@@ -41,14 +41,14 @@ class Machine:
     def train(
         self, user: Stranger, home: str | None, *options: str, **env: str
     ) -> subprocess.CompletedProcess[str]:
-        """Have a user train digits in a folder of its own, and see that it leaves only its run."""
+        """Train digits as `user` with the given HOME; see `run`."""
         command = ("nodes", "train", "digits", "--epochs=1", "--json", *options)
         return self.run(user, home, *command, **env)
 
     def run(
         self, user: Stranger, home: str | None, *command: str, **env: str
     ) -> subprocess.CompletedProcess[str]:
-        """Have a user run a module in a folder of its own, and see that it leaves only runs."""
+        """Run a module as `user` in a new directory, and check that it creates only ``runs/`` there."""
         cwd = Path(tempfile.mkdtemp(prefix="cwd-", dir=self.base))
         os.chown(cwd, user.uid, user.uid)
         kept = {
@@ -73,18 +73,18 @@ class Machine:
         return done
 
     def check_trained(self, done: subprocess.CompletedProcess[str], user: Stranger) -> None:
-        """See that a run ended well, and that its user's caches are in a folder of its own."""
+        """Check that a run succeeded, and that the user's caches are in a private directory."""
         assert done.returncode == 0, done.stderr
         assert json.loads(done.stdout)["accuracy"] > 0.5
         found = (self.temporary / f"paramserver-{user.uid}").lstat()
         assert (found.st_uid, found.st_mode & 0o777) == (user.uid, 0o700)
-        others = ("/tmp", "/var/tmp", "/dev/shm") if user is not OURSELVES else ()
+        others = ("/tmp", "/var/tmp", "/dev/shm") if user is not CURRENT_USER else ()
         assert [path for at in others for path in owned(Path(at), user.uid)] == []
 
 
-def owned(folder: Path, uid: int) -> Iterator[Path]:
-    """Yield what a user has in a folder, where others come and go."""
-    for path in folder.iterdir():
+def owned(directory: Path, uid: int) -> Iterator[Path]:
+    """Yield the entries of a directory that `uid` owns, ignoring those deleted concurrently."""
+    for path in directory.iterdir():
         with contextlib.suppress(FileNotFoundError):
             if path.lstat().st_uid == uid:
                 yield path
@@ -92,7 +92,7 @@ def owned(folder: Path, uid: int) -> Iterator[Path]:
 
 @pytest.fixture
 def machine() -> Iterator[Machine]:
-    """Not in pytest's own folder, which is closed to others."""
+    """A `Machine` outside pytest's temporary directory, which other users cannot access."""
     made = Machine(Path(tempfile.mkdtemp(prefix="paramserver-homes-")))
     made.base.chmod(0o755)
     (made.base / "home").mkdir()
@@ -104,19 +104,17 @@ def machine() -> Iterator[Machine]:
 
 @needs_device
 @pytest.mark.long
-def test_a_user_without_an_entry_has_a_device_and_trains(machine: Machine) -> None:
+def test_user_without_a_passwd_entry_has_a_device_and_trains(machine: Machine) -> None:
     user = stranger()
-    found = machine.run(
-        user, READ_ONLY, "paramserver_kernels.device"
-    )  # it builds a kernel of its own
+    found = machine.run(user, READ_ONLY, "paramserver_kernels.device")  # builds a kernel
     assert found.returncode == 0, found.stderr
     machine.check_trained(machine.train(user, READ_ONLY, "--device=numpy"), user)
     assert {path.name for path in machine.temporary.iterdir()} == {f"paramserver-{user.uid}"}
 
 
 @needs_device
-@pytest.mark.long  # each user builds all kernels anew
-def test_a_user_without_an_entry_trains_with_any_home(machine: Machine) -> None:
+@pytest.mark.long  # each user builds all kernels again
+def test_user_without_a_passwd_entry_trains_with_any_home(machine: Machine) -> None:
     user = stranger()
     for home in (READ_ONLY, None, "/", "", "relative", "/nowhere/at/all"):
         machine.check_trained(machine.train(user, home), user)
@@ -125,7 +123,7 @@ def test_a_user_without_an_entry_trains_with_any_home(machine: Machine) -> None:
 
 @needs_device
 @pytest.mark.long
-def test_a_second_such_user_has_caches_of_its_own(machine: Machine) -> None:
+def test_users_without_passwd_entries_have_separate_caches(machine: Machine) -> None:
     first = stranger()
     second = stranger(first.uid + 1)
     for user in (first, second):
@@ -136,31 +134,31 @@ def test_a_second_such_user_has_caches_of_its_own(machine: Machine) -> None:
 
 @needs_device
 @pytest.mark.long
-def test_anyone_trains_without_a_home(machine: Machine) -> None:
+def test_current_user_trains_without_a_usable_home(machine: Machine) -> None:
     for home in ("/", "", "relative", "/nowhere/at/all"):
-        machine.check_trained(machine.train(OURSELVES, home), OURSELVES)
+        machine.check_trained(machine.train(CURRENT_USER, home), CURRENT_USER)
 
 
-def test_a_folder_that_cannot_be_made_is_one_line_and_code_3(machine: Machine) -> None:
-    done = machine.train(OURSELVES, "/", TMPDIR="/proc/nothing")
-    ours = f"cannot create /proc/nothing/paramserver-{OURSELVES.uid} (No such file or directory)"
-    check_refused(done, f"{ours}: set XDG_CACHE_HOME or TMPDIR to a writable directory")
+def test_uncreatable_cache_directory_is_a_one_line_error(machine: Machine) -> None:
+    done = machine.train(CURRENT_USER, "/", TMPDIR="/proc/nothing")
+    ours = f"cannot create /proc/nothing/paramserver-{CURRENT_USER.uid} (No such file or directory)"
+    check_rejected(done, f"{ours}: set XDG_CACHE_HOME or TMPDIR to a writable directory")
 
 
-def test_a_folder_that_somebody_else_made_is_one_line_and_code_3(machine: Machine) -> None:
-    theirs = machine.temporary / f"paramserver-{OURSELVES.uid}"
+def test_cache_directory_of_another_user_is_rejected(machine: Machine) -> None:
+    theirs = machine.temporary / f"paramserver-{CURRENT_USER.uid}"
     theirs.mkdir()
-    if OURSELVES.uid == 0:
+    if CURRENT_USER.uid == 0:
         os.chown(theirs, unknown(FIRST), -1)
     else:
         theirs.chmod(0o777)
-    done = machine.train(OURSELVES, "/")
-    check_refused(done, f"{theirs} is not a private directory (")
+    done = machine.train(CURRENT_USER, "/")
+    check_rejected(done, f"{theirs} is not a private directory (")
     assert list(theirs.iterdir()) == []
 
 
-def check_refused(done: subprocess.CompletedProcess[str], says: str) -> None:
+def check_rejected(done: subprocess.CompletedProcess[str], expected: str) -> None:
     assert done.returncode == 3, done.stderr
     (line,) = done.stderr.splitlines()
-    assert line.startswith(f"node: {says}")
+    assert line.startswith(f"node: {expected}")
     assert json.loads(done.stdout)["error"] == line.removeprefix("node: ")
