@@ -32,8 +32,8 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
         await create_tables(address)
         listed = run("paramserver", "tables", *join, cwd=tmp_path)
         assert listed.stdout.splitlines() == [
-            f"line         3 values        sgd   1 slice in 1 copy: 1 at shard ({address})",
-            f"net/encoder  100,000 values  adam  17 slices in 1 copy: 17 at shard ({address})",
+            f"line         3 values        sgd   1 slice, 1 replica: 1 at shard ({address})",
+            f"net/encoder  100,000 values  adam  17 slices, 1 replica: 17 at shard ({address})",
         ]
         tables = json.loads(run("paramserver", "tables", "--json", *join, cwd=tmp_path).stdout)
         assert tables["line"] == {

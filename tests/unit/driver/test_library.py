@@ -1,4 +1,4 @@
-"""What `nodes.train` makes of its overrides, before anything is started."""
+"""How `paramserver.train` handles its arguments before starting a run."""
 
 from pathlib import Path
 from typing import Any
@@ -29,17 +29,17 @@ from paramserver.training.result import Result
         ({"epochs": 0}, "paramserver.train: train.epochs: must be positive, not 0"),
     ],
 )
-def test_an_override_that_is_wrong_is_one_line(
+def test_invalid_override_gives_a_one_line_error(
     given: dict[str, object], line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigurationError) as caught:
         nodes.train("digits", progress=False, **given)  # type: ignore[arg-type]
     assert str(caught.value) == line
-    assert not list(tmp_path.glob("runs/*")), "what was refused leaves no folder"
+    assert not list(tmp_path.glob("runs/*")), "a rejected call creates no directory"
 
 
-def test_a_recipe_in_the_folder_of_its_run_stays_as_a_person_wrote_it(tmp_path: Path) -> None:
+def test_user_written_recipe_is_not_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "recipe.toml"
     recipe = load_recipe("digits", environ={}).config
     for run in ("first", "second"):
@@ -55,14 +55,14 @@ def test_a_recipe_in_the_folder_of_its_run_stays_as_a_person_wrote_it(tmp_path: 
     assert path.read_text() == "# mine\n"
 
 
-def test_an_override_of_a_recipe_meets_no_default_of_another_key() -> None:
+def test_override_recomputes_dependent_defaults() -> None:
     recipe = load_recipe("digits", sets=["cluster.timeout=5"], environ={}).config
     document = _as_document(recipe, {"cluster.timeout": 1})
     loaded = load_recipe(document, flags={"cluster.timeout": 1}, environ={}).config
     assert loaded.cluster.session_timeout == 0.4
 
 
-def test_a_folder_may_be_given_by_its_place_in_the_home_folder(
+def test_output_path_expands_home_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -75,14 +75,14 @@ def test_a_folder_may_be_given_by_its_place_in_the_home_folder(
 
 
 X = np.random.default_rng(2).normal(size=(60, 3))
-KINDS = np.arange(60) % 3
+LABELS = np.arange(60) % 3
 
 
 @pytest.mark.parametrize(
     ("x", "y", "task"),
     [
-        (X, KINDS, "classification"),
-        (X, KINDS.astype(str), "classification"),
+        (X, LABELS, "classification"),
+        (X, LABELS.astype(str), "classification"),
         (X, X[:, 0], "regression"),
         (X, X[:, :2], "regression"),
         (X, np.arange(60), "regression"),
@@ -110,12 +110,12 @@ def test_arrays_without_a_recipe_get_a_network(
     ("given", "data", "line"),
     [
         ((), None, r"give a recipe, a file of data, or data=\(x, y\)"),
-        (((X, KINDS),), (X, KINDS), "data was passed both"),
-        ((X,), None, r"data are \(x, y\) or a Dataset, not ndarray"),
+        (((X, LABELS),), (X, LABELS), "data was passed both"),
+        ((X,), None, r"data \(\(x, y\) or Dataset\), not ndarray"),
         (((X,),), None, "not tuple of 1"),
     ],
 )
-def test_what_is_neither_recipe_nor_data_is_one_line(
+def test_invalid_recipe_or_data_is_rejected(
     given: tuple[Any, ...], data: Any, line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""How many peers a run may start on this machine."""
+"""Limits, GPU assignment and core pinning of local peers."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from paramserver.launch.children import Children, partition_cores
 from paramserver_kernels.engine.device_info import DeviceInfo
 
 
-def test_a_machine_bears_so_many_peers_by_its_cores_and_its_memory() -> None:
+def test_peer_limit_depends_on_cores_and_memory() -> None:
     assert max_local_peers(2, 24 << 30) == 32
     assert max_local_peers(64, 8 << 30) == 81
     assert max_local_peers(1, 64 << 20) == 2, "the fewest that a run has by default"
 
 
-def test_more_peers_than_the_machine_bears_are_refused_before_any_starts(
+def test_too_many_peers_are_rejected_before_any_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
@@ -33,23 +33,21 @@ def test_more_peers_than_the_machine_bears_are_refused_before_any_starts(
     assert not children.all
 
 
-def test_each_worker_has_a_gpu_of_its_own_while_they_last(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_gpus_are_assigned_round_robin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cards = [DeviceInfo(index, "A card", "A platform", "gpu", 4, 8 << 30, "1") for index in (1, 2)]
     monkeypatch.setattr(local_peers, "select_gpus", lambda *_: cards)
-    taken: list[str] = []
+    assigned: list[str] = []
 
     def start(name: str, module: str, arguments: Sequence[str], *_: object) -> None:
-        taken.append(arguments[arguments.index("--device") + 1])
+        assigned.append(arguments[arguments.index("--device") + 1])
 
     children = Children(tmp_path)
     monkeypatch.setattr(children, "start", start)
     start_peers(children, load_recipe("digits", sets=["cluster.peers=3"], environ={}).config)
-    assert taken == ["1", "2", "1"]
+    assert assigned == ["1", "2", "1"]
 
 
-def test_each_process_has_cores_of_its_own_if_there_are_enough(
+def test_cores_are_partitioned_if_there_are_enough(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {2, 3, 5, 6, 7})

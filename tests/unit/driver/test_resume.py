@@ -1,4 +1,4 @@
-"""What of a recipe may change where a run goes on."""
+"""Which recipe keys may change on resume, and the suggested resume command."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +17,7 @@ from tests.harness.cluster import recipe_of as small
 
 
 def stored(**changes: Any) -> Any:
-    """A checkpoint of the digits recipe as an earlier version wrote it down."""
+    """Return a fake checkpoint of the digits recipe that lacks some optional keys."""
     recipe = load_recipe("digits", environ={}).config.dump()
     for layer in recipe["model"]["layers"]:
         del layer["type"]
@@ -26,34 +26,34 @@ def stored(**changes: Any) -> Any:
     return SimpleNamespace(spec=SimpleNamespace(recipe=recipe), directory=Path("somewhere"))
 
 
-def test_keys_that_are_new_since_then_have_their_defaults() -> None:
+def test_missing_keys_get_their_defaults() -> None:
     recipe = recipe_of(stored(), ["train.epochs=9"], {})
     assert recipe.train.epochs == 9
     assert recipe.model.layers == load_recipe("digits").config.model.layers
 
 
-def test_how_a_run_trains_on_may_change_and_is_said() -> None:
+def test_training_keys_may_change_and_are_reported() -> None:
     sets = [
         *("train.batch_size=64", "train.learning_rate=0.5", "train.clip_norm=1", "staleness=2"),
         *("checkpoint.every=5", "early_stopping.max_seconds=9", "cluster.timeout=5"),
     ]
     recipe = recipe_of(stored(), sets, {})
     assert (recipe.train.batch_size, recipe.train.learning_rate) == (64, 0.5)
-    said = changes(stored(), recipe)
+    description = changes(stored(), recipe)
     for one in ("train.batch_size = 64 (was 32)", "staleness = 2 (was 4)", "checkpoint.every"):
-        assert one in said
-    assert "timeout" not in said, "a place is no matter of training"
+        assert one in description
+    assert "timeout" not in description, "cluster settings are not training changes"
     assert changes(stored(), recipe_of(stored(), [], {})) == ""
 
 
-def test_a_run_that_asks_for_local_peers_leaves_its_zookeeper() -> None:
+def test_local_peers_override_stored_zookeeper() -> None:
     given = stored()
     given.spec.recipe["cluster"]["zookeeper"] = {"address": "zoo:2181"}
     assert recipe_of(given, [], {}).cluster.zookeeper.address == "zoo:2181"
     assert recipe_of(given, [], {"cluster.peers": 2}).cluster.zookeeper.address is None
 
 
-def test_a_checkpoint_does_not_choose_what_is_sent_to_zookeeper() -> None:
+def test_credentials_are_not_taken_from_a_checkpoint() -> None:
     given = stored()
     given.spec.recipe["cluster"]["zookeeper"] = {"address": "zoo:2181", "auth_file": "/stored"}
     option = "cluster.zookeeper.auth_file"
@@ -64,7 +64,7 @@ def test_a_checkpoint_does_not_choose_what_is_sent_to_zookeeper() -> None:
     assert recipe_of(given, [], {"cluster.peers": 2}).cluster.zookeeper.auth_file is None
 
 
-def test_what_the_checkpoint_rests_on_may_not_change() -> None:
+def test_immutable_keys_are_rejected_on_resume() -> None:
     for given in ("seed=5", "train.optimizer=adam", "train.microbatches=3", "data.test=0.3"):
         with pytest.raises(ConfigurationError, match=r"cannot change when resuming \(it is"):
             recipe_of(stored(), [given], {})
@@ -72,7 +72,7 @@ def test_what_the_checkpoint_rests_on_may_not_change() -> None:
         recipe_of(stored(), ["model.layers.0.units=3"], {})
 
 
-def test_defaults_of_the_cluster_follow_what_is_given_now() -> None:
+def test_cluster_defaults_follow_new_overrides() -> None:
     assert recipe_of(stored(), ["cluster.timeout=2.5"], {}).cluster.session_timeout == 1.0
     assert recipe_of(stored(), ["cluster.session_timeout=20"], {}).cluster.timeout == 20
     dedicated = recipe_of(stored(), ["cluster.shards=1", "cluster.workers=3"], {}).cluster
@@ -86,16 +86,14 @@ def test_defaults_of_the_cluster_follow_what_is_given_now() -> None:
 
 
 @pytest.mark.parametrize("damage", [{}, {"train": 3}, {"cluster": []}, {"model": {"layers": []}}])
-def test_a_damaged_recipe_is_one_line(damage: dict[str, Any]) -> None:
+def test_corrupt_recipe_gives_a_one_line_error(damage: dict[str, Any]) -> None:
     checkpoint = stored()
     checkpoint.spec.recipe = {**checkpoint.spec.recipe, **damage} if damage else {}
     with pytest.raises(BadCheckpoint, match=r"manifest\.json is corrupt: recipe\.[^\n]*\Z"):
         recipe_of(checkpoint, [], {})
 
 
-def test_the_microbatches_of_a_step_are_those_of_the_run_on_however_many_workers_it_goes_on() -> (
-    None
-):
+def test_microbatch_count_is_kept_when_resuming_with_more_workers() -> None:
     layers = [{"units": 8}, {"type": "batch_norm"}, {"units": 10}]
     plan = plan_of(small(model={"layers": layers}, train__batch_size=10))
     before = plan.spec(workers=2, min_workers=2, min_shards=1)
@@ -113,7 +111,7 @@ def resumed_from(checkpoint: Path, attempt: int, *changed: str) -> Plan:
     return Plan(nothing, "run", 60.0, 3, resume=resume)
 
 
-def test_the_command_to_go_on_repeats_what_no_checkpoint_has_yet(tmp_path: Path) -> None:
+def test_resume_command_repeats_overrides_not_yet_checkpointed(tmp_path: Path) -> None:
     first, second = (tmp_path / "checkpoints" / f"run-{one}-000000080" for one in (1, 2))
     first.mkdir(parents=True)
     plan = resumed_from(first, 2, "train.epochs=9", "train.learning_rate=900.0")
@@ -124,7 +122,7 @@ def test_the_command_to_go_on_repeats_what_no_checkpoint_has_yet(tmp_path: Path)
     assert plan.resume_command(tmp_path) == start
 
 
-def test_the_command_to_go_on_gives_the_credentials_again(tmp_path: Path) -> None:
+def test_resume_command_repeats_the_auth_file(tmp_path: Path) -> None:
     (tmp_path / "checkpoints" / "run-1-000000080").mkdir(parents=True)
     recipe = small(cluster={"zookeeper": {"address": "zoo:2181", "auth_file": "/own"}})
     plan = plan_of(recipe)
@@ -132,12 +130,12 @@ def test_the_command_to_go_on_gives_the_credentials_again(tmp_path: Path) -> Non
     assert plan.resume_command(tmp_path) == f"{start} --set cluster.zookeeper.auth_file=/own"
 
 
-def test_a_run_that_went_back_does_not_go_on_from_what_it_gave_up(tmp_path: Path) -> None:
+def test_rolled_back_run_ignores_abandoned_checkpoints(tmp_path: Path) -> None:
     folder = tmp_path / "checkpoints"
-    early, given_up, own = (
+    early, abandoned, own = (
         folder / f"run-{one}" for one in ("1-000000080", "1-000000240", "2-000000120")
     )
-    for one in (early, given_up):
+    for one in (early, abandoned):
         one.mkdir(parents=True)
     plan = resumed_from(early, 2, "train.learning_rate=0.01")
     assert plan.resume_command(tmp_path) == (
@@ -146,4 +144,4 @@ def test_a_run_that_went_back_does_not_go_on_from_what_it_gave_up(tmp_path: Path
     assert latest_resume(plan, tmp_path) is plan.resume
     own.mkdir()
     assert plan.resume_command(tmp_path) == f"paramserver train --resume {tmp_path}"
-    assert latest_resume(plan, tmp_path) is plan.resume, "its own is damaged"
+    assert latest_resume(plan, tmp_path) is plan.resume, "this attempt's checkpoint is corrupt"

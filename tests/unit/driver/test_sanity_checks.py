@@ -1,4 +1,4 @@
-"""What is said of a run's data before it starts."""
+"""Data warnings before a run, and learning rate suggestions after divergence."""
 
 from pathlib import Path
 from typing import Any
@@ -26,14 +26,14 @@ def rows(folder: Path, y: Any, **keys: Any) -> Dataset:
     return load_dataset(DataConfig.model_validate({"path": folder / "mine.npz", **keys}))
 
 
-def test_a_minibatch_larger_than_the_data_is_said(tmp_path: Path) -> None:
+def test_batch_larger_than_the_dataset_warns(tmp_path: Path) -> None:
     data = rows(tmp_path, [0, 1] * 10)
     (line,) = check_data(data, 128)
     assert line.startswith("train.batch_size = 128 is more than there are training rows (16)")
     assert check_data(data, 16) == []
 
 
-def test_a_class_that_no_test_row_has_is_named(tmp_path: Path) -> None:
+def test_class_missing_from_the_test_set_warns(tmp_path: Path) -> None:
     (line,) = check_data(rows(tmp_path, [0, 1] * 10 + [2]), 1)
     assert "no test row is of class 2 (1 training row): the test says nothing about it" in line
     (line,) = check_data(rows(tmp_path, [0, 1] * 100 + list(range(2, 22))), 1)
@@ -41,7 +41,7 @@ def test_a_class_that_no_test_row_has_is_named(tmp_path: Path) -> None:
     assert check_data(rows(tmp_path, [0, 1] * 10 + [2], test=0.0), 1) == []
 
 
-def test_a_quantity_taken_for_classes_is_said(tmp_path: Path) -> None:
+def test_continuous_label_used_as_classes_warns(tmp_path: Path) -> None:
     (line,) = check_data(rows(tmp_path, list(range(30)), test=0.0), 8)
     assert (
         "the label has 30 classes in 30 training rows: if it is continuous, set data.task" in line
@@ -60,17 +60,17 @@ def test_a_quantity_taken_for_classes_is_said(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_a_constant_label_is_refused(tmp_path: Path, y: Any, task: str, says: str) -> None:
+def test_constant_label_is_rejected(tmp_path: Path, y: Any, task: str, says: str) -> None:
     with pytest.raises(DataError, match=says):
         check_data(rows(tmp_path, y, task=task), 1)
 
 
-def test_one_constant_target_of_several_is_said(tmp_path: Path) -> None:
+def test_one_constant_target_of_several_warns(tmp_path: Path) -> None:
     data = rows(tmp_path, [[row, 5.0] for row in range(20)], task="regression")
     assert check_data(data, 1) == ["mine: target 1 is the same in every training row"]
 
 
-def test_the_untrained_loss_is_that_of_the_first_weights_or_of_a_constant(tmp_path: Path) -> None:
+def test_untrained_loss_covers_initial_weights_and_constant_prediction(tmp_path: Path) -> None:
     def loss(data: Dataset) -> float:
         model = Model.for_dataset(ModelConfig.model_validate({"layers": [{}]}), data)
         return untrained_loss(model, data, 1) or 0.0
@@ -91,7 +91,7 @@ def test_the_untrained_loss_is_that_of_the_first_weights_or_of_a_constant(tmp_pa
         ([(0.3, 0.5), (1e6, 0.1)], 0.1, 0.01),
     ],
 )
-def test_a_run_that_diverged_goes_on_with_a_rate_that_trained_or_a_lower_one(
+def test_divergence_suggests_a_stable_or_lower_learning_rate(
     ends: list[tuple[float, float]], last: float, next_rate: float
 ) -> None:
     epochs = [epoch_end(1, metrics={"loss": loss}, learning_rate=rate) for loss, rate in ends]
@@ -99,7 +99,7 @@ def test_a_run_that_diverged_goes_on_with_a_rate_that_trained_or_a_lower_one(
     assert rate_after_divergence(state, 2.3) == pytest.approx(next_rate)
 
 
-def test_a_run_whose_pretraining_diverged_goes_on_with_a_lower_rate_of_that() -> None:
+def test_pretraining_divergence_suggests_a_lower_pretraining_rate() -> None:
     pretrain = PretrainConfig(method="rbm", learning_rate=(5.0, 3.0))
 
     def remedy(layer: str | None, *losses: float) -> str:

@@ -1,4 +1,4 @@
-"""Validation rows: which they are, and that a worker computes on them."""
+"""The validation split, and its evaluation by a worker."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -14,11 +14,11 @@ from nodes.worker.compute import ModelCompute
 from paramserver_kernels.factory import open_engine
 
 
-def rows_of(*microbatches: np.ndarray) -> list[tuple[float, ...]]:
-    return sorted(map(tuple, np.concatenate(microbatches).tolist()))
+def rows_of(*parts: np.ndarray) -> list[tuple[float, ...]]:
+    return sorted(map(tuple, np.concatenate(parts).tolist()))
 
 
-def test_a_share_of_the_training_rows_is_held_out_by_class() -> None:
+def test_validation_split_is_stratified() -> None:
     plain = load_dataset(DataConfig(source="digits"))
     data = load_dataset(DataConfig(source="digits", validation=0.25))
     assert (len(data.train_x), len(data.validation_x), len(data.test_x)) == (1079, 359, 359)
@@ -36,15 +36,15 @@ def test_the_split_is_fixed_and_the_fingerprint_covers_it() -> None:
     first = load_dataset(DataConfig(source="digits", validation=0.25))
     again = load_dataset(DataConfig(source="digits", validation=0.25))
     np.testing.assert_array_equal(first.validation_x, again.validation_x)
-    prints = {
+    fingerprints = {
         load_dataset(DataConfig(source="digits", validation=share)).fingerprint()
         for share in (0.0, 0.25, 0.3)
     }
-    assert first.fingerprint() in prints
-    assert len(prints) == 3
+    assert first.fingerprint() in fingerprints
+    assert len(fingerprints) == 3
 
 
-def test_validation_rows_take_no_microbatch_in_the_mean(tmp_path: Path) -> None:
+def test_validation_rows_are_excluded_from_normalization(tmp_path: Path) -> None:
     path = tmp_path / "mine.csv"
     path.write_text("".join(f"{row**2},{row % 2}\n" for row in range(40)))
     data = load_dataset(DataConfig(path=path, validation=0.5))
@@ -62,7 +62,7 @@ def csv(path: Path, x: np.ndarray, y: np.ndarray) -> None:
 
 
 @pytest.mark.parametrize("write", [npz, csv])
-def test_validation_rows_from_a_file_of_their_own(tmp_path: Path, write: object) -> None:
+def test_validation_rows_from_a_separate_file(tmp_path: Path, write: object) -> None:
     assert callable(write)
     paths = [tmp_path / f"{name}.{write.__name__}" for name in ("train", "validation")]
     x, y = np.arange(40.0).reshape(20, 2), np.arange(20) % 3
@@ -78,7 +78,7 @@ def test_validation_rows_from_a_file_of_their_own(tmp_path: Path, write: object)
         load_dataset(config)
 
 
-def test_a_share_that_holds_out_nothing_is_refused() -> None:
+def test_empty_validation_split_is_rejected() -> None:
     with pytest.raises(
         DataError, match=r"data\.validation = 0\.001 gives an empty validation split"
     ):

@@ -1,4 +1,4 @@
-"""The learner against central differences in float64, and on every engine against that one."""
+"""Checks the learner against float64 finite differences, and every engine against float64."""
 
 import gc
 import weakref
@@ -24,7 +24,7 @@ INPUTS, ROWS = 5, 7
 
 
 class Counting(NumpyEngine):
-    """Notes which operations were enqueued."""
+    """Records the matmuls that were enqueued."""
 
     def __init__(self) -> None:
         super().__init__(numpy_device())
@@ -52,12 +52,12 @@ def weights_of(which: Model, rng: np.random.Generator) -> np.ndarray:
     return which.initial_weights(1) + rng.standard_normal(which.size).astype(np.float32) * 0.1
 
 
-FOUND = [str(info.index) for info in devices()]
-# As a GPU a device shares no memory with the host.
+DEVICES = [str(info.index) for info in devices()]
+# A CPU device posing as a GPU exercises the path without shared host memory.
 GPUS = [f"{info.index} as a GPU" for info in devices() if info.type == "cpu"]
 
 
-@pytest.fixture(params=[*FOUND, *GPUS, "numpy"])
+@pytest.fixture(params=[*DEVICES, *GPUS, "numpy"])
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     index, _, gpu = request.param.partition(" ")
     opened = OpenCLEngine(replace(select_device(index), type="gpu")) if gpu else open_engine(index)
@@ -69,7 +69,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
 @pytest.mark.parametrize(
     "hidden", [(), ("relu",), ("tanh",), ("sigmoid",), ("identity", "relu", "tanh")]
 )
-def test_the_gradient_is_the_loss_s_derivative(
+def test_gradient_matches_finite_differences(
     loss: str, hidden: tuple[str, ...], rng: np.random.Generator
 ) -> None:
     which = model(loss, *hidden)
@@ -93,25 +93,23 @@ def test_the_gradient_is_the_loss_s_derivative(
 
 
 @pytest.mark.parametrize("loss", ["cross_entropy", "mean_squared_error"])
-def test_every_device_computes_what_float64_does(
-    engine: Engine, loss: str, rng: np.random.Generator
-) -> None:
+def test_every_device_matches_float64(engine: Engine, loss: str, rng: np.random.Generator) -> None:
     which = model(loss, "relu", "tanh")
     x, y = minibatch(which, rng)
     weights = weights_of(which, rng)
     precise, found = np.empty(which.size), np.empty(which.size, np.float32)
-    wanted = exact_learner(which, ROWS).gradient(weights.astype(np.float64), x, y, precise)
+    expected = exact_learner(which, ROWS).gradient(weights.astype(np.float64), x, y, precise)
     result = Learner(engine, which, 32).gradient(weights, x, y, found)
     np.testing.assert_allclose(found, precise, atol=2e-6 * np.abs(precise).max())
-    assert result.sums["loss"] == pytest.approx(wanted.sums["loss"], rel=1e-5)
+    assert result.sums["loss"] == pytest.approx(expected.sums["loss"], rel=1e-5)
     assert (result.sums.get("accuracy", 0), result.examples, result.finite) == (
-        wanted.sums.get("accuracy", 0),
+        expected.sums.get("accuracy", 0),
         ROWS,
         True,
     )
 
 
-def test_a_step_waits_once(engine: Engine, rng: np.random.Generator) -> None:
+def test_step_synchronizes_once(engine: Engine, rng: np.random.Generator) -> None:
     which = model("cross_entropy", "relu")
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)
@@ -142,7 +140,7 @@ def test_a_minibatch_is_the_sum_of_its_rows(engine: Engine, rng: np.random.Gener
     assert correct == result.sums.get("accuracy", 0)
 
 
-def test_what_is_not_finite_is_told(engine: Engine, rng: np.random.Generator) -> None:
+def test_non_finite_values_are_reported(engine: Engine, rng: np.random.Generator) -> None:
     which = model("cross_entropy", "relu")
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)
@@ -157,7 +155,7 @@ def test_what_is_not_finite_is_told(engine: Engine, rng: np.random.Generator) ->
     assert learner.gradient(weights, x, y, out).finite
 
 
-def test_the_first_layer_needs_no_gradient_by_its_input(rng: np.random.Generator) -> None:
+def test_first_layer_skips_the_input_gradient(rng: np.random.Generator) -> None:
     which = model("cross_entropy", "relu", "relu")
     engine = Counting()
     learner = Learner(engine, which, ROWS)
@@ -168,7 +166,7 @@ def test_the_first_layer_needs_no_gradient_by_its_input(rng: np.random.Generator
     assert engine.done == forward + backward
 
 
-def test_vectors_of_another_size_are_refused(engine: Engine, rng: np.random.Generator) -> None:
+def test_vectors_of_the_wrong_size_are_rejected(engine: Engine, rng: np.random.Generator) -> None:
     which = model("cross_entropy", "relu")
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)
@@ -180,7 +178,7 @@ def test_vectors_of_another_size_are_refused(engine: Engine, rng: np.random.Gene
 
 
 @pytest.mark.parametrize("targets", [0, ROWS - 1, ROWS + 1])
-def test_inputs_and_targets_of_different_minibatches_are_refused(
+def test_mismatched_inputs_and_targets_are_rejected(
     engine: Engine, rng: np.random.Generator, targets: int
 ) -> None:
     which = model("cross_entropy", "relu")
@@ -191,7 +189,7 @@ def test_inputs_and_targets_of_different_minibatches_are_refused(
         learner.gradient(weights_of(which, rng), x, np.zeros(targets, np.int32), out)
 
 
-def test_more_arrays_than_are_mirrored_are_copied(
+def test_arrays_beyond_the_mapping_limit_are_copied(
     engine: Engine, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nodes.worker.host_vectors.MAX_MAPPED_ARRAYS", 3)
@@ -207,7 +205,7 @@ def test_more_arrays_than_are_mirrored_are_copied(
     assert not np.array_equal(gradients[0], gradients[1])
 
 
-def test_arrays_of_another_worker_are_let_go(engine: Engine, rng: np.random.Generator) -> None:
+def test_host_arrays_can_be_released(engine: Engine, rng: np.random.Generator) -> None:
     which = model("cross_entropy", "relu")
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)
@@ -221,7 +219,7 @@ def test_arrays_of_another_worker_are_let_go(engine: Engine, rng: np.random.Gene
     learner.gradient(weights_of(which, rng), x, y, np.empty(which.size, np.float32))
 
 
-def test_a_minibatch_of_more_rows_makes_room(engine: Engine, rng: np.random.Generator) -> None:
+def test_larger_minibatch_grows_the_buffers(engine: Engine, rng: np.random.Generator) -> None:
     which = model("mean_squared_error", "tanh")
     x, y = minibatch(which, rng, 40)
     weights = weights_of(which, rng)
@@ -233,7 +231,7 @@ def test_a_minibatch_of_more_rows_makes_room(engine: Engine, rng: np.random.Gene
     np.testing.assert_array_equal(small, large)
 
 
-def test_what_does_not_fit_is_refused(rng: np.random.Generator) -> None:
+def test_empty_minibatch_and_missing_weights_are_rejected(rng: np.random.Generator) -> None:
     which = model()
     learner = Learner(NumpyEngine(numpy_device()), which, ROWS)
     x, y = minibatch(which, rng)

@@ -1,4 +1,4 @@
-"""Local steps and clipping: on every engine what one gets by hand, step by step."""
+"""Local steps and gradient clipping match a step-by-step reference on every engine."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -46,7 +46,7 @@ def model(digits: Dataset) -> Model:
 
 @pytest.fixture(scope="module")
 def normalized(digits: Dataset) -> Model:
-    """A model with running moments, which are no weights."""
+    """A model with batch norm, whose running statistics are not trainable."""
     layers = [
         {"units": 16, "activation": "identity"},
         {"type": "batch_norm", "activation": "relu"},
@@ -72,7 +72,7 @@ def by_hand(
     spec: OptimizerSpec,
     clip: GradientClip,
 ) -> tuple[np.ndarray, float, int]:
-    """Take the same steps one by one on the host: weights, sum of losses, correct answers."""
+    """Run the steps on the host; return the weights, total loss and correct predictions."""
     count = model.size - model.state
     learner, reference, host = (
         Learner(engine, model, 32),
@@ -102,7 +102,7 @@ def by_hand(
     ("clip", "which"),
     [(GradientClip(), "model"), (GradientClip(value=0.02, norm=0.1), "normalized")],
 )
-def test_local_steps_are_those_one_takes_by_hand(
+def test_local_steps_match_the_reference(
     engine: Engine,
     digits: Dataset,
     name: str,
@@ -119,7 +119,7 @@ def test_local_steps_are_those_one_takes_by_hand(
     for key, average, weighted in (("w", True, False), ("d", False, False), ("n", False, True)):
         local = LocalTraining(spec, local_steps=3, average=average, weighted=weighted)
         learner = Learner(engine, model, 32, clip=clip, local=local)
-        # Twice from the same weights: the optimizer's state begins at zero each time.
+        # Twice from the same weights: the optimizer's state starts at zero each time.
         for given in (pulled, None):
             before = engine.waits
             result = learner.local_steps(given, iter(pairs), RATE, out)
@@ -140,7 +140,7 @@ def test_local_steps_are_those_one_takes_by_hand(
 
 
 @pytest.mark.parametrize("clip", [GradientClip(), GradientClip(norm=0.1)])
-def test_accrued_gradients_are_the_sum_along_steps_of_one_s_own(
+def test_accumulated_gradients_sum_over_local_steps(
     engine: Engine, digits: Dataset, model: Model, clip: GradientClip
 ) -> None:
     local = LocalTraining(OptimizerSpec("sgd"), local_steps=3, accumulates=True)
@@ -191,7 +191,9 @@ def test_the_mean_gradient_is_clipped(
         assert not learner.gradient(None, x, y, found).finite
 
 
-def test_what_local_steps_cannot_do_is_told(digits: Dataset, model: Model) -> None:
+def test_local_steps_report_overflow_and_too_many_minibatches(
+    digits: Dataset, model: Model
+) -> None:
     pairs = minibatches(digits)
     weights, out = model.initial_weights(1), np.empty(model.size, np.float32)
     learner = Learner(
@@ -203,7 +205,7 @@ def test_what_local_steps_cannot_do_is_told(digits: Dataset, model: Model) -> No
         learner.local_steps(weights, pairs * 2, RATE, out)
 
 
-def test_minibatches_that_do_not_fit_the_host_s_memory_give_the_same(
+def test_staging_limits_do_not_change_the_result(
     digits: Dataset, model: Model, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = open_engine("auto")
@@ -225,7 +227,7 @@ def test_minibatches_that_do_not_fit_the_host_s_memory_give_the_same(
     engine.close()
 
 
-def test_weights_that_come_with_no_example_are_for_the_calls_that_follow(
+def test_weights_passed_with_an_empty_batch_are_used_by_later_calls(
     digits: Dataset, model: Model
 ) -> None:
     engine = NumpyEngine(numpy_device())
