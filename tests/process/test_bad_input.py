@@ -225,7 +225,7 @@ def test_status_page_connections_do_not_exhaust_file_descriptors(tmp_path: Path)
                 connections.enter_context(socket.create_connection((host, int(page)), 5))
             done = run("paramserver", "config", "get", "--join", address, cwd=tmp_path)
             assert done.returncode == 0, done.stderr + running.said
-            assert "has no run" in done.stderr
+            assert "has no runs" in done.stderr
             with urllib.request.urlopen(f"http://{host}:{page}/livez", timeout=5) as answer:
                 assert answer.read() == b"ok\n"
         running.process.terminate()
