@@ -1,6 +1,10 @@
-"""The on-disk program cache, used for drivers that have none of their own."""
+"""Compilation: the on-disk program cache, and other threads running during a build."""
 
 import hashlib
+import secrets
+import sys
+import threading
+import time
 from pathlib import Path
 
 import pyopencl as cl
@@ -8,6 +12,8 @@ import pytest
 
 from paramserver_kernels.device import programs
 from paramserver_kernels.device.discovery import enumerate_devices
+from paramserver_kernels.device.kernel import Kernel
+from paramserver_kernels.opencl.engine import OpenCLEngine
 from tests.device.conftest import DEVICES
 
 TEXT = "__kernel void nothing(__global float *x) { x[0] = 0; }"
@@ -37,3 +43,23 @@ def test_binary_is_cached_and_rebuilt_if_corrupt(
         file.write_bytes(corrupt)
         build()
         assert len(file.read_bytes()) == len(whole)
+
+
+def test_other_threads_run_while_the_first_launch_compiles(opencl: OpenCLEngine) -> None:
+    """A peer's heartbeats come from another thread, so compilation must not hold the GIL."""
+    device = opencl.device
+    if device.inline is None:
+        pytest.skip("the driver has no device that computes in the calling thread")
+    never_cached = f"__kernel void fresh(__global uint *x) {{ x[0] = {secrets.randbits(31)}; }}"
+    kernel = Kernel(device, device.build(never_cached, {}), "fresh", (None,))
+    launch = threading.Thread(
+        target=kernel, args=((1,), (1,), device.buffer(4)), kwargs={"work": 0.0}
+    )
+    launch.start()
+    samples = 0
+    while launch.is_alive():
+        frame = sys._current_frames().get(launch.ident or 0)
+        samples += frame is not None and frame.f_code.co_filename.endswith("kernel.py")
+        time.sleep(0.001)
+    device.finish()
+    assert samples > 5

@@ -290,8 +290,7 @@ class DeviceContext:
         """Return a user event that holds back an idle device's first kernel, or None if not needed.
 
         PoCL wakes its threads for every kernel, and they compete with the host thread that enqueues
-        the
-        next one. A sequence of small kernels is over 20% faster if it starts once all are enqueued.
+        the next one. A sequence of small kernels is over 20% faster if all are enqueued first.
         """
         if not self._gated or queue is self.inline or not self.idle:
             return None

@@ -1,5 +1,6 @@
 """Kernel launches, either enqueued immediately or recorded for replay."""
 
+import ctypes
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -30,6 +31,7 @@ class Kernel:
         self._name = name
         self._types = list(types)
         self._kernel = self._create()
+        self._warm_queues: set[int] = set()
 
     def _create(self) -> Any:
         with self._device.translate_errors(f"create kernel {self._name}"):
@@ -59,15 +61,36 @@ class Kernel:
         device = self._device
         if device.recorded is None:
             with device.translate_errors("run a kernel"):
-                device.last_event = self._kernel(
-                    device.queue_for(device.should_run_inline(work, kernels)), grid, group, *args
-                )
+                queue = device.queue_for(device.should_run_inline(work, kernels))
+                if id(queue) not in self._warm_queues:
+                    self._warm_queues.add(id(queue))
+                    self._kernel.set_args(*args)
+                    if _enqueue_without_gil(queue, self._kernel, grid, group):
+                        device.last_event = cl.enqueue_marker(queue)
+                        return
+                device.last_event = self._kernel(queue, grid, group, *args)
             return
         kernel = self._create()
         with device.translate_errors("run a kernel"):
             kernel.set_args(*args)
         # OpenCL does not keep a kernel's buffers alive; the launch does.
         device.recorded.append(Launch(kernel, grid, group, args, work))
+
+
+def _enqueue_without_gil(
+    queue: Any, kernel: Any, grid: tuple[int, ...], group: tuple[int, ...] | None
+) -> bool:
+    """Enqueue a kernel through ctypes; on failure return False, so pyopencl can raise the error.
+
+    Some drivers compile a kernel inside its first enqueue, which can take many seconds. pyopencl holds
+    the GIL during that call, which would stop the peer's heartbeats; ctypes releases it.
+    """
+    # Symbols are also looked up in the extension's dependencies, such as the ICD loader.
+    function = getattr(ctypes.CDLL(cl._cl.__file__), "clEnqueueNDRangeKernel", None)
+    sizes = ctypes.c_size_t * len(grid)
+    handles = ctypes.c_void_p(queue.int_ptr), ctypes.c_void_p(kernel.int_ptr)
+    shape = len(grid), None, sizes(*grid), group and sizes(*group)
+    return function is not None and function(*handles, *shape, 0, None, None) == 0
 
 
 class RecordedLaunches:

@@ -20,7 +20,6 @@ from paramserver_kernels.engine.optimizer import (
 ELEMENTS_PER_WORK_ITEM = 16384
 """Elements per work-item on CPUs."""
 
-LARGE_UPDATE_SIZE = 1 << 30
 NS_PER_BYTE = 0.025
 """Approximate nanoseconds for one core to read or write a byte."""
 WAIT_COST_IN_LAUNCHES = 3
@@ -72,17 +71,9 @@ class OptimizerProgram:
         weights, gradient, first, second = (self._device.buffer(4) for _ in range(4))
         constants = Coefficients(*(np.float32(1),) * len(Coefficients._fields))
         state = [(first, 0), (second, 0)][: self._states]
-        for size in (1, LARGE_UPDATE_SIZE):  # once on each queue
-            self.enqueue(
-                (weights, 0),
-                (weights, 0),
-                (gradient, 0),
-                state,
-                min(size, 1),
-                constants,
-                cost_size=size,
-            )
-            self._device.finish()
+        with self._device.on_each_queue() as rounds:
+            for _ in rounds:
+                self.enqueue((weights, 0), (weights, 0), (gradient, 0), state, 1, constants)
 
     def enqueue(
         self,
@@ -94,12 +85,11 @@ class OptimizerProgram:
         constants: Coefficients,
         *,
         max_magnitudes: BufferRef = _NULL,
-        cost_size: int | None = None,
     ) -> None:
         """Enqueue one update of `size` elements; `out` may alias `weights`.
 
         On a CPU, `max_magnitudes` receives one uint32 per work-item: the bit pattern of the largest
-        magnitude it wrote. `cost_size` replaces `size` when choosing the queue.
+        magnitude it wrote.
         """
         if size == 0:
             return
@@ -117,7 +107,7 @@ class OptimizerProgram:
             *(buffer for buffer, _ in arrays),
             scalars,
             self._floats,
-            work=NS_PER_BYTE * self._bytes * (size if cost_size is None else cost_size),
+            work=NS_PER_BYTE * self._bytes * size,
             kernels=WAIT_COST_IN_LAUNCHES,
         )
 
