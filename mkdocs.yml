@@ -1,9 +1,78 @@
 site_name: paramserver
+site_description: A fault-tolerant peer-to-peer parameter server with OpenCL kernels
+use_directory_urls: false  # links also work when site/ is opened from disk
+
 theme:
   name: material
+  font: false  # the site loads nothing from other hosts
+  features: [content.code.copy, navigation.footer, navigation.sections]
+  palette:
+    - { media: "(prefers-color-scheme: light)", scheme: default }
+    - { media: "(prefers-color-scheme: dark)", scheme: slate }
+
+nav:
+  - Overview: index.md
+  - Tutorials:
+      - tutorials/first-run.md
+      - tutorials/fault-tolerance.md
+  - How-to guides:
+      - how-to/recipes.md
+      - how-to/data.md
+      - how-to/models.md
+      - how-to/solvers.md
+      - how-to/devices.md
+      - how-to/checkpoints.md
+      - how-to/operations.md
+      - how-to/library.md
+      - how-to/custom-task.md
+      - how-to/from-deeplearning4j.md
+  - Concepts:
+      - concepts/architecture.md
+      - concepts/consistency.md
+      - concepts/failures.md
+      - concepts/replication.md
+      - concepts/performance.md
+      - concepts/code-walkthrough.md
+  - Reference:
+      - reference/commands.md
+      - reference/configuration.md
+      - Python API:
+          - reference/training-api.md
+          - reference/client-api.md
+          - reference/task-api.md
+          - reference/errors.md
+      - reference/files.md
+      - reference/events.md
+      - reference/metrics.md
+      - reference/glossary.md
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: { permalink: true, toc_depth: 3 }
+
+hooks: [scripts/docs_tables.py]
+watch: [paramserver, nodes]
+
 plugins:
   - search
   - mkdocstrings:
       handlers:
         python:
           paths: [., kernels]
+          options:
+            docstring_options: { returns_multiple_items: false, returns_named_value: false }
+            docstring_section_style: list
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: false
+            show_source: false

@@ -1,7 +1,7 @@
 """Failover logic: remove failed replicas from chains and choose replacements. No I/O.
 
-When a primary is removed, its successor becomes the primary immediately. See `docs/replication.md`
-for the protocol.
+When a primary is removed, its successor becomes the primary immediately. See
+`docs/concepts/replication.md` for the protocol.
 """
 
 from __future__ import annotations

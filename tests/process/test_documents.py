@@ -1,4 +1,4 @@
-"""What the documents tell a person to type works as it stands there."""
+"""The commands, scripts and configuration files in the documentation work as written."""
 
 from __future__ import annotations
 
@@ -18,9 +18,15 @@ from tests.harness.zookeeper.server import LocalEnsemble
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 
-def commands(document: str) -> str:
-    """Return the blocks of a document that are marked as a shell's."""
-    return "".join(re.findall(r"```sh\n(.*?)```", (ROOT / document).read_text(), re.DOTALL))
+def code_blocks(document: str, language: str) -> list[str]:
+    """Return a document's fenced code blocks in ``language``."""
+    return re.findall(rf"```{language}\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
+
+
+def start_python(code: str, cwd: Path) -> subprocess.Popen[str]:
+    """Run ``code`` in a new interpreter, capturing its stdout."""
+    command = [sys.executable, "-c", code]
+    return subprocess.Popen(command, cwd=cwd, env=environment(), stdout=subprocess.PIPE, text=True)
 
 
 @pytest.mark.parametrize(
@@ -29,18 +35,24 @@ def commands(document: str) -> str:
         "README.md",
         *(
             pytest.param(f"docs/{name}.md", marks=pytest.mark.long)
-            for name in ("consistency", "checkpoints", "data")
+            for name in (
+                "tutorials/first-run",
+                "tutorials/fault-tolerance",
+                "concepts/consistency",
+                "how-to/checkpoints",
+                "how-to/data",
+            )
         ),
     ],
 )
-def test_the_commands_run(tmp_path: Path, document: str) -> None:
+def test_shell_examples(tmp_path: Path, document: str) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     done = subprocess.run(
         ["bash", "-e"],
-        input=commands(document),
+        input="".join(code_blocks(document, "sh")),
         cwd=tmp_path,
-        env=environment(PATH=path, PARAMSERVER_TRAIN__EPOCHS="8"),  # the usual 30 take long
+        env=environment(PATH=path, PARAMSERVER_TRAIN__EPOCHS="8"),  # faster than the default
         capture_output=True,
         text=True,
         timeout=110,
@@ -48,60 +60,66 @@ def test_the_commands_run(tmp_path: Path, document: str) -> None:
     )
     assert done.returncode == 0, done.stderr
     sums = re.findall(r"^([0-9a-f]{64})  ", done.stdout, re.MULTILINE)
-    assert len(set(sums)) == len(sums) / 2, "the same bits on any cluster"
+    assert len(set(sums)) == len(sums) / 2, "models must be bit-identical on any cluster"
     if document == "README.md":
         accuracies = re.findall(r"^test accuracy ([\d.]+)", done.stdout, re.MULTILINE)
-        assert [float(one) > 0.8 for one in accuracies] == [True] * 4
+        assert [float(value) > 0.8 for value in accuracies] == [True] * 4
 
 
-def test_the_library_example_fits_its_line(tmp_path: Path) -> None:
-    text = (ROOT / "README.md").read_text()
-    (code,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+def test_readme_training_example(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    code, _ = code_blocks("README.md", "python")
+    with start_python(code, tmp_path) as script:
+        out, _ = script.communicate(timeout=100)
+    assert script.returncode == 0
+    assert float(out.split()[0]) > 0.8
+
+
+@pytest.mark.parametrize(
+    ("document", "instances"), [("README.md", 2), ("docs/how-to/custom-task.md", 1)]
+)
+def test_linear_regression_example(tmp_path: Path, document: str, instances: int) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    (tmp_path / "example.py").write_text(code.replace("127.0.0.1:7000", address))
+    code = code_blocks(document, "python")[-1].replace("127.0.0.1:7000", address)
     with Running("paramserver", "start", "--embedded", "--listen", address, cwd=tmp_path) as peer:
-        peer.wait_until(lambda: "others join" in peer.said)
-        copies = [
-            subprocess.Popen(
-                [sys.executable, "example.py"],
-                cwd=tmp_path,
-                env=environment(),
-                stdout=subprocess.PIPE,
-                text=True,
-            )
-            for _ in range(2)
-        ]
-        for copy in copies:
-            out, _ = copy.communicate(timeout=60)
-            assert copy.returncode == 0
-            assert out == "weights [3.0, -2.0, 1.0]\n"
+        peer.wait_until(lambda: f"--join {address}" in peer.said)
+        for script in [start_python(code, tmp_path) for _ in range(instances)]:
+            out, _ = script.communicate(timeout=60)
+            assert script.returncode == 0
+            assert out.splitlines()[-1] == "weights [3.0, -2.0, 1.0]"
         peer.process.terminate()
         assert peer.process.wait(10) != 0
 
 
 @pytest.mark.usefixtures("zookeeper")
-def test_zookeeper_takes_its_configuration(tmp_path: Path) -> None:
-    text = (ROOT / "docs/operations.md").read_text()
+def test_zookeeper_configuration_is_valid(tmp_path: Path) -> None:
+    text = (ROOT / "docs/how-to/operations.md").read_text()
     (lines,) = re.findall(r"```\n([^`]*?tickTime=.*?)```", text, re.DOTALL)
     assert "`" not in re.sub("`myid`", "", lines)
     with LocalEnsemble(tmp_path, 1) as ensemble:
         (server,) = ensemble.servers
         server.kill()
         config = tmp_path / "1" / "zoo.cfg"
-        kept = [one for one in config.read_text().splitlines() if "=" in one]
+        kept = [line for line in config.read_text().splitlines() if "=" in line]
         given = re.sub(r"zk\d", "127.0.0.1", lines).replace("/var/lib/zookeeper", str(tmp_path))
-        ours = [one for one in given.splitlines() if not one.startswith(("clientPort", "server"))]
-        whole = [*kept, *ours, *(one for one in given.splitlines() if one.startswith("server.1="))]
+        ours = [
+            line for line in given.splitlines() if not line.startswith(("clientPort", "server"))
+        ]
+        whole = [
+            *kept,
+            *ours,
+            *(line for line in given.splitlines() if line.startswith("server.1=")),
+        ]
         config.write_text("\n".join(whole) + "\n")
         (tmp_path / "myid").write_text("1\n")
         server.start()
         server.wait()
 
 
-def test_a_service_starts_as_the_document_says(tmp_path: Path) -> None:
-    text = (ROOT / "docs/operations.md").read_text()
+def test_systemd_unit_is_valid(tmp_path: Path) -> None:
+    text = (ROOT / "docs/how-to/operations.md").read_text()
     (unit,) = re.findall(r"```ini\n(\[Unit\].*?)```", text, re.DOTALL)
     (peer,) = re.findall(r"```toml\n(\[cluster\]\nname.*?)```", text, re.DOTALL)
     (tmp_path / "peer.toml").write_text(peer)

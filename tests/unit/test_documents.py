@@ -1,4 +1,4 @@
-"""The documents are short, their links lead somewhere, and the keys that they name are there."""
+"""The links, source paths and configuration keys in the documentation are valid."""
 
 from __future__ import annotations
 
@@ -12,50 +12,60 @@ from nodes.recipe.config import Recipe
 from paramserver.config.sections import PeerConfig
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 
 
 def anchors(document: Path) -> set[str]:
-    """Return the names of a document's headings, as its links write them."""
+    """Return the link anchors of a document's headings."""
     titles = re.findall(r"^#+ (.+)$", document.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title).lower().replace(" ", "-") for title in titles}
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
-def test_its_links_lead_somewhere(document: Path) -> None:
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_links_resolve(document: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", document.read_text()):
         if "://" in target:
             continue
-        place, _, anchor = target.partition("#")
-        path = (document.parent / place).resolve() if place else document
+        file, _, anchor = target.partition("#")
+        path = (document.parent / file).resolve() if file else document
         assert path.exists(), target
         assert not anchor or anchor in anchors(path), target
 
 
-def test_the_readme_is_short() -> None:
+def test_source_paths_exist() -> None:
+    pattern = r"`(?:\./)?((?:paramserver|nodes|kernels|tests|scripts|examples)/[\w./-]*)"
+    paths = {path for document in DOCUMENTS for path in re.findall(pattern, document.read_text())}
+    assert len(paths) > 40
+    assert [path for path in sorted(paths) if not (ROOT / path).exists()] == []
+
+
+def test_readme_is_short() -> None:
     assert (ROOT / "README.md").stat().st_size <= 8000
 
 
-def has(model: type[BaseModel], key: str) -> bool:
-    """Return True if a tree of models has a dotted key."""
+def has_key(model: type[BaseModel], key: str) -> bool:
+    """Return True if ``model`` or its nested sections define the dotted ``key``."""
     name, _, rest = key.partition(".")
     field = model.model_fields.get(name)
     if field is None:
         return False
     kind = field.annotation
-    return not rest or (isinstance(kind, type) and issubclass(kind, BaseModel) and has(kind, rest))
+    return not rest or (
+        isinstance(kind, type) and issubclass(kind, BaseModel) and has_key(kind, rest)
+    )
 
 
-def test_the_keys_that_documents_name_are_there() -> None:
+def test_configuration_keys_exist() -> None:
     sections = {*Recipe.model_fields, *PeerConfig.model_fields}
     named = {
         key
         for document in DOCUMENTS
-        if document.name != "CHANGELOG.md"
         for key in re.findall(
             r"`(?:--set )?([a-z_]+(?:\.[a-z_]+)+)(?: = [^`]*|=[^`]*)?`", document.read_text()
         )
         if key.partition(".")[0] in sections and not key.endswith((".py", ".safetensors"))
     }
     assert len(named) > 40
-    assert [key for key in sorted(named) if not (has(Recipe, key) or has(PeerConfig, key))] == []
+    assert [
+        key for key in sorted(named) if not (has_key(Recipe, key) or has_key(PeerConfig, key))
+    ] == []

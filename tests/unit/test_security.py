@@ -1,4 +1,4 @@
-"""SECURITY.md names a test for each of its promises."""
+"""SECURITY.md names a test for each of its guarantees."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_every_promise_has_the_tests_that_it_names() -> None:
+def test_referenced_tests_exist() -> None:
     text = (ROOT / "SECURITY.md").read_text()
     named = re.findall(r"`([\w/]+\.py)::(\w+)`", text)
     assert len(named) > 20

@@ -1,4 +1,4 @@
-"""Chain replication messages, described in `docs/replication.md`. Kinds 192 to 207."""
+"""Chain replication messages, described in `docs/concepts/replication.md`. Kinds 192 to 207."""
 
 from __future__ import annotations
 

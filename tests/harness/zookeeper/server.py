@@ -19,7 +19,7 @@ HEAP = ("-Xms16m", "-Xmx96m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 HOST = "127.0.0.1"
 TICK = 2000
-"""ZooKeeper's tickTime in milliseconds, as in `docs/operations.md`."""
+"""ZooKeeper's tickTime in milliseconds, as in `docs/how-to/operations.md`."""
 
 
 class NotServing(Exception):
