@@ -16,7 +16,7 @@ from nodes.data import permutation
 from paramserver.shard import memory
 from paramserver_kernels import optimizer
 from paramserver_kernels.errors import HostOutOfMemory
-from tests.harness.cluster import plan_of, recipe_of, train, train_alone
+from tests.harness.cluster import plan_of, recipe_of, train, train_reference
 
 Doubles = npt.NDArray[np.float64]
 
@@ -36,7 +36,7 @@ async def test_weights_are_bit_identical_on_any_topology(tmp_path: Path) -> None
         train__weight_decay=0.001,
         train__clip_norm=0.5,
     )
-    alone = hashlib.sha256(train_alone(recipe, 4)).hexdigest()
+    alone = hashlib.sha256(train_reference(recipe, 4)).hexdigest()
     seen = {"alone": alone}
     for workers, shards in ((1, 3), (2, 1), (4, 3)):
         result, weights = await train(
@@ -63,7 +63,7 @@ async def test_pretraining_is_bit_identical_on_any_topology(tmp_path: Path) -> N
         },
         train={"epochs": 1, "microbatches": 3, "optimizer": "momentum", "weight_decay": 0.01},
     )
-    alone = hashlib.sha256(train_alone(recipe, 3)).hexdigest()
+    alone = hashlib.sha256(train_reference(recipe, 3)).hexdigest()
     seen = {"alone": alone}
     for workers, shards in ((1, 1), (2, 3), (3, 2)):
         result, weights = await train(
@@ -92,7 +92,7 @@ async def test_local_training_is_bit_identical_on_any_topology(tmp_path: Path, m
             "clip_norm": 0.8,
         },
     )
-    alone = hashlib.sha256(train_alone(recipe, 4)).hexdigest()
+    alone = hashlib.sha256(train_reference(recipe, 4)).hexdigest()
     seen = {"alone": alone}
     for workers, shards in ((1, 3), (3, 1)):
         result, weights = await train(
@@ -160,7 +160,7 @@ async def test_step_with_fewer_examples_than_microbatches(tmp_path: Path) -> Non
     recipe = recipe_of(
         train={"epochs": 1, "batch_size": 1437, "microbatches": 3, "learning_rate": 0.01}
     )
-    alone = train_alone(recipe, 3)
+    alone = train_reference(recipe, 3)
     for peers in (2, 1):
         result, weights = await train(recipe, tmp_path, both=peers, device="auto")
         assert (result.steps, result.examples) == (2, 1438)
@@ -173,7 +173,7 @@ async def test_transient_shard_oom_keeps_weights_bit_identical(
     recipe = recipe_of(
         train={"epochs": 1, "batch_size": 240, "microbatches": 3, "optimizer": "momentum"}
     )
-    alone = train_alone(recipe, 3)
+    alone = train_reference(recipe, 3)
     calls = itertools.count(1)
 
     def fail_every_fifth(real: Callable[..., Any], error: Exception) -> Callable[..., Any]:

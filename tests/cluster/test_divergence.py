@@ -12,12 +12,12 @@ from nodes.models.file import read_model
 from paramserver.training.driver.best_model import BEST_FILE
 from paramserver_kernels.optimizer import OptimizerRunner, Update
 from tests.harness.cluster import recipe_of, train
-from tests.harness.computes import Huge
+from tests.harness.computes import Overflowing
 
 
 @pytest.mark.parametrize("peers", [1, 2])
 async def test_gradient_sum_overflow_fails_the_run_as_diverged(tmp_path: Path, peers: int) -> None:
-    wrap = dict.fromkeys([f"peer-{index}" for index in range(peers)], Huge)
+    wrap = dict.fromkeys([f"peer-{index}" for index in range(peers)], Overflowing)
     result, _ = await train(recipe_of(train__microbatches=2), tmp_path, both=peers, wrap=wrap)
     assert result.status == "failed"
     assert "training diverged" in str(result.error)

@@ -64,7 +64,10 @@ async def test_delta_mode_converges_with_concurrent_workers(tmp_path: Path) -> N
 async def test_diverged_local_training_is_reported(tmp_path: Path) -> None:
     recipe = recipe_of(mode="average", train={"local_steps": 3})
     result, _ = await train(
-        recipe, tmp_path, both=1, wrap={"peer-0": lambda compute: Poisoned(compute, honest=True)}
+        recipe,
+        tmp_path,
+        both=1,
+        wrap={"peer-0": lambda compute: Poisoned(compute, reports_nan=True)},
     )
     assert result.status == "failed"
     assert "its local training on microbatch 0 of step 0 contained NaN or infinity" in str(

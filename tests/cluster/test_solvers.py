@@ -27,8 +27,8 @@ from paramserver_kernels.factory import open_engine
 from tests.cluster.test_resume import resume_run
 from tests.harness.cluster import (
     cluster,
+    create_run_directory,
     final_weights,
-    make_folder,
     plan_of,
     recipe_of,
     train,
@@ -42,7 +42,7 @@ async def solve(
     directory: Path, workers: int, shards: int, **changes: object
 ) -> tuple[float, Floats]:
     recipe = recipe_of(model={"layers": [{"units": 10}]}, train={**SOLVER, **changes})
-    make_folder(directory)
+    create_run_directory(directory)
     result, weights = await train(recipe, directory, shards=shards, workers=workers, device="auto")
     assert (result.status, result.repeated_examples) == ("done", 0)
     assert result.objective is not None

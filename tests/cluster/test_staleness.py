@@ -104,10 +104,10 @@ async def test_next_pull_overlaps_computation(tmp_path: Path, consistency: str) 
     assert all(seen)
 
 
-@pytest.mark.parametrize("honest", [True, False])
+@pytest.mark.parametrize("reports_nan", [True, False])
 @pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
 async def test_worker_producing_nan_is_evicted_and_the_others_finish(
-    tmp_path: Path, consistency: str, honest: bool
+    tmp_path: Path, consistency: str, reports_nan: bool
 ) -> None:
     recipe = recipe_of(consistency=consistency, train__epochs=1)
     states: list[dict[str, Any]] = []
@@ -115,7 +115,7 @@ async def test_worker_producing_nan_is_evicted_and_the_others_finish(
         recipe,
         tmp_path,
         both=3,
-        wrap={"peer-1": lambda inner: Poisoned(inner, honest)},
+        wrap={"peer-1": lambda inner: Poisoned(inner, reports_nan)},
         progress=states.append,
     )
     assert result.status == "done"
@@ -123,7 +123,7 @@ async def test_worker_producing_nan_is_evicted_and_the_others_finish(
     assert np.isfinite(weights).all()
     assert list(states[-1]["evicted"]) == ["peer-1"]
     assert "NaN or infinity" in states[-1]["evicted"]["peer-1"]
-    assert result.pushes["rejected"] == (0 if honest else 1)
+    assert result.pushes["rejected"] == (0 if reports_nan else 1)
 
 
 async def test_run_fails_as_diverged_if_every_worker_produces_nan(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from paramserver.checkpoint.files import load_latest
 from paramserver.errors import TryAgain
 from paramserver.training.driver.driver import Driver
 from paramserver.wire.messages.scheduler import Heartbeat, Report, StopRun, WatchRun
-from tests.harness.cluster import cluster, plan_of, recipe_of, train_alone
+from tests.harness.cluster import cluster, plan_of, recipe_of, train_reference
 
 
 async def hang(_: Any) -> None:
@@ -40,7 +40,7 @@ async def test_applied_but_unreported_step_is_checkpointed(tmp_path: Path) -> No
     assert (result.status, result.stopped_because) == ("stopped", "enough")
     saved = load_latest(tmp_path, print)
     assert saved.run["steps"] == result.steps + 1
-    alone = train_alone(recipe, 1, "numpy", steps=saved.run["steps"])
+    alone = train_reference(recipe, 1, "numpy", steps=saved.run["steps"])
     assert np.allclose(weights, alone, atol=1e-5)
 
 

@@ -20,14 +20,14 @@ class ReplyDroppingProxy(Proxy):
 
     silent = False
 
-    def _ways(
+    def _forwarders(
         self,
         reader: asyncio.StreamReader,
         there: asyncio.StreamWriter,
         back: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> tuple[Coroutine[Any, Any, None], Coroutine[Any, Any, None]]:
-        return self._pass(reader, there), self._forward_replies(back, writer)
+        return self._forward(reader, there), self._forward_replies(back, writer)
 
     async def _forward_replies(
         self, source: asyncio.StreamReader, sink: asyncio.StreamWriter

@@ -38,14 +38,14 @@ class LossyProxy(Proxy):
 
     drops_reply = False
 
-    def _ways(self, reader: Any, there: Any, back: Any, writer: Any) -> Any:
-        return self._pass(reader, there), self._forward_replies(back, writer)
+    def _forwarders(self, reader: Any, there: Any, back: Any, writer: Any) -> Any:
+        return self._forward(reader, there), self._forward_replies(back, writer)
 
     async def _forward_replies(
         self, source: asyncio.StreamReader, sink: asyncio.StreamWriter
     ) -> None:
         while chunk := await source.read(65536):
-            await self._moving.wait()
+            await self._unfrozen.wait()
             if self.drops_reply:
                 self.drops_reply = False
                 return

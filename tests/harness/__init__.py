@@ -1,1 +1,1 @@
-"""What several test suites share."""
+"""Helpers shared by the test suites."""

@@ -1,4 +1,4 @@
-"""A whole cluster in one event loop: real sockets and real roles, no processes."""
+"""An in-process cluster: real peers and sockets on one event loop."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SECRET = b"a secret for tests"
 
 
 def recipe_of(**changes: Any) -> Recipe:
-    """Return a small recipe on digits; ``changes`` are dotted keys with ``__`` for dots."""
+    """Return a small recipe for digits; ``changes`` override keys, written as ``section__key``."""
     values: dict[str, Any] = {
         "name": "small",
         "seed": 1,
@@ -57,31 +57,31 @@ def recipe_of(**changes: Any) -> Recipe:
 
 
 def plan_of(recipe: Recipe) -> Plan[RecipeTask]:
-    """Load a recipe's data and build its model."""
+    """Return the training plan of a recipe, loading its data and building its model."""
     return RecipeTask(recipe, load_dataset(recipe.data)).plan(new_run_name("test"))
 
 
-def make_folder(output: Path) -> None:
-    """Make a run's folder, as a session does before its driver runs."""
+def create_run_directory(output: Path) -> None:
+    """Create a run directory, as a session does before it starts the driver."""
     output.mkdir(parents=True, exist_ok=True)
 
 
 def final_weights(output: Path) -> Floats:
-    """Return the weights of the model in a run's folder; none if there is no model."""
+    """Return the weights of the model in a run directory, or an empty array if there is none."""
     model = output / MODEL_FILE
     return read_model(model).weights if model.exists() else aligned(0)
 
 
-async def until(what: Callable[[], bool], seconds: float = 8.0) -> None:
-    """Wait until something is true, for so many seconds at most."""
+async def until(condition: Callable[[], bool], seconds: float = 8.0) -> None:
+    """Poll until ``condition()`` is true; raise `TimeoutError` after ``seconds``."""
     async with asyncio.timeout(seconds):
-        while not what():
+        while not condition():
             await asyncio.sleep(0.01)
 
 
 @dataclass(slots=True)
 class Cluster:
-    """The peers of a cluster under test; ``host`` hosts the coordinator and holds nothing."""
+    """The peers of a test cluster; ``host`` runs the coordinator and holds no slices."""
 
     host: Peer
     peers: list[Peer] = field(default_factory=list)
@@ -97,7 +97,7 @@ class Cluster:
     ) -> tuple[Result, Floats]:
         """Run a plan to its end; return the result and the final weights."""
         result = Result(run=plan.run, recipe="test")
-        make_folder(output)
+        create_run_directory(output)
         driver = Driver(plan, spec, self.host, output, progress)
         if on_driver is not None:
             on_driver(driver)
@@ -106,7 +106,7 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def another_driver(self) -> AsyncIterator[Cluster]:
-        """Run one more peer, and yield the cluster with it as the driver of runs."""
+        """Start another peer, and yield a view of the cluster in which that peer drives runs."""
         config, join = self.host.config, self.host.address
         peer = Peer(config, new_identity("driver"), SECRET, join=join, candidate=False)
         async with peer.running():
@@ -114,7 +114,7 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def another_worker(self, name: str, *, after_start_of: str) -> AsyncIterator[None]:
-        """Start one more worker once a run is under way, and end it with the context."""
+        """Start another worker once the run ``after_start_of`` is active; stop it on exit."""
 
         async def join() -> None:
             view = self.host.view
@@ -150,16 +150,21 @@ async def cluster(
     before: Callable[[Peer], Awaitable[None]] | None = None,
     replicas: int = 1,
 ) -> AsyncIterator[Cluster]:
-    """Run a cluster: ``wrap`` replaces what the worker of a name computes with.
+    """Run a cluster for the duration of the context.
 
-    Each slice is to have ``replicas`` copies. The peers meet at ``zookeeper``, else at the host.
-    ``before`` is awaited with the host alone.
+    Args:
+        both: Number of peers that are both shard and worker.
+        shards: Number of shard-only peers.
+        workers: Number of worker-only peers.
+        device: The device selector of all peers.
+        timeout: ``cluster.timeout`` in seconds.
+        wrap: Wrappers for the `Compute` of individual workers, by peer name.
+        zookeeper: The ZooKeeper address, or None for the host's embedded coordinator.
+        before: Awaited with the host before any other peer starts.
+        replicas: Target number of replicas per slice.
     """
-    meets = ZooKeeperConfig(address=zookeeper)
-    config = PeerConfig(cluster=ClusterConfig(timeout=timeout, zookeeper=meets))
-    # What is read refuses more than one copy so far.
-    section = config.cluster.model_copy(update={"replicas": replicas})
-    config = config.model_copy(update={"cluster": section})
+    store = ZooKeeperConfig(address=zookeeper)
+    config = PeerConfig(cluster=ClusterConfig(timeout=timeout, zookeeper=store, replicas=replicas))
     host = Peer(config, new_identity("host"), SECRET, candidate=False)
     engine = partial(open_optimizer_device, device)
     async with contextlib.AsyncExitStack() as stack:
@@ -199,7 +204,7 @@ async def train(
     wrap: dict[str, Callable[[Compute], Compute]] | None = None,
     progress: Callable[[dict[str, Any]], None] = lambda _: None,
 ) -> tuple[Result, Floats]:
-    """Train a recipe on a cluster of its own; return the result and the final weights."""
+    """Train a recipe on a new cluster; return the result and the final weights."""
     plan = plan_of(recipe)
     count = both + workers
     spec = plan.spec(workers=count, min_workers=count, min_shards=both + shards)
@@ -214,12 +219,13 @@ async def train(
         return await running.train(plan, spec, output, progress)
 
 
-def train_alone(
+def train_reference(
     recipe: Recipe, microbatches: int, device: str = "auto", steps: int | None = None
 ) -> Floats:
-    """Train in this process alone: compute the same microbatches and sum them in the same order.
+    """Train without a cluster, summing the same microbatches in the same order as BSP.
 
-    Returns the weights after so many ``steps``, or at the end.
+    Returns:
+        The weights after ``steps`` steps, or after the last step if ``steps`` is None.
     """
     plan = plan_of(recipe)
     dataset: Dataset = plan.task.dataset
@@ -247,9 +253,9 @@ def train_alone(
     runner = OptimizerRunner(engine, optimizer_spec(optimizer))
     weights = aligned(plan.task.model.size)
     weights[:] = compute.initial_weights(recipe.seed)
-    learnt = plan.task.model.size - plan.task.model.state
+    trainable = plan.task.model.size - plan.task.model.state
     subtract = OptimizerRunner(engine, OptimizerSpec("sgd"))
-    state = tuple(aligned(learnt) for _ in range(state_count(optimizer.name)))
+    state = tuple(aligned(trainable) for _ in range(state_count(optimizer.name)))
     pushed, summed = aligned(plan.task.model.size), aligned(plan.task.model.size)
     examples, stride = len(dataset.train_x), train.batch_size * train.local_steps
     schedule = [
@@ -278,12 +284,18 @@ def train_alone(
                 one[:] = 0
         scale = 1.0 / len(span)
         phase = optimizer.phase_at(step)
-        for start, stop in (phase and phase.trainable) or [(0, learnt)]:
-            here, by = weights[start:stop], summed[start:stop]
-            own = tuple(one[start:stop] for one in state)
-            runner.apply([Update(here, here, own, by, scale, rate, number, momentum=momentum)])
-        if learnt < len(weights):
-            here, by = weights[learnt:], summed[learnt:]
-            subtract.apply([Update(here, here, (), by, scale, 1.0, 1)])
+        for start, stop in (phase and phase.trainable) or [(0, trainable)]:
+            params, gradient = weights[start:stop], summed[start:stop]
+            own_state = tuple(one[start:stop] for one in state)
+            runner.apply(
+                [
+                    Update(
+                        params, params, own_state, gradient, scale, rate, number, momentum=momentum
+                    )
+                ]
+            )
+        if trainable < len(weights):
+            params, gradient = weights[trainable:], summed[trainable:]
+            subtract.apply([Update(params, params, (), gradient, scale, 1.0, 1)])
     engine.close()
     return weights

@@ -1,4 +1,4 @@
-"""What a worker may compute with in a test: slowed, watched or poisoned."""
+"""`Compute` wrappers that let tests delay, observe or corrupt a worker's gradients."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def worker_role(
 
 
 class Wrapped:
-    """A worker's compute with something done before each gradient."""
+    """A `Compute` that calls ``before`` and ``after`` around each training computation."""
 
     def __init__(self, inner: Compute, before: Callable[[], None], after: Callable[[], None]):
         self._inner = inner
@@ -48,53 +48,53 @@ class Wrapped:
     ) -> StepResult:
         return self._inner.evaluate(weights, start, stop, split)
 
-    def gradient(self, weights: Floats | None, *where: Any) -> StepResult:
+    def gradient(self, weights: Floats | None, *args: Any) -> StepResult:
         self._before()
-        result = self._inner.gradient(weights, *where)
+        result = self._inner.gradient(weights, *args)
         self._after()
         return result
 
-    def train_locally(self, weights: Floats | None, *how: Any) -> StepResult:
+    def train_locally(self, weights: Floats | None, *args: Any) -> StepResult:
         self._before()
-        result = self._inner.train_locally(weights, *how)
+        result = self._inner.train_locally(weights, *args)
         self._after()
         return result
 
-    def accumulate(self, weights: Floats | None, *how: Any) -> StepResult:
+    def accumulate(self, weights: Floats | None, *args: Any) -> StepResult:
         self._before()
-        result = self._inner.accumulate(weights, *how)
+        result = self._inner.accumulate(weights, *args)
         self._after()
         return result
 
 
 class Poisoned(Wrapped):
-    """Gives a NaN, and says so or not."""
+    """Writes a NaN into each gradient; reports it as non-finite only if ``reports_nan``."""
 
-    def __init__(self, inner: Compute, honest: bool) -> None:
+    def __init__(self, inner: Compute, reports_nan: bool) -> None:
         super().__init__(inner, lambda: None, lambda: None)
-        self._honest = honest
+        self._reports_nan = reports_nan
 
-    def gradient(self, weights: Floats | None, *where: Any) -> StepResult:
-        return self._poison(super().gradient(weights, *where), where[3])
+    def gradient(self, weights: Floats | None, *args: Any) -> StepResult:
+        return self._poison(super().gradient(weights, *args), args[3])
 
-    def train_locally(self, weights: Floats | None, *how: Any) -> StepResult:
-        return self._poison(super().train_locally(weights, *how), how[3])
+    def train_locally(self, weights: Floats | None, *args: Any) -> StepResult:
+        return self._poison(super().train_locally(weights, *args), args[3])
 
-    def accumulate(self, weights: Floats | None, *how: Any) -> StepResult:
-        return self._poison(super().accumulate(weights, *how), how[3])
+    def accumulate(self, weights: Floats | None, *args: Any) -> StepResult:
+        return self._poison(super().accumulate(weights, *args), args[3])
 
     def _poison(self, result: StepResult, out: Floats) -> StepResult:
         out[3] = np.nan
-        return StepResult(result.examples, result.sums, not self._honest)
+        return StepResult(result.examples, result.sums, not self._reports_nan)
 
 
-class Huge(Wrapped):
-    """Gives gradients that are finite, and whose sum is not."""
+class Overflowing(Wrapped):
+    """Returns finite gradients whose sum overflows float32."""
 
     def __init__(self, inner: Compute) -> None:
         super().__init__(inner, lambda: None, lambda: None)
 
-    def gradient(self, weights: Floats | None, *where: Any) -> StepResult:
-        result = super().gradient(weights, *where)
-        where[3][:] = 3e38
+    def gradient(self, weights: Floats | None, *args: Any) -> StepResult:
+        result = super().gradient(weights, *args)
+        args[3][:] = 3e38
         return result

@@ -21,7 +21,7 @@ from paramserver.wire.receiver import SCRATCH_SIZE
 
 @contextlib.contextmanager
 def no_buffers_in_cycles() -> Iterator[None]:
-    """Run a block without the cycle collector; fail if a collection would then free a large buffer."""
+    """Run a block with the cycle collector off; fail if collecting then frees a large buffer."""
     gc.collect()
     gc.disable()
     try:

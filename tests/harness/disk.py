@@ -1,4 +1,4 @@
-"""A disk of a few pages: a tmpfs in a mount namespace of a process's own, so that it can be full."""
+"""A tiny tmpfs in a private mount namespace, for testing full disks."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ import pytest
 _IN_NAMESPACE = ("unshare", "--user", "--map-root-user", "--mount", "sh", "-c")
 
 
-def small_disk(folder: Path, size: str) -> list[str]:
-    """Return what to write before a command to give it a tmpfs of ``size`` (256k, 4m) at ``folder``.
+def small_disk(directory: Path, size: str) -> list[str]:
+    """Return a command prefix that mounts a tmpfs of ``size`` (256k, 4m) at ``directory``.
 
-    The process keeps the id that it is started with, and the disk is its own: others see it under
-    /proc/<id>/root. Skips the test where the system allows no such thing.
+    The command keeps its PID. Other processes see the mount only under /proc/<pid>/root. Skips the
+    test if unprivileged mounts are not allowed.
     """
-    mount = f"mount -t tmpfs -o size={size} none {folder}"
-    folder.mkdir(parents=True, exist_ok=True)
+    mount = f"mount -t tmpfs -o size={size} none {directory}"
+    directory.mkdir(parents=True, exist_ok=True)
     try:
-        can = subprocess.run(
+        status = subprocess.run(
             [*_IN_NAMESPACE, mount], capture_output=True, timeout=10, check=False
         ).returncode
     except FileNotFoundError:
-        can = 127
-    if can != 0:
-        pytest.skip("NO SMALL DISK: this system lets nobody mount a tmpfs in a user namespace")
+        status = 127
+    if status != 0:
+        pytest.skip("NO SMALL DISK: cannot mount a tmpfs in a user namespace")
     return [*_IN_NAMESPACE, f'{mount} && exec "$@"', "sh"]
 
 
-def fill(folder: Path, leave: int = 0) -> Path:
-    """Fill the disk at ``folder`` with one file but for about ``leave`` bytes; return that file."""
-    filler = folder / "filler"
+def fill(directory: Path, leave: int = 0) -> Path:
+    """Fill the disk at ``directory`` with one file, leaving about ``leave`` bytes; return the file."""
+    filler = directory / "filler"
     with filler.open("wb", buffering=0) as file:
         try:
             while True:

@@ -1,10 +1,10 @@
-"""A learner in float64: what float32 is measured by."""
+"""A float64 learner, used as the reference for float32 results."""
 
 from nodes.models import Model
 from nodes.worker.learner import Learner
 from paramserver_kernels.reference.float64 import Float64Engine
 
 
-def exact_learner(which: Model, rows: int) -> Learner:
-    """Make a learner in float64, its sums of losses too."""
-    return Learner(Float64Engine(), which, rows)
+def float64_learner(model: Model, rows: int) -> Learner:
+    """Return a learner that computes everything in float64, including the loss sums."""
+    return Learner(Float64Engine(), model, rows)

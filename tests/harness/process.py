@@ -1,4 +1,4 @@
-"""The commands as a person runs them: real processes."""
+"""Runs the command-line tools as subprocesses."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-RESTING = str(ROOT / "tests/harness/unhurried")
-"""A folder for PYTHONPATH with which workers rest after each gradient."""
-UNHURRIED = {
-    "PYTHONPATH": os.pathsep.join([RESTING, str(ROOT)]),
+THROTTLE_PATH = str(ROOT / "tests/harness/throttled")
+"""A PYTHONPATH entry that makes workers sleep after each gradient."""
+THROTTLED_ENV = {
+    "PYTHONPATH": os.pathsep.join([THROTTLE_PATH, str(ROOT)]),
     "PARAMSERVER_DEVICE__SELECT": "numpy",
 }
-"""The environment of a run that goes on until a test has seen enough: it needs few of the cores."""
+"""Environment for a long run that a test only observes; it keeps CPU usage low."""
 
 
 def environment(**changes: str) -> dict[str, str]:
@@ -31,7 +31,7 @@ def environment(**changes: str) -> dict[str, str]:
 def run(
     module: str, *arguments: str, cwd: Path, seconds: float = 60.0, **env: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run ``python -m module arguments`` to its end."""
+    """Run ``python -m module arguments`` to completion."""
     return subprocess.run(
         [sys.executable, "-m", module, *arguments],
         cwd=cwd,
@@ -44,7 +44,7 @@ def run(
 
 
 class Running:
-    """A command that runs while the test looks at it. Use as a context manager."""
+    """A command running in the background. Use as a context manager."""
 
     def __init__(
         self, module: str, *arguments: str, cwd: Path, prefix: Sequence[str] = (), **env: str
@@ -58,7 +58,7 @@ class Running:
                 stdout=subprocess.PIPE,
                 stderr=errors,
                 start_new_session=True,
-                # Where the tests run under nohup, a child would ignore it too.
+                # Under nohup, the child would otherwise inherit an ignored SIGHUP.
                 preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL),
             )
 
@@ -73,46 +73,46 @@ class Running:
             self.process.stdout.close()
 
     @property
-    def said(self) -> str:
+    def stderr(self) -> str:
         """What the command has printed to stderr so far."""
         return self._errors.read_text(errors="replace")
 
     def children(self) -> dict[str, int]:
-        """Return the peers that this command started, by name, as process ids."""
+        """Return the PIDs of the peers that this command started, by name."""
         found = {}
-        folder = Path(f"/proc/{self.process.pid}/task")
-        for children in folder.glob("*/children"):
+        directory = Path(f"/proc/{self.process.pid}/task")
+        for children in directory.glob("*/children"):
             for pid in children.read_text().split():
                 words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
                 if b"--name" in words:
                     found[words[words.index(b"--name") + 1].decode()] = int(pid)
         return found
 
-    def wait_until(self, what: Callable[[], bool], seconds: float = 60.0) -> None:
-        """Wait until ``what()`` holds; fails where the command ends before, or time runs out."""
+    def wait_until(self, condition: Callable[[], bool], seconds: float = 60.0) -> None:
+        """Wait until ``condition()`` is true; fail if the command exits first or time runs out."""
         end = time.monotonic() + seconds
         handle = os.pidfd_open(self.process.pid)
         try:
-            while not what():
+            while not condition():
                 ended, _, _ = select.select([handle], [], [], 0.05)
-                assert not ended, f"ended before: {self.said}"
-                assert time.monotonic() < end, f"not within {seconds} s: {self.said}"
+                assert not ended, f"the command exited early: {self.stderr}"
+                assert time.monotonic() < end, f"timed out after {seconds} s: {self.stderr}"
         finally:
             os.close(handle)
 
     def finish(self, seconds: float = 120.0) -> tuple[int, dict[str, Any]]:
-        """Wait for the end; return the exit code and the JSON result."""
+        """Wait for the command to exit; return its exit code and JSON result."""
         out, _ = self.process.communicate(timeout=seconds)
-        assert out.count(b"\n") == 1, (out, self.said)
+        assert out.count(b"\n") == 1, (out, self.stderr)
         return self.process.returncode, json.loads(out)
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal to the command alone."""
+        """Send a signal to the command, but not to its children."""
         self.process.send_signal(number)
 
 
-def gone(pids: list[int], seconds: float) -> list[int]:
-    """Wait until processes have ended, ``seconds`` at most; return those that have not."""
+def wait_for_exit(pids: list[int], seconds: float) -> list[int]:
+    """Wait up to ``seconds`` for processes to exit; return the PIDs that are still running."""
     end = time.monotonic() + seconds
     left = []
     for pid in pids:

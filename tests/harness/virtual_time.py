@@ -1,4 +1,4 @@
-"""An event loop whose time passes only when nothing else can happen."""
+"""An event loop with virtual time, which advances only when all tasks are blocked."""
 
 import asyncio
 import contextlib
@@ -7,20 +7,20 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 
-class _Jumping(selectors.DefaultSelector):
+class _VirtualSelector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self.now = 1000.0
-        self.look: Callable[[], None] = lambda: None
+        self.hook: Callable[[], None] = lambda: None
 
     def select(self, timeout: float | None = None) -> Any:
         ready = super().select(0)
-        self.look()
+        self.hook()
         if not ready and timeout is None:
-            raise RuntimeError("every task waits for what nothing will bring")
+            raise RuntimeError("deadlock: all tasks are waiting and no timer is pending")
         if not ready and timeout is not None and timeout > 0:
             self.now += timeout
-            self.look()
+            self.hook()
         return ready
 
 
@@ -28,34 +28,34 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """Jumps to the next timer instead of waiting for it."""
 
     def __init__(self) -> None:
-        self._jumping = _Jumping()
-        super().__init__(self._jumping)
+        self._virtual_selector = _VirtualSelector()
+        super().__init__(self._virtual_selector)
 
     def time(self) -> float:
-        return self._jumping.now
+        return self._virtual_selector.now
 
-    def stand_still(self, seconds: float) -> None:
-        """Let time pass in which nothing runs here, as if the process was frozen."""
-        self._jumping.now += seconds
+    def suspend(self, seconds: float) -> None:
+        """Advance the clock without running callbacks, as if the process were suspended."""
+        self._virtual_selector.now += seconds
 
     @contextlib.contextmanager
-    def at_every_turn(self, look: Callable[[], None]) -> Iterator[None]:
-        """Call ``look``, which must not raise, at each turn: before time jumps and after it."""
-        before, self._jumping.look = self._jumping.look, look
+    def on_each_iteration(self, hook: Callable[[], None]) -> Iterator[None]:
+        """Call ``hook`` in each loop iteration, before and after time advances; it must not raise."""
+        before, self._virtual_selector.hook = self._virtual_selector.hook, hook
         try:
             yield
         finally:
-            self._jumping.look = before
+            self._virtual_selector.hook = before
 
 
 def virtual_loop() -> VirtualLoop:
-    """Return the running loop; fails where its time is real."""
+    """Return the running loop, asserting that it uses virtual time."""
     loop = asyncio.get_running_loop()
-    assert isinstance(loop, VirtualLoop), "this would wait for real"
+    assert isinstance(loop, VirtualLoop), "this test needs the virtual-time event loop"
     return loop
 
 
 async def elapse(seconds: float) -> None:
-    """Let virtual time pass; it costs no real time."""
+    """Sleep for ``seconds`` of virtual time."""
     virtual_loop()
     await asyncio.sleep(seconds)

@@ -44,11 +44,11 @@ def cluster(tmp_path: Path) -> Iterator[tuple[str, dict[str, Running]]]:
             return stack.enter_context(Running("paramserver", *command, cwd=tmp_path))
 
         coordinator = start("coordinator", "--embedded", "--roles", "none")
-        coordinator.wait_until(lambda: "--join" in coordinator.said)
-        (address,) = re.findall(r"--join ([\d.:]+)", coordinator.said)
+        coordinator.wait_until(lambda: "--join" in coordinator.stderr)
+        (address,) = re.findall(r"--join ([\d.:]+)", coordinator.stderr)
         shards = {name: start(name, "--join", address) for name in ("shard-1", "shard-2")}
         for shard in shards.values():
-            shard.wait_until(lambda shard=shard: "127.0.0.1:" in shard.said)
+            shard.wait_until(lambda shard=shard: "127.0.0.1:" in shard.stderr)
         yield address, shards
 
 
@@ -77,12 +77,12 @@ async def test_every_update_is_applied_once_when_the_primary_is_killed(
     with Running(trainer, address, cwd=tmp_path) as training:
         async with paramserver.connect(address) as client:
             while not (tables := await client.tables()):
-                assert training.process.poll() is None, training.said
+                assert training.process.poll() is None, training.stderr
                 await asyncio.sleep(0.01)
             (name,) = tables
             table = await client.open_table(name)
             while max(await count_updates(table)) < 20:
-                assert training.process.poll() is None, training.said
+                assert training.process.poll() is None, training.stderr
             # Suspend the trainer, to be sure that the kill happens before it finishes.
             training.signal(signal.SIGSTOP)
             assert max(await count_updates(table)) < STEPS - 1
@@ -91,6 +91,6 @@ async def test_every_update_is_applied_once_when_the_primary_is_killed(
             shards[cluster_map.members[primary].name].signal(signal.SIGKILL)
             training.signal(signal.SIGCONT)
             stdout, _ = await asyncio.to_thread(training.process.communicate, timeout=120)
-            assert training.process.returncode == 0, training.said
+            assert training.process.returncode == 0, training.stderr
             assert await count_updates(table) == {STEPS}
     assert parse_accuracy(stdout.decode()) > 0.85

@@ -32,15 +32,15 @@ def test_local_run_needs_no_ipv4(tmp_path: Path) -> None:
         *("nodes", *arguments, "--set", "cluster.host=::1"), cwd=tmp_path, prefix=ipv6_machine()
     ) as training:
         code, result = training.finish(60)
-        assert (code, result["status"]) == (0, "done"), training.said
-        assert "status page: http://[::1]:" in training.said
+        assert (code, result["status"]) == (0, "done"), training.stderr
+        assert "status page: http://[::1]:" in training.stderr
 
 
 def test_ipv6_address_is_printed_in_brackets(tmp_path: Path) -> None:
     listen = ("serve", "--embedded", "--listen", "[::1]:0", "--set", "device.select=numpy")
     with Running("paramserver", *listen, cwd=tmp_path) as peer:
-        peer.wait_until(lambda: "others join" in peer.said)
-        (address,) = re.findall(r"--join (\S+);", peer.said)
+        peer.wait_until(lambda: "others join" in peer.stderr)
+        (address,) = re.findall(r"--join (\S+);", peer.stderr)
         assert address.startswith("[::1]:")
         asked = run("paramserver", "status", "--join", address, cwd=tmp_path)
         first, line, last = asked.stdout.splitlines()

@@ -10,15 +10,15 @@ from subprocess import run
 import pytest
 
 from tests.harness.faults.clients import SessionClient
-from tests.harness.faults.scenarios import SCENARIOS, Stage, play
+from tests.harness.faults.scenarios import SCENARIOS, ScenarioContext, run_scenario
 from tests.harness.process import ROOT, environment
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda one: one.__name__)
 async def test_session_tolerates_the_fault(
-    scenario: Callable[[Stage], Awaitable[None]], zookeeper: str, tmp_path: Path
+    scenario: Callable[[ScenarioContext], Awaitable[None]], zookeeper: str, tmp_path: Path
 ) -> None:
-    assert await play(scenario, zookeeper, SessionClient, tmp_path) is None
+    assert await run_scenario(scenario, zookeeper, SessionClient, tmp_path) is None
 
 
 @pytest.mark.usefixtures("zookeeper")
@@ -36,5 +36,5 @@ def test_script_reports_results_for_both_clients(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     title, plain, ours = done.stdout.splitlines()
     assert title.startswith("failed-transaction: A transaction fails")
-    assert plain.split(None, 2) == ["aiozk", "0.32.0", "nothing was written, and no error said so"]
-    assert ours.split(None, 1) == ["paramserver", "did well"]
+    assert plain.split(None, 2) == ["aiozk", "0.32.0", "the transaction failed silently"]
+    assert ours.split(None, 1) == ["paramserver", "passed"]

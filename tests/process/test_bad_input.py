@@ -194,7 +194,7 @@ def test_peer_survives_a_wrong_secret_and_garbage(tmp_path: Path) -> None:
     with Running(
         "paramserver", *arguments, "--set", "device.select=numpy", cwd=tmp_path
     ) as running:
-        running.wait_until(lambda: "others join" in running.said)
+        running.wait_until(lambda: "others join" in running.stderr)
         join = ["start", "--join", address, "--device", "numpy", "--secret-file"]
         assert "secret" in fails(3, *join, "two", cwd=tmp_path)
         host, port = address.split(":")
@@ -205,7 +205,7 @@ def test_peer_survives_a_wrong_secret_and_garbage(tmp_path: Path) -> None:
                 while raw.recv(4096):
                     pass
         with Running("nodes", *join, "one", cwd=tmp_path) as worker:
-            worker.wait_until(lambda: "listening on" in worker.said)
+            worker.wait_until(lambda: "listening on" in worker.stderr)
             worker.process.terminate()
             worker.process.wait(10)
         assert running.process.poll() is None
@@ -217,14 +217,14 @@ def test_status_page_connections_do_not_exhaust_file_descriptors(tmp_path: Path)
     start = ("start", "--embedded", "--roles", "none")
     few = ("prlimit", "--nofile=200:200")
     with Running("paramserver", *start, cwd=tmp_path, prefix=few) as running:
-        running.wait_until(lambda: "others join" in running.said)
-        host, page = re.findall(r"http://([\d.]+):(\d+)/", running.said)[0]
-        address = re.findall(r"--join (\S+);", running.said)[0]
+        running.wait_until(lambda: "others join" in running.stderr)
+        host, page = re.findall(r"http://([\d.]+):(\d+)/", running.stderr)[0]
+        address = re.findall(r"--join (\S+);", running.stderr)[0]
         with contextlib.ExitStack() as connections:
             for _ in range(400):
                 connections.enter_context(socket.create_connection((host, int(page)), 5))
             done = run("paramserver", "config", "get", "--join", address, cwd=tmp_path)
-            assert done.returncode == 0, done.stderr + running.said
+            assert done.returncode == 0, done.stderr + running.stderr
             assert "has no runs" in done.stderr
             with urllib.request.urlopen(f"http://{host}:{page}/livez", timeout=5) as answer:
                 assert answer.read() == b"ok\n"

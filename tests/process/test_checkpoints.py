@@ -15,8 +15,8 @@ import pytest
 from nodes.models.file import read_model
 from nodes.recipe.loading import load_recipe
 from paramserver.checkpoint.files import load_latest
-from tests.harness.cluster import train_alone
-from tests.harness.process import UNHURRIED, Running, gone, run
+from tests.harness.cluster import train_reference
+from tests.harness.process import THROTTLED_ENV, Running, run, wait_for_exit
 
 DIGITS = ["train", "digits", "--json", "--set", "train.microbatches=4"]
 TOPOLOGIES = (
@@ -33,7 +33,7 @@ def kill_all(running: Running) -> None:
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
     running.process.wait()
-    assert gone(pids[1:], 3.0) == []
+    assert wait_for_exit(pids[1:], 3.0) == []
 
 
 def kill_and_resume(tmp_path: Path, seed: int, kills: int, epochs: int, max_delay: float) -> None:
@@ -49,21 +49,23 @@ def kill_and_resume(tmp_path: Path, seed: int, kills: int, epochs: int, max_dela
         with Running("nodes", *command, *topology, cwd=tmp_path) as running:
             if killed >= kills:
                 code, result = running.finish(400.0)
-                assert (code, result["status"]) == (0, "done"), running.said
+                assert (code, result["status"]) == (0, "done"), running.stderr
                 break
-            running.wait_until(lambda: "step" in running.said)
+            running.wait_until(lambda: "step" in running.stderr)
             try:
                 running.process.wait(rng.uniform(0.0, max_delay))
             except subprocess.TimeoutExpired:
                 kill_all(running)
                 killed += 1
             else:
-                raise AssertionError(f"the run finished after only {killed} kills: {running.said}")
+                raise AssertionError(
+                    f"the run finished after only {killed} kills: {running.stderr}"
+                )
         if made.is_dir() and any(made.glob("[!.]*")):
             command = ["train", "--json", "--resume", "killed", *frequent]
     assert (result["epochs"], result["examples"]) == (epochs, epochs * 1438)
     weights = read_model(tmp_path / "killed" / "model.safetensors").weights
-    alone = train_alone(load_recipe("digits", flags={"train.epochs": epochs}).config, 4)
+    alone = train_reference(load_recipe("digits", flags={"train.epochs": epochs}).config, 4)
     assert weights.tobytes() == alone.tobytes()
 
 
@@ -80,11 +82,11 @@ def test_twenty_kills_at_random_moments(tmp_path: Path, seed: int) -> None:
 def test_sigterm_to_the_last_replica_checkpoints_the_run(tmp_path: Path) -> None:
     copies = ("--set", "cluster.replicas=1")
     arguments = ["train", "digits", "--epochs", "100000", "--json", *copies]
-    with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
-        running.wait_until(lambda: "step" in running.said)
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: "step" in running.stderr)
         os.kill(running.children()["peer-1"], signal.SIGTERM)
         code, result = running.finish(20)
-        said = running.said
+        said = running.stderr
     assert (code, result["status"]) == (75, "stopped"), said
     assert "peer-1, which holds slices, is leaving" in result["stopped_because"]
     assert f"--resume {result['output']}" in said
@@ -96,13 +98,13 @@ def test_sigterm_to_the_last_replica_checkpoints_the_run(tmp_path: Path) -> None
 @pytest.mark.long
 def test_sigterm_hands_off_slices(tmp_path: Path) -> None:
     arguments = ["train", "digits", "--epochs", "8", "--peers", "3", "--json"]
-    with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
-        running.wait_until(lambda: "3 workers" in running.said)
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: "3 workers" in running.stderr)
         leaver = running.children()["peer-0"]  # holds the first slices and the scheduler
         os.kill(leaver, signal.SIGTERM)
-        assert gone([leaver], 20.0) == []
+        assert wait_for_exit([leaver], 20.0) == []
         code, result = running.finish()
-    assert (code, result["status"]) == (0, "done"), running.said
+    assert (code, result["status"]) == (0, "done"), running.stderr
     assert (result["examples"], result["repeated_examples"]) == (8 * 1438, 0)
 
 
@@ -130,10 +132,10 @@ def test_sigterm_shuts_a_worker_down_gracefully(tmp_path: Path) -> None:
         *("--shards", "1", "--workers", "2", "--device", "numpy"),
     ]
     with Running("nodes", *arguments, cwd=tmp_path) as running:
-        running.wait_until(lambda: "2 workers" in running.said)
+        running.wait_until(lambda: "2 workers" in running.stderr)
         leaver = running.children()["worker-1"]
         os.kill(leaver, signal.SIGTERM)
-        assert gone([leaver], 10.0) == []
+        assert wait_for_exit([leaver], 10.0) == []
         code, result = running.finish()
     assert (code, result["status"]) == (0, "done")
     assert result["examples"] == 30 * 1438
@@ -146,8 +148,8 @@ def test_checkpoint_on_demand_and_batch_size_change(tmp_path: Path) -> None:
     assert none.returncode == 3
     assert "no local run in progress" in none.stderr
     arguments = ["train", "digits", "--epochs", "100000", "--json", "--peers", "1"]
-    with Running("nodes", *arguments, cwd=tmp_path, **env, **UNHURRIED) as running:
-        running.wait_until(lambda: "step" in running.said)
+    with Running("nodes", *arguments, cwd=tmp_path, **env, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: "step" in running.stderr)
         seen = json.loads(run("paramserver", "status", "--json", cwd=tmp_path, **env).stdout)
         roles = {peer["name"]: len(peer["roles"]) for peer in seen["peers"]}
         assert roles == {"launcher": 0, "peer-0": 2}

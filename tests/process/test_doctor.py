@@ -15,7 +15,7 @@ from paramserver.doctor.findings import Findings
 from paramserver.doctor.probe_process import start_probe
 from paramserver.errors import NotReady
 from paramserver_kernels.device.discovery import devices, pocl_wheel_unavailable
-from tests.harness.process import ROOT, Running, gone, run
+from tests.harness.process import ROOT, Running, run, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -111,8 +111,8 @@ def test_probes_exit_with_the_doctor(tmp_path: Path, number: signal.Signals) -> 
         pids = children()
         doctor.signal(number)
         doctor.process.wait(10.0)
-        assert gone(pids, 10.0) == []
-        assert "Traceback" not in doctor.said
+        assert wait_for_exit(pids, 10.0) == []
+        assert "Traceback" not in doctor.stderr
 
 
 # Drivers that fail
@@ -163,7 +163,7 @@ async def test_probe_that_does_not_exit_is_killed(
     async with start_probe("stays", timeout=10.0) as probe:
         assert await probe.receive() == {}
         pid = probe.pid
-    assert gone([pid], 0.0) == []
+    assert wait_for_exit([pid], 0.0) == []
 
 
 # The network benchmark

@@ -84,7 +84,7 @@ def test_linear_regression_example(tmp_path: Path, document: str, instances: int
         address = f"127.0.0.1:{free.getsockname()[1]}"
     code = code_blocks(document, "python")[-1].replace("127.0.0.1:7000", address)
     with Running("paramserver", "start", "--embedded", "--listen", address, cwd=tmp_path) as peer:
-        peer.wait_until(lambda: f"--join {address}" in peer.said)
+        peer.wait_until(lambda: f"--join {address}" in peer.stderr)
         for script in [start_python(code, tmp_path) for _ in range(instances)]:
             out, _ = script.communicate(timeout=60)
             assert script.returncode == 0

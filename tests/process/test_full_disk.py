@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.disk import fill, small_disk
-from tests.harness.process import ROOT, UNHURRIED, Running, environment
+from tests.harness.process import ROOT, THROTTLED_ENV, Running, environment
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -79,7 +79,7 @@ def test_last_checkpoint_survives_fifty_full_disks_and_kills(tmp_path: Path, see
 
 def steps(running: Running) -> int:
     """Return the step count in the last progress line."""
-    return int(re.findall(r"step ([\d,]+)", running.said)[-1].replace(",", ""))
+    return int(re.findall(r"step ([\d,]+)", running.stderr)[-1].replace(",", ""))
 
 
 def test_training_continues_while_the_disk_is_full(tmp_path: Path) -> None:
@@ -89,13 +89,13 @@ def test_training_continues_while_the_disk_is_full(tmp_path: Path) -> None:
         *("--output", str(disk / "out"), "--set", "checkpoint.every=0.3"),
     ]
     prefix = small_disk(disk, "4m")
-    with Running("nodes", *arguments, cwd=tmp_path, prefix=prefix, **UNHURRIED) as running:
+    with Running("nodes", *arguments, cwd=tmp_path, prefix=prefix, **THROTTLED_ENV) as running:
         there = Path(f"/proc/{running.process.pid}/root{disk}")
         made = there / "out" / "checkpoints"
         running.wait_until(lambda: made.is_dir() and any(made.glob("[!.]*")))
         filler = fill(there)
-        running.wait_until(lambda: "checkpoint skipped" in running.said)
-        running.wait_until(lambda: "  step " in running.said)
+        running.wait_until(lambda: "checkpoint skipped" in running.stderr)
+        running.wait_until(lambda: "  step " in running.stderr)
         reached = steps(running)
         running.wait_until(lambda: steps(running) > reached)
         before = {path.name for path in made.glob("[!.]*")}

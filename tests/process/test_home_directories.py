@@ -17,13 +17,13 @@ import pytest
 
 from paramserver_kernels.device.discovery import devices
 from tests.harness.process import environment
-from tests.harness.stranger import FIRST, Stranger, stranger, unknown
+from tests.harness.users import FIRST_UID, User, unknown_user, unused_uid
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
 needs_device = pytest.mark.skipif(not devices(), reason="no OpenCL device on this host")
 
-CURRENT_USER = Stranger(os.geteuid(), ())
+CURRENT_USER = User(os.geteuid(), ())
 READ_ONLY = "a read-only directory"
 """Placeholder for a home directory that exists and is read-only."""
 
@@ -39,14 +39,14 @@ class Machine:
         return self.base / "tmp"
 
     def train(
-        self, user: Stranger, home: str | None, *options: str, **env: str
+        self, user: User, home: str | None, *options: str, **env: str
     ) -> subprocess.CompletedProcess[str]:
         """Train digits as `user` with the given HOME; see `run`."""
         command = ("nodes", "train", "digits", "--epochs=1", "--json", *options)
         return self.run(user, home, *command, **env)
 
     def run(
-        self, user: Stranger, home: str | None, *command: str, **env: str
+        self, user: User, home: str | None, *command: str, **env: str
     ) -> subprocess.CompletedProcess[str]:
         """Run a module as `user` in a new directory, and check that it creates only ``runs/`` there."""
         cwd = Path(tempfile.mkdtemp(prefix="cwd-", dir=self.base))
@@ -72,7 +72,7 @@ class Machine:
         assert list((self.base / "home").iterdir()) == []
         return done
 
-    def check_trained(self, done: subprocess.CompletedProcess[str], user: Stranger) -> None:
+    def check_trained(self, done: subprocess.CompletedProcess[str], user: User) -> None:
         """Check that a run succeeded, and that the user's caches are in a private directory."""
         assert done.returncode == 0, done.stderr
         assert json.loads(done.stdout)["accuracy"] > 0.5
@@ -105,7 +105,7 @@ def machine() -> Iterator[Machine]:
 @needs_device
 @pytest.mark.long
 def test_user_without_a_passwd_entry_has_a_device_and_trains(machine: Machine) -> None:
-    user = stranger()
+    user = unknown_user()
     found = machine.run(user, READ_ONLY, "paramserver_kernels.device")  # builds a kernel
     assert found.returncode == 0, found.stderr
     machine.check_trained(machine.train(user, READ_ONLY, "--device=numpy"), user)
@@ -115,7 +115,7 @@ def test_user_without_a_passwd_entry_has_a_device_and_trains(machine: Machine) -
 @needs_device
 @pytest.mark.long  # each user builds all kernels again
 def test_user_without_a_passwd_entry_trains_with_any_home(machine: Machine) -> None:
-    user = stranger()
+    user = unknown_user()
     for home in (READ_ONLY, None, "/", "", "relative", "/nowhere/at/all"):
         machine.check_trained(machine.train(user, home), user)
     assert {path.name for path in machine.temporary.iterdir()} == {f"paramserver-{user.uid}"}
@@ -124,8 +124,8 @@ def test_user_without_a_passwd_entry_trains_with_any_home(machine: Machine) -> N
 @needs_device
 @pytest.mark.long
 def test_users_without_passwd_entries_have_separate_caches(machine: Machine) -> None:
-    first = stranger()
-    second = stranger(first.uid + 1)
+    first = unknown_user()
+    second = unknown_user(first.uid + 1)
     for user in (first, second):
         machine.check_trained(machine.train(user, "/"), user)
     names = {f"paramserver-{user.uid}" for user in (first, second)}
@@ -149,7 +149,7 @@ def test_cache_directory_of_another_user_is_rejected(machine: Machine) -> None:
     theirs = machine.temporary / f"paramserver-{CURRENT_USER.uid}"
     theirs.mkdir()
     if CURRENT_USER.uid == 0:
-        os.chown(theirs, unknown(FIRST), -1)
+        os.chown(theirs, unused_uid(FIRST_UID), -1)
     else:
         theirs.chmod(0o777)
     done = machine.train(CURRENT_USER, "/")

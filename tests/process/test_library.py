@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.harness.process import Running, environment, gone
+from tests.harness.process import Running, environment, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -125,12 +125,12 @@ def test_signal_stops_the_run_gracefully_and_then_the_script(
 ) -> None:
     (tmp_path / "interrupted.py").write_text(INTERRUPTED)
     with Running("interrupted", cwd=tmp_path) as running:
-        running.wait_until(lambda: "step" in running.said)
+        running.wait_until(lambda: "step" in running.stderr)
         children = list(running.children().values())
         running.signal(number)
         assert running.process.wait(20) == -number
-        assert gone(children, 0.5) == [], "the peers must exit before the call returns"
-        said = running.said
+        assert wait_for_exit(children, 0.5) == [], "the peers must exit before the call returns"
+        said = running.stderr
     assert "stopping gracefully" in said
     assert ("KeyboardInterrupt: run digits-" in said) == (number is signal.SIGINT)
     result = json.loads((tmp_path / "out/result.json").read_text())

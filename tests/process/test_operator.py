@@ -19,9 +19,9 @@ TIME = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Path) -> None:
     quick = ("--set", "cluster.recovery_timeout=3", "--set", "device.select=numpy")
     with Running("paramserver", "start", "--embedded", *quick, cwd=tmp_path) as host:
-        host.wait_until(lambda: "listening on" in host.said)
+        host.wait_until(lambda: "listening on" in host.stderr)
         named = re.search(
-            r"peer (\S+-shard-[0-9a-f]{6}) of cluster local .*\n.*--join (\S+);", host.said
+            r"peer (\S+-shard-[0-9a-f]{6}) of cluster local .*\n.*--join (\S+);", host.stderr
         )
         assert named is not None
         name, address = named.groups()
@@ -30,15 +30,15 @@ def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Pa
             Running("nodes", "start", *join, cwd=tmp_path) as worker,
             Running("nodes", "start", "--name", "b", "--verbose", *join, cwd=tmp_path) as other,
         ):
-            worker.wait_until(lambda: "listening on" in worker.said)
-            host.wait_until(lambda: "(3 peers)" in host.said)
-            worker.wait_until(lambda: "(3 peers)" in worker.said)
-            other.wait_until(lambda: " DEBUG paramserver." in other.said)
+            worker.wait_until(lambda: "listening on" in worker.stderr)
+            host.wait_until(lambda: "(3 peers)" in host.stderr)
+            worker.wait_until(lambda: "(3 peers)" in worker.stderr)
+            other.wait_until(lambda: " DEBUG paramserver." in other.stderr)
             os.kill(other.process.pid, signal.SIGKILL)
-            worker.wait_until(lambda: "worker b disconnected (2 peers)" in worker.said)
+            worker.wait_until(lambda: "worker b disconnected (2 peers)" in worker.stderr)
             os.kill(host.process.pid, signal.SIGKILL)
             assert worker.process.wait(20) == 75
-            lines = worker.said.splitlines()
+            lines = worker.stderr.splitlines()
     assert re.fullmatch(r"peer \S+-worker-[0-9a-f]{6} of cluster local listening on .*", lines[0])
     logged = [TIME.sub("", line, count=1) for line in lines[1:]]
     assert [line for line in logged if line.startswith("in the") or "joined" in line]
@@ -49,13 +49,13 @@ def test_peer_logs_membership_changes_and_exits_without_coordinator(tmp_path: Pa
         "restart the peer that hosts it, then this peer",
     ]
     assert len(logged) <= 5, "no duplicate or debug messages"
-    assert name in worker.said
+    assert name in worker.stderr
 
 
 def test_peer_reports_waiting_for_the_coordinator(tmp_path: Path) -> None:
     join = ("--join", "127.0.0.1:1", "--set", "cluster.timeout=1", "--roles", "none")
     with Running("paramserver", "start", *join, cwd=tmp_path) as peer:
         assert peer.process.wait(20) == 3
-        first, last = peer.said.splitlines()
+        first, last = peer.stderr.splitlines()
     assert first == "waiting for the coordinator at 127.0.0.1:1, 1 s at most"
     assert last.startswith("paramserver: cannot reach the coordinator at 127.0.0.1:1 after 1 s")

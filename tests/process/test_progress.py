@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.process import UNHURRIED, Running, environment, gone
+from tests.harness.process import THROTTLED_ENV, Running, environment, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -101,7 +101,7 @@ class InTerminal(Running):
         # Exit without keeping the status page open, unless a test overrides this.
         variables = {
             "PARAMSERVER_STATUS__LINGER": "0",
-            **environment(TERM="xterm-256color", **UNHURRIED),
+            **environment(TERM="xterm-256color", **THROTTLED_ENV),
         }
         self.process = subprocess.Popen(
             [sys.executable, "-m", *arguments],
@@ -116,7 +116,7 @@ class InTerminal(Running):
         self.hang_up()
 
     @property
-    def said(self) -> str:
+    def stderr(self) -> str:
         """What the terminal shows now."""
         self._read()
         return "\n".join(self.screen.lines())
@@ -159,7 +159,7 @@ class InTerminal(Running):
             while not select.select([handle], [], [], 0.05)[0]:
                 self._read()
                 seconds -= 0.05
-                assert seconds > 0, self.said
+                assert seconds > 0, self.stderr
         finally:
             os.close(handle)
         self._read()
@@ -172,18 +172,18 @@ ENDLESS = ("nodes", "train", "digits", "--epochs", "100000", "--output", "out")
 def test_terminal_shows_progress_until_the_run_ends(tmp_path: Path) -> None:
     arguments = [*ENDLESS, "--shards", "1", "--workers", "2", "--set", "cluster.timeout=5"]
     with InTerminal(*arguments, cwd=tmp_path, columns=120) as running:
-        running.wait_until(lambda: re.search(r"lr 0.0\d  2 workers", running.said) is not None)
-        running.wait_until(lambda: "\nepoch 1/100000  step 45  loss " in running.said)
+        running.wait_until(lambda: re.search(r"lr 0.0\d  2 workers", running.stderr) is not None)
+        running.wait_until(lambda: "\nepoch 1/100000  step 45  loss " in running.stderr)
         # Frozen and not killed: the run would replace it within a moment.
         os.kill(running.children()["worker-1"], signal.SIGSTOP)
-        running.wait_until(lambda: "1 worker, evicted worker-1" in running.said)
+        running.wait_until(lambda: "1 worker, evicted worker-1" in running.stderr)
         running.resize(80)
         running.wait_until(
-            lambda: re.search(r"\n  1 worker, evicted worker-1", running.said) is not None
+            lambda: re.search(r"\n  1 worker, evicted worker-1", running.stderr) is not None
         )
         running.type("\x03")
         assert running.end() == -signal.SIGINT
-        lines = [line for line in running.said.splitlines() if line]
+        lines = [line for line in running.stderr.splitlines() if line]
         raw = running.raw
     epoch_lines = [line for line in lines if line.startswith("epoch")]
     assert re.fullmatch(
@@ -216,29 +216,29 @@ def test_typed_line_closes_the_status_page(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setenv("PARAMSERVER_STATUS__LINGER", "60")
     command = ("nodes", "train", "iris", "--epochs", "1", "--output", "out")
     with InTerminal(*command, cwd=tmp_path, columns=100) as running:
-        running.wait_until(lambda: "status page open for 60 s" in running.said)
+        running.wait_until(lambda: "status page open for 60 s" in running.stderr)
         running.type("ls\n")
         assert running.end(5.0) == 0
 
 
 def test_second_ctrl_c_leaves_the_cursor_on_a_new_line(tmp_path: Path) -> None:
     with InTerminal(*ENDLESS, cwd=tmp_path, columns=80) as running:
-        running.wait_until(lambda: "examples/s" in running.said)
+        running.wait_until(lambda: "examples/s" in running.stderr)
         children = list(running.children().values())
         os.kill(children[0], signal.SIGSTOP)
         running.type("\x03")
-        running.wait_until(lambda: "stopping gracefully" in running.said)
+        running.wait_until(lambda: "stopping gracefully" in running.stderr)
         running.type("\x03")
         assert running.end(5) == -signal.SIGINT
-        assert running.said.splitlines()[-1] == "exiting immediately"
+        assert running.stderr.splitlines()[-1] == "exiting immediately"
         assert running.screen.column == 0
         os.kill(children[0], signal.SIGCONT)
-        assert gone(children, 2.0) == []
+        assert wait_for_exit(children, 2.0) == []
 
 
 def test_terminal_hangup_stops_the_run_gracefully(tmp_path: Path) -> None:
     with InTerminal(*ENDLESS, cwd=tmp_path, columns=80) as running:
-        running.wait_until(lambda: "examples/s" in running.said)
+        running.wait_until(lambda: "examples/s" in running.stderr)
         running.hang_up()
         assert running.end() == -signal.SIGHUP
     result = json.loads((tmp_path / "out/result.json").read_text())

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.faults.training import Training, play
-from tests.harness.process import UNHURRIED, Running, run
+from tests.harness.faults.training import Training, run_trial
+from tests.harness.process import THROTTLED_ENV, Running, run
 
 EPOCHS = 6
 TRAIN = ("train", "digits", "--json", "--epochs", str(EPOCHS), "--set", "train.microbatches=4")
@@ -32,14 +32,14 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def test_killed_peer_is_replaced(tmp_path: Path, undisturbed: str) -> None:
     arguments = [*TRAIN, "--peers", "3", "--set", "cluster.replicas=2", "--output", "out"]
-    with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
-        running.wait_until(lambda: "training on 3 workers" in running.said)
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: "training on 3 workers" in running.stderr)
         victim = running.children()["peer-1"]
         os.kill(victim, signal.SIGKILL)
-        running.wait_until(lambda: "peer-1 recovered" in running.said)
+        running.wait_until(lambda: "peer-1 recovered" in running.stderr)
         assert running.children()["peer-1"] != victim
         code, result = running.finish()
-        said = running.said
+        said = running.stderr
     assert (code, result["status"], result["replaced_peers"]) == (0, "done", 1), said
     assert "peer-1 was killed by signal 9: restarting it\n" in said
     assert (result["examples"], result["repeated_examples"]) == (EPOCHS * 1438, 0)
@@ -52,10 +52,10 @@ def test_training_continues_promptly_after_a_peer_is_killed(tmp_path: Path, vict
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     unhurried = ("--set", "cluster.timeout=60")  # a request may wait for a quarter of that
     with Running("nodes", *arguments, *unhurried, cwd=tmp_path) as running:
-        running.wait_until(lambda: "training on 2 workers" in running.said)
-        running.wait_until(lambda: "  step " in running.said)
+        running.wait_until(lambda: "training on 2 workers" in running.stderr)
+        running.wait_until(lambda: "  step " in running.stderr)
         os.kill(running.children()[victim], signal.SIGKILL)
-        running.wait_until(lambda: "epoch " in running.said.partition(f"{victim} recovered")[2])
+        running.wait_until(lambda: "epoch " in running.stderr.partition(f"{victim} recovered")[2])
         running.process.send_signal(signal.SIGINT)
         _, result = running.finish()
     assert result["replaced_peers"] == 1
@@ -67,12 +67,12 @@ def test_run_restarts_from_its_checkpoint_if_all_peers_die(
     tmp_path: Path, undisturbed: str
 ) -> None:
     arguments = [*TRAIN, "--peers", "2", "--set", "checkpoint.every=0.3", "--output", "out"]
-    with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("[!.]*")))
         for victim in running.children().values():
             os.kill(victim, signal.SIGKILL)
         code, result = running.finish()
-        said = running.said
+        said = running.stderr
     assert (code, result["status"]) == (0, "done"), said
     assert "no other replica exists; resuming from out/checkpoints/" in said
     assert (result["restarts"], result["replaced_peers"]) == (1, 2)
@@ -85,13 +85,13 @@ def test_run_restarts_from_its_checkpoint_if_all_peers_die(
 def test_restart_excludes_a_drained_peer(tmp_path: Path) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]
     checkpoints = ("--set", "checkpoint.every=0.3", "--output", "out")
-    with Running("nodes", *arguments, *checkpoints, cwd=tmp_path, **UNHURRIED) as running:
+    with Running("nodes", *arguments, *checkpoints, cwd=tmp_path, **THROTTLED_ENV) as running:
         running.wait_until(lambda: any((tmp_path / "out/checkpoints").glob("[!.]*")))
         peers = running.children()
         os.kill(peers["peer-1"], signal.SIGTERM)
         running.wait_until(lambda: not Path(f"/proc/{peers['peer-1']}").exists())
         os.kill(peers["peer-0"], signal.SIGKILL)
-        running.wait_until(lambda: "epoch " in running.said.partition("(restart 1/3)")[2])
+        running.wait_until(lambda: "epoch " in running.stderr.partition("(restart 1/3)")[2])
         running.process.send_signal(signal.SIGINT)
         _, result = running.finish()
     assert (result["status"], result["restarts"], result["replaced_peers"]) == ("stopped", 1, 1)
@@ -102,5 +102,5 @@ def test_restart_excludes_a_drained_peer(tmp_path: Path) -> None:
 @pytest.mark.parametrize("consistency", ["bsp", "ssp", "asp"])
 async def test_peers_killed_every_few_seconds(tmp_path: Path, consistency: str, seed: int) -> None:
     training = Training("digits", epochs=60, peers=3, consistency=consistency)
-    async for outcome in play(training, 5.0, 3, random.Random(seed), tmp_path):
-        assert not outcome.wrong, outcome
+    async for outcome in run_trial(training, 5.0, 3, random.Random(seed), tmp_path):
+        assert not outcome.failures, outcome

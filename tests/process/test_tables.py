@@ -26,8 +26,8 @@ async def create_tables(address: str) -> None:
 async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
     start = ("start", "--embedded", "--listen", "127.0.0.1:0", "--name", "shard")
     with Running("paramserver", *start, "--set", "device.select=numpy", cwd=tmp_path) as peer:
-        peer.wait_until(lambda: "others join" in peer.said)
-        (address,) = re.findall(r"--join ([\d.:]+)", peer.said)
+        peer.wait_until(lambda: "others join" in peer.stderr)
+        (address,) = re.findall(r"--join ([\d.:]+)", peer.stderr)
         join = ("--join", address)
         await create_tables(address)
         listed = run("paramserver", "tables", *join, cwd=tmp_path)

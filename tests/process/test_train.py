@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from tests.harness.process import UNHURRIED, Running, gone, run
+from tests.harness.process import THROTTLED_ENV, Running, run, wait_for_exit
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -84,12 +84,12 @@ def test_work_of_a_dead_or_frozen_worker_is_reassigned(
         *("train", "digits", "--json", "--shards", "1", "--workers", "3"),
         *("--consistency", consistency, "--epochs", "15", "--set", "cluster.timeout=5"),
     ]
-    with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
-        running.wait_until(lambda: "3 workers" in running.said)  # all have joined the run
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: "3 workers" in running.stderr)  # all have joined the run
         victim = running.children()["worker-1"]
         os.kill(victim, number)
         code, result = running.finish()
-        said = running.said
+        said = running.stderr
     assert (code, result["status"]) == (0, "done"), said
     assert result["examples"] == 15 * 1438
     assert result["accuracy"] > 0.9
@@ -100,20 +100,20 @@ def test_work_of_a_dead_or_frozen_worker_is_reassigned(
         assert result["steps"] == 15 * 45
     else:
         assert 0 <= result["repeated_examples"] <= 128
-    assert gone([victim], 3.0) == []
+    assert wait_for_exit([victim], 3.0) == []
 
 
 def test_peers_exit_within_two_seconds_when_the_launcher_is_killed(tmp_path: Path) -> None:
     with Running(
-        *("nodes", "train", "digits", "--epochs", "10000"), cwd=tmp_path, **UNHURRIED
+        *("nodes", "train", "digits", "--epochs", "10000"), cwd=tmp_path, **THROTTLED_ENV
     ) as running:
-        running.wait_until(lambda: "step" in running.said)
+        running.wait_until(lambda: "step" in running.stderr)
         children = list(running.children().values())
         assert len(children) == 2
         os.kill(children[0], signal.SIGSTOP)  # the other one can read its lifeline
         running.signal(signal.SIGKILL)
         running.process.wait()
-        assert gone(children, 2.0) == []
+        assert wait_for_exit(children, 2.0) == []
 
 
 def test_peers_exit_if_the_launcher_dies_before_bootstrap(tmp_path: Path) -> None:
@@ -121,14 +121,14 @@ def test_peers_exit_if_the_launcher_dies_before_bootstrap(tmp_path: Path) -> Non
         running.wait_until(lambda: len(running.children()) == 2)
         children = list(running.children().values())
         running.signal(signal.SIGKILL)
-        assert gone(children, 5.0) == [], "peers check the launcher after their imports"
+        assert wait_for_exit(children, 5.0) == [], "peers check the launcher after their imports"
 
 
 def test_signal_stops_the_run_gracefully(tmp_path: Path) -> None:
     # test_progress.py sends SIGINT and SIGHUP, through a terminal.
     arguments = ["train", "digits", "--epochs", "10000", "--json"]
-    with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
-        running.wait_until(lambda: "step" in running.said)
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: "step" in running.stderr)
         running.signal(signal.SIGTERM)
         code, result = running.finish(20)
     assert code == -signal.SIGTERM, "the exit status must report the signal"
@@ -143,10 +143,10 @@ def test_signal_before_the_run_starts_reports_stopped(tmp_path: Path, late: bool
         running.wait_until(lambda: len(running.children()) == 2)
         children = list(running.children().values())
         if late:
-            running.wait_until(lambda: "status page" in running.said)
+            running.wait_until(lambda: "status page" in running.stderr)
         running.signal(signal.SIGINT)
         code, result = running.finish(20)
-        assert gone(children, 2.0) == []
+        assert wait_for_exit(children, 2.0) == []
     assert code == -signal.SIGINT
     assert result["status"] == "stopped"
     assert (tmp_path / "runs").exists() == (result["output"] is not None)
@@ -162,8 +162,8 @@ def test_losing_the_last_replica_names_the_peer(tmp_path: Path) -> None:
         "cluster.timeout=5",
     )
     arguments = ["train", "digits", "--epochs", "10000", "--json", *no_recovery]
-    with Running("nodes", *arguments, cwd=tmp_path, **UNHURRIED) as running:
-        running.wait_until(lambda: "step" in running.said)
+    with Running("nodes", *arguments, cwd=tmp_path, **THROTTLED_ENV) as running:
+        running.wait_until(lambda: "step" in running.stderr)
         os.kill(running.children()["peer-1"], signal.SIGKILL)
         code, result = running.finish(15)
     assert code == 75

@@ -16,9 +16,9 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
 from nodes.recipe.loading import load_recipe
-from tests.harness.cluster import final_weights, train_alone
-from tests.harness.process import ROOT, UNHURRIED, Running, run
-from tests.harness.separate import DEVICE, SESSION, leader, members, peer, peers, status, train
+from tests.harness.cluster import final_weights, train_reference
+from tests.harness.process import ROOT, THROTTLED_ENV, Running, run
+from tests.harness.standalone import DEVICE, SESSION, leader, members, peer, peers, status, train
 from tests.harness.zookeeper.server import LocalEnsemble
 
 pytestmark = pytest.mark.usefixtures("zookeeper", "no_orphans")
@@ -26,12 +26,13 @@ pytestmark = pytest.mark.usefixtures("zookeeper", "no_orphans")
 
 def train_single_process(epochs: int) -> bytes:
     """Return the reference digits weights after ``epochs``, with two microbatches per minibatch."""
-    return train_alone(load_recipe("digits", flags={"train.epochs": epochs}).config, 2).tobytes()
+    recipe = load_recipe("digits", flags={"train.epochs": epochs}).config
+    return train_reference(recipe, 2).tobytes()
 
 
 def is_fully_replicated(peer: Running) -> bool:
     """Return True if the peer is serving and reports two replicas of each slice."""
-    if "listening on" not in peer.said:
+    if "listening on" not in peer.stderr:
         return False
     tables = status(peer, "/status")[1]["map"]["tables"].values()
     return bool(tables) and all(one["replicas"] == 2 for one in tables)
@@ -50,11 +51,13 @@ def test_training_continues_during_a_zookeeper_outage(
 ) -> None:
     with (
         LocalEnsemble(tmp_path / "zookeeper", 1, tick=200) as ensemble,
-        peers(tmp_path, ensemble.address, "shard", "worker-1", "worker-2", **UNHURRIED) as started,
+        peers(
+            tmp_path, ensemble.address, "shard", "worker-1", "worker-2", **THROTTLED_ENV
+        ) as started,
         train(ensemble.address, "--epochs", "100000", cwd=tmp_path) as training,
     ):
         shard, (server,) = started["shard"], ensemble.servers
-        training.wait_until(lambda: "step" in training.said)
+        training.wait_until(lambda: "step" in training.stderr)
         began = time.monotonic()
         if fault == "killed":
             server.kill()
@@ -108,7 +111,7 @@ def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
         assert (code, result["status"]) == (75, "failed")
         assert re.search(r"lost shard-2 at [\d.:]+ \(\d of \d slices", result["error"])
         with peer(tmp_path, address, "shard-2", **DEVICE) as again:
-            again.wait_until(lambda: "listening on" in again.said)
+            again.wait_until(lambda: "listening on" in again.stderr)
             resume = ("--resume", str(folder), "--zookeeper", address)
             with Running("nodes", "train", "--json", *resume, cwd=tmp_path) as training:
                 code, result = training.finish()
@@ -127,7 +130,7 @@ def test_run_survives_the_failure_of_each_shard(tmp_path: Path, zookeeper: str) 
         peers(tmp_path, address, *names, **DEVICE) as started,
         train(address, *length, cwd=tmp_path) as training,
     ):
-        training.wait_until(lambda: "step" in training.said)
+        training.wait_until(lambda: "step" in training.stderr)
         os.kill(started["shard-1"].process.pid, signal.SIGKILL)
         # Deposed by the failure detector, before its session expires.
         other = started["shard-2"]
@@ -136,7 +139,7 @@ def test_run_survives_the_failure_of_each_shard(tmp_path: Path, zookeeper: str) 
         again.wait_until(lambda: is_fully_replicated(again))
         os.kill(started["shard-2"].process.pid, signal.SIGKILL)
         code, result = training.finish()
-    assert (code, result["status"]) == (0, "done"), training.said
+    assert (code, result["status"]) == (0, "done"), training.stderr
     assert (result["examples"], result["repeated_examples"]) == (30 * 1438, 0)
     assert final_weights(tmp_path / "out").tobytes() == train_single_process(30)
 
@@ -147,7 +150,7 @@ def test_restarted_peer_replaces_its_dead_incarnation_immediately(
     address = f"{zookeeper}/{tmp_path.name}"
     with peers(tmp_path, address, "shard", "worker-1") as started:
         shard, worker = started["shard"], started["worker-1"]
-        shard.wait_until(lambda: "monitoring worker-1" in shard.said)
+        shard.wait_until(lambda: "monitoring worker-1" in shard.stderr)
 
         def incarnation() -> int | None:
             found = status(shard, "/status")[1]["members"].get("worker-1")
@@ -161,7 +164,7 @@ def test_restarted_peer_replaces_its_dead_incarnation_immediately(
             # The next incarnation may replace it between two polls.
             shard.wait_until(lambda: incarnation() != before, SESSION / 2)
             assert time.monotonic() - killed < SESSION / 2, "its session was waited for"
-            again.wait_until(lambda: "listening on" in again.said)
+            again.wait_until(lambda: "listening on" in again.stderr)
             shard.wait_until(lambda: (incarnation() or 0) > before)
 
 
@@ -177,13 +180,13 @@ def test_operator_commands_work_through_zookeeper(tmp_path: Path, zookeeper: str
         none = ask(*words)
         assert none.returncode == 3
         assert none.stderr.startswith("paramserver: there is no cluster 'local' of generation 1 at")
-    with peers(tmp_path, address, "shard-1", "worker-1", "worker-2", **UNHURRIED):
+    with peers(tmp_path, address, "shard-1", "worker-1", "worker-2", **THROTTLED_ENV):
         none = ask("checkpoint")
         assert none.returncode == 3
         assert none.stderr == "paramserver: cluster local has no run in progress\n"
         assert ask("config", "get").stdout == ""
         with train(address, "--epochs", "100000", "--output", "out", cwd=tmp_path) as training:
-            training.wait_until(lambda: "step" in training.said)
+            training.wait_until(lambda: "step" in training.stderr)
             (name,) = ask("config", "get").stdout.split()
             spec = json.loads(ask("config", "get", name).stdout)
             assert spec["recipe"]["data"]["source"] == "digits"
@@ -204,11 +207,11 @@ def test_an_address_that_others_cannot_reach_is_warned_of(tmp_path: Path, zookee
     for address, warned in [(zookeeper, False), (afar, True)]:
         with peers(tmp_path, f"{address}/{tmp_path.name}-{warned}", "shard") as started:
             shard = started["shard"]
-            assert ("peers on other machines cannot reach 127.0.0.1" in shard.said) == warned
+            assert ("peers on other machines cannot reach 127.0.0.1" in shard.stderr) == warned
 
 
 def steps_of(training: Running) -> int:
-    return int(re.findall(r"step ([\d,]+)", training.said)[-1].replace(",", ""))
+    return int(re.findall(r"step ([\d,]+)", training.stderr)[-1].replace(",", ""))
 
 
 @pytest.mark.parametrize("command", [("paramserver", "start"), ("nodes", "start")])
@@ -233,7 +236,7 @@ def test_peer_with_a_different_secret_is_not_a_member(tmp_path: Path, zookeeper:
     address = f"{zookeeper}/{tmp_path.name}"
     there = ("--zookeeper", address, "--set", "cluster.timeout=10")
     with peer(tmp_path, address, "shard", *secret(tmp_path, "right")) as shard:
-        shard.wait_until(lambda: "listening on" in shard.said)
+        shard.wait_until(lambda: "listening on" in shard.stderr)
         flag, wrong = secret(tmp_path, "wrong")
         for command in [
             ("paramserver", "start", flag, wrong),
@@ -269,12 +272,12 @@ def test_peers_survive_deletion_of_the_cluster_znodes(tmp_path: Path, zookeeper:
     chroot = f"/{tmp_path.name}"
     with (
         peers(
-            tmp_path, f"{zookeeper}{chroot}", "shard", "worker-1", "worker-2", **UNHURRIED
+            tmp_path, f"{zookeeper}{chroot}", "shard", "worker-1", "worker-2", **THROTTLED_ENV
         ) as started,
         train(f"{zookeeper}{chroot}", "--epochs", "100000", cwd=tmp_path) as training,
     ):
         shard = started["shard"]
-        training.wait_until(lambda: "step" in training.said)
+        training.wait_until(lambda: "step" in training.stderr)
         client = KazooClient(zookeeper)
         client.start(10)
         try:
@@ -282,7 +285,7 @@ def test_peers_survive_deletion_of_the_cluster_znodes(tmp_path: Path, zookeeper:
         finally:
             client.stop()
             client.close()
-        shard.wait_until(lambda: "was it wiped?" in shard.said)
+        shard.wait_until(lambda: "was it wiped?" in shard.stderr)
         shard.wait_until(lambda: {"shard", "worker-1", "worker-2"} <= set(members(shard)))
         shard.wait_until(lambda: status(shard, "/readyz")[1] == "ok\n")  # the znodes were recreated
         steps = steps_of(training)
@@ -304,7 +307,7 @@ def test_local_server_rejects_a_port_in_use(tmp_path: Path, zookeeper: str) -> N
 def test_local_server_survives_a_pause(tmp_path: Path) -> None:
     path = f"{ROOT}:{ROOT / 'scripts'}"
     with Running("tests.harness.zookeeper", "--port", "0", cwd=tmp_path, PYTHONPATH=path) as trial:
-        trial.wait_until(lambda: "serving" in trial.said)
+        trial.wait_until(lambda: "serving" in trial.stderr)
         (java,) = (
             Path(f"/proc/{trial.process.pid}/task/{trial.process.pid}/children").read_text().split()
         )

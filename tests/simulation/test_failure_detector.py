@@ -1,4 +1,4 @@
-"""The failure detector on virtual time: which peers are removed, unreachable or left alone.
+"""The failure detector in virtual time: which peers are removed, unreachable or left alone.
 
 Faults affect a peer's inbound connections only, so its coordinator session stays alive.
 """
@@ -24,11 +24,11 @@ from paramserver.peer.peer import Peer
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.wire.handshake import Identity
 from tests.harness.cluster import until
-from tests.harness.simulation.cluster import FIRST_INCARNATION, Document
+from tests.harness.simulation.cluster import FIRST_INCARNATION, StatusStub
 from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric, SimulatedListener, SimulatedNetwork
+from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
-from tests.harness.simulation.world import unwind
 
 SESSION = 30.0
 
@@ -65,7 +65,7 @@ class Cluster:
             join=self.leader.address if self._listeners else None,
             network=network,
             clock=self.loop.time,
-            open_page=Document,
+            open_page=StatusStub,
         )
         await self.stack.enter_async_context(peer.running())
         self._listeners[peer] = peer._listener
@@ -123,7 +123,7 @@ def cluster(caplog: pytest.LogCaptureFixture) -> Iterator[Cluster]:
 def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     """Run an async test on the simulated loop, after starting the leader."""
 
-    async def play(cluster: Cluster, **fixtures: Any) -> None:
+    async def run_test(cluster: Cluster, **fixtures: Any) -> None:
         async with cluster.stack:
             cluster.leader = await cluster.start("leader", "leader")
             await test(cluster, **fixtures)
@@ -131,7 +131,7 @@ def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
     @functools.wraps(test)
     def run(cluster: Cluster, **fixtures: Any) -> None:
-        cluster.loop.run_until_complete(play(cluster, **fixtures))
+        cluster.loop.run_until_complete(run_test(cluster, **fixtures))
 
     return run
 

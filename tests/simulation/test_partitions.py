@@ -1,4 +1,4 @@
-"""Networks that break in microbatch: who leads then, and whether the run goes on."""
+"""Partial network partitions: leadership moves, and training continues."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from paramserver.errors import Unavailable
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import TableSpec
 from tests.harness.simulation.cluster import Cluster
-from tests.harness.simulation.driving import SimulatedRun
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
-from tests.harness.simulation.world import unwind
+from tests.harness.simulation.training import SimulatedRun
 
 BOTH, SHARD, WORKER = (True, True), (True, False), (False, True)
 RECOVERY_TIMEOUT = 10.0
 
 
 class Outcome(NamedTuple):
-    """What became of a run: steps before and after, its attempts, and the machine that leads."""
+    """The step count at two times after the partition, the attempts, and the leader's host."""
 
     before: int
     after: int
@@ -41,14 +41,14 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
 
 
-def play(
-    folder: Path,
+def run_partitioned(
+    directory: Path,
     machines: Sequence[tuple[str, tuple[bool, bool]]],
     cuts: Iterable[tuple[int, int]],
     *,
     replicas: int,
 ) -> Outcome:
-    """Cut the network between members of a cluster that trains; the coordinator reaches them all."""
+    """Partition members of a training cluster; all of them can still reach the coordinator."""
     loop = SimulatedLoop(1)
     random.seed(1)
     fabric = Fabric(loop, Trace())
@@ -75,8 +75,8 @@ def play(
 
     async def run() -> Outcome:
         cluster.host.start()
-        driver = SimulatedRun(await cluster.host.running(), spec, folder, 1000.0)
-        for member in cluster.members:  # the first one leads
+        driver = SimulatedRun(await cluster.host.running(), spec, directory, 1000.0)
+        for member in cluster.members:  # the first member becomes the leader
             member.start()
             await member.running()
         context = cluster.host.process.context.copy()
@@ -88,9 +88,9 @@ def play(
         await asyncio.sleep(RECOVERY_TIMEOUT)
         before = driver.state["steps"]
         await asyncio.sleep(2 * RECOVERY_TIMEOUT)
-        leading = cluster.leading()
-        assert leading is not None
-        address = json.loads(cluster.tree.get(leading[0])[0])["address"]
+        leader = cluster.leader()
+        assert leader is not None
+        address = json.loads(cluster.tree.get(leader[0])[0])["address"]
         assert not driving.done()
         state = driver.state
         return Outcome(before, state["steps"], driver.attempt, address.partition(":")[0])
@@ -102,39 +102,39 @@ def play(
         loop.close()
 
 
-def test_a_machine_that_is_cut_off_gives_the_lead_away_whatever_runs_there(tmp_path: Path) -> None:
+def test_leadership_leaves_a_partitioned_host(tmp_path: Path) -> None:
     machines = [("a", BOTH), ("a", WORKER), ("b", BOTH), ("c", BOTH), ("d", BOTH)]
     cuts = [(one, other) for one in (0, 1) for other in (2, 3, 4)]
-    found = play(tmp_path, machines, cuts, replicas=2)
-    assert found.leader != "a"
-    assert (found.attempts, found.after > found.before) == (1, True)
+    outcome = run_partitioned(tmp_path, machines, cuts, replicas=2)
+    assert outcome.leader != "a"
+    assert (outcome.attempts, outcome.after > outcome.before) == (1, True)
 
 
-def test_a_leader_that_alone_cannot_reach_the_only_shard_ends_no_run(tmp_path: Path) -> None:
+def test_run_survives_if_only_the_leader_cannot_reach_the_shard(tmp_path: Path) -> None:
     machines = [("a", WORKER), ("b", SHARD), ("c", WORKER)]
-    found = play(tmp_path, machines, [(0, 1)], replicas=1)
-    assert found.leader != "a"
-    assert (found.attempts, found.after > found.before) == (1, True)
+    outcome = run_partitioned(tmp_path, machines, [(0, 1)], replicas=1)
+    assert outcome.leader != "a"
+    assert (outcome.attempts, outcome.after > outcome.before) == (1, True)
 
 
-def test_a_leader_tries_again_to_give_the_lead_away(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_leader_retries_stepping_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     step_down, failed = Election.step_down, list[str]()
 
     async def fail_once(election: Election) -> bool:
         if not failed:
             failed.append("once")
-            raise Unavailable("the coordinator did not answer")
+            raise Unavailable("the coordinator did not respond")
         return await step_down(election)
 
     monkeypatch.setattr(Election, "step_down", fail_once)
-    found = play(tmp_path, [("a", WORKER), ("b", SHARD), ("c", WORKER)], [(0, 1)], replicas=1)
+    outcome = run_partitioned(
+        tmp_path, [("a", WORKER), ("b", SHARD), ("c", WORKER)], [(0, 1)], replicas=1
+    )
     assert failed
-    assert (found.attempts, found.after > found.before) == (1, True)
+    assert (outcome.attempts, outcome.after > outcome.before) == (1, True)
 
 
-def test_a_run_does_not_wait_for_ever_for_a_shard_that_nobody_reaches(tmp_path: Path) -> None:
+def test_run_restarts_if_no_peer_reaches_a_shard(tmp_path: Path) -> None:
     machines = [("a", WORKER), ("b", SHARD), ("c", SHARD)]
-    found = play(tmp_path, machines, [(2, 0), (2, 1)], replicas=1)
-    assert found.attempts == 2
+    outcome = run_partitioned(tmp_path, machines, [(2, 0), (2, 1)], replicas=1)
+    assert outcome.attempts == 2

@@ -1,4 +1,4 @@
-"""Whatever breaks, a cluster keeps its promises; and a seed is the whole truth of a simulation."""
+"""The invariants hold under random faults, and a seed fully determines a simulation."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.simulation.world import simulate
+from tests.harness.simulation.runner import simulate
 
 ROOT = Path(__file__).resolve().parents[2]
-TOGETHER = 10
+SEEDS_PER_TEST = 10
 
 
-def faults_of(seeds: range) -> str:
-    found = map(simulate, seeds)
+def failures_of(seeds: range) -> str:
+    results = map(simulate, seeds)
     return "\n".join(
-        f"scripts/simulate --seed {one.seed}: {one.failure}"
-        for one in found
-        if one.failure is not None
+        f"scripts/simulate --seed {result.seed}: {result.failure}"
+        for result in results
+        if result.failure is not None
     )
 
 
-@pytest.mark.parametrize("first", range(0, 150, TOGETHER))
-def test_a_cluster_keeps_its_promises_whatever_breaks(first: int) -> None:
-    assert faults_of(range(first, first + TOGETHER)) == ""
+@pytest.mark.parametrize("first", range(0, 150, SEEDS_PER_TEST))
+def test_invariants_hold_under_random_faults(first: int) -> None:
+    assert failures_of(range(first, first + SEEDS_PER_TEST)) == ""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(150, 2000, 50))
-def test_it_keeps_them_for_many_more_seeds(first: int) -> None:
-    assert faults_of(range(first, first + 50)) == ""
+def test_invariants_hold_for_many_more_seeds(first: int) -> None:
+    assert failures_of(range(first, first + 50)) == ""
 
 
-def test_a_seed_replays_exactly_whatever_the_order_of_hashes() -> None:
+def test_seed_replays_exactly_under_hash_randomization() -> None:
     code = (
-        "from tests.harness.simulation.world import simulate\n"
+        "from tests.harness.simulation.runner import simulate\n"
         "for seed in range(6): print(seed, simulate(seed).digest)"
     )
     traces = [
@@ -53,4 +53,4 @@ def test_a_seed_replays_exactly_whatever_the_order_of_hashes() -> None:
         for hashes in ("1", "2")
     ]
     assert traces[0] == traces[1]
-    assert len(set(traces[0].split())) == 12, "every seed has a trace of its own"
+    assert len(set(traces[0].split())) == 12, "different seeds must have different traces"

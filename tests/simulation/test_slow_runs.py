@@ -1,4 +1,4 @@
-"""Runs whose steps or transfers take longer than the cluster's limits: they lose nothing by it."""
+"""Runs lose no work when steps or transfers take longer than the cluster's timeouts."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.handshake import Identity
 from tests.harness.simulation.cluster import Cluster
-from tests.harness.simulation.driving import RunOutcome, SimulatedRun
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
+from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
-from tests.harness.simulation.world import unwind
+from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
 T = TypeVar("T")
 
@@ -52,7 +52,7 @@ def play(
     bandwidth: float | None = None,
     machines: Sequence[tuple[bool, bool]] = ((True, True),),
 ) -> T:
-    """Train on ``machines``, each a (shard, worker); return what ``watch`` does.
+    """Train on ``machines``, each a (shard, worker); return the result of ``watch``.
 
     A minibatch takes up to ``work`` seconds. ``bandwidth`` is the bytes that a process can send in a
     second.
@@ -99,7 +99,7 @@ def play(
         loop.close()
 
 
-def test_a_run_has_checkpoints_however_long_its_steps_take(tmp_path: Path) -> None:
+def test_checkpoints_are_written_despite_slow_steps(tmp_path: Path) -> None:
     async def eight_steps(_: Cluster, driver: SimulatedRun, __: object) -> None:
         while driver.state is None or driver.state["steps"] < 8:
             await asyncio.sleep(1)
@@ -110,7 +110,7 @@ def test_a_run_has_checkpoints_however_long_its_steps_take(tmp_path: Path) -> No
     assert [*tmp_path.glob("checkpoints/*")]
 
 
-def test_weights_that_take_longer_than_a_request_are_kept_and_resumed(tmp_path: Path) -> None:
+def test_checkpoint_slower_than_the_timeout_is_saved_and_resumed(tmp_path: Path) -> None:
     """With Adam's state a checkpoint has three times the bytes of a pull."""
 
     async def end(_: Cluster, __: SimulatedRun, driving: asyncio.Task[RunOutcome]) -> RunOutcome:
@@ -126,7 +126,7 @@ def test_weights_that_take_longer_than_a_request_are_kept_and_resumed(tmp_path: 
     assert (again.spec.resumed, again.state["epochs"]) == (True, 12)
 
 
-def test_a_push_counts_though_its_copies_take_longer_than_a_request(tmp_path: Path) -> None:
+def test_push_succeeds_if_replication_exceeds_the_timeout(tmp_path: Path) -> None:
     async def train(_: Cluster, driver: SimulatedRun, __: object) -> tuple[int, int]:
         await asyncio.sleep(5 * RECOVERY_TIMEOUT)
         assert driver.state is not None
@@ -139,13 +139,13 @@ def test_a_push_counts_though_its_copies_take_longer_than_a_request(tmp_path: Pa
     assert examples > 2 * repeated
 
 
-def test_a_worker_leaves_within_a_timeout_though_a_shard_is_out_of_reach(tmp_path: Path) -> None:
+def test_worker_drains_in_time_despite_an_unreachable_shard(tmp_path: Path) -> None:
     async def leave(cluster: Cluster, driver: SimulatedRun, _: object) -> float:
         while driver.state is None or not driver.state["steps"]:
             await asyncio.sleep(0.1)
         _, shard, worker = cluster.members
         cluster.fabric.silent |= {(shard.name, worker.name), (worker.name, shard.name)}
-        await asyncio.sleep(0.1 * TIMEOUT)  # by then a push is under way
+        await asyncio.sleep(0.1 * TIMEOUT)  # by then a push is in flight
         assert worker.peer is not None
         loop, context = asyncio.get_running_loop(), worker.process.context.copy()
         began = loop.time()

@@ -14,7 +14,7 @@ from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.registry import encode
-from tests.harness.faults.frame_proxy import Damage, FrameProxy, Part
+from tests.harness.faults.frame_proxy import BitFlip, FrameProxy, Part
 from tests.harness.wire import SECRET, YOU, Query, Reply, both_loops, serving
 
 BODY = bytes(range(100))
@@ -53,10 +53,10 @@ async def test_any_bit_flip_closes_connection(part: Part, asks: Query, hit: Any)
     async with damaged() as (address, proxy, asked):
         heard: list[Any] = []
         for bit in range(0, size * 8, 3):
-            proxy.damages.append(Damage(part, bit, reply=hit is not asks))
+            proxy.bit_flips.append(BitFlip(part, bit, reply=hit is not asks))
             with pytest.raises(ConnectionLost):
                 await pool.request(address, asks, [BODY], timeout=5, on_interim=heard.append)
-            assert not proxy.damages
+            assert not proxy.bit_flips
         assert heard == []
         reply = await pool.request(address, asks, [BODY], timeout=5)
         assert reply == Reply(asks.word)

@@ -28,8 +28,8 @@ async def test_page_follows_the_run_and_lingers(
     page.on("pageerror", lambda error: errors.append(str(error)))
     page.on("request", lambda request: requests.append(request.url))
     with InTerminal(*TRAIN, *VALIDATED, cwd=tmp_path, columns=100) as running:
-        running.wait_until(lambda: "status page: " in running.said)
-        match = re.search(r"status page: (http://\S+)", running.said)
+        running.wait_until(lambda: "status page: " in running.stderr)
+        match = re.search(r"status page: (http://\S+)", running.stderr)
         assert match is not None
         await page.goto(match[1])
         phase, rows = page.locator("#run-phase"), page.locator("#workers tbody tr")
@@ -43,8 +43,8 @@ async def test_page_follows_the_run_and_lingers(
         assert len(points.split()) > 30, "a reloaded page has the whole curve"
 
         await expect(phase).to_have_text("done", timeout=60_000)
-        running.wait_until(lambda: "status page open for 30 s" in running.said)
-        lines = running.said.rstrip().splitlines()
+        running.wait_until(lambda: "status page open for 30 s" in running.stderr)
+        lines = running.stderr.rstrip().splitlines()
         assert lines[-2] == "model: out/model.safetensors", "output ends before the page lingers"
         assert json.loads((tmp_path / "out/result.json").read_text())["status"] == "done"
         assert running.children() == {}

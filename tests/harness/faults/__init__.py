@@ -1,22 +1,22 @@
-"""Faults of connections and processes.
+"""Fault injection for connections and processes.
 
-``scripts/aiozk-faults`` makes those between a client and ZooKeeper:
+``scripts/aiozk-faults`` injects faults between a client and ZooKeeper:
 
-proxy        forwards a connection, with faults
-clients      this project's session and plain aiozk, behind one interface
-scenarios    one function for each fault, the same for both clients
-__main__     the command, which prints all outcomes
+proxy         TCP proxies that inject faults
+clients       this project's session and plain aiozk, behind one interface
+scenarios     one function per fault, shared by both clients
+__main__      the command line
 
-``scripts/chaos`` disturbs whole clusters at work:
+``scripts/chaos`` injects faults into running clusters:
 
-chaos        the command for what follows
-links        breaks links between peers; frame_proxy also damages frames
-counting     is what the workers compute meanwhile: the weights tell how often
-pauses       freezes and thaws runs; pause does it to one run of real processes
-training     kills the peers of a run, which replaces them
-visits       has clients join and leave a shard; visitors are these clients
-soak         has shards die and start again around two that live
-footprint    is what this process holds meanwhile
-exactly_once kills shards while clients push, and counts what the weights hold
-recovery     measures how soon pushes are acknowledged again after a death
+chaos         the command line
+links         breaks links between peers; frame_proxy also corrupts frames
+counting      a `Compute` whose weights count the applied updates
+pauses        suspends and resumes runs; pausable_run controls the processes of one run
+training      kills the peers of a training run
+churn         connects and disconnects clients; churn_clients is the client process
+soak          repeatedly kills shards, and checks the survivors for leaks
+footprint     measures this process's resource usage
+exactly_once  kills shards while clients push, and checks that each push is applied once
+recovery      measures the failover time
 """

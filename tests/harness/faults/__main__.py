@@ -1,4 +1,4 @@
-"""Plays every scenario with plain aiozk and with this project's session, and prints the outcomes."""
+"""Runs every fault scenario against plain aiozk and this project's session, and prints the results."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import typer
 from paramserver.cli.console import run_app
 from paramserver.errors import NotReady, UserError
 from tests.harness.faults.clients import AiozkClient, SessionClient
-from tests.harness.faults.scenarios import SCENARIOS, play
+from tests.harness.faults.scenarios import SCENARIOS, run_scenario
 from tests.harness.zookeeper.jars import ZooKeeperNotInstalled
 from tests.harness.zookeeper.server import LocalEnsemble, NotServing
 
@@ -24,39 +24,39 @@ TICK = 200
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 
-@app.command(
-    help="Show what faults on the way to ZooKeeper do to plain aiozk, and to this project."
-)
+@app.command(help="Compare how plain aiozk and this project handle ZooKeeper faults.")
 def faults(
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[FAULT]…", help="Only these faults; without names all."),
+        typer.Argument(metavar="[FAULT]…", help="Faults to inject (default: all)."),
     ] = None,
 ) -> None:
-    """Print each fault with both outcomes; fail if this project's session did wrong."""
-    there = {scenario.__name__.replace("_", "-"): scenario for scenario in SCENARIOS}
+    """Print both results for each fault; exit with 1 if this project's session fails a scenario."""
+    scenarios = {scenario.__name__.replace("_", "-"): scenario for scenario in SCENARIOS}
     for name in names or ():
-        if name not in there:
-            raise UserError(f"no fault {name!r}: there are {', '.join(there)}")
+        if name not in scenarios:
+            raise UserError(f"unknown fault {name!r}: choose from {', '.join(scenarios)}")
     logging.disable(logging.CRITICAL)  # aiozk logs the faults that are printed below
-    wrong = 0
+    failed = 0
     try:
-        with TemporaryDirectory(prefix="faults-") as folder:
-            place = Path(folder)
-            with LocalEnsemble(place / "zookeeper", 1, tick=TICK) as ensemble:
-                for name in names or there:
-                    scenario = there[name]
+        with TemporaryDirectory(prefix="faults-") as directory:
+            work_dir = Path(directory)
+            with LocalEnsemble(work_dir / "zookeeper", 1, tick=TICK) as ensemble:
+                for name in names or scenarios:
+                    scenario = scenarios[name]
                     print(f"{name}: {(scenario.__doc__ or '').splitlines()[0]}")
-                    for kind, make in (
+                    for kind, client_type in (
                         (f"aiozk {version('aiozk')}", AiozkClient),
                         ("paramserver", SessionClient),
                     ):
-                        found = asyncio.run(play(scenario, ensemble.address, make, place))
-                        wrong += make is SessionClient and found is not None
-                        print(f"  {kind:13} {found or 'did well'}", flush=True)
+                        failure = asyncio.run(
+                            run_scenario(scenario, ensemble.address, client_type, work_dir)
+                        )
+                        failed += client_type is SessionClient and failure is not None
+                        print(f"  {kind:13} {failure or 'passed'}", flush=True)
     except (ZooKeeperNotInstalled, NotServing) as error:
         raise NotReady(str(error)) from error
-    if wrong:
+    if failed:
         sys.exit(1)
 
 

@@ -1,6 +1,6 @@
-"""The command line of ``scripts/chaos link``, ``pause`` and the others that are no test.
+"""The command line of ``scripts/chaos link``, ``pause`` and the other named scenarios.
 
-Each command imports what it needs: some of it takes seconds.
+Commands import their modules lazily, because some imports take seconds.
 """
 
 from __future__ import annotations
@@ -25,190 +25,201 @@ from paramserver.cli.console import run_app
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
-AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object a line.")]
-AtZooKeeper = Annotated[
-    bool, typer.Option("--zookeeper", help="Have the peers meet at a ZooKeeper.")
-]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON Lines.")]
+AtZooKeeper = Annotated[bool, typer.Option("--zookeeper", help="Coordinate through ZooKeeper.")]
 
 
 @app.command()
 def link(
-    faults: Annotated[int, typer.Option(min=1, help="How many faults.")] = 50,
-    seed: Annotated[int | None, typer.Option(help="Have the same faults again.")] = None,
+    faults: Annotated[int, typer.Option(min=1, help="Number of faults.")] = 50,
+    seed: Annotated[int | None, typer.Option(help="Random seed, to replay faults.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Break links between peers at work: half-dead, refused, reset, with damaged frames."""
+    """Inject network faults between peers: half-open, refused and reset links, corrupt frames."""
     from tests.harness.faults import links
 
-    chosen = _seed(seed)
+    actual_seed = _seed(seed)
 
-    async def play() -> AsyncIterator[dict[str, Any]]:
-        with TemporaryDirectory(prefix="links-") as folder:
-            async for outcome in links.play(chosen, faults, Path(folder)):
+    async def outcomes() -> AsyncIterator[dict[str, Any]]:
+        with TemporaryDirectory(prefix="links-") as directory:
+            async for outcome in links.run_trial(actual_seed, faults, Path(directory)):
                 yield asdict(outcome)
 
-    _print_all(play(), as_json)
+    _print_all(outcomes(), as_json)
 
 
 @app.command()
 def pause(
-    seconds: Annotated[float, typer.Option(min=0.1, max=20, help="How long they are frozen.")] = 4,
+    seconds: Annotated[float, typer.Option(min=0.1, max=20, help="Duration of each freeze.")] = 4,
     as_json: AsJson = False,
 ) -> None:
-    """Freeze and thaw a run: as a whole, its scheduler, a worker; in each consistency."""
+    """Suspend and resume a whole run, its scheduler or a worker, in each consistency mode."""
     from tests.harness.faults import pauses
 
-    # Without an event loop, in which Ctrl-C would not end what blocks.
-    with TemporaryDirectory(prefix="pauses-") as folder:
-        held = [_tell(outcome, as_json) for outcome in pauses.play(seconds, Path(folder))]
-    if not all(held):
+    # No event loop here: it would keep Ctrl-C from interrupting blocking calls.
+    with TemporaryDirectory(prefix="pauses-") as directory:
+        passed = [
+            _print_outcome(outcome, as_json)
+            for outcome in pauses.run_trial(seconds, Path(directory))
+        ]
+    if not all(passed):
         sys.exit(1)
 
 
 @app.command()
 def clients(
-    seconds: Annotated[float, typer.Option(min=5, help="How long they come and go.")] = 600.0,
+    seconds: Annotated[float, typer.Option(min=5, help="Duration of the test.")] = 600.0,
     as_json: AsJson = False,
 ) -> None:
-    """Have clients join and leave, and see what they leave behind in a shard."""
-    from tests.harness.faults import visits
+    """Connect and disconnect clients continuously, and check the shard for leaks."""
+    from tests.harness.faults import churn
 
-    async def play() -> AsyncIterator[dict[str, Any]]:
-        found = await visits.receive(seconds)
-        yield {**asdict(found), "wrong": found.wrong}
+    async def outcomes() -> AsyncIterator[dict[str, Any]]:
+        result = await churn.run_trial(seconds)
+        yield asdict(result)
 
-    _print_all(play(), as_json)
+    _print_all(outcomes(), as_json)
 
 
 @app.command()
 def exactly_once(
-    pushes: Annotated[int, typer.Option(min=1, help="How many pushes, from 8 clients.")] = 2000,
-    kills: Annotated[int, typer.Option(min=1, help="How many shards the fault befalls.")] = 5,
+    pushes: Annotated[int, typer.Option(min=1, help="Total pushes from 8 clients.")] = 2000,
+    kills: Annotated[int, typer.Option(min=1, help="Number of faults.")] = 5,
     fault: Annotated[
         Literal["kill", "freeze", "cut"],
-        typer.Option(help="Kill shards; or freeze them, or cut their links one way, for a while."),
+        typer.Option(help="Kill shards, freeze them, or cut their links in one direction."),
     ] = "kill",
-    seed: Annotated[int | None, typer.Option(help="Draw the same faults again.")] = None,
+    seed: Annotated[int | None, typer.Option(help="Random seed, to replay faults.")] = None,
     zookeeper: AtZooKeeper = False,
     as_json: AsJson = False,
 ) -> None:
-    """Have shards fail while pushes are lost, and see that each push counts once."""
+    """Fail shards while clients push over lossy links; check that each push is applied once."""
     from tests.harness.faults.exactly_once import trial
 
-    chosen = _seed(seed)
+    actual_seed = _seed(seed)
 
-    async def play() -> AsyncIterator[dict[str, Any]]:
-        with _meeting("exactly-once-", zookeeper) as (folder, meet):
-            yield asdict(await trial.play(fault, chosen, pushes, kills, folder, meet))
+    async def outcomes() -> AsyncIterator[dict[str, Any]]:
+        with _environment("exactly-once-", zookeeper) as (directory, zookeeper_address):
+            yield asdict(
+                await trial.run_trial(
+                    fault, actual_seed, pushes, kills, directory, zookeeper_address
+                )
+            )
 
-    _print_all(play(), as_json)
+    _print_all(outcomes(), as_json)
 
 
 @app.command()
 def recovery(
-    times: Annotated[int, typer.Option(min=1, help="How often each fault happens.")] = 30,
-    seed: Annotated[int | None, typer.Option(help="Choose the same shards again.")] = None,
+    times: Annotated[int, typer.Option(min=1, help="Repetitions of each fault.")] = 30,
+    seed: Annotated[int | None, typer.Option(help="Random seed, to replay faults.")] = None,
     zookeeper: AtZooKeeper = False,
     as_json: AsJson = False,
 ) -> None:
-    """Kill and freeze shards, and measure how soon pushes are acknowledged again."""
+    """Kill and freeze shards, and measure the time until pushes are acknowledged again."""
     from tests.harness.faults import recovery
 
-    chosen = _seed(seed)
+    actual_seed = _seed(seed)
 
-    async def play() -> AsyncIterator[dict[str, Any]]:
-        with _meeting("recovery-", zookeeper) as (folder, meet):
-            async for outcome in recovery.play(times, random.Random(chosen), folder, meet):
+    async def outcomes() -> AsyncIterator[dict[str, Any]]:
+        with _environment("recovery-", zookeeper) as (directory, zookeeper_address):
+            async for outcome in recovery.run_trial(
+                times, random.Random(actual_seed), directory, zookeeper_address
+            ):
                 yield asdict(outcome)
 
-    _print_all(play(), as_json)
+    _print_all(outcomes(), as_json)
 
 
 @app.command()
 def soak(
-    seconds: Annotated[float, typer.Option(min=5, help="How long shards are killed.")] = 1200.0,
-    seed: Annotated[int | None, typer.Option(help="Choose the same shards again.")] = None,
+    seconds: Annotated[float, typer.Option(min=5, help="Duration of the test.")] = 1200.0,
+    seed: Annotated[int | None, typer.Option(help="Random seed, to replay faults.")] = None,
     zookeeper: AtZooKeeper = False,
     as_json: AsJson = False,
 ) -> None:
-    """Kill two of four shards over and over, and see what that leaves behind in the others."""
+    """Repeatedly kill two of four shards, and check the other two for leaks."""
     from tests.harness.faults import soak
 
-    chosen = _seed(seed)
+    actual_seed = _seed(seed)
 
-    async def play() -> AsyncIterator[dict[str, Any]]:
-        with _meeting("soak-", zookeeper) as (folder, meet):
-            yield asdict(await soak.play(seconds, random.Random(chosen), folder, meet))
+    async def outcomes() -> AsyncIterator[dict[str, Any]]:
+        with _environment("soak-", zookeeper) as (directory, zookeeper_address):
+            yield asdict(
+                await soak.run_trial(
+                    seconds, random.Random(actual_seed), directory, zookeeper_address
+                )
+            )
 
-    _print_all(play(), as_json)
+    _print_all(outcomes(), as_json)
 
 
 @app.command(name="training")
 def train(
-    every: Annotated[float, typer.Option(min=0.1, help="Seconds between two kills.")] = 15.0,
-    kills: Annotated[int, typer.Option(min=1, help="How many; the run is repeated for them.")] = 20,
-    consistency: Annotated[Consistency, typer.Option(help="How workers wait.")] = "bsp",
-    recipe: Annotated[str, typer.Option(help="What is trained.")] = "mnist",
-    epochs: Annotated[int, typer.Option(min=1, help="How long a run is.")] = 30,
-    peers: Annotated[int, typer.Option(min=2, help="How many peers it has.")] = 4,
-    seed: Annotated[int | None, typer.Option(help="Kill the same peers again.")] = None,
+    every: Annotated[float, typer.Option(min=0.1, help="Seconds between kills.")] = 15.0,
+    kills: Annotated[int, typer.Option(min=1, help="Total kills, over one or more runs.")] = 20,
+    consistency: Annotated[Consistency, typer.Option(help="Consistency mode.")] = "bsp",
+    recipe: Annotated[str, typer.Option(help="Recipe to train.")] = "mnist",
+    epochs: Annotated[int, typer.Option(min=1, help="Epochs per run.")] = 30,
+    peers: Annotated[int, typer.Option(min=2, help="Number of peers.")] = 4,
+    seed: Annotated[int | None, typer.Option(help="Random seed, to replay faults.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Kill peers of a run, which it replaces, and compare it with an undisturbed run."""
+    """Kill the peers of a training run, and compare the result with a fault-free run."""
     from tests.harness.faults import training
 
-    chosen = _seed(seed)
+    actual_seed = _seed(seed)
     run = training.Training(recipe, epochs, peers, consistency)
 
-    async def play() -> AsyncIterator[dict[str, Any]]:
-        with TemporaryDirectory(prefix="training-") as folder:
-            chance = random.Random(chosen)
-            async for outcome in training.play(run, every, kills, chance, Path(folder)):
+    async def outcomes() -> AsyncIterator[dict[str, Any]]:
+        with TemporaryDirectory(prefix="training-") as directory:
+            rng = random.Random(actual_seed)
+            async for outcome in training.run_trial(run, every, kills, rng, Path(directory)):
                 yield asdict(outcome)
 
-    _print_all(play(), as_json)
+    _print_all(outcomes(), as_json)
 
 
 def _seed(given: int | None) -> int:
-    """Return the seed that was given, or a new one; print it."""
-    chosen = secrets.randbelow(1 << 32) if given is None else given
-    print(f"seed {chosen}", file=sys.stderr)
-    return chosen
+    """Print and return the given seed, or a random one."""
+    actual_seed = secrets.randbelow(1 << 32) if given is None else given
+    print(f"seed {actual_seed}", file=sys.stderr)
+    return actual_seed
 
 
 @contextlib.contextmanager
-def _meeting(prefix: str, zookeeper: bool) -> Iterator[tuple[Path, str | None]]:
-    """Make a folder for a trial, and start a ZooKeeper if it is wanted; yield both."""
+def _environment(prefix: str, zookeeper: bool) -> Iterator[tuple[Path, str | None]]:
+    """Yield a temporary directory, and the address of a new ZooKeeper server if requested."""
     from tests.harness.zookeeper.server import LocalEnsemble
 
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(TemporaryDirectory(prefix=prefix)))
+        directory = Path(stack.enter_context(TemporaryDirectory(prefix=prefix)))
         if not zookeeper:
-            yield folder, None
+            yield directory, None
             return
-        yield folder, stack.enter_context(LocalEnsemble(folder / "zookeeper", 1)).address
+        yield directory, stack.enter_context(LocalEnsemble(directory / "zookeeper", 1)).address
 
 
 def _print_all(outcomes: AsyncIterator[dict[str, Any]], as_json: bool) -> None:
-    """Print outcomes as they come; end with code 1 if anything did not hold."""
-    logging.disable(logging.ERROR)  # the faults are meant
+    """Print outcomes as they arrive; exit with 1 if any check failed."""
+    logging.disable(logging.ERROR)  # errors are expected
 
     async def run() -> bool:
-        return all([_tell(outcome, as_json) async for outcome in outcomes])
+        return all([_print_outcome(outcome, as_json) async for outcome in outcomes])
 
     if not asyncio.run(run()):
         sys.exit(1)
 
 
-def _tell(outcome: dict[str, Any], as_json: bool) -> bool:
-    """Print an outcome; return True if all held."""
+def _print_outcome(outcome: dict[str, Any], as_json: bool) -> bool:
+    """Print an outcome; return True if all its checks passed."""
     if as_json:
         print(json.dumps(outcome), flush=True)
-        return not outcome["wrong"]
-    wrong = outcome.pop("wrong")
+        return not outcome["failures"]
+    failures = outcome.pop("failures")
     print(", ".join(f"{key.replace('_', ' ')} {_short(value)}" for key, value in outcome.items()))
-    print("\n".join(f"  WRONG: {text}" for text in wrong) or "  all well", flush=True)
-    return not wrong
+    print("\n".join(f"  FAILED: {text}" for text in failures) or "  passed", flush=True)
+    return not failures
 
 
 def _short(value: object) -> str:

@@ -22,19 +22,19 @@ from paramserver.coordination.store.interface import (
 )
 from paramserver.errors import Unavailable
 
-T = 3.0
-"""The session timeout that clients ask for, in seconds."""
-PAUSE = 0.05
+SESSION_TIMEOUT = 3.0
+"""The session timeout that clients request, in seconds."""
+RETRY_DELAY = 0.05
 
 
 class FaultClient(Protocol):
-    """A client as scenarios use it; its methods raise errors of its own kind."""
+    """The client interface that scenarios use; each implementation raises its own error types."""
 
     async def open(self) -> None:
-        """Reach a server."""
+        """Connect to a server."""
 
     async def close(self) -> None:
-        """Leave."""
+        """Close the session."""
 
     @property
     def connected(self) -> bool:
@@ -42,35 +42,35 @@ class FaultClient(Protocol):
 
     @property
     def expiries(self) -> int:
-        """The number of expired sessions that the client was told of."""
+        """The number of session expirations reported to the client."""
 
     async def create(self, path: str, data: bytes = b"", *, sequential: bool = False) -> None:
-        """Make a node."""
+        """Create a node."""
 
     async def read(self, path: str) -> bytes:
         """Return a node's data, and remember its version."""
 
     async def write(self, path: str, data: bytes) -> None:
-        """Change a node, whatever its version is."""
+        """Set a node's data, regardless of its version."""
 
     async def delete(self, path: str) -> None:
         """Delete a node if it still has the version that was read."""
 
     async def names(self, path: str) -> list[str]:
-        """Return the names below a node."""
+        """Return the names of a node's children."""
 
     async def create_if(self, path: str, other: str, version: int) -> None:
-        """Make a node, if another one has this version."""
+        """Create a node if node ``other`` has ``version``."""
 
-    async def until_gone(self, path: str) -> asyncio.Future[None]:
+    async def watch_deletion(self, path: str) -> asyncio.Future[None]:
         """Watch a node; return a future that is done when the node is deleted."""
 
-    async def stand(self, name: str) -> None:
-        """Stand for election."""
+    async def run_for_leader(self, name: str) -> None:
+        """Join the leader election."""
 
     @property
-    def leads(self) -> bool:
-        """True if the client believes that it leads."""
+    def is_leader(self) -> bool:
+        """True if the client believes that it is the leader."""
 
 
 class SessionClient:
@@ -78,11 +78,11 @@ class SessionClient:
 
     def __init__(self, address: str, auth_file: Path | None = None) -> None:
         zookeeper = ZooKeeperConfig(address=address, auth_file=auth_file)
-        self._config = ClusterConfig(session_timeout=T, zookeeper=zookeeper)
+        self._config = ClusterConfig(session_timeout=SESSION_TIMEOUT, zookeeper=zookeeper)
         self._store: CoordinationStore | None = None
         self._versions: dict[str, int] = {}
         self._coordinator: Coordinator | None = None
-        self._leading: asyncio.Task[None] | None = None
+        self._coordinator_task: asyncio.Task[None] | None = None
         self.expiries = 0
 
     def __repr__(self) -> str:
@@ -95,18 +95,18 @@ class SessionClient:
         return self._store
 
     async def open(self) -> None:
-        """Reach a server."""
-        self._store = await open_zookeeper(self._config, timeout=T)
-        self._store.session.changes.subscribe(self._moved)
+        """Connect to a server."""
+        self._store = await open_zookeeper(self._config, timeout=SESSION_TIMEOUT)
+        self._store.session.changes.subscribe(self._on_session_change)
 
-    def _moved(self) -> None:
+    def _on_session_change(self) -> None:
         self.expiries += self._open.session.state is SessionState.EXPIRED
 
     async def close(self) -> None:
-        """Leave."""
-        if self._leading is not None:
-            self._leading.cancel()
-            await asyncio.gather(self._leading, return_exceptions=True)
+        """Close the session."""
+        if self._coordinator_task is not None:
+            self._coordinator_task.cancel()
+            await asyncio.gather(self._coordinator_task, return_exceptions=True)
         await self._open.close()
 
     @property
@@ -115,7 +115,7 @@ class SessionClient:
         return self._open.session.leased
 
     async def create(self, path: str, data: bytes = b"", *, sequential: bool = False) -> None:
-        """Make a node."""
+        """Create a node."""
         await self._open.create(path, data, sequential=sequential)
 
     async def read(self, path: str) -> bytes:
@@ -125,7 +125,7 @@ class SessionClient:
         return data
 
     async def write(self, path: str, data: bytes) -> None:
-        """Change a node, whatever its version is."""
+        """Set a node's data, regardless of its version."""
         await self._open.set(path, data, ANY)
 
     async def delete(self, path: str) -> None:
@@ -133,14 +133,14 @@ class SessionClient:
         await self._open.delete(path, self._versions.get(path, ANY))
 
     async def names(self, path: str) -> list[str]:
-        """Return the names below a node."""
+        """Return the names of a node's children."""
         return await self._open.children(path)
 
     async def create_if(self, path: str, other: str, version: int) -> None:
-        """Make a node, if another one has this version."""
+        """Create a node if node ``other`` has ``version``."""
         await self._open.multi([Check(other, version), Create(path, b"")])
 
-    async def until_gone(self, path: str) -> asyncio.Future[None]:
+    async def watch_deletion(self, path: str) -> asyncio.Future[None]:
         """Watch a node; return a future that is done when the node is deleted."""
 
         async def wait() -> None:
@@ -150,23 +150,23 @@ class SessionClient:
                     if path.rpartition("/")[2] not in await self._open.children("/"):
                         return
                 except Unavailable:
-                    if not await self._open.session.connected(T):
+                    if not await self._open.session.connected(SESSION_TIMEOUT):
                         raise
-                    await asyncio.sleep(PAUSE)
+                    await asyncio.sleep(RETRY_DELAY)
                     continue
                 await changed
 
         return asyncio.ensure_future(wait())
 
-    async def stand(self, name: str) -> None:
-        """Stand for election."""
+    async def run_for_leader(self, name: str) -> None:
+        """Join the leader election."""
         self._coordinator = Coordinator(self._open, cluster="faults")
-        self._leading = asyncio.create_task(self._coordinator.run())
+        self._coordinator_task = asyncio.create_task(self._coordinator.run())
         info = MemberInfo(name=name, incarnation=1, address=f"{name}:1")
         await self._coordinator.members.register(info)
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """True if the term is valid."""
         return self._coordinator is not None and self._coordinator.election.leads
 
@@ -178,7 +178,9 @@ class AiozkClient:
         servers, _, chroot = address.partition("/")
         self._auth = auth_file.read_bytes().strip() if auth_file is not None else None
         acl = [protocol.AUTHED_UNRESTRICTED] if self._auth is not None else None
-        self._client = ZKClient(servers, chroot or None, session_timeout=T, default_acl=acl)
+        self._client = ZKClient(
+            servers, chroot or None, session_timeout=SESSION_TIMEOUT, default_acl=acl
+        )
         self._election: Any = None
         self.expiries = 0
         """Stays 0, because aiozk does not report an expiry."""
@@ -187,14 +189,14 @@ class AiozkClient:
         return f"<AiozkClient {self._client.session.hosts}>"
 
     async def open(self) -> None:
-        """Reach a server."""
+        """Connect to a server."""
         await self._client.session.start()
         if self._auth is not None:
             await self._client.send(protocol.AuthRequest(type=0, scheme="digest", auth=self._auth))
-        await self._client.start()  # makes the chroot
+        await self._client.start()  # creates the chroot
 
     async def close(self) -> None:
-        """Leave."""
+        """Close the session."""
         await self._client.close()
 
     @property
@@ -203,7 +205,7 @@ class AiozkClient:
         return bool(self._client.session.state == States.CONNECTED)
 
     async def create(self, path: str, data: bytes = b"", *, sequential: bool = False) -> None:
-        """Make a node."""
+        """Create a node."""
         await self._client.create(path, data, sequential=sequential)
 
     async def read(self, path: str) -> bytes:
@@ -212,7 +214,7 @@ class AiozkClient:
         return bytes(data or b"")
 
     async def write(self, path: str, data: bytes) -> None:
-        """Change a node, whatever its version is."""
+        """Set a node's data, regardless of its version."""
         await self._client.set_data(path, data, force=True)
 
     async def delete(self, path: str) -> None:
@@ -220,17 +222,17 @@ class AiozkClient:
         await self._client.delete(path)
 
     async def names(self, path: str) -> list[str]:
-        """Return the names below a node."""
+        """Return the names of a node's children."""
         return list(await self._client.get_children(path))
 
     async def create_if(self, path: str, other: str, version: int) -> None:
-        """Make a node, if another one has this version."""
+        """Create a node if node ``other`` has ``version``."""
         transaction = self._client.begin_transaction()
         transaction.check_version(other, version)
         transaction.create(path)
         await transaction.commit()
 
-    async def until_gone(self, path: str) -> asyncio.Future[None]:
+    async def watch_deletion(self, path: str) -> asyncio.Future[None]:
         """Watch a node; return a future that is done when the node is deleted."""
         future: asyncio.Future[None] = self._client.wait_for_events(
             [protocol.WatchEvent.DELETED], path
@@ -238,19 +240,19 @@ class AiozkClient:
         await self._client.exists(path, watch=True)
         return future
 
-    async def stand(self, name: str) -> None:
-        """Stand for election."""
+    async def run_for_leader(self, name: str) -> None:
+        """Join the leader election."""
         self._election = self._client.recipes.LeaderElection("/election")
         await self._election.volunteer()
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """True if the recipe has the leadership."""
         return self._election is not None and bool(self._election.has_leadership)
 
 
-async def leave(client: FaultClient) -> None:
-    """Close a client in any state; if that hangs for 1 s, leave it."""
+async def force_close(client: FaultClient) -> None:
+    """Close a client in any state, giving up after 1 s."""
     with contextlib.suppress(Exception):
         async with asyncio.timeout(1.0):
             await client.close()

@@ -1,4 +1,4 @@
-"""A worker's arithmetic that counts: after a run the weights say how many updates were applied."""
+"""A `Compute` whose weights count the updates that were applied."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, StepR
 
 
 class Counting:
-    """Has a gradient of 1 for each example. SGD with rate 1 so takes 1 from each weight a step.
+    """Returns a gradient of 1 per example, so SGD at rate 1 subtracts 1 from each weight per step.
 
-    All else is as in ``inner``.
+    All other methods delegate to ``inner``.
     """
 
     def __init__(self, inner: Compute) -> None:

@@ -1,4 +1,4 @@
-"""What this process holds over time: memory, descriptors, tasks and threads."""
+"""Tracks this process's memory, file descriptors, tasks and threads to detect leaks."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-SETTLED = 60.0
-"""Seconds after which memory must be flat; a short trial takes a third of its time."""
-SAMPLE_EVERY = 1.0
-LEFT_WITHIN = 10
-"""Seconds after the last fault or client in which what served it is gone."""
+WARM_UP = 60.0
+"""Seconds after which memory use must be flat; at most a third of a short trial."""
+SAMPLE_INTERVAL = 1.0
+RELEASE_TIMEOUT = 10
+"""Seconds allowed for releasing resources after the last fault or client."""
 
 
-class Held(NamedTuple):
-    """What a process has open."""
+class ResourceCounts(NamedTuple):
+    """Counts of a process's open resources."""
 
     descriptors: int
     tasks: int
@@ -28,7 +28,7 @@ class Held(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Footprint:
-    """Memory, its slope in MB a minute, and what was open before and after."""
+    """Resident memory in MB, its growth in MB per minute, and (before, after) resource counts."""
 
     megabytes: float
     slope: float
@@ -36,66 +36,66 @@ class Footprint:
     tasks: tuple[int, int]
     threads: tuple[int, int]
 
-    def wrong(self, largest_slope: float) -> list[str]:
-        """Return what did not hold, if memory may grow by so many MB a minute."""
-        found = []
-        if self.slope > largest_slope:
-            found.append(f"memory grows by {self.slope:.2f} MB a minute")
+    def failures(self, max_slope: float) -> list[str]:
+        """Return a message for each leak; ``max_slope`` is the allowed growth in MB per minute."""
+        messages = []
+        if self.slope > max_slope:
+            messages.append(f"memory grows by {self.slope:.2f} MB per minute")
         pairs = {key: value for key, value in asdict(self).items() if isinstance(value, tuple)}
         for name, (before, after) in pairs.items():
             if after > before:
-                found.append(f"{after} {name}, {before} at the beginning")
-        return found
+                messages.append(f"{after} {name}, up from {before}")
+        return messages
 
 
-class FootprintWatch:
-    """Compares this process with what it was when this object was made."""
+class FootprintMonitor:
+    """Compares this process's resource usage with a baseline taken at construction."""
 
     def __init__(self) -> None:
-        self._before = _held()
-        self._began = time.monotonic()
+        self._before = _count_resources()
+        self._started = time.monotonic()
         self._sizes: list[tuple[float, float]] = []
 
     def __repr__(self) -> str:
-        return f"<FootprintWatch since {self._before}>"
+        return f"<FootprintMonitor since {self._before}>"
 
     @property
     def seconds(self) -> float:
-        """The time since the beginning."""
-        return time.monotonic() - self._began
+        """Seconds since construction."""
+        return time.monotonic() - self._started
 
     @property
-    def settles(self) -> bool:
-        """True while what is opened may stay open."""
-        return self.seconds < SETTLED
+    def warming_up(self) -> bool:
+        """True during warm-up, when new resources do not count as leaks."""
+        return self.seconds < WARM_UP
 
-    def include(self) -> None:
-        """Count what is open now as there at the beginning."""
-        self._before = Held(*map(max, self._before, _held()))
+    def extend_baseline(self) -> None:
+        """Raise the baseline to include the resources that are open now."""
+        self._before = ResourceCounts(*map(max, self._before, _count_resources()))
 
-    def look(self) -> None:
-        """Note the memory, once a second at most."""
-        if not self._sizes or self.seconds - self._sizes[-1][0] >= SAMPLE_EVERY:
+    def sample(self) -> None:
+        """Sample the memory use, at most once per second."""
+        if not self._sizes or self.seconds - self._sizes[-1][0] >= SAMPLE_INTERVAL:
             self._sizes.append((self.seconds, _megabytes()))
 
     async def finish(self) -> Footprint:
-        """Return what was found, once nothing more is open than at the beginning, or in vain."""
+        """Wait up to `RELEASE_TIMEOUT` for usage to return to the baseline; return the results."""
         seconds = self.seconds
-        for _ in range(LEFT_WITHIN):
-            after = _held()
+        for _ in range(RELEASE_TIMEOUT):
+            after = _count_resources()
             if not any(map(int.__gt__, after, self._before)):
                 break
             await asyncio.sleep(1.0)
-        settled = min(SETTLED, seconds / 3)
-        times, sizes = np.array([one for one in self._sizes if one[0] >= settled]).T
+        warm_up = min(WARM_UP, seconds / 3)
+        times, sizes = np.array([one for one in self._sizes if one[0] >= warm_up]).T
         slope = float(np.polyfit(times / 60, sizes, 1)[0])
         return Footprint(float(sizes[-1]), slope, *zip(self._before, after, strict=True))
 
 
-def _held() -> Held:
+def _count_resources() -> ResourceCounts:
     process = Path("/proc/self")
     descriptors, threads = (len([*(process / one).iterdir()]) for one in ("fd", "task"))
-    return Held(descriptors, len(asyncio.all_tasks()), threads)
+    return ResourceCounts(descriptors, len(asyncio.all_tasks()), threads)
 
 
 def _megabytes() -> float:

@@ -1,8 +1,8 @@
-"""Faults on the links of a cluster at work, and what must hold through them: ``scripts/chaos link``.
+"""Network faults in a running cluster: ``scripts/chaos link``.
 
-Every peer is announced at a proxy of its own, so each connection to it passes there, those of the
-coordination store too. Workers train, and a library client pushes to a table. All gradients count
-(`faults.counting`): at the end the weights say how many updates were applied.
+Every peer advertises its own proxy, so all connections pass through one, including those to the
+coordination store. Workers train while a library client pushes to a table. All gradients are 1
+(see `faults.counting`), so the final weights show how many updates were applied.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from paramserver.training.result import Result
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.computes import worker_role
 from tests.harness.faults.counting import Counting
-from tests.harness.faults.frame_proxy import Damage, FrameProxy
+from tests.harness.faults.frame_proxy import BitFlip, FrameProxy
 from tests.harness.zookeeper.server import free_ports
 
 TIMEOUT = 6.0
-"""Seconds: the cluster's `cluster.timeout`."""
+"""``cluster.timeout`` in seconds."""
 SLACK = 2.0
-"""Seconds beyond the timeout that work may stand still."""
-REFUSED = 0.5
+"""Seconds by which a stall may exceed the timeout."""
+REFUSAL_DURATION = 0.5
 """Seconds for which reconnections are refused."""
 EXAMPLES, BATCH = 1024, 32
 """Powers of 2, so that the mean of a minibatch's ones is exactly 1."""
@@ -52,54 +52,54 @@ TABLE = 4096
 Fault = Callable[[FrameProxy], Any]
 
 
-async def _refuse(way: FrameProxy, *, reset: bool = False) -> None:
-    way.cut(refuse=True, reset=reset)
-    await asyncio.sleep(REFUSED)
-    way.refuses = False
+async def _refuse(proxy: FrameProxy, *, reset: bool = False) -> None:
+    proxy.cut(refuse=True, reset=reset)
+    await asyncio.sleep(REFUSAL_DURATION)
+    proxy.refuses = False
 
 
 FAULTS: dict[str, Fault] = {
-    "requests lost": lambda way: way.lose(to_clients=False),
-    "answers lost": lambda way: way.lose(to_clients=True),
+    "requests lost": lambda proxy: proxy.lose(to_clients=False),
+    "replies lost": lambda proxy: proxy.lose(to_clients=True),
     "closed, then refused": _refuse,
     "reset, then refused": partial(_refuse, reset=True),
-    "damaged request": lambda way: way.damages.append(Damage("meta", 77)),
-    "damaged answer": lambda way: way.damages.append(Damage("meta", 77, reply=True)),
+    "corrupt request": lambda proxy: proxy.bit_flips.append(BitFlip("meta", 77)),
+    "corrupt reply": lambda proxy: proxy.bit_flips.append(BitFlip("meta", 77, reply=True)),
 }
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of one run with faults; ``wrong`` says what did not hold."""
+    """The statistics of one run with faults; ``failures`` lists the failed checks."""
 
     consistency: str
     faults: int = 0
     longest_stall: float = 0.0
     steps: int = 0
     pushes: int = 0
-    wrong: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
 
 
 class Counter:
-    """A library client that pushes ones, one push after the other."""
+    """A library client that pushes gradients of ones sequentially."""
 
     def __init__(self, client: Client, name: str) -> None:
         self._client = client
         self._name = name
         self.pushes = 0
-        self.stops = False
+        self.stopping = False
 
     async def run(self) -> None:
-        """Push until this `stops`."""
+        """Push until ``stopping`` is set."""
         optimizer = Optimizer(name="sgd", learning_rate=1.0)
         zeros, ones = np.zeros(TABLE, np.float32), np.ones(TABLE, np.float32)
         table = await self._client.create_table(self._name, zeros, optimizer=optimizer)
-        while not self.stops:
+        while not self.stopping:
             await table.push(ones)
             self.pushes += 1
 
     async def surplus(self) -> float:
-        """Return by how many pushes the table differs from those that were acknowledged."""
+        """Return the largest difference between applied and acknowledged pushes."""
         weights = await (await self._client.open_table(self._name)).pull()
         return float(np.abs(weights + self.pushes).max())
 
@@ -107,15 +107,15 @@ class Counter:
 @contextlib.asynccontextmanager
 async def _peers(count: int) -> AsyncIterator[tuple[Peer, list[FrameProxy]]]:
     """Run a host of the coordination store and ``count`` peers; yield the host and all proxies."""
-    ways: list[FrameProxy] = []
+    proxies: list[FrameProxy] = []
     async with contextlib.AsyncExitStack() as stack:
         host: Peer | None = None
         for number, port in enumerate(free_ports(count + 1)):
             advertise = f"127.0.1.{number + 1}"
-            way = FrameProxy(f"127.0.0.1:{port}", port, host=advertise)
-            await way.start()
-            stack.push_async_callback(way.close)
-            ways.append(way)
+            proxy = FrameProxy(f"127.0.0.1:{port}", port, host=advertise)
+            await proxy.start()
+            stack.push_async_callback(proxy.close)
+            proxies.append(proxy)
             cluster = ClusterConfig(timeout=TIMEOUT, port=port, advertise=advertise)
             peer = Peer(
                 PeerConfig(cluster=cluster),
@@ -130,106 +130,106 @@ async def _peers(count: int) -> AsyncIterator[tuple[Peer, list[FrameProxy]]]:
             await stack.enter_async_context(peer.running())
             host = host or peer
         assert host is not None
-        yield host, ways
+        yield host, proxies
 
 
 class Trial:
-    """A run of one consistency, and a client, while faults happen to the links of their peers."""
+    """A training run and a library client, with faults injected into the links of their peers."""
 
     def __init__(
-        self, host: Peer, ways: list[FrameProxy], consistency: Consistency, folder: Path
+        self, host: Peer, proxies: list[FrameProxy], consistency: Consistency, directory: Path
     ) -> None:
         self._host = host
-        self._ways = ways
-        self._folder = folder
-        self._plan = _plan(consistency, folder)
+        self._proxies = proxies
+        self._directory = directory
+        self._plan = _plan(consistency, directory)
         self._spec = self._plan.spec(workers=WORKERS, min_workers=WORKERS, min_shards=WORKERS)
         self.outcome = Outcome(consistency)
 
-    async def play(self, chance: random.Random, faults: int) -> Outcome:
-        """Have so many faults, then stop the run and count."""
-        output = self._folder / self._plan.run
+    async def run(self, rng: random.Random, faults: int) -> Outcome:
+        """Inject ``faults`` faults, then stop the run and verify the weights."""
+        output = self._directory / self._plan.run
         output.mkdir()
         result = Result(run=self._plan.run, recipe="links")
-        driver = Driver(self._plan, self._spec, self._host, output, self._note)
+        driver = Driver(self._plan, self._spec, self._host, output, self._on_state)
         async with connect(self._host.address, timeout=TIMEOUT) as client:
             counter = Counter(client, f"{self._plan.run}-sums")
             training = asyncio.create_task(driver.run(result))
             pushing = asyncio.create_task(counter.run())
             try:
-                await self._advance(counter, {training, pushing}, "to begin", 30.0)
+                await self._wait_for_progress(counter, {training, pushing}, "at startup", 30.0)
                 for _ in range(faults):
-                    name, way = chance.choice(list(FAULTS)), chance.choice(self._ways)
-                    await self._disturb(name, way, counter, {training, pushing})
-                driver.stop("the faults are over")
+                    name, proxy = rng.choice(list(FAULTS)), rng.choice(self._proxies)
+                    await self._inject(name, proxy, counter, {training, pushing})
+                driver.stop("all faults were injected")
                 await training
-                counter.stops = True
+                counter.stopping = True
                 await pushing
             finally:
                 for task in (training, pushing):
                     task.cancel()
                 await asyncio.gather(training, pushing, return_exceptions=True)
-            self._count(result, output, counter, await counter.surplus())
+            self._verify(result, output, counter, await counter.surplus())
         return self.outcome
 
-    def _note(self, state: Mapping[str, Any]) -> None:
+    def _on_state(self, state: Mapping[str, Any]) -> None:
         self.outcome.steps = state["steps"]
         if state["evicted"]:
-            self._wrong(f"workers were dropped: {state['dropped']}")
+            self._fail(f"workers were evicted: {state['evicted']}")
 
-    async def _disturb(
-        self, name: str, way: FrameProxy, counter: Counter, tasks: set[asyncio.Task[Any]]
+    async def _inject(
+        self, name: str, proxy: FrameProxy, counter: Counter, tasks: set[asyncio.Task[Any]]
     ) -> None:
-        """Have one fault, and wait until all goes on."""
-        began = time.monotonic()
-        happened = FAULTS[name](way)
+        """Inject one fault, and wait until work resumes."""
+        started = time.monotonic()
+        happened = FAULTS[name](proxy)
         if happened is not None:
             await happened
-        await self._advance(counter, tasks, f"after: {name}", 4 * TIMEOUT)
-        stall = time.monotonic() - began
+        await self._wait_for_progress(counter, tasks, f"after: {name}", 4 * TIMEOUT)
+        stall = time.monotonic() - started
         self.outcome.faults += 1
         self.outcome.longest_stall = max(self.outcome.longest_stall, stall)
         if stall > TIMEOUT + SLACK:
-            self._wrong(f"{stall:.1f} s of standstill after: {name}")
+            self._fail(f"stalled for {stall:.1f} s after: {name}")
 
-    async def _advance(
+    async def _wait_for_progress(
         self, counter: Counter, tasks: set[asyncio.Task[Any]], when: str, seconds: float
     ) -> None:
-        """Wait until both the run and the client have done a step that began after now."""
+        """Wait until both the run and the client complete work that started after this call."""
         steps, pushes = self.outcome.steps, counter.pushes
         end = time.monotonic() + seconds
         while self.outcome.steps < steps + 4 or counter.pushes < pushes + 2:
             for task in tasks:
                 if task.done():
                     task.result()
-                    raise Standstill(f"ended early {when}")
+                    raise Stalled(f"ended early {when}")
             if time.monotonic() > end:
-                raise Standstill(f"a worker or the client did nothing for {seconds:g} s {when}")
+                raise Stalled(f"a worker or the client stalled for {seconds:g} s {when}")
             await asyncio.sleep(0.02)
 
-    def _count(self, result: Result, output: Path, counter: Counter, surplus: float) -> None:
-        """Compare the weights with what was counted."""
+    def _verify(self, result: Result, output: Path, counter: Counter, surplus: float) -> None:
+        """Compare the weights with the step and push counts."""
         self.outcome.steps, self.outcome.pushes = result.steps, counter.pushes
         if surplus:
-            self._wrong(f"the client's table is {surplus:g} pushes off")
+            self._fail(f"the client's table is {surplus:g} pushes off")
         off = float(np.abs(load(output).weights + result.steps).max())
         if off:
-            self._wrong(f"the run's weights are {off:g} steps off")
+            self._fail(f"the run's weights are {off:g} steps off")
         if result.repeated_examples:
-            self._wrong(f"{result.repeated_examples} examples may have counted twice")
+            self._fail(f"{result.repeated_examples} examples may have counted twice")
 
-    def _wrong(self, text: str) -> None:
-        if text not in self.outcome.wrong:
-            self.outcome.wrong.append(text)
-
-
-class Standstill(Exception):
-    """Work did not go on; the text says when."""
+    def _fail(self, text: str) -> None:
+        if text not in self.outcome.failures:
+            self.outcome.failures.append(text)
 
 
-def _plan(consistency: Consistency, folder: Path) -> Plan[RecipeTask]:
-    """Return a run without end; its data do not matter."""
-    file = folder / "examples.npz"
+class Stalled(Exception):
+    """Training or pushing stopped making progress."""
+
+
+def _plan(consistency: Consistency, directory: Path) -> Plan[RecipeTask]:
+    """Return the plan of an endless run on dummy data."""
+    file = directory / "examples.npz"
     if not file.exists():
         x = np.zeros((EXAMPLES, 16), np.float32)
         np.savez(file, x=x, y=np.arange(EXAMPLES) % 2)
@@ -251,11 +251,11 @@ def _plan(consistency: Consistency, folder: Path) -> Plan[RecipeTask]:
     return RecipeTask(recipe, load_dataset(recipe.data)).plan(new_run_name(recipe.name))
 
 
-async def play(seed: int, faults: int, folder: Path) -> AsyncIterator[Outcome]:
-    """Have ``faults`` in all, shared among the consistencies; yield what became of each run."""
-    chance = random.Random(seed)
+async def run_trial(seed: int, faults: int, directory: Path) -> AsyncIterator[Outcome]:
+    """Spread ``faults`` faults over one run per consistency mode, and yield each outcome."""
+    rng = random.Random(seed)
     kinds: tuple[Consistency, ...] = ("bsp", "ssp", "asp")
-    async with _peers(WORKERS) as (host, ways):
+    async with _peers(WORKERS) as (host, proxies):
         for number, consistency in enumerate(kinds):
             share = (faults + len(kinds) - 1 - number) // len(kinds)
-            yield await Trial(host, ways, consistency, folder).play(chance, share)
+            yield await Trial(host, proxies, consistency, directory).run(rng, share)

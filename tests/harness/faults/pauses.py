@@ -1,4 +1,4 @@
-"""Runs that are frozen and thawed, and what must hold: ``scripts/chaos pause``."""
+"""Suspends and resumes training runs, and checks that they recover: ``scripts/chaos pause``."""
 
 from __future__ import annotations
 
@@ -7,60 +7,64 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.harness.faults.pause import NotBack, PausedRun, What
+from tests.harness.faults.pausable_run import FreezeTarget, PausableRun, WaitFailed
 from tests.harness.zookeeper.server import LocalEnsemble
 
 CONSISTENCIES = ("bsp", "ssp", "asp")
-FROZEN: tuple[What, ...] = ("everything", "scheduler", "worker")
-BACK_WITHIN = 5.0
-"""Seconds after the thaw in which every worker has brought new work."""
+FROZEN: tuple[FreezeTarget, ...] = ("everything", "scheduler", "worker")
+RECOVERY_TIMEOUT = 5.0
+"""Seconds after resuming within which every worker must report new work."""
 
 
-def play(seconds: float, folder: Path) -> Iterator[dict[str, Any]]:
-    """Freeze each part of a run in each consistency, on embedded coordination and on ZooKeeper."""
-    undisturbed = _digest(folder)
-    with LocalEnsemble(folder / "zookeeper", 1, tick=200) as ensemble:
+def run_trial(seconds: float, directory: Path) -> Iterator[dict[str, Any]]:
+    """Freeze each target in each consistency mode, with embedded and ZooKeeper coordination."""
+    baseline = _digest(directory)
+    with LocalEnsemble(directory / "zookeeper", 1, tick=200) as ensemble:
         for coordination in ("embedded", "zookeeper"):
             for consistency in CONSISTENCIES:
-                for what in FROZEN:
-                    name = f"{coordination}-{consistency}-{what}"
-                    place = folder / name
-                    place.mkdir()
-                    meet = f"{ensemble.address}/{name}" if coordination == "zookeeper" else None
-                    run = PausedRun(place, consistency, meet)
-                    wanted = undisturbed if consistency == "bsp" else None
-                    found = _freeze(run, what, seconds, wanted)
+                for target in FROZEN:
+                    name = f"{coordination}-{consistency}-{target}"
+                    run_dir = directory / name
+                    run_dir.mkdir()
+                    zookeeper_address = (
+                        f"{ensemble.address}/{name}" if coordination == "zookeeper" else None
+                    )
+                    run = PausableRun(run_dir, consistency, zookeeper_address)
+                    expected = baseline if consistency == "bsp" else None
+                    outcome = _freeze(run, target, seconds, expected)
                     yield {
                         "coordination": coordination,
                         "consistency": consistency,
-                        "frozen": what,
-                        **found,
+                        "frozen": target,
+                        **outcome,
                     }
 
 
-def _digest(folder: Path) -> str:
-    """Return the digest of the weights of an undisturbed bsp run."""
-    place = folder / "undisturbed"
-    place.mkdir()
-    with PausedRun(place, "bsp") as run:
+def _digest(directory: Path) -> str:
+    """Return the digest of the weights of a fault-free BSP run."""
+    run_dir = directory / "baseline"
+    run_dir.mkdir()
+    with PausableRun(run_dir, "bsp") as run:
         run.finish()
         return run.model()
 
 
-def _freeze(run: PausedRun, what: What, seconds: float, wanted: str | None) -> dict[str, Any]:
-    """Freeze a part of a run and thaw it; ``wanted`` is the digest of the right weights."""
-    back, wrong = 0.0, []
+def _freeze(
+    run: PausableRun, target: FreezeTarget, seconds: float, expected: str | None
+) -> dict[str, Any]:
+    """Freeze and resume part of a run; ``expected`` is the digest of the correct weights."""
+    recovery, failures = 0.0, []
     with run:
         try:
-            run.freeze(what)
+            run.freeze(target)
             time.sleep(seconds)
             run.thaw()
-            back = run.seconds_until_back(BACK_WITHIN)
+            recovery = run.seconds_until_recovered(RECOVERY_TIMEOUT)
             code, result = run.finish()
-        except NotBack as error:
-            return {"back": None, "wrong": [str(error)]}
+        except WaitFailed as error:
+            return {"recovery_seconds": None, "failures": [str(error)]}
         if code or result["status"] != "done":
-            wrong.append(f"code {code}, {result['status']}: {result['error']}")
-        elif wanted is not None and run.model() != wanted:
-            wrong.append("the weights differ from those of an undisturbed run")
-    return {"back": back, "wrong": wrong}
+            failures.append(f"code {code}, {result['status']}: {result['error']}")
+        elif expected is not None and run.model() != expected:
+            failures.append("the weights differ from those of a fault-free run")
+    return {"recovery_seconds": recovery, "failures": failures}

@@ -1,4 +1,4 @@
-"""Proxies that make faults: resets, refusals, silence; lost or truncated answers of ZooKeeper."""
+"""TCP proxies that inject resets, refusals, stalls, and lost or truncated ZooKeeper replies."""
 
 from __future__ import annotations
 
@@ -16,27 +16,28 @@ CLOSE_SESSION = -11
 LINGER = 0.2
 """Seconds that a connection stays open so that the last bytes arrive."""
 WRITES = (1, 2, 5, 14, 15)
-"""ZooKeeper's numbers of create, delete, setData, multi and create2."""
+"""ZooKeeper's opcodes for create, delete, setData, multi and create2."""
 
 
 class Proxy:
-    """Forwards bytes to ``target`` (host:port) from a ``port`` of ``host``; 0 is any free port.
+    """Listens on ``host`` and ``port`` (0: any free port) and forwards to ``target`` (host:port).
 
-    While ``refuses`` is true, new connections are reset. While ``frozen`` is true, nothing is forwarded
-    and no connection is closed. Each connection forwards ``rate`` bytes a second at most, each way.
+    Attributes:
+        refuses: If True, new connections are reset.
+        rate: Maximum bytes per second, per connection and direction.
     """
 
     def __init__(self, target: str, port: int = 0, *, host: str = "127.0.0.1") -> None:
-        name, _, there = target.rpartition(":")
-        self._target = name, int(there)
+        name, _, upstream = target.rpartition(":")
+        self._target = name, int(upstream)
         self._host = host
         self._port = port
         self.refuses = False
         self.rate = math.inf
-        self._moving = asyncio.Event()
-        self._moving.set()
+        self._unfrozen = asyncio.Event()
+        self._unfrozen.set()
         self._server: asyncio.Server | None = None
-        self._passing: set[asyncio.Task[None]] = set()
+        self._handlers: set[asyncio.Task[None]] = set()
         self._writers: set[asyncio.StreamWriter] = set()
         self._clients: set[asyncio.StreamWriter] = set()
         self._lost: set[asyncio.StreamWriter] = set()
@@ -47,30 +48,30 @@ class Proxy:
         return f"{self._host}:{self._server.sockets[0].getsockname()[1]}"
 
     async def close(self) -> None:
-        """Stop listening and end every connection."""
+        """Stop listening and close every connection."""
         if self._server is not None:
             self._server.close()
         self.cut(refuse=True)
-        for task in tuple(self._passing):
+        for task in tuple(self._handlers):
             task.cancel()
-        await asyncio.gather(*self._passing, return_exceptions=True)
+        await asyncio.gather(*self._handlers, return_exceptions=True)
         if self._server is not None:
             await self._server.wait_closed()
 
     @property
     def frozen(self) -> bool:
-        """True if nothing is forwarded."""
-        return not self._moving.is_set()
+        """True while nothing is forwarded; connections stay open."""
+        return not self._unfrozen.is_set()
 
     @frozen.setter
     def frozen(self, value: bool) -> None:
         if value:
-            self._moving.clear()
+            self._unfrozen.clear()
         else:
-            self._moving.set()
+            self._unfrozen.set()
 
     def cut(self, *, refuse: bool, reset: bool = False) -> None:
-        """End every connection at once, by a reset if ``reset``; refuse new ones if ``refuse``."""
+        """Close every connection, with RST if ``reset``; refuse new ones if ``refuse``."""
         self.refuses = refuse
         for writer in tuple(self._writers):
             if reset:
@@ -78,67 +79,68 @@ class Proxy:
             writer.transport.abort()
 
     def half_close(self) -> None:
-        """Send every client an end of file, and go on forwarding what it sends."""
+        """Send EOF to every client, and keep forwarding its data."""
         for writer in tuple(self._clients):
             if writer.can_write_eof() and not writer.is_closing():
                 writer.write_eof()
 
     def lose(self, *, to_clients: bool) -> None:
-        """Lose what the connections there are carry one way, ends included; new ones are well.
+        """Drop one direction of all existing connections, including EOF; new ones are unaffected.
 
-        So does a firewall that has forgotten a connection.
+        This mimics a firewall that has lost its connection state.
         """
         self._lost |= self._clients if to_clients else self._writers - self._clients
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._passing.add(task)
+        self._handlers.add(task)
         self._writers.add(writer)
         self._clients.add(writer)
-        there: asyncio.StreamWriter | None = None
+        upstream: asyncio.StreamWriter | None = None
         try:
             if self.refuses:
                 return
-            back, there = await asyncio.open_connection(*self._target)
-            self._writers.add(there)
-            passing = [
-                asyncio.ensure_future(one) for one in self._ways(reader, there, back, writer)
+            upstream_reader, upstream = await asyncio.open_connection(*self._target)
+            self._writers.add(upstream)
+            forwarders = [
+                asyncio.ensure_future(forwarder)
+                for forwarder in self._forwarders(reader, upstream, upstream_reader, writer)
             ]
             try:
-                await asyncio.wait(passing, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(forwarders, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                for one in passing:
-                    one.cancel()
-                await asyncio.gather(*passing, return_exceptions=True)
-            if self._lost & {writer, there}:
-                for told in {writer, there} - self._lost:
-                    told.transport.abort()
+                for forwarder in forwarders:
+                    forwarder.cancel()
+                await asyncio.gather(*forwarders, return_exceptions=True)
+            if self._lost & {writer, upstream}:
+                for notified in {writer, upstream} - self._lost:
+                    notified.transport.abort()
                 await asyncio.Event().wait()
         except (OSError, asyncio.CancelledError):
-            return  # `close` cancels; Python 3.11 would report a task that ends so as a fault
+            return  # `close` cancels; Python 3.11 would log a cancelled handler as an error
         finally:
-            for end in (writer, there):
+            for end in (writer, upstream):
                 if end is not None:
                     end.transport.abort()
                     self._writers.discard(end)
                     self._lost.discard(end)
             self._clients.discard(writer)
-            self._passing.discard(task)
+            self._handlers.discard(task)
 
-    def _ways(
+    def _forwarders(
         self,
         reader: asyncio.StreamReader,
-        there: asyncio.StreamWriter,
-        back: asyncio.StreamReader,
+        upstream: asyncio.StreamWriter,
+        upstream_reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> tuple[Coroutine[Any, Any, None], Coroutine[Any, Any, None]]:
         """Return the coroutines that forward the client's bytes and the server's."""
-        return self._pass(reader, there), self._pass(back, writer)
+        return self._forward(reader, upstream), self._forward(upstream_reader, writer)
 
-    async def _pass(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         while chunk := await source.read(65536):
-            await self._moving.wait()
+            await self._unfrozen.wait()
             if sink not in self._lost:
                 sink.write(chunk)
                 await sink.drain()
@@ -147,11 +149,13 @@ class Proxy:
 
 
 class FaultProxy(Proxy):
-    """A way of one client to one server.
+    """A protocol-aware proxy between one ZooKeeper client and one server.
 
-    ``loses``: the answer to the next write with one of these in a path is lost, and its connection
-    with it. ``resets``: so many connections are reset as soon as they have a session. ``truncates``:
-    the next answer ends in its middle, and its connection with it.
+    Attributes:
+        loses: Path fragments. For each, the reply to the next matching write is dropped and its
+            connection is reset.
+        resets: Number of connections to reset right after their handshake.
+        truncates: If True, the next reply is truncated and its connection is closed.
     """
 
     def __init__(self, target: str) -> None:
@@ -162,7 +166,7 @@ class FaultProxy(Proxy):
         self._session: tuple[int, bytes] | None = None
 
     async def expire(self) -> bool:
-        """End the client's session at the ensemble, and refuse the client; False: it has none yet."""
+        """Expire the client's session and refuse its connections; return True on success."""
         if self._session is None:
             return False
         self.cut(refuse=True)
@@ -182,32 +186,36 @@ class FaultProxy(Proxy):
             return False
         return True
 
-    def _ways(
+    def _forwarders(
         self,
         reader: asyncio.StreamReader,
-        there: asyncio.StreamWriter,
-        back: asyncio.StreamReader,
+        upstream: asyncio.StreamWriter,
+        upstream_reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> tuple[Coroutine[Any, Any, None], Coroutine[Any, Any, None]]:
-        word: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        is_admin_command: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         lost: set[int] = set()
-        return self._requests(reader, there, word, lost), self._answers(back, writer, word, lost)
+        return self._forward_requests(
+            reader, upstream, is_admin_command, lost
+        ), self._forward_replies(upstream_reader, writer, is_admin_command, lost)
 
-    async def _requests(
+    async def _forward_requests(
         self,
         source: asyncio.StreamReader,
         sink: asyncio.StreamWriter,
-        word: asyncio.Future[bool],
+        is_admin_command: asyncio.Future[bool],
         lost: set[int],
     ) -> None:
         head = await source.readexactly(4)
-        word.set_result(head.isalpha())
-        if word.result():  # one of ZooKeeper's four-letter words, whose answer is plain text
+        is_admin_command.set_result(head.isalpha())
+        if (
+            is_admin_command.result()
+        ):  # one of ZooKeeper's four-letter words, whose reply is plain text
             sink.write(head)
-            return await self._pass(source, sink)
-        sink.write(await self._rest(source, head))
+            return await self._forward(source, sink)
+        sink.write(await self._read_frame(source, head))
         while True:
-            frame = await self._rest(source, await source.readexactly(4))
+            frame = await self._read_frame(source, await source.readexactly(4))
             if self.resets:
                 self.resets -= 1
                 return None
@@ -220,22 +228,22 @@ class FaultProxy(Proxy):
             sink.write(frame)
             await sink.drain()
 
-    async def _answers(
+    async def _forward_replies(
         self,
         source: asyncio.StreamReader,
         sink: asyncio.StreamWriter,
-        word: asyncio.Future[bool],
+        is_admin_command: asyncio.Future[bool],
         lost: set[int],
     ) -> None:
-        if await word:
-            return await self._pass(source, sink)
-        frame = await self._rest(source, await source.readexactly(4))
+        if await is_admin_command:
+            return await self._forward(source, sink)
+        frame = await self._read_frame(source, await source.readexactly(4))
         _, _, session, _, password = CONNECTED.unpack_from(frame, 4)
         self._session = (session, password) if session else None
         while True:
             sink.write(frame)
             await sink.drain()
-            frame = await self._rest(source, await source.readexactly(4))
+            frame = await self._read_frame(source, await source.readexactly(4))
             if struct.unpack_from("!i", frame, 4)[0] in lost:
                 _reset(sink)
                 return None
@@ -247,15 +255,15 @@ class FaultProxy(Proxy):
                 await asyncio.sleep(LINGER)
                 return None
 
-    async def _rest(self, source: asyncio.StreamReader, head: bytes) -> bytes:
-        """Return the frame whose size is ``head``, once nothing is frozen."""
+    async def _read_frame(self, source: asyncio.StreamReader, head: bytes) -> bytes:
+        """Read the frame whose length prefix is ``head``; block while the proxy is frozen."""
         frame = head + await source.readexactly(*struct.unpack("!i", head))
-        await self._moving.wait()
+        await self._unfrozen.wait()
         return frame
 
 
 def _reset(writer: asyncio.StreamWriter) -> None:
-    """Make a connection end by a reset instead of an end of file."""
+    """Make a connection close with RST instead of FIN."""
     raw = writer.get_extra_info("socket")
     if raw is not None and raw.fileno() >= 0:
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

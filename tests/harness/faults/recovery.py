@@ -1,7 +1,8 @@
-"""How soon pushes are acknowledged again after a primary's death: ``scripts/chaos recovery``.
+"""Measures the time from a primary's failure to the next acknowledged push: ``scripts/chaos
+recovery``.
 
-Each fault meets a new table: then every shard is the primary of some slices, which gather on the
-peers that live longest otherwise. Clients push the whole table, so each push needs the victim's slices.
+Each fault gets a new table, so that every shard is a primary; otherwise primaries would accumulate
+on the longest-lived peers. Clients push the whole table, so each push needs the victim's slices.
 """
 
 from __future__ import annotations
@@ -32,44 +33,46 @@ CLIENTS = 2
 TABLE = "sums"
 SIZE = 3 << 18
 """Elements of a table: 3 MiB."""
-REST = 0.005
+REQUEST_INTERVAL = 0.005
 """Seconds between two pushes of a client."""
 WARM_UP, BEFORE, AFTER = 0.5, 1.0, 1.0
-"""Seconds of pushes before each fault: those that do not count, and those that its throughput is
-compared with; and the seconds after it that are compared."""
-GIVEN_UP_AFTER = 30.0
-"""Seconds after which a fault without an acknowledged push counts as a recovery: beyond all bounds."""
-SPREAD_WITHIN = 10.0
-"""Seconds in which a new table has slices on every shard."""
+"""Seconds of warm-up, and the throughput measurement windows before and after a fault."""
+RECOVERY_TIMEOUT = 30.0
+"""Seconds to wait for a recovery; recorded as the recovery time, which exceeds every limit."""
+PLACEMENT_TIMEOUT = 10.0
+"""Seconds allowed for creating a table with slices on every shard."""
 
-MEDIAN = 0.4
-"""The most seconds that half of the recoveries from a kill may take."""
-LONGEST, MAX_LEADER = 1.0, 2.0
-"""The most seconds of any recovery from a kill; and if the leader was killed."""
+MAX_MEDIAN = 0.4
+"""Limit on the median recovery time after a kill, in seconds."""
+MAX_KILLED, MAX_KILLED_LEADER = 1.0, 2.0
+"""Limits on the recovery time after killing a primary or the leader, in seconds."""
 MAX_FROZEN = 3.0
-"""The most seconds of a recovery from a freeze, unless the leader was frozen."""
-BEYOND_SESSION = 1.0
-"""The most seconds if the leader was frozen, beyond the session timeout and two of the coordinator's
-ticks."""
+"""Limit on the recovery time after freezing a primary that is not the leader, in seconds."""
+FROZEN_LEADER_MARGIN = 1.0
+"""Seconds allowed after freezing the leader, on top of the session timeout and two ticks."""
 
 
 class Fault(NamedTuple):
-    """What happens to a primary: it is killed, or frozen and continued; and whether it leads."""
+    """A primary's failure: frozen or killed, and whether that primary is also the leader."""
 
     frozen: bool
-    leads: bool
+    is_leader: bool
 
     def __str__(self) -> str:
-        return f"{'frozen' if self.frozen else 'killed'} {'leader' if self.leads else 'primary'}"
+        return (
+            f"{'frozen' if self.frozen else 'killed'} {'leader' if self.is_leader else 'primary'}"
+        )
 
 
-FAULTS = [Fault(frozen, leads) for frozen in (False, True) for leads in (False, True)]
+FAULTS = [Fault(frozen, is_leader) for frozen in (False, True) for is_leader in (False, True)]
 
 
 class Recovery(NamedTuple):
-    """Seconds from a fault to the first acknowledged push that began after it, and the throughput.
+    """The measurements for one fault.
 
-    That is the pushes of the second after the fault, as a share of those of the second before.
+    Attributes:
+        seconds: Time until the first push that started after the fault was acknowledged.
+        throughput: Pushes in the second after the fault, relative to the second before.
     """
 
     seconds: float
@@ -78,9 +81,9 @@ class Recovery(NamedTuple):
 
 @dataclass(slots=True)
 class Outcome:
-    """The recoveries from one fault, in seconds; ``wrong`` has the bounds that they broke.
+    """Recovery times for one kind of fault, in seconds; ``failures`` lists the exceeded limits.
 
-    ``throughput`` is the median share of pushes that is left in the second after the fault.
+    ``throughput`` is the median of `Recovery.throughput`.
     """
 
     fault: str
@@ -88,11 +91,11 @@ class Outcome:
     median: float | None = None
     maximum: float | None = None
     throughput: float | None = None
-    wrong: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
 
 
 class Load:
-    """Clients that push to one table, one push after the other."""
+    """Clients that each push sequentially to the same table."""
 
     def __init__(self, tables: list[TableClient]) -> None:
         self._tables = tables
@@ -110,67 +113,67 @@ class Load:
     async def _push(self, table: TableClient) -> None:
         gradient = np.ones(SIZE, np.float32)
         while True:
-            began = time.monotonic()
-            with contextlib.suppress(RequestFailed, NotReady):  # no answer within the timeout
+            started = time.monotonic()
+            with contextlib.suppress(RequestFailed, NotReady):  # timed out
                 await table.push(gradient)
-                self._pushes.append((began, time.monotonic()))
-            await asyncio.sleep(REST)
+                self._pushes.append((started, time.monotonic()))
+            await asyncio.sleep(REQUEST_INTERVAL)
 
     def acknowledged(self, start: float, stop: float) -> int:
         """Return how many pushes were acknowledged between two times."""
         return sum(start <= end < stop for _, end in self._pushes)
 
     async def first_after(self, fault: float) -> float:
-        """Return when the first push was acknowledged that began after a fault.
+        """Return the earliest acknowledgment time of a push that started after time ``fault``.
 
-        If there is none within `GIVEN_UP_AFTER`, that is the time returned.
+        Returns the deadline if there is none within `RECOVERY_TIMEOUT`.
         """
-        give_up = fault + GIVEN_UP_AFTER
-        while not (ends := [end for began, end in self._pushes if began > fault]):
-            if time.monotonic() > give_up:
-                return give_up
+        deadline = fault + RECOVERY_TIMEOUT
+        while not (ends := [end for started, end in self._pushes if started > fault]):
+            if time.monotonic() > deadline:
+                return deadline
             await asyncio.sleep(0.002)
         return min(ends)
 
 
 class Trial:
-    """Faults of one cluster while ``clients`` push; the first of them makes the tables."""
+    """Injects faults into a cluster while ``clients`` push; the first client creates the tables."""
 
-    def __init__(self, cluster: ShardCluster, clients: list[Client], chance: random.Random) -> None:
+    def __init__(self, cluster: ShardCluster, clients: list[Client], rng: random.Random) -> None:
         self._cluster = cluster
         self._clients = clients
-        self._chance = chance
+        self._rng = rng
 
     def __repr__(self) -> str:
         return f"<Trial of {self._cluster!r}>"
 
     async def recover(self, fault: Fault) -> Recovery:
-        """Have one fault, and measure the recovery from it.
+        """Inject one fault and measure the recovery.
 
         Raises:
-            NotReady: the cluster did not become whole after the fault before.
+            NotReady: The cluster did not recover from the previous fault.
         """
-        await self._cluster.until_whole()
+        await self._cluster.until_healthy()
         await self._create_table()
         load = Load([await one.open_table(TABLE) for one in self._clients])
         pushing = asyncio.create_task(load.run())
         try:
             await asyncio.sleep(WARM_UP + BEFORE)
             victim = self._choose(fault)
-            struck = time.monotonic()
-            with self._struck(victim, fault):
-                first = await load.first_after(struck)
-                await asyncio.sleep(struck + AFTER - time.monotonic())
+            fault_time = time.monotonic()
+            with self._inject(victim, fault):
+                first = await load.first_after(fault_time)
+                await asyncio.sleep(fault_time + AFTER - time.monotonic())
         finally:
             await cancel_and_wait(pushing)
         await self._clients[0].drop_table(TABLE)
-        before = load.acknowledged(struck - BEFORE, struck) / BEFORE
-        after = load.acknowledged(struck, struck + AFTER) / AFTER
-        return Recovery(first - struck, after / before)
+        before = load.acknowledged(fault_time - BEFORE, fault_time) / BEFORE
+        after = load.acknowledged(fault_time, fault_time + AFTER) / AFTER
+        return Recovery(first - fault_time, after / before)
 
     @contextlib.contextmanager
-    def _struck(self, victim: PeerId, fault: Fault) -> Iterator[None]:
-        """Kill or freeze a shard; have it back at the end."""
+    def _inject(self, victim: PeerId, fault: Fault) -> Iterator[None]:
+        """Kill or freeze a shard, and restart or resume it on exit."""
         if fault.frozen:
             self._cluster.freeze(victim)
         else:
@@ -185,31 +188,31 @@ class Trial:
 
     def _choose(self, fault: Fault) -> PeerId:
         leader = self._cluster.leader
-        return self._chance.choice(
-            sorted(one for one in self._cluster.victims if (one == leader) == fault.leads)
+        return self._rng.choice(
+            sorted(one for one in self._cluster.victims if (one == leader) == fault.is_leader)
         )
 
     async def _create_table(self) -> None:
-        """Create a table of which every shard is a primary.
+        """Create a table for which every shard is the primary of some slices.
 
         Raises:
-            NotReady: there is none within `SPREAD_WITHIN`: the leader does not reach every shard.
+            NotReady: The leader did not reach every shard within `PLACEMENT_TIMEOUT`.
         """
         client, zeros = self._clients[0], np.zeros(SIZE, np.float32)
-        give_up = time.monotonic() + SPREAD_WITHIN
+        deadline = time.monotonic() + PLACEMENT_TIMEOUT
         while True:
             await client.create_table(TABLE, zeros, optimizer=Optimizer(learning_rate=1.0))
             chains = (await client.cluster_map()).chains_of(TABLE)
             if len({chain.members[0] for chain in chains}) == SHARDS:
                 return
             await client.drop_table(TABLE)
-            if time.monotonic() > give_up:
-                raise NotReady(f"a new table lacks shards after {SPREAD_WITHIN:g} s")
+            if time.monotonic() > deadline:
+                raise NotReady(f"a new table lacks shards after {PLACEMENT_TIMEOUT:g} s")
             await asyncio.sleep(0.1)
 
 
-def judge(fault: Fault, recoveries: list[Recovery], longest_frozen_leader: float) -> Outcome:
-    """Compare the recoveries from a fault with their bounds."""
+def check_recoveries(fault: Fault, recoveries: list[Recovery], max_frozen_leader: float) -> Outcome:
+    """Summarize the recoveries from one kind of fault, and check them against the limits."""
     outcome = Outcome(str(fault), len(recoveries))
     if not recoveries:
         return outcome
@@ -217,41 +220,41 @@ def judge(fault: Fault, recoveries: list[Recovery], longest_frozen_leader: float
     outcome.median, outcome.maximum = statistics.median(seconds), max(seconds)
     outcome.throughput = statistics.median(one.throughput for one in recoveries)
     if fault.frozen:
-        longest = longest_frozen_leader if fault.leads else MAX_FROZEN
+        limit = max_frozen_leader if fault.is_leader else MAX_FROZEN
     else:
-        longest = MAX_LEADER if fault.leads else LONGEST
-        if outcome.median > MEDIAN:
-            outcome.wrong.append(f"the median is above {MEDIAN:g} s")
-    if outcome.maximum > longest:
-        outcome.wrong.append(f"the maximum is above {longest:g} s")
+        limit = MAX_KILLED_LEADER if fault.is_leader else MAX_KILLED
+        if outcome.median > MAX_MEDIAN:
+            outcome.failures.append(f"the median is above {MAX_MEDIAN:g} s")
+    if outcome.maximum > limit:
+        outcome.failures.append(f"the maximum is above {limit:g} s")
     return outcome
 
 
-async def play(
-    times: int, chance: random.Random, folder: Path, zookeeper: str | None = None
+async def run_trial(
+    times: int, rng: random.Random, directory: Path, zookeeper: str | None = None
 ) -> AsyncIterator[Outcome]:
-    """Have each fault so many times; see `open_cluster` for the others."""
+    """Inject each fault ``times`` times; see `open_cluster` for the other arguments."""
     async with contextlib.AsyncExitStack() as stack:
-        cluster = await stack.enter_async_context(open_cluster(folder, zookeeper))
+        cluster = await stack.enter_async_context(open_cluster(directory, zookeeper))
         clients = [
             await stack.enter_async_context(connect(cluster.address)) for _ in range(CLIENTS)
         ]
-        trial = Trial(cluster, clients, chance)
+        trial = Trial(cluster, clients, rng)
         tick = TICK if zookeeper is None else ZOOKEEPER_TICK / 1000
-        longest = cluster.config.session_timeout + 2 * tick + BEYOND_SESSION
+        limit = cluster.config.session_timeout + 2 * tick + FROZEN_LEADER_MARGIN
         for fault in FAULTS:
             recoveries: list[Recovery] = []
-            wrong: list[str] = []
+            failures: list[str] = []
             try:
                 while len(recoveries) < times:
                     stalled = cluster.stalled
                     recovery = await trial.recover(fault)
-                    if cluster.stalled == stalled:  # else this process was late to see it
+                    if cluster.stalled == stalled:  # discard if this process stalled
                         recoveries.append(recovery)
             except NotReady as error:
-                wrong.append(str(error))
-            outcome = judge(fault, recoveries, longest)
-            outcome.wrong += wrong
+                failures.append(str(error))
+            outcome = check_recoveries(fault, recoveries, limit)
+            outcome.failures += failures
             yield outcome
-            if wrong:
+            if failures:
                 return

@@ -1,7 +1,7 @@
-"""The faults between a client and ZooKeeper, and what the client must do.
+"""Faults between a client and ZooKeeper, and the behavior expected of the client.
 
-Each scenario is a function of a `Stage`, and raises `Broken` if the client does wrong. The first line
-of its docstring names the fault.
+Each scenario takes a `ScenarioContext` and raises `ScenarioFailed` if the client misbehaves. The
+first line of its docstring is printed as its description.
 """
 
 from __future__ import annotations
@@ -13,55 +13,55 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
-from tests.harness.faults.clients import FaultClient, SessionClient, T, leave
+from tests.harness.faults.clients import SESSION_TIMEOUT, FaultClient, SessionClient, force_close
 from tests.harness.faults.proxy import FaultProxy
 
-LONGEST = 20.0
+SCENARIO_TIMEOUT = 20.0
 """Seconds that a scenario may take before it counts as hanging."""
-SOON = 1.0
-LARGE = 1 << 21
+DETECTION_TIMEOUT = 1.0
+OVERSIZED_BYTES = 1 << 21
 
-Make = Callable[[str, Path | None], FaultClient]
-
-
-class Broken(Exception):
-    """The client did wrong; the text says what."""
+ClientFactory = Callable[[str, Path | None], FaultClient]
 
 
-class Stage:
-    """Clients of one kind at a real server, each with proxies of its own."""
+class ScenarioFailed(Exception):
+    """The client misbehaved."""
 
-    def __init__(self, server: str, make: Make, folder: Path) -> None:
+
+class ScenarioContext:
+    """Creates clients of one implementation for a real server, each behind its own proxies."""
+
+    def __init__(self, server: str, factory: ClientFactory, directory: Path) -> None:
         self._server = server
-        self._make = make
-        self._folder = folder
+        self._factory = factory
+        self._directory = directory
         self._chroot = f"/faults-{secrets.token_hex(4)}"
         self._clients: list[FaultClient] = []
-        self._ways: list[FaultProxy] = []
+        self._proxies: list[FaultProxy] = []
 
     def __repr__(self) -> str:
-        return f"<Stage at {self._server}{self._chroot}>"
+        return f"<ScenarioContext at {self._server}{self._chroot}>"
 
     async def client(
-        self, ways: int = 1, *, auth: bool = False
+        self, proxies: int = 1, *, auth: bool = False
     ) -> tuple[FaultClient, list[FaultProxy]]:
         """Return a client that is not open yet, and its proxies."""
-        found = [FaultProxy(self._server) for _ in range(ways)]
-        self._ways += found
-        address = ",".join([await way.start() for way in found])
-        auth_file = self._folder / "auth"
+        created = [FaultProxy(self._server) for _ in range(proxies)]
+        self._proxies += created
+        address = ",".join([await proxy.start() for proxy in created])
+        auth_file = self._directory / "auth"
         if auth and not auth_file.exists():
             auth_file.write_text("user:password\n")
             auth_file.chmod(0o600)
-        client = self._make(address + self._chroot, auth_file if auth else None)
+        client = self._factory(address + self._chroot, auth_file if auth else None)
         self._clients.append(client)
-        return client, found
+        return client, created
 
     async def open(self) -> tuple[FaultClient, FaultProxy]:
         """Return an open client, and its only proxy."""
-        client, (way,) = await self.client()
+        client, (proxy,) = await self.client()
         await client.open()
-        return client, way
+        return client, proxy
 
     async def other(self) -> FaultClient:
         """Return an open client without a proxy."""
@@ -72,27 +72,29 @@ class Stage:
 
     async def end(self) -> None:
         """Close all clients and proxies."""
-        for way in self._ways:
-            way.refuses = way.frozen = False
-        await asyncio.gather(*(leave(client) for client in self._clients))
-        for way in self._ways:
-            await way.close()
+        for proxy in self._proxies:
+            proxy.refuses = proxy.frozen = False
+        await asyncio.gather(*(force_close(client) for client in self._clients))
+        for proxy in self._proxies:
+            await proxy.close()
 
 
-async def reaches(what: Callable[[], bool], seconds: float) -> bool:
-    """Wait until ``what()`` holds, ``seconds`` at most; return True if it does."""
+async def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
+    """Wait up to ``seconds`` for ``condition()``, and return its final value."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
-            while not what():
+            while not condition():
                 await asyncio.sleep(0.01)
-    return what()
+    return condition()
 
 
-async def error_of(work: Awaitable[object], seconds: float, hanging: str) -> Exception | None:
-    """Wait for work; return the error that it ends with, None without one.
+async def error_of(
+    work: Awaitable[object], seconds: float, timeout_message: str
+) -> Exception | None:
+    """Await ``work`` and return the exception that it raised, or None.
 
     Raises:
-        Broken: it takes longer than ``seconds``.
+        Broken: It took longer than ``seconds``; the message is ``timeout_message``.
     """
     limit = asyncio.timeout(seconds)
     try:
@@ -100,37 +102,41 @@ async def error_of(work: Awaitable[object], seconds: float, hanging: str) -> Exc
             await work
     except Exception as error:
         if limit.expired():
-            raise Broken(hanging) from None
+            raise ScenarioFailed(timeout_message) from None
         return error
     return None
 
 
-async def answered(client: FaultClient, path: str) -> None:
-    """Read until an answer comes.
+async def read_with_retry(client: FaultClient, path: str) -> None:
+    """Retry reading ``path`` until it succeeds.
 
     Raises:
-        Broken: only errors come, or nothing.
+        Broken: No read succeeded within two session timeouts.
     """
-    end = time.monotonic() + 2 * T
+    end = time.monotonic() + 2 * SESSION_TIMEOUT
     while time.monotonic() < end:
-        error = await error_of(client.read(path), 2 * T, f"no answer for {2 * T:g} s")
+        error = await error_of(
+            client.read(path), 2 * SESSION_TIMEOUT, f"no reply for {2 * SESSION_TIMEOUT:g} s"
+        )
         if error is None:
             return
         await asyncio.sleep(0.05)
-    raise Broken(f"{type(error).__name__} for {2 * T:g} s though the server answers")
+    raise ScenarioFailed(
+        f"{type(error).__name__} for {2 * SESSION_TIMEOUT:g} s although the server is up"
+    )
 
 
-class Holds:
-    """Measures the longest time for which the event loop was blocked while the context is open."""
+class LoopLagMonitor:
+    """A context manager that measures the longest time for which the event loop is blocked."""
 
     def __init__(self) -> None:
         self.longest = 0.0
         self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"<Holds up to {self.longest:.3f} s>"
+        return f"<LoopLagMonitor up to {self.longest:.3f} s>"
 
-    async def __aenter__(self) -> Holds:
+    async def __aenter__(self) -> LoopLagMonitor:
         self._task = asyncio.create_task(self._measure())
         return self
 
@@ -142,184 +148,194 @@ class Holds:
 
     async def _measure(self) -> None:
         while True:
-            began = time.monotonic()
+            started = time.monotonic()
             await asyncio.sleep(0.01)
-            self.longest = max(self.longest, time.monotonic() - began)
+            self.longest = max(self.longest, time.monotonic() - started)
 
 
-async def closed_socket(stage: Stage) -> None:
-    """The connection ends: the client knows at once."""
-    client, way = await stage.open()
-    way.cut(refuse=True)
-    if not await reaches(lambda: not client.connected, SOON):
-        raise Broken(f"believed itself connected {SOON:g} s after its connection had ended")
+async def closed_socket(context: ScenarioContext) -> None:
+    """The connection closes: the client notices immediately."""
+    client, proxy = await context.open()
+    proxy.cut(refuse=True)
+    if not await wait_for(lambda: not client.connected, DETECTION_TIMEOUT):
+        raise ScenarioFailed(
+            f"still reported connected {DETECTION_TIMEOUT:g} s after the connection closed"
+        )
 
 
-async def lost_answer(stage: Stage) -> None:
-    """The answer to a write is lost: the write is not done again, and the client gets an error."""
-    client, way = await stage.open()
-    way.loses.append("/job-")
-    told = await error_of(client.create("/job-", sequential=True), 2 * T, "hung")
-    other = await stage.other()
+async def lost_reply(context: ScenarioContext) -> None:
+    """The reply to a write is lost: the client raises an error and does not repeat the write."""
+    client, proxy = await context.open()
+    proxy.loses.append("/job-")
+    error = await error_of(client.create("/job-", sequential=True), 2 * SESSION_TIMEOUT, "hung")
+    other = await context.other()
     made = sum(name.startswith("job-") for name in await other.names("/"))
-    if made != 1 or told is None:
-        raise Broken(f"one create made {made} nodes, and {'an' if told else 'no'} error said so")
+    if made != 1 or error is None:
+        raise ScenarioFailed(
+            f"one create made {made} nodes and raised {'an' if error else 'no'} error"
+        )
 
 
-async def frozen_server(stage: Stage) -> None:
-    """One of two servers is frozen: the client finds the other, each time."""
-    client, (frozen, well) = await stage.client(ways=2)
+async def frozen_server(context: ScenarioContext) -> None:
+    """One of two servers is frozen: the client always fails over to the other."""
+    client, (frozen, healthy) = await context.client(proxies=2)
     frozen.frozen = True
-    lost = f"did not find the server that is well within {2 * T:g} s"
-    await error_of(client.open(), 2 * T, lost)
+    lost = f"did not find the healthy server within {2 * SESSION_TIMEOUT:g} s"
+    await error_of(client.open(), 2 * SESSION_TIMEOUT, lost)
     for _ in range(3):
-        well.cut(refuse=False)
-        await reaches(lambda: not client.connected, T)
-        if not await reaches(lambda: client.connected, 2 * T):
-            raise Broken(lost)
+        healthy.cut(refuse=False)
+        await wait_for(lambda: not client.connected, SESSION_TIMEOUT)
+        if not await wait_for(lambda: client.connected, 2 * SESSION_TIMEOUT):
+            raise ScenarioFailed(lost)
 
 
-async def early_reset(stage: Stage) -> None:
-    """A connection is reset as soon as it has its session: the next one is taken."""
-    client, way = await stage.open()
+async def early_reset(context: ScenarioContext) -> None:
+    """A connection is reset right after the handshake: the client reconnects."""
+    client, proxy = await context.open()
     await client.create("/a")
-    await client.until_gone("/a")
-    way.resets = 1
-    way.cut(refuse=False)
-    if not await reaches(lambda: way.resets == 0, 2 * T):
-        raise Broken("did not come back")
-    await answered(client, "/a")
+    await client.watch_deletion("/a")
+    proxy.resets = 1
+    proxy.cut(refuse=False)
+    if not await wait_for(lambda: proxy.resets == 0, 2 * SESSION_TIMEOUT):
+        raise ScenarioFailed("did not reconnect")
+    await read_with_retry(client, "/a")
 
 
-async def watch_over_reconnect(stage: Stage) -> None:
-    """The connection is replaced: a watch on a node's end still fires."""
-    client, way = await stage.open()
+async def watch_over_reconnect(context: ScenarioContext) -> None:
+    """The client reconnects: a watch for a node's deletion still fires."""
+    client, proxy = await context.open()
     await client.create("/a")
-    gone = await client.until_gone("/a")
-    way.cut(refuse=False)
-    await reaches(lambda: not client.connected, 2 * T)
-    await reaches(lambda: client.connected, 2 * T)
-    other = await stage.other()
+    gone = await client.watch_deletion("/a")
+    proxy.cut(refuse=False)
+    await wait_for(lambda: not client.connected, 2 * SESSION_TIMEOUT)
+    await wait_for(lambda: client.connected, 2 * SESSION_TIMEOUT)
+    other = await context.other()
     await asyncio.sleep(0.2)
     await other.delete("/a")
-    error = await error_of(gone, 2 * SOON, "never heard that the node was deleted")
+    error = await error_of(gone, 2 * DETECTION_TIMEOUT, "the deletion watch never fired")
     if error is not None:
-        raise Broken(f"{type(error).__name__} instead of the node's end")
+        raise ScenarioFailed(f"{type(error).__name__} instead of the deletion event")
 
 
-async def expiry(stage: Stage) -> None:
-    """The session expires: the client is told before it continues with another session."""
-    client, way = await stage.open()
+async def expiry(context: ScenarioContext) -> None:
+    """The session expires: the client is notified before it continues with a new session."""
+    client, proxy = await context.open()
     await client.create("/a")
-    if not await way.expire():
+    if not await proxy.expire():
         raise RuntimeError("the session could not be expired")
-    way.refuses = False
-    await reaches(lambda: not client.connected, 2 * T)
-    await reaches(lambda: client.connected, 2 * T)
+    proxy.refuses = False
+    await wait_for(lambda: not client.connected, 2 * SESSION_TIMEOUT)
+    await wait_for(lambda: client.connected, 2 * SESSION_TIMEOUT)
     await client.read("/a")
     if not client.expiries:
-        raise Broken("continued with another session, and reported nothing")
+        raise ScenarioFailed("continued with another session, and reported nothing")
 
 
-async def stopped_process(stage: Stage) -> None:
-    """The process is stopped for longer than its session: it knows so when it continues."""
-    client, way = await stage.open()
-    await way.expire()
-    time.sleep(T + 1)  # noqa: ASYNC251
+async def stopped_process(context: ScenarioContext) -> None:
+    """The process is suspended beyond its session timeout: the client notices on resuming."""
+    client, proxy = await context.open()
+    await proxy.expire()
+    time.sleep(SESSION_TIMEOUT + 1)  # noqa: ASYNC251
     await asyncio.sleep(0)
     if client.connected:
-        raise Broken("believed itself connected after its session had expired")
+        raise ScenarioFailed("still reported connected after its session had expired")
 
 
-async def close_while_suspended(stage: Stage) -> None:
-    """The client is closed while no server answers: it closes within 2 s."""
-    client, way = await stage.open()
-    way.cut(refuse=True)
-    await reaches(lambda: not client.connected, 2 * T)
+async def close_while_suspended(context: ScenarioContext) -> None:
+    """The client is closed while no server responds: it closes within 2 s."""
+    client, proxy = await context.open()
+    proxy.cut(refuse=True)
+    await wait_for(lambda: not client.connected, 2 * SESSION_TIMEOUT)
     error = await error_of(client.close(), 2.0, "was still closing after 2 s")
     if error is not None:
-        raise Broken(f"raised {type(error).__name__}")
+        raise ScenarioFailed(f"raised {type(error).__name__}")
 
 
-async def no_server(stage: Stage) -> None:
+async def no_server(context: ScenarioContext) -> None:
     """There is no server: opening raises an error."""
-    client, (way,) = await stage.client()
-    way.refuses = True
-    error = await error_of(client.open(), 2 * T, f"was still opening after {2 * T:g} s")
+    client, (proxy,) = await context.client()
+    proxy.refuses = True
+    error = await error_of(
+        client.open(), 2 * SESSION_TIMEOUT, f"was still opening after {2 * SESSION_TIMEOUT:g} s"
+    )
     if error is None:
-        raise Broken("opened without a server")
+        raise ScenarioFailed("opened without a server")
 
 
-async def large_value(stage: Stage) -> None:
-    """A value is too large for ZooKeeper: an error, and the connection stays."""
-    client, _ = await stage.open()
-    work = client.create("/large", bytes(LARGE))
-    error = await error_of(work, T, "neither an error nor an end")
+async def large_value(context: ScenarioContext) -> None:
+    """A value is too large for ZooKeeper: the client raises an error and stays connected."""
+    client, _ = await context.open()
+    work = client.create("/large", bytes(OVERSIZED_BYTES))
+    error = await error_of(work, SESSION_TIMEOUT, "hung")
     if error is None or not client.connected:
-        raise Broken("lost its connection")
+        raise ScenarioFailed("lost its connection")
 
 
-async def truncated_answer(stage: Stage) -> None:
-    """An answer is truncated: the client asks again or raises an error, and the loop is not blocked."""
-    client, way = await stage.open()
+async def truncated_reply(context: ScenarioContext) -> None:
+    """A reply is truncated: the client retries or raises, without blocking the event loop."""
+    client, proxy = await context.open()
     await client.create("/a", b"value")
-    way.truncates = True
-    async with Holds() as holds:
-        await error_of(client.read("/a"), 2 * T, f"no answer and no error within {2 * T:g} s")
-    await answered(client, "/a")
-    if holds.longest > T / 3:
-        raise Broken(f"blocked the event loop for {holds.longest:.1f} s")
+    proxy.truncates = True
+    async with LoopLagMonitor() as lag:
+        await error_of(
+            client.read("/a"),
+            2 * SESSION_TIMEOUT,
+            f"no reply and no error within {2 * SESSION_TIMEOUT:g} s",
+        )
+    await read_with_retry(client, "/a")
+    if lag.longest > SESSION_TIMEOUT / 3:
+        raise ScenarioFailed(f"blocked the event loop for {lag.longest:.1f} s")
 
 
-async def version_in_chroot(stage: Stage) -> None:
+async def version_in_chroot(context: ScenarioContext) -> None:
     """Another client changed a node after it was read: the node is not deleted."""
-    client, _ = await stage.open()
+    client, _ = await context.open()
     await client.create("/a", b"one")
     await client.read("/a")
-    await (await stage.other()).write("/a", b"two")
-    if await error_of(client.delete("/a"), T, "hung") is None:
-        raise Broken("deleted a version that it had not read")
+    await (await context.other()).write("/a", b"two")
+    if await error_of(client.delete("/a"), SESSION_TIMEOUT, "hung") is None:
+        raise ScenarioFailed("deleted a version that it had not read")
 
 
-async def failed_transaction(stage: Stage) -> None:
-    """A transaction fails: that is an error."""
-    client, _ = await stage.open()
+async def failed_transaction(context: ScenarioContext) -> None:
+    """A transaction fails: the client raises an error."""
+    client, _ = await context.open()
     await client.create("/a")
-    if await error_of(client.create_if("/b", "/a", 7), T, "hung") is None:
-        raise Broken("nothing was written, and no error said so")
+    if await error_of(client.create_if("/b", "/a", 7), SESSION_TIMEOUT, "hung") is None:
+        raise ScenarioFailed("the transaction failed silently")
 
 
-async def two_leaders(stage: Stage) -> None:
-    """The leader's session expires: it does not lead beside its successor."""
-    first, way = await stage.open()
-    second, _ = await stage.open()
-    await first.stand("a")
-    await reaches(lambda: first.leads, T)
-    await second.stand("b")
-    await way.expire()
-    way.refuses = False
-    if not await reaches(lambda: second.leads, 2 * T):
-        raise Broken("no client became the leader")
-    if first.leads:
-        raise Broken("two lead at once")
+async def two_leaders(context: ScenarioContext) -> None:
+    """The leader's session expires: there are never two leaders."""
+    first, proxy = await context.open()
+    second, _ = await context.open()
+    await first.run_for_leader("a")
+    await wait_for(lambda: first.is_leader, SESSION_TIMEOUT)
+    await second.run_for_leader("b")
+    await proxy.expire()
+    proxy.refuses = False
+    if not await wait_for(lambda: second.is_leader, 2 * SESSION_TIMEOUT):
+        raise ScenarioFailed("no client became the leader")
+    if first.is_leader:
+        raise ScenarioFailed("two clients were leaders at once")
 
 
-async def credentials_over_reconnect(stage: Stage) -> None:
-    """The connection is replaced: the client may still read its own nodes."""
-    client, (way,) = await stage.client(auth=True)
+async def credentials_over_reconnect(context: ScenarioContext) -> None:
+    """The client reconnects: it is still authorized to read its own nodes."""
+    client, (proxy,) = await context.client(auth=True)
     await client.open()
     await client.create("/own")
-    way.cut(refuse=False)
-    await reaches(lambda: not client.connected, 2 * T)
-    await reaches(lambda: client.connected, 2 * T)
-    error = await error_of(client.read("/own"), 2 * T, "hung")
+    proxy.cut(refuse=False)
+    await wait_for(lambda: not client.connected, 2 * SESSION_TIMEOUT)
+    await wait_for(lambda: client.connected, 2 * SESSION_TIMEOUT)
+    error = await error_of(client.read("/own"), 2 * SESSION_TIMEOUT, "hung")
     if error is not None:
-        raise Broken(f"cannot read its own node any more: {type(error).__name__}")
+        raise ScenarioFailed(f"cannot read its own node any more: {type(error).__name__}")
 
 
 SCENARIOS = (
     closed_socket,
-    lost_answer,
+    lost_reply,
     frozen_server,
     early_reset,
     watch_over_reconnect,
@@ -328,7 +344,7 @@ SCENARIOS = (
     close_while_suspended,
     no_server,
     large_value,
-    truncated_answer,
+    truncated_reply,
     version_in_chroot,
     failed_transaction,
     two_leaders,
@@ -337,25 +353,30 @@ SCENARIOS = (
 
 
 @contextlib.asynccontextmanager
-async def staged(server: str, make: Make, folder: Path) -> AsyncIterator[Stage]:
-    """Open a stage, and end it with the context."""
-    stage = Stage(server, make, folder)
+async def open_context(
+    server: str, factory: ClientFactory, directory: Path
+) -> AsyncIterator[ScenarioContext]:
+    """Yield a `ScenarioContext`, and close it on exit."""
+    context = ScenarioContext(server, factory, directory)
     try:
-        yield stage
+        yield context
     finally:
-        await stage.end()
+        await context.end()
 
 
-async def play(
-    scenario: Callable[[Stage], Awaitable[None]], server: str, make: Make, folder: Path
+async def run_scenario(
+    scenario: Callable[[ScenarioContext], Awaitable[None]],
+    server: str,
+    factory: ClientFactory,
+    directory: Path,
 ) -> str | None:
-    """Play a scenario; return what the client did wrong, None if it did nothing wrong."""
-    async with staged(server, make, folder) as stage:
+    """Run a scenario; return the failure message, or None if the client passed."""
+    async with open_context(server, factory, directory) as context:
         try:
-            async with asyncio.timeout(LONGEST):
-                await scenario(stage)
-        except Broken as broken:
-            return str(broken)
+            async with asyncio.timeout(SCENARIO_TIMEOUT):
+                await scenario(context)
+        except ScenarioFailed as error:
+            return str(error)
         except TimeoutError:
-            return f"hung for {LONGEST:g} s"
+            return f"hung for {SCENARIO_TIMEOUT:g} s"
     return None

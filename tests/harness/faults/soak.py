@@ -1,7 +1,7 @@
-"""Shards that are killed and start again around two that live: ``scripts/chaos soak``.
+"""Soak test that repeatedly kills and restarts two of four shards: ``scripts/chaos soak``.
 
-The two run in this process, beside clients that push. So its memory, descriptors, tasks and threads
-show what each death leaves behind in the survivors.
+The other two shards and the pushing clients run in this process, so its memory, file descriptors,
+tasks and threads reveal what each failover leaks in the survivors.
 """
 
 from __future__ import annotations
@@ -16,69 +16,71 @@ from pathlib import Path
 
 from paramserver.client.connect import connect
 from tests.harness.faults.exactly_once.cluster import open_cluster
-from tests.harness.faults.footprint import Footprint, FootprintWatch
+from tests.harness.faults.footprint import Footprint, FootprintMonitor
 from tests.harness.faults.recovery import CLIENTS, Fault, Trial
 
-IMMORTAL = 2
+IN_PROCESS_SHARDS = 2
 MAX_THREADS = 32
-"""Of asyncio's own pool."""
-LARGEST_SLOPE = 1.0
-"""MB a minute."""
+"""Maximum size of asyncio's default executor."""
+MAX_MEMORY_SLOPE = 1.0
+"""Allowed memory growth in MB per minute."""
 
 
 @dataclass(slots=True)
-class Soaked:
-    """What so many kills left behind; the recoveries are as in `faults.recovery`, in seconds."""
+class SoakResult:
+    """The result of a soak test; recovery times are in seconds, as in `faults.recovery`."""
 
     seconds: float
     kills: int
     recovery_median: float
     recovery_maximum: float
     footprint: Footprint
-    wrong: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
 
 
-async def play(
-    seconds: float, chance: random.Random, folder: Path, zookeeper: str | None = None
-) -> Soaked:
-    """Kill one shard after the other for so many seconds; see `open_cluster` for the others."""
+async def run_trial(
+    seconds: float, rng: random.Random, directory: Path, zookeeper: str | None = None
+) -> SoakResult:
+    """Kill one shard after another for ``seconds``; see `open_cluster` for the other arguments."""
     async with contextlib.AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(
-            open_cluster(folder, zookeeper, immortal=IMMORTAL)
+            open_cluster(directory, zookeeper, in_process=IN_PROCESS_SHARDS)
         )
         clients = [
             await stack.enter_async_context(connect(cluster.address)) for _ in range(CLIENTS)
         ]
-        trial, recoveries = Trial(cluster, clients, chance), list[float]()
+        trial, recoveries = Trial(cluster, clients, rng), list[float]()
 
         async def kill() -> None:
-            leads = cluster.leader in cluster.victims and chance.random() < 0.5
-            recoveries.append((await trial.recover(Fault(frozen=False, leads=leads))).seconds)
-            await cluster.until_whole()
+            is_leader = cluster.leader in cluster.victims and rng.random() < 0.5
+            recoveries.append(
+                (await trial.recover(Fault(frozen=False, is_leader=is_leader))).seconds
+            )
+            await cluster.until_healthy()
 
-        # All threads that the loop may have for others' blocking calls.
+        # Start all threads of the default executor, so that they are part of the baseline.
         await asyncio.gather(*(asyncio.to_thread(time.sleep, 0.1) for _ in range(MAX_THREADS)))
-        watch = FootprintWatch()
-        while watch.seconds < seconds:
+        monitor = FootprintMonitor()
+        while monitor.seconds < seconds:
             await kill()
-            if watch.settles:
-                watch.include()  # connections come and go with the slices
-            watch.look()
-        footprint = await watch.finish()
-        found = Soaked(
-            watch.seconds,
+            if monitor.warming_up:
+                monitor.extend_baseline()  # connections come and go with the slices
+            monitor.sample()
+        footprint = await monitor.finish()
+        result = SoakResult(
+            monitor.seconds,
             len(recoveries),
             statistics.median(recoveries),
             max(recoveries),
             footprint,
-            footprint.wrong(LARGEST_SLOPE),
+            footprint.failures(MAX_MEMORY_SLOPE),
         )
-    if left := _left_in(folder):
-        found.wrong.append(f"files are left: {', '.join(left)}")
-    return found
+    if left := _leaked_files(directory):
+        result.failures.append(f"leaked files: {', '.join(left)}")
+    return result
 
 
-def _left_in(folder: Path) -> list[str]:
-    """Return what is in the shards' folder beside their logs and a ZooKeeper."""
-    names = sorted(one.name for one in folder.iterdir())
+def _leaked_files(directory: Path) -> list[str]:
+    """Return the entries of the shards' directory other than logs and ZooKeeper's data."""
+    names = sorted(one.name for one in directory.iterdir())
     return [one for one in names if not one.endswith(".log") and one != "zookeeper"]

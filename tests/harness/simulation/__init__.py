@@ -1,5 +1,16 @@
-"""What ``scripts/simulate`` runs: the simulations of ``tests/simulation``, by seeds.
+"""A deterministic simulator: real peers in one process, in virtual time, with seeded faults.
 
-seeds       plays many, on all cores
-mutations   plays them on copies of the source that each have a bug
+loop          an event loop that interleaves simulated processes in a seeded order
+trace         the event log and its hash
+network       the simulated network, with latency, loss and partitions
+links         simulated connections
+arithmetic    a `Compute` with exactly predictable results
+cluster       peers that start, crash and restart
+training      the simulated task, and a handle on the driver
+faults        fault injection
+scenario      generates a cluster, a run and a fault schedule from a seed
+invariants    properties that must hold under any fault
+runner        simulates one seed
+seeds         simulates many seeds in parallel
+mutations     checks that the simulator detects seeded bugs
 """

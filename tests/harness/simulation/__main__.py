@@ -13,8 +13,8 @@ import typer
 
 from paramserver.cli.console import run_app
 from tests.harness.simulation.mutations import run_mutations
+from tests.harness.simulation.runner import SeedResult
 from tests.harness.simulation.seeds import run_seeds
-from tests.harness.simulation.world import Verdict
 
 DEFAULT_SEEDS = 150
 SEEDS_PER_MUTATION = 1000
@@ -59,7 +59,7 @@ def simulate(
     sys.exit(1 if failed else 0)
 
 
-def _print(result: Verdict, as_json: bool, *, verbose: bool) -> None:
+def _print(result: SeedResult, as_json: bool, *, verbose: bool) -> None:
     """Print a seed's result; ``verbose`` adds the last events of a failure, and prints passes."""
     if as_json:
         values = asdict(result)
@@ -71,7 +71,7 @@ def _print(result: Verdict, as_json: bool, *, verbose: bool) -> None:
         reason = result.failure.splitlines()[-1]
         print(f"seed {result.seed}: {reason} [{result.scenario}]", flush=True)
     elif verbose:
-        print(f"seed {result.seed} passed: {result.turns} callbacks, trace {result.digest}")
+        print(f"seed {result.seed} passed: {result.callbacks} callbacks, trace {result.digest}")
         print(result.scenario)
 
 

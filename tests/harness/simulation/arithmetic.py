@@ -1,8 +1,9 @@
-"""A worker's compute whose result is known exactly, whoever computes what and when.
+"""A `Compute` whose result is exactly predictable, regardless of scheduling.
 
-A run of M examples has a table of k·M elements, and element j belongs to example j mod M. The gradient
-of some examples is 1 at their elements and 0 elsewhere. With learning rate 1 and minibatches of a power
-of two, every sum is exact: an element has lost 1/batch for each time that its example was counted.
+A run of M examples has a table of k·M elements, and element j belongs to example j mod M. The
+gradient of a set of examples is 1 at their elements and 0 elsewhere. With learning rate 1 and a
+power-of-two batch size, every sum is exact: an element decreases by 1/batch_size each time its
+example is applied.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ from paramserver.training.task import (
     StepResult,
 )
 
-FIRST = 64.0
-"""Each element of the first weights."""
+INITIAL_WEIGHT = 64.0
+"""The initial value of every weight."""
 
 
 def counts(spec: RunSpec, weights: Floats) -> Floats:
-    """Return how often each element's example was counted: [k, M]."""
-    return ((FIRST - weights) * spec.batch_size).reshape(-1, spec.examples)
+    """Return how often each element's example was applied, with shape [k, M]."""
+    return ((INITIAL_WEIGHT - weights) * spec.batch_size).reshape(-1, spec.examples)
 
 
 class WrongWeights(AssertionError):
-    """A worker was given weights that are not those of its step."""
+    """A worker received the weights of the wrong step."""
 
 
 class Arithmetic:
-    """Computes for one run; in bsp it checks the weights that it is given."""
+    """The `Compute` of one run. In BSP it also verifies the weights that it receives."""
 
     def __init__(self, spec: RunSpec) -> None:
         self._spec = spec
@@ -51,8 +52,8 @@ class Arithmetic:
         """Keep the weights: they are a copy."""
 
     def initial_weights(self, seed: int) -> Floats:
-        """Make the first weights."""
-        return np.full(self._spec.table.size, FIRST, np.float32)
+        """Return the initial weights."""
+        return np.full(self._spec.table.size, INITIAL_WEIGHT, np.float32)
 
     def gradient(
         self,
@@ -63,7 +64,7 @@ class Arithmetic:
         out: Floats,
         info: MicrobatchInfo = FULL_BATCH,
     ) -> StepResult:
-        """Mark the elements of the examples."""
+        """Write 1 to the elements of examples ``start`` to ``stop``, and 0 elsewhere."""
         spec = self._spec
         if weights is not None:
             self._weights = weights.copy()
@@ -84,7 +85,7 @@ class Arithmetic:
         out: Floats,
         momentum: float | None = None,
     ) -> StepResult:
-        """Refuse: no simulated run trains locally."""
+        """Raise `NotImplementedError`: no simulated run uses a local optimizer."""
         raise NotImplementedError
 
     def accumulate(
@@ -96,7 +97,7 @@ class Arithmetic:
         out: Floats,
         more: bool = False,
     ) -> StepResult:
-        """Mark the elements of the examples, by the mean gradient of each piece."""
+        """Add the mean gradient of each piece to ``out``."""
         marked = out.reshape(-1, self._spec.examples)
         if not more:
             marked[:] = 0
@@ -107,7 +108,7 @@ class Arithmetic:
     def evaluate(
         self, weights: Floats | None, start: int, stop: int, split: Split = "test"
     ) -> StepResult:
-        """Find every example right, if the weights are the last ones."""
+        """Report every example as correct; in BSP, verify that the weights are final."""
         if weights is not None:
             self._weights = weights.copy()
         if self._spec.table.consistency == "bsp":
@@ -115,14 +116,14 @@ class Arithmetic:
         return _result(stop - start)
 
     def _check(self, epoch: int, position: int) -> None:
-        """Compare the weights with those of a place in the run."""
-        found = counts(self._spec, self._weights)
-        wanted = np.full(self._spec.examples, epoch, np.float32)
-        wanted[:position] += 1
-        if not (found == wanted).all():
+        """Verify that the weights include exactly the examples before ``position`` in ``epoch``."""
+        actual = counts(self._spec, self._weights)
+        expected = np.full(self._spec.examples, epoch, np.float32)
+        expected[:position] += 1
+        if not (actual == expected).all():
             raise WrongWeights(
-                f"the weights for epoch {epoch}, position {position}, have counted {found.min():g} "
-                f"to {found.max():g}"
+                f"the weights for epoch {epoch}, position {position}, have counts {actual.min():g} "
+                f"to {actual.max():g}"
             )
 
 

@@ -1,4 +1,4 @@
-"""The peers of a simulated cluster: real ones, that start, crash and start again."""
+"""A simulated cluster of real peers that can start, crash and restart."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from tests.harness.simulation.loop import Process
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
 
 FIRST_INCARNATION = 4 << 60
-"""Beyond any that a system's clock gives, so that later ones count up from it."""
-INCARNATIONS_A_LIFE = 1 << 20
-STARTS_AGAIN = 0.5
-"""Seconds after which a peer that ended by an error is started again, as a supervisor does."""
+"""Larger than any incarnation derived from the system clock, so later ones count up from it."""
+INCARNATION_STRIDE = 1 << 20
+RESTART_DELAY = 0.5
+"""Seconds before a peer that exited with an error is restarted, as by a supervisor."""
 
 
-class Document:
-    """Keeps a peer's status document at hand, in place of a page."""
+class StatusStub:
+    """Replaces the status server, and exposes its callbacks to the test."""
 
     def __init__(
         self, status: Callable[[], dict[str, Any]], ready: Callable[[], tuple[str, str]]
@@ -41,7 +41,7 @@ class Document:
         self.ready = ready
 
     async def start(self, host: str, port: int, advertise: str | None = None) -> str:
-        """Return no address: nobody visits it."""
+        """Return an empty address, because nothing listens."""
         return ""
 
     async def close(self) -> None:
@@ -49,7 +49,7 @@ class Document:
 
 
 class Member:
-    """One machine of the cluster, and the peer that runs there, in one life after the other."""
+    """A simulated machine and the successive incarnations of its peer."""
 
     def __init__(self, cluster: Cluster, name: str, *, shard: bool, worker: bool) -> None:
         self._cluster = cluster
@@ -58,62 +58,62 @@ class Member:
         self.worker = worker
         self.process = Process(name)
         self.peer: Peer | None = None
-        self.document: Document | None = None
-        self.lives = 0
+        self.document: StatusStub | None = None
+        self.starts = 0
         self.down = False
         """True from a crash until the next start."""
-        self._lives: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
         self._up = asyncio.Event()
         self._ended = asyncio.Event()
 
     def __repr__(self) -> str:
-        return f"<Member {self.name}, life {self.lives}: {self.process}>"
+        return f"<Member {self.name}, start {self.starts}: {self.process}>"
 
     def start(self) -> None:
-        """Start the machine's peer, and keep it started."""
+        """Start the peer, and restart it whenever it exits with an error."""
         self.process = Process(self.name)
         self.process.work = self._cluster.work
         self._ended = asyncio.Event()
         self.down = False
         loop = self._cluster.fabric.loop
-        living = self._live(self._ended)
-        self._lives.append(loop.create_task(living, context=self.process.context.copy()))
+        supervisor = self._supervise(self._ended)
+        self._tasks.append(loop.create_task(supervisor, context=self.process.context.copy()))
 
-    async def _live(self, ended: asyncio.Event) -> None:
+    async def _supervise(self, ended: asyncio.Event) -> None:
         while not ended.is_set():
-            self.lives += 1
+            self.starts += 1
             try:
-                async with self._made().running():
+                async with self._create_peer().running():
                     self._up.set()
                     await ended.wait()
             except ParamserverError as error:
-                self._cluster.note(f"{self.name} ended: {type(error).__name__}")
-                await asyncio.sleep(STARTS_AGAIN)
+                self._cluster.record(f"{self.name} ended: {type(error).__name__}")
+                await asyncio.sleep(RESTART_DELAY)
             except Exception as error:
-                found = "".join(traceback.format_exception(error)[-2:]).strip()
-                self._cluster.fabric.loop.faults.append(f"{self.name} ended: {found}")
+                message = "".join(traceback.format_exception(error)[-2:]).strip()
+                self._cluster.fabric.loop.violations.append(f"{self.name} ended: {message}")
                 return
 
-    def _made(self) -> Peer:
+    def _create_peer(self) -> Peer:
         cluster, process = self._cluster, self.process
         loop = cluster.fabric.loop
-        me = PeerId(self.name, FIRST_INCARNATION + self.lives * INCARNATIONS_A_LIFE)
+        me = PeerId(self.name, FIRST_INCARNATION + self.starts * INCARNATION_STRIDE)
 
         def show(
             status: Callable[[], dict[str, Any]], ready: Callable[[], tuple[str, str]]
-        ) -> Document:
-            self.document = Document(status, ready)
+        ) -> StatusStub:
+            self.document = StatusStub(status, ready)
             return self.document
 
-        leads = self.shard or self.worker
+        is_candidate = self.shard or self.worker
         self.peer = Peer(
             cluster.config_of(self.name),
             me,
             b"",
             shard=self.shard,
             role=WorkerRole(ArithmeticBackend()) if self.worker else None,
-            join=cluster.address if leads else None,
-            candidate=leads,
+            join=cluster.address if is_candidate else None,
+            candidate=is_candidate,
             open_optimizer_device=partial(open_optimizer_device, "numpy") if self.shard else None,
             network=SimulatedNetwork(
                 cluster.fabric,
@@ -133,26 +133,32 @@ class Member:
         return self.peer
 
     async def leave(self) -> None:
-        """End the peer in good order."""
+        """Shut the peer down gracefully."""
         self._cluster.fabric.loop.thaw(self.process)
         self._ended.set()
-        await asyncio.wait(self._lives)
+        await asyncio.wait(self._tasks)
 
     def crash(self, *, silently: bool) -> None:
-        """End the peer at once; ``silently`` if its machine goes too, so that nobody is told."""
+        """Kill the peer; ``silently`` simulates a machine failure, which resets no connection."""
         self.down = True
         self._cluster.fabric.isolate(self.process, silently=silently)
         self._cluster.fabric.loop.thaw(self.process)
-        # What is left of it reaches nobody any more, and may unwind.
+        # Its tasks are isolated from the network now, so they can clean up.
         self._ended.set()
-        self._lives[-1].cancel()
+        self._tasks[-1].cancel()
 
 
 class Cluster:
-    """A host, which holds the coordinator and drives runs, and the members that join it.
+    """A host peer that runs the coordinator and the driver, and the members that join it.
 
-    ``members`` has (shard, worker) of each. A minibatch takes up to ``work`` seconds. Each slice is to
-    have ``replicas`` copies. Members are on the machines that ``hosts`` names, or else on one.
+    Args:
+        fabric: The simulated network.
+        members: The (is shard, is worker) roles of each member.
+        timeout: ``cluster.timeout`` in seconds.
+        recovery_timeout: ``cluster.recovery_timeout`` in seconds.
+        work: Maximum seconds per minibatch.
+        replicas: Target number of replicas per slice.
+        hosts: The host name of each member; by default all share one host.
     """
 
     def __init__(
@@ -168,12 +174,10 @@ class Cluster:
     ) -> None:
         self.fabric = fabric
         self.work = work
-        config = PeerConfig(
-            cluster=ClusterConfig(timeout=timeout, recovery_timeout=recovery_timeout)
+        config = ClusterConfig(
+            timeout=timeout, recovery_timeout=recovery_timeout, replicas=replicas
         )
-        # What is read refuses more than one copy so far.
-        cluster = config.cluster.model_copy(update={"replicas": replicas})
-        self.config = config.model_copy(update={"cluster": cluster})
+        self.config = PeerConfig(cluster=config)
         self.host = Member(self, "host", shard=False, worker=False)
         self.first_map = b""
         """The coordinator's first map."""
@@ -181,7 +185,7 @@ class Cluster:
             Member(self, f"peer-{index}", shard=shard, worker=worker)
             for index, (shard, worker) in enumerate(members)
         ]
-        self._hosts = {one.name: host for one, host in zip(self.members, hosts, strict=False)}
+        self._hosts = {member.name: host for member, host in zip(self.members, hosts, strict=False)}
 
     def __repr__(self) -> str:
         return f"<Cluster of {self.members}>"
@@ -193,25 +197,25 @@ class Cluster:
         return self.host.peer.address
 
     def config_of(self, name: str) -> PeerConfig:
-        """Return a member's configuration, which names its machine."""
+        """Return a member's configuration, including its host name."""
         if name not in self._hosts:
             return self.config
         cluster = self.config.cluster.model_copy(update={"host": self._hosts[name]})
         return self.config.model_copy(update={"cluster": cluster})
 
-    def note(self, what: str) -> None:
-        """Trace what happened to a member."""
-        self.fabric.trace.add(self.fabric.loop.time(), what)
+    def record(self, event: str) -> None:
+        """Add an event to the trace."""
+        self.fabric.trace.add(self.fabric.loop.time(), event)
 
     def member(self, name: str) -> Member:
         """Return a member, or the host, by its name."""
-        return next(one for one in (self.host, *self.members) if one.name == name)
+        return next(member for member in (self.host, *self.members) if member.name == name)
 
-    # The coordinator, behind every peer's back
+    # Direct access to the coordination store
 
     @property
     def base(self) -> str:
-        """The path below which the cluster's documents are."""
+        """The path prefix of the cluster's nodes in the coordination store."""
         return f"/{self.config.cluster.name}/{self.config.cluster.generation}"
 
     @property
@@ -223,21 +227,21 @@ class Cluster:
         return store.tree
 
     def write(self, op: Op) -> None:
-        """Change the tree, before anything else happens."""
+        """Apply an operation to the tree immediately."""
         self.tree.multi(self.tree.sessions()[0], [op])
 
-    def writes_map(self, asked: Transact) -> bool:
-        """Return True if somebody asks to write the map."""
-        return any(name == "set" and path == f"{self.base}/map" for name, path, *_ in asked.ops)
+    def writes_map(self, request: Transact) -> bool:
+        """Return True if a transaction writes the cluster map."""
+        return any(name == "set" and path == f"{self.base}/map" for name, path, *_ in request.ops)
 
-    def leading(self) -> tuple[str, int] | None:
-        """Return the node of the oldest candidate and its session, None if nobody stands."""
-        folder = f"{self.base}/election"
+    def leader(self) -> tuple[str, int] | None:
+        """Return the path and session of the oldest candidate, or None if there is none."""
+        directory = f"{self.base}/election"
         try:
-            queue = [name for name in self.tree.children(folder) if "-" in name]
+            queue = [name for name in self.tree.children(directory) if "-" in name]
         except NoNode:
             return None
         if not queue:
             return None
-        path = f"{folder}/{min(queue, key=lambda name: name.rpartition('-')[2])}"
+        path = f"{directory}/{min(queue, key=lambda name: name.rpartition('-')[2])}"
         return path, self.tree.get(path)[1].owner

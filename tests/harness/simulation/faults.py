@@ -1,4 +1,4 @@
-"""What may happen to a simulated cluster while it works, and how it ends again."""
+"""Fault injection for a simulated cluster."""
 
 from __future__ import annotations
 
@@ -15,55 +15,55 @@ from tests.harness.simulation.cluster import Cluster, Member
 SLOW_DISK = 20.0
 """Seconds for which a disk is slow."""
 SLOW_DEVICE = 3.0
-"""The most timeouts that a computation takes on a slow device."""
+"""Maximum duration of a computation on a slow device, in multiples of the cluster timeout."""
 
 
 class Fault(NamedTuple):
-    """A fault of a ``kind``: when it begins after the run did, and for how many ``seconds`` it lasts.
+    """A fault that starts ``at`` seconds into the run and lasts for ``seconds``.
 
-    It concerns ``who``, and for links ``other`` too.
+    It affects the peer ``target``; a link fault affects its links to ``other``.
     """
 
     kind: str
     at: float
     seconds: float
-    who: str
+    target: str
     other: str
 
     def __str__(self) -> str:
-        return f"{self.kind} {self.who}/{self.other} at {self.at:.2f} for {self.seconds:.2f} s"
+        return f"{self.kind} {self.target}/{self.other} at {self.at:.2f} for {self.seconds:.2f} s"
 
 
-async def inflict(cluster: Cluster, fault: Fault) -> None:
-    """Wait until a fault's time has come, have it happen, and end it."""
+async def inject(cluster: Cluster, fault: Fault) -> None:
+    """Wait for a fault's start time, inject it, and undo it after its duration."""
     await asyncio.sleep(fault.at)
-    cluster.note(f"fault: {fault}")
+    cluster.record(f"fault: {fault}")
     await _FAULTS[fault.kind](cluster, fault)
-    cluster.note(f"over: {fault.kind}")
+    cluster.record(f"fault ended: {fault.kind}")
 
 
 async def _cut(cluster: Cluster, fault: Fault) -> None:
     """Break every link between two peers."""
-    cluster.fabric.cut(fault.who, fault.other)
+    cluster.fabric.cut(fault.target, fault.other)
 
 
-async def _deafen(cluster: Cluster, fault: Fault) -> None:
-    """Have the links of two peers lose one direction, as when a firewall forgets them."""
-    cluster.fabric.deafen(fault.who, fault.other)
+async def _half_open(cluster: Cluster, fault: Fault) -> None:
+    """Drop one direction of two peers' links, like a firewall that lost their state."""
+    cluster.fabric.drop_one_way(fault.target, fault.other)
 
 
-async def _silence(cluster: Cluster, fault: Fault) -> None:
-    """Let nothing through in one direction."""
-    direction = fault.who, fault.other
+async def _partition(cluster: Cluster, fault: Fault) -> None:
+    """Partition two peers in one direction."""
+    direction = fault.target, fault.other
     cluster.fabric.silent.add(direction)
     try:
         await asyncio.sleep(fault.seconds)
     finally:
-        cluster.fabric.hear(direction)
+        cluster.fabric.heal(direction)
 
 
 async def _lossy(cluster: Cluster, fault: Fault) -> None:
-    """Have requests and replies lost on all links."""
+    """Drop random requests and replies on all links."""
     before, cluster.fabric.lossy = cluster.fabric.lossy, 0.05
     try:
         await asyncio.sleep(fault.seconds)
@@ -72,18 +72,18 @@ async def _lossy(cluster: Cluster, fault: Fault) -> None:
 
 
 async def _freeze(cluster: Cluster, fault: Fault) -> None:
-    """Let one peer stand still."""
-    await _stand_still(cluster, [cluster.member(fault.who)], fault.seconds)
+    """Suspend one peer."""
+    await _suspend(cluster, [cluster.member(fault.target)], fault.seconds)
 
 
 async def _freeze_all(cluster: Cluster, fault: Fault) -> None:
-    """Let all peers stand still at once, as a machine that is suspended does."""
-    await _stand_still(cluster, [cluster.host, *cluster.members], fault.seconds)
+    """Suspend all peers at once, as when their machine sleeps."""
+    await _suspend(cluster, [cluster.host, *cluster.members], fault.seconds)
 
 
-async def _stand_still(cluster: Cluster, members: list[Member], seconds: float) -> None:
+async def _suspend(cluster: Cluster, members: list[Member], seconds: float) -> None:
     loop = cluster.fabric.loop
-    processes = [one.process for one in members if not one.process.frozen]
+    processes = [member.process for member in members if not member.process.frozen]
     for process in processes:
         loop.freeze(process)
     try:
@@ -94,8 +94,8 @@ async def _stand_still(cluster: Cluster, members: list[Member], seconds: float) 
 
 
 async def _crash(cluster: Cluster, fault: Fault) -> None:
-    """End one peer, and start it again; the host's coordinator would be gone for good."""
-    member = cluster.member(fault.who)
+    """Crash and restart a peer. The host is exempt, because its coordinator cannot recover."""
+    member = cluster.member(fault.target)
     if member is cluster.host or member.down:
         return
     member.crash(silently=fault.other == "host")
@@ -106,7 +106,7 @@ async def _crash(cluster: Cluster, fault: Fault) -> None:
 
 
 async def _slow_disk(cluster: Cluster, fault: Fault) -> None:
-    """Have checkpoints take long."""
+    """Slow down checkpoint writes."""
     process = cluster.host.process
     before, process.disk = process.disk, fault.seconds
     try:
@@ -116,8 +116,8 @@ async def _slow_disk(cluster: Cluster, fault: Fault) -> None:
 
 
 async def _slow_device(cluster: Cluster, fault: Fault) -> None:
-    """Have one peer's computations take long, while it lives and hears."""
-    process = cluster.member(fault.who).process
+    """Slow down one peer's computations; the peer stays responsive."""
+    process = cluster.member(fault.target).process
     process.work = SLOW_DEVICE * cluster.config.cluster.timeout
     try:
         await asyncio.sleep(fault.seconds)
@@ -126,50 +126,50 @@ async def _slow_device(cluster: Cluster, fault: Fault) -> None:
 
 
 async def _depose(cluster: Cluster, fault: Fault) -> None:
-    """End the leader's session, or its term alone, when its next map arrives, or after a while.
+    """End the leader's session or term just before its next map write, or after a delay.
 
-    The leader learns of that later than the coordinator, and others may lead before.
+    The leader finds out later than the coordinator, so another peer may be elected first.
     """
-    hooks = cluster.fabric.foresee
+    hooks = cluster.fabric.request_hooks
 
     def depose() -> None:
-        hooks.remove(foresee)
-        leading = cluster.leading()
-        if leading is None:
+        hooks.remove(on_request)
+        leader = cluster.leader()
+        if leader is None:
             return
-        path, owner = leading
+        path, owner = leader
         if fault.other == "host":
             cluster.tree.end(owner)
         else:
             cluster.write(Delete(path, ANY))
 
-    def foresee(asked: object) -> None:
-        if isinstance(asked, Transact) and cluster.writes_map(asked):
+    def on_request(request: object) -> None:
+        if isinstance(request, Transact) and cluster.writes_map(request):
             depose()
 
-    hooks.append(foresee)
+    hooks.append(on_request)
     try:
         await asyncio.sleep(fault.seconds)
-        if foresee in hooks:
+        if on_request in hooks:
             depose()
     finally:
-        if foresee in hooks:
-            hooks.remove(foresee)
+        if on_request in hooks:
+            hooks.remove(on_request)
 
 
 async def _old_map(cluster: Cluster, fault: Fault) -> None:
-    """Bring the coordinator's first map back, as from a backup."""
+    """Roll the stored cluster map back to the first one, as if restored from a backup."""
     cluster.write(Set(f"{cluster.base}/map", cluster.first_map, ANY))
 
 
-async def _foreign_documents(cluster: Cluster, fault: Fault) -> None:
-    """Write what is no document of this release into the coordinator, and take it away again."""
+async def _invalid_nodes(cluster: Cluster, fault: Fault) -> None:
+    """Write invalid nodes to the coordination store, and delete them later."""
     base = cluster.base
     written: list[str] = []
     for path in (
-        f"config/{fault.who}",
+        f"config/{fault.target}",
         f"outcomes/{fault.other}",
-        "members/stranger",
+        "members/unknown",
         "election/x",
     ):
         data = cluster.fabric.loop.random.choice((b"", b"\xff\x00", b"[]", b'{"version": 99}'))
@@ -177,19 +177,19 @@ async def _foreign_documents(cluster: Cluster, fault: Fault) -> None:
             cluster.write(Create(f"{base}/{path}", data))
             written.append(f"{base}/{path}")
         except StoreError:
-            continue  # the folder is not there yet
+            continue  # the parent node does not exist yet
     try:
         await asyncio.sleep(fault.seconds)
     finally:
         for path in written:
-            with contextlib.suppress(StoreError):  # the leader may have cleared it away
+            with contextlib.suppress(StoreError):  # the leader may have deleted it
                 cluster.write(Delete(path, ANY))
 
 
 _FAULTS: dict[str, Callable[[Cluster, Fault], Awaitable[None]]] = {
     "cut": _cut,
-    "deafen": _deafen,
-    "silence": _silence,
+    "half-open": _half_open,
+    "partition": _partition,
     "lossy": _lossy,
     "freeze": _freeze,
     "freeze all": _freeze_all,
@@ -198,6 +198,6 @@ _FAULTS: dict[str, Callable[[Cluster, Fault], Awaitable[None]]] = {
     "slow device": _slow_device,
     "depose": _depose,
     "old map": _old_map,
-    "foreign documents": _foreign_documents,
+    "invalid nodes": _invalid_nodes,
 }
 KINDS = tuple(_FAULTS)

@@ -1,4 +1,4 @@
-"""What must hold in a simulated cluster, whatever breaks."""
+"""Invariants that a simulated cluster must satisfy under any fault."""
 
 from __future__ import annotations
 
@@ -10,39 +10,45 @@ from paramserver.wire.messages.scheduler import PullPermit, RequestPull
 from paramserver.wire.messages.shard import Pull, PullReply
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster
-from tests.harness.simulation.driving import RunOutcome
-from tests.harness.simulation.loop import Broken, Process
+from tests.harness.simulation.loop import InvariantViolation, Process
+from tests.harness.simulation.training import RunOutcome
 
 REPAIR_TIMEOUT = 2.0
 """Seconds for which the scheduler's chain may lack a replica without a replacement joining."""
 REPAIR_CHECK_INTERVAL = 0.25
 
 
-class Watch:
-    """Looks at every answer when it leaves; one that should not have been breaks the simulation off."""
+class InvariantChecker:
+    """Inspects every reply as it is sent, and aborts the simulation on a violation.
+
+    Args:
+        cluster: The simulated cluster.
+        spec: The run being trained.
+        expects_repair: True if the faults leave enough time to replace each lost replica.
+    """
 
     def __init__(self, cluster: Cluster, spec: RunSpec, *, expects_repair: bool) -> None:
         self._cluster = cluster
         self._spec = spec
         self._versions: dict[tuple[int, int], tuple[int, int]] = {}
-        self._faults = cluster.fabric.loop.faults
+        self._violations = cluster.fabric.loop.violations
         self._next_repair_check = 0.0 if expects_repair else math.inf
         self._repair_deadline = math.inf
 
     def __repr__(self) -> str:
-        return f"<Watch over {len(self._versions)} slices>"
+        return f"<InvariantChecker over {len(self._versions)} slices>"
 
-    def look(self, asker: Process, process: Process, asked: object, answer: object) -> None:
-        """Look at an answer of ``process`` to ``asker``."""
-        if isinstance(answer, PullReply) and isinstance(asked, Pull) and answer.ready:
-            self._look_at_versions(process, asked, answer)
-        elif isinstance(answer, PullPermit) and isinstance(asked, RequestPull) and answer.ready:
-            if answer.min_step < asked.step - self._spec.staleness:
-                self._faults.append(
-                    f"{asked.worker} may pull for {asked.step} while another is at {answer.min_step}"
+    def on_reply(self, client: Process, process: Process, request: object, reply: object) -> None:
+        """Check a reply from ``process`` to ``client``."""
+        if isinstance(reply, PullReply) and isinstance(request, Pull) and reply.ready:
+            self._check_versions(process, request, reply)
+        elif isinstance(reply, PullPermit) and isinstance(request, RequestPull) and reply.ready:
+            if reply.min_step < request.step - self._spec.staleness:
+                self._violations.append(
+                    f"{request.worker} may pull step {request.step}; the slowest is at {reply.min_step}"
                 )
-        elif isinstance(answer, TransactReply) and isinstance(asked, Transact):
-            self._look_at_fence(asker, asked)
+        elif isinstance(reply, TransactReply) and isinstance(request, Transact):
+            self._check_fencing(client, request)
         if (now := self._cluster.fabric.loop.time()) >= self._next_repair_check:
             self._next_repair_check = now + REPAIR_CHECK_INTERVAL
             self._check_scheduler_repair(now)
@@ -58,64 +64,73 @@ class Watch:
         if not replicas or chains[0].joining or len(chains[0].members) >= min(replicas):
             self._repair_deadline = math.inf
         elif now > self._repair_deadline:
-            self._faults.append("the scheduler's chain lacks a replica, and none is joining")
+            self._violations.append("the scheduler's chain lacks a replica, and none is joining")
         else:
             self._repair_deadline = min(self._repair_deadline, now + REPAIR_TIMEOUT)
 
-    def _look_at_versions(self, process: Process, asked: Pull, answer: PullReply) -> None:
-        """In bsp a slice has an update a step, and is not before the step asked for.
+    def _check_versions(self, process: Process, request: Pull, reply: PullReply) -> None:
+        """Check the slice versions in a pull reply.
 
-        Else it never goes back, whichever peer serves it. Only a deposed one may show an old state.
+        In BSP, a slice has one update per step and has reached the requested step. Otherwise its
+        update count never decreases, except on a deposed primary, which may serve stale data.
         """
         peer = self._cluster.member(process.name).peer
         assert peer is not None
-        attempt = peer.store.table(asked.table).attempt
-        for (index, _), (chain_version, n, step) in zip(asked.slices, answer.versions, strict=True):
-            if asked.step is not None:
-                if n != step or step < asked.step:
-                    self._faults.append(
-                        f"slice {index} for step {asked.step} is at step {step}, update {n}"
+        attempt = peer.store.table(request.table).attempt
+        for (index, _), (chain_version, n, step) in zip(
+            request.slices, reply.versions, strict=True
+        ):
+            if request.step is not None:
+                if n != step or step < request.step:
+                    self._violations.append(
+                        f"slice {index} for step {request.step} is at step {step}, update {n}"
                     )
                 continue
             latest, before = self._versions.get((attempt, index), (chain_version, 0))
             if chain_version >= latest:
                 if n < before:
-                    self._faults.append(f"slice {index} went back from update {before} to {n}")
+                    self._violations.append(f"slice {index} went back from update {before} to {n}")
                 self._versions[attempt, index] = chain_version, n
 
-    def _look_at_fence(self, asker: Process, asked: Transact) -> None:
-        """Only the peer whose candidate is the oldest writes the map."""
-        if self._cluster.writes_map(asked):
-            leading = self._cluster.leading()
-            if leading is None or asked.caller.session != leading[1]:
-                self._faults.append(f"{asker.name} wrote the map, and did not lead")
+    def _check_fencing(self, client: Process, request: Transact) -> None:
+        """Check that only the leader, the oldest election candidate, writes the cluster map."""
+        if self._cluster.writes_map(request):
+            leader = self._cluster.leader()
+            if leader is None or request.caller.session != leader[1]:
+                self._violations.append(
+                    f"{client.name} wrote the cluster map without being the leader"
+                )
 
 
-def check_ending(ending: RunOutcome, *, whole: bool) -> None:
-    """Check the last state and weights of a run; ``whole`` if no report can have been lost.
+def check_final_state(outcome: RunOutcome, *, fault_free: bool) -> None:
+    """Check a run's final state and weights; ``fault_free`` means that no report can be lost.
 
     Raises:
-        Broken: an example was lost, or counted more often than the run says.
+        Broken: An example was lost, or applied more often than the run reports.
     """
-    spec, state = ending.spec, ending.state
-    found = counts(spec, ending.weights)
-    wanted = spec.examples * spec.epochs
+    spec, state = outcome.spec, outcome.state
+    applied = counts(spec, outcome.weights)
+    expected = spec.examples * spec.epochs
     if state["status"] != "done" or state["epochs"] != spec.epochs:
-        raise Broken(
+        raise InvariantViolation(
             f"the run is {state['status']} after {state['epochs']} epochs: {state['error']}"
         )
-    if (found != found.round()).any() or found.min() < spec.epochs:
-        raise Broken(f"examples were lost: they were counted {found.min():g} times at least")
-    surplus = int((found - spec.epochs).sum(axis=1).max())
+    if (applied != applied.round()).any() or applied.min() < spec.epochs:
+        raise InvariantViolation(f"examples were lost: the minimum count is {applied.min():g}")
+    surplus = int((applied - spec.epochs).sum(axis=1).max())
     if spec.table.consistency == "bsp":
         if surplus:
-            raise Broken(f"{surplus} examples were counted twice in bsp")
-        if state["examples"] > wanted or (whole and state["examples"] != wanted):
-            raise Broken(f"{state['examples']} examples were reported, not {wanted}")
+            raise InvariantViolation(f"{surplus} examples were counted twice in BSP")
+        if state["examples"] > expected or (fault_free and state["examples"] != expected):
+            raise InvariantViolation(f"{state['examples']} examples were reported, not {expected}")
         return
     if spec.table.consistency == "ssp" and state["staleness"]["max"] > spec.staleness:
-        raise Broken(f"a worker was {state['staleness']['max']} steps ahead, not {spec.staleness}")
-    if state["examples"] != wanted:
-        raise Broken(f"{state['examples']} examples were reported, not {wanted}")
+        raise InvariantViolation(
+            f"a worker was {state['staleness']['max']} steps ahead, not {spec.staleness}"
+        )
+    if state["examples"] != expected:
+        raise InvariantViolation(f"{state['examples']} examples were reported, not {expected}")
     if surplus > state["repeated_examples"] and spec.attempt == 1:
-        raise Broken(f"{surplus} examples were counted twice, not {state['repeated_examples']}")
+        raise InvariantViolation(
+            f"{surplus} examples were counted twice, not {state['repeated_examples']}"
+        )

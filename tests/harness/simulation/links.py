@@ -1,8 +1,8 @@
-"""One connection between two simulated processes, and its two ends.
+"""A simulated connection between two processes.
 
-Messages are really encoded and decoded, bodies are copied, and errors cross as the wire's failures.
-What real connections promise holds here too: what arrives does so in order, a connection that is silent
-though an answer is due is given up, and only a connection that breaks loses messages.
+Messages are encoded and decoded, bodies are copied, and errors travel as `Failure` messages. The
+guarantees match TCP connections: delivery is in order, an unresponsive connection times out while
+a reply is pending, and messages are lost only if the connection breaks.
 """
 
 from __future__ import annotations
@@ -42,30 +42,30 @@ A = TypeVar("A")
 
 
 class End:
-    """One end of a link: what it sends arrives at ``other`` in order, unless the link breaks."""
+    """One endpoint of a link. Its messages reach ``other`` in order unless the link breaks."""
 
     other: End
 
-    def __init__(self, link: Link, process: Process, rest: int) -> None:
+    def __init__(self, link: Link, process: Process, idle_ticks: int) -> None:
         self.link = link
         self.process = process
         self.held: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self.closed = False
         self.mute = False
-        """True if nothing that it sends arrives any more."""
-        self.why: Exception | None = None
+        """True if all messages from this endpoint are dropped."""
+        self.error: Exception | None = None
         self.unread = False
         self.changes = Notifier()
         self._loop = link.fabric.loop
         self._arrives = self.body_arrives = 0.0
-        self._heard = True
+        self._received = True
         self._liveness = Liveness()
-        self._rest = rest
-        self._rests = False
+        self._idle_ticks = idle_ticks
+        self._idle = False
         self._timer: asyncio.TimerHandle | None = None
 
     def send(self, callback: Callable[..., None], *args: Any) -> None:
-        """Have a callback of the other end called when this message arrives there."""
+        """Send a message, represented by a callback that runs at the other endpoint on arrival."""
         fabric = self.link.fabric
         if self.mute:
             return
@@ -81,19 +81,19 @@ class End:
         self._arrives = max(self._arrives, sent + fabric.delay())
         if sent > self._loop.time():
             self.body_arrives = self._arrives
-        self._loop.arrive(self._arrives, self.other.process, self.other.take, callback, *args)
+        self._loop.arrive(self._arrives, self.other.process, self.other.deliver, callback, *args)
 
-    def take(self, callback: Callable[..., None], *args: Any) -> None:
-        """Take a message, unless this end has closed."""
+    def deliver(self, callback: Callable[..., None], *args: Any) -> None:
+        """Handle an incoming message, unless this endpoint is closed."""
         if not self.closed:
-            self._heard = True
+            self._received = True
             callback(*args)
 
-    # Signs of life, as the sockets' connections have them
+    # Liveness checks, as on TCP connections
 
-    def watch(self) -> None:
-        """Look from now on if the other end is alive."""
-        self._rests = False
+    def start_liveness_timer(self) -> None:
+        """Start the liveness timer."""
+        self._idle = False
         self._call_later(self.link.idle_timeout / TICKS_PER_IDLE_TIMEOUT)
 
     def _call_later(self, seconds: float) -> None:
@@ -101,68 +101,74 @@ class End:
             self._timer.cancel()
         self._timer = self._loop.call_later(seconds, self._tick, context=self.process.context)
 
-    def stir(self) -> None:
-        """Look again after one tick: something goes on."""
-        if self._rests:
-            self.watch()
+    def mark_active(self) -> None:
+        """Restart the liveness timer if the connection was idle."""
+        if self._idle:
+            self.start_liveness_timer()
 
-    def expects(self) -> bool:
-        """Return True if an answer is due."""
+    def awaits_reply(self) -> bool:
+        """Return True if this endpoint is waiting for a reply."""
         return False
 
-    def answers(self) -> bool:
-        """Return True if this end is about to answer."""
+    def owes_reply(self) -> bool:
+        """Return True if this endpoint is handling a request."""
         return False
 
     def _tick(self) -> None:
         if self.closed:
             return
-        heard, self._heard = self._heard or self._transfers(), False
+        received, self._received = self._received or self._is_transferring(), False
         step = self._liveness.tick(
-            received=heard, sent=True, reading=True, incomplete=False, expecting=self.expects()
+            received=received,
+            sent=True,
+            reading=True,
+            incomplete=False,
+            expecting=self.awaits_reply(),
         )
-        self._rests = step is LivenessAction.IDLE
+        self._idle = step is LivenessAction.IDLE
         self._call_later(
-            self.link.idle_timeout / TICKS_PER_IDLE_TIMEOUT * (self._rest if self._rests else 1)
+            self.link.idle_timeout
+            / TICKS_PER_IDLE_TIMEOUT
+            * (self._idle_ticks if self._idle else 1)
         )
         if step is LivenessAction.PING:
-            self.send(self.other.say_alive)
+            self.send(self.other.pong)
         elif step is LivenessAction.READ_TIMEOUT:
-            text = f"nothing came from {self.other.process.name}, not even an answer to a ping"
-            why = ConnectionLost(text) if self.answers() else Unreachable(text)
+            text = f"{self.other.process.name} did not respond to a ping"
+            error = ConnectionLost(text) if self.owes_reply() else Unreachable(text)
             self.link.fabric.trace.add(
-                self._loop.time(), f"{self.process.name} gives {self.other.process.name} up"
+                self._loop.time(), f"{self.process.name} timed out on {self.other.process.name}"
             )
-            self.send(self.other.refused, why)
-            self.stop(why)
+            self.send(self.other.on_remote_error, error)
+            self.stop(error)
 
-    def _transfers(self) -> bool:
-        """Return True if a body is on its way: a real connection shows signs of life meanwhile."""
+    def _is_transferring(self) -> bool:
+        """Return True if a body is in transit, which counts as activity on a real connection."""
         limited = self.link.fabric.bandwidth is not None
         return limited and max(self._arrives, self.other._arrives) > self._loop.time()
 
-    def say_alive(self) -> None:
-        """Answer a ping."""
-        self.send(_nothing)
+    def pong(self) -> None:
+        """Reply to a ping."""
+        self.send(_noop)
 
-    def refused(self, why: ParamserverError) -> None:
-        """Take the other end's reason to close."""
-        self.unread = isinstance(why, Unreachable)
-        self.stop(why)
+    def on_remote_error(self, error: ParamserverError) -> None:
+        """Close this endpoint with the error that the other endpoint sent."""
+        self.unread = isinstance(error, Unreachable)
+        self.stop(error)
 
-    def stop(self, why: Exception | None) -> None:
+    def stop(self, error: Exception | None) -> None:
         """Close this end now."""
         if self.closed:
             return
-        self.closed, self.why = True, why
+        self.closed, self.error = True, error
         if self._timer is not None:
             self._timer.cancel()
-        self.end_all()
+        self.abort_requests()
         self.link.fabric.links.pop(self.link, None) if self.other.closed else None
         self.changes.notify()
 
-    def end_all(self) -> None:
-        """End what was under way."""
+    def abort_requests(self) -> None:
+        """Abort the requests in flight."""
 
     def add_close_callback(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` when this end closes; at once if it has closed already."""
@@ -172,8 +178,8 @@ class End:
             self.changes.subscribe(callback)
 
 
-def _nothing() -> None:
-    """Be a sign of life."""
+def _noop() -> None:
+    """Do nothing; serves as an empty message or callback."""
 
 
 class Link:
@@ -195,15 +201,15 @@ class Link:
         self.server = ServerEnd(self, listener, me)
         self.client.other, self.server.other = self.server, self.client
         fabric.links[self] = None
-        self.client.watch()
-        self.server.watch()
+        self.client.start_liveness_timer()
+        self.server.start_liveness_timer()
 
     def sever(self) -> None:
-        """Break: both ends see it, each in its own time."""
+        """Break the link; each endpoint notices after its own random delay."""
         loop = self.fabric.loop
         for end in (self.client, self.server):
-            why = ConnectionLost("the link broke")
-            loop.arrive(loop.time() + self.fabric.delay(), end.process, end.stop, why)
+            error = ConnectionLost("the link broke")
+            loop.arrive(loop.time() + self.fabric.delay(), end.process, end.stop, error)
             end.held.clear()
             end.mute = True
 
@@ -219,7 +225,7 @@ class _Pending:
 
 
 class ClientEnd(End):
-    """The end that asks: a `paramserver.transport.network.Channel`."""
+    """The client endpoint: a `paramserver.transport.network.Channel`."""
 
     def __init__(self, link: Link, process: Process, remote: Identity) -> None:
         super().__init__(link, process, CLIENT_IDLE_TICKS)
@@ -232,8 +238,8 @@ class ClientEnd(End):
             f"<ClientEnd {self.process.name} to {self.remote.name}, {len(self._pending)} pending>"
         )
 
-    def expects(self) -> bool:
-        """Return True if an answer is due."""
+    def awaits_reply(self) -> bool:
+        """Return True if a request is pending."""
         return bool(self._pending)
 
     async def request(
@@ -250,16 +256,16 @@ class ClientEnd(End):
         """Send a request; see `paramserver.transport.network.Channel.request`."""
         if self.closed:
             raise self._lost()
-        self.stir()
+        self.mark_active()
         self.link.bulk |= bool(body or into) and not message.control
         self._number = number = self._number + 1
         future = self._loop.create_future()
-        alarm = self._loop.call_later(max(timeout, 0), self._late, number, message, timeout)
+        timer = self._loop.call_later(max(timeout, 0), self._on_timeout, number, message, timeout)
 
         def extend(size: int) -> None:
-            nonlocal alarm
-            alarm.cancel()
-            alarm = self._loop.call_later(timeout, self._late, number, message, timeout)
+            nonlocal timer
+            timer.cancel()
+            timer = self._loop.call_later(timeout, self._on_timeout, number, message, timeout)
             if on_progress is not None:
                 on_progress(size)
 
@@ -275,10 +281,10 @@ class ClientEnd(End):
         try:
             self.send(self._server.receive, number, kind, meta, copied, attempt)
             pending.arrives = self.body_arrives
-            answer: A = await future
-            return answer
+            reply: A = await future
+            return reply
         finally:
-            alarm.cancel()
+            timer.cancel()
             self._pending.pop(number, None)
 
     def _tick(self) -> None:
@@ -295,18 +301,18 @@ class ClientEnd(End):
         assert isinstance(self.other, ServerEnd)
         return self.other
 
-    def _late(self, number: int, message: object, timeout: float) -> None:
+    def _on_timeout(self, number: int, message: object, timeout: float) -> None:
         pending = self._pending.get(number)
         if pending is not None and not pending.future.done():
             pending.future.set_exception(
                 DeadlineExceeded(
-                    f"no answer to {type(message).__name__} from {self.remote.name} after "
+                    f"no reply to {type(message).__name__} from {self.remote.name} after "
                     f"{timeout:.1f} s"
                 )
             )
 
     def receive(self, number: int, kind: int, meta: bytes, body: bytes, interim: bool) -> None:
-        """Take an answer."""
+        """Handle a reply."""
         pending = self._pending.get(number)
         if pending is None or pending.future.done():
             return
@@ -319,7 +325,7 @@ class ClientEnd(End):
         elif isinstance(message, Failure):
             pending.future.set_exception(from_failure(message))
         elif kind not in pending.kinds or (body and len(body) != sum(map(len, pending.into))):
-            self.stop(BadMessage(f"{type(message).__name__} is no answer to that"))
+            self.stop(BadMessage(f"unexpected reply {type(message).__name__}"))
         else:
             start = 0
             for view in pending.into if body else ():
@@ -327,8 +333,8 @@ class ClientEnd(End):
                 start += len(view)
             pending.future.set_result(message)
 
-    def end_all(self) -> None:
-        """Fail every request under way."""
+    def abort_requests(self) -> None:
+        """Fail every pending request."""
         for pending in self._pending.values():
             if not pending.future.done():
                 pending.future.set_exception(self._lost())
@@ -336,7 +342,7 @@ class ClientEnd(End):
 
     def _lost(self) -> ParamserverError:
         kind = Unreachable if self.unread else ConnectionLost
-        return kind(f"the connection to {self.remote.name} ended before the answer: {self.why}")
+        return kind(f"the connection to {self.remote.name} closed before the reply: {self.error}")
 
     async def close(self) -> None:
         """Close the link."""
@@ -346,30 +352,32 @@ class ClientEnd(End):
 
 
 class ServerEnd(End):
-    """The end that answers: a `paramserver.transport.requests.Requester`."""
+    """The server endpoint: a `paramserver.transport.requests.Requester`."""
 
     def __init__(self, link: Link, listener: SimulatedListener, remote: Identity) -> None:
         super().__init__(link, listener.process, SERVER_IDLE_TICKS)
         self.remote = remote
         self._listener = listener
-        self._quota = listener.budget.quota(_nothing)
-        self._asked: dict[int, object] = {}
-        self.incoming = IncomingRequests(self._loop, listener.handler, self._respond, _nothing)
+        self._quota = listener.budget.quota(_noop)
+        self._requests: dict[int, object] = {}
+        self.incoming = IncomingRequests(self._loop, listener.handler, self._respond, _noop)
 
     def __repr__(self) -> str:
-        return f"<ServerEnd {self.process.name} for {self.remote.name}, {len(self.incoming)} asked>"
+        return (
+            f"<ServerEnd {self.process.name} for {self.remote.name}, {len(self.incoming)} active>"
+        )
 
-    def answers(self) -> bool:
-        """Return True if this end is about to answer."""
+    def owes_reply(self) -> bool:
+        """Return True if a request is being handled."""
         return len(self.incoming) > 0
 
     def receive(self, number: int, kind: int, meta: bytes, body: bytes, attempt: int) -> None:
-        """Take a request, and have it answered."""
-        self.stir()
+        """Dispatch a request to the handler."""
+        self.mark_active()
         held: ReceiveBuffer | None = None
         if body:
             held = self._quota.acquire(len(body))
-            assert held is not None, "a simulated peer has memory for every body"
+            assert held is not None, "the receive budget is exhausted"
             held.view[:] = body
         message = decode(kind, meta)
         fabric = self.link.fabric
@@ -377,23 +385,23 @@ class ServerEnd(End):
             self._loop.time(),
             f"{self.other.process.name} > {self.process.name} {type(message).__name__} {len(body)}",
         )
-        self._asked[number] = message
-        for foresee in tuple(fabric.foresee):
-            foresee(message)
+        self._requests[number] = message
+        for hook in tuple(fabric.request_hooks):
+            hook(message)
         self.incoming.dispatch(Request(self, message, held, number, attempt))
 
-    def _respond(self, number: int, answer: Response) -> None:
-        message = answer.message
-        asked = self._asked.pop(number, None)
+    def _respond(self, number: int, reply: Response) -> None:
+        message = reply.message
+        request = self._requests.pop(number, None)
         fabric = self.link.fabric
         fabric.trace.add(
             self._loop.time(),
             f"{self.process.name} > {self.other.process.name} {type(message).__name__}",
         )
-        fabric.look(self.other.process, self.process, asked, message)
-        body = b"".join(map(byte_view, answer.body))
-        if answer.on_sent is not None:
-            answer.on_sent()
+        fabric.on_reply(self.other.process, self.process, request, message)
+        body = b"".join(map(byte_view, reply.body))
+        if reply.on_sent is not None:
+            reply.on_sent()
         if not self.closed:
             self.send(self._client.receive, number, *encode(message), body, False)
 
@@ -403,10 +411,10 @@ class ServerEnd(End):
         return self.other
 
     def send_interim(self, message: object, number: int) -> None:
-        """Send an answer before the answer to request ``number``."""
+        """Send an interim reply to request ``number``."""
         if not self.closed:
             self.send(self._client.receive, number, *encode(message), b"", True)
 
-    def end_all(self) -> None:
-        """Cancel every answer under way."""
+    def abort_requests(self) -> None:
+        """Cancel all running request handlers."""
         self.incoming.cancel()

@@ -1,8 +1,8 @@
-"""An event loop that several simulated processes share: virtual time, and a seeded order of turns.
+"""An event loop shared by simulated processes, with virtual time and seeded scheduling.
 
-A process is a context variable of its callbacks, so whatever it starts belongs to it. Callbacks of one
-process run in the order that asyncio promises. Which process has the next turn is drawn, as the loops
-of real processes know nothing of each other. Time passes only when no process has anything to do.
+A context variable identifies the process, so tasks and callbacks belong to the process that
+created them. Within a process, callbacks run in asyncio's order. The next process to run is chosen
+at random, because real processes are not synchronized. Time advances only when all are idle.
 """
 
 from __future__ import annotations
@@ -18,25 +18,26 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-BEGINNING = 1000.0
-"""The time at which every simulation begins, in seconds."""
-MAX_TURNS = 3_000_000
-"""Callbacks after which a simulation is taken for one that goes round in circles."""
+START_TIME = 1000.0
+"""The virtual time at which every simulation starts, in seconds."""
+MAX_CALLBACKS = 3_000_000
+"""Number of callbacks after which a simulation counts as livelocked."""
 MIN_WORK, MAX_WORK = 0.0002, 0.004
 """Seconds that a call in an executor takes."""
 
 _process: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
-class Broken(AssertionError):
-    """Something that must hold in a simulation does not."""
+class InvariantViolation(AssertionError):
+    """A simulation violated an invariant."""
 
 
 class Process:
-    """A simulated process: its callbacks, which do not run while it is frozen.
+    """A simulated process: a queue of callbacks that do not run while it is frozen.
 
-    ``work`` is the seconds that a call in an executor takes at most, ``disk`` those of the default
-    executor, which writes files.
+    Attributes:
+        work: Maximum seconds per call in an explicit executor.
+        disk: Maximum seconds per call in the default executor, which writes files.
     """
 
     def __init__(self, name: str) -> None:
@@ -47,7 +48,7 @@ class Process:
         self.arrived: deque[asyncio.Handle] = deque()
         self.overdue: deque[asyncio.Handle] = deque()
         self.busy_until: dict[object, float] = {}
-        """Until when each executor with one thread has work."""
+        """The time at which each single-threaded executor becomes idle."""
         self.context = copy_context()
         self.context.run(_process.set, self)
 
@@ -57,7 +58,7 @@ class Process:
 
 
 class _Ordered:
-    """Gives futures and tasks a hash that depends on their order alone: sets of them then do too."""
+    """Hashes futures and tasks by creation order, so that iterating over sets is deterministic."""
 
     order = 0
 
@@ -74,11 +75,13 @@ class _Task(_Ordered, asyncio.Task[Any]):
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
-    """Runs the callbacks of simulated processes, in virtual time.
+    """Runs the callbacks of simulated processes in virtual time.
 
-    ``random`` is the only source of chance. What is given to an executor, whichever it is, runs on the
-    loop, at the beginning or at the end of the time that it takes. The simulation breaks off as soon as
-    there is one of ``faults``.
+    Executor calls run on the loop itself, at the start or the end of their simulated duration.
+
+    Attributes:
+        random: The only source of randomness.
+        violations: Invariant violations; the first one aborts the simulation.
     """
 
     _stopping: bool  # set by asyncio's stop
@@ -86,33 +89,33 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def __init__(self, seed: int) -> None:
         super().__init__()
         self.random = Random(seed)
-        self.world = Process("world")
-        self.turns = 0
-        self.faults: MutableSequence[str] = []
-        self._now = BEGINNING
+        self.default_process = Process("simulator")
+        self.callbacks = 0
+        self.violations: MutableSequence[str] = []
+        self._now = START_TIME
         self._busy: list[Process] = []
         self.frozen: list[Process] = []
         self._timers: list[tuple[float, int, Process, bool, asyncio.Handle]] = []
         self._order = itertools.count(1)
 
     def __repr__(self) -> str:
-        return f"<SimulatedLoop at {self._now:.3f}, {self.turns} turns>"
+        return f"<SimulatedLoop at {self._now:.3f}, {self.callbacks} callbacks>"
 
     def time(self) -> float:
         """Return the virtual time in seconds."""
         return self._now
 
-    # What asyncio asks of a loop
+    # The asyncio event loop interface
 
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """Run a callback at its process's next turns."""
+        """Queue a callback in the process that ``context`` belongs to."""
         if context is None:
             context = copy_context()
         handle = asyncio.Handle(callback, args, self, context)
         process: Process | None = context.get(_process)
-        self._enqueue(process or self.world, handle)
+        self._enqueue(process or self.default_process, handle)
         return handle
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
@@ -124,19 +127,19 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         *args: Any,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Run a callback at a time, or as soon as its process runs again."""
+        """Run a callback at time ``when``, or when its frozen process resumes."""
         if context is None:
             context = copy_context()
         handle = asyncio.TimerHandle(when, callback, args, self, context)
-        process = context.get(_process) or self.world
+        process = context.get(_process) or self.default_process
         heapq.heappush(self._timers, (when, next(self._order), process, False, handle))
         return handle
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Return a future whose hash depends on its order."""
-        made = _Future(loop=self)
-        made.order = next(self._order)
-        return made
+        """Return a future with a deterministic hash."""
+        created = _Future(loop=self)
+        created.order = next(self._order)
+        return created
 
     def create_task(  # type: ignore[override]
         self,
@@ -145,60 +148,60 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         name: str | None = None,
         context: Context | None = None,
     ) -> asyncio.Task[T]:
-        """Return a task whose hash depends on its order."""
+        """Return a task with a deterministic hash."""
         order = next(self._order)
-        made = _Task.__new__(_Task)
-        made.order = order  # asyncio puts the task into a set at once
-        made.__init__(coro, loop=self, name=name or f"task-{order}", context=context)  # type: ignore[misc]
-        return made
+        created = _Task.__new__(_Task)
+        created.order = order  # asyncio puts the task into a set at once
+        created.__init__(coro, loop=self, name=name or f"task-{order}", context=context)  # type: ignore[misc]
+        return created
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
-        """Run a function on the loop, and have its result after the time that it takes."""
+        """Run a function on the loop, and deliver its result after a random duration."""
         process = self.running()
-        taken = self.random.uniform(MIN_WORK, process.disk if executor is None else process.work)
-        begins = self._now
+        duration = self.random.uniform(MIN_WORK, process.disk if executor is None else process.work)
+        start = self._now
         if executor is not None:
-            begins = max(begins, process.busy_until.get(executor, 0.0))
-            process.busy_until[executor] = begins + taken
+            start = max(start, process.busy_until.get(executor, 0.0))
+            process.busy_until[executor] = start + duration
         future: asyncio.Future[T] = self.create_future()
-        early = begins == self._now and self.random.random() < 0.5
+        early = start == self._now and self.random.random() < 0.5
         result = _outcome(func, args) if early else None
 
         def finish() -> None:
-            found = result or _outcome(func, args)
+            outcome = result or _outcome(func, args)
             if future.cancelled():
                 return
-            if isinstance(found[1], BaseException):
-                future.set_exception(found[1])
+            if isinstance(outcome[1], BaseException):
+                future.set_exception(outcome[1])
             else:
-                future.set_result(found[0])  # type: ignore[arg-type]
+                future.set_result(outcome[0])  # type: ignore[arg-type]
 
-        self.call_at(begins + taken, finish)
+        self.call_at(start + duration, finish)
         return future
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Do nothing: a cancelled timer is passed over when its time comes."""
+        """Do nothing: a cancelled timer is skipped when it is due."""
 
     # Processes
 
     def running(self) -> Process:
-        """Return the process whose turn it is."""
-        return _process.get() or self.world
+        """Return the currently running process."""
+        return _process.get() or self.default_process
 
     def arrive(
         self, when: float, process: Process, callback: Callable[..., object], *args: Any
     ) -> None:
-        """Run a callback in a process when something reaches it from outside.
+        """Schedule a network event in ``process`` at time ``when``.
 
-        A process that was frozen first reads what has arrived, and then sees which timers are due.
+        A process that resumes after a freeze handles network events before its overdue timers.
         """
         handle = asyncio.Handle(callback, args, self, process.context)
         heapq.heappush(self._timers, (when, next(self._order), process, True, handle))
 
     def freeze(self, process: Process) -> None:
-        """Let a process stand still; time passes for it too."""
+        """Suspend a process, like SIGSTOP; its clock keeps running."""
         if not process.frozen:
             process.frozen = True
             self.frozen.append(process)
@@ -206,7 +209,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 self._busy.remove(process)
 
     def thaw(self, process: Process) -> None:
-        """Let a frozen process go on."""
+        """Resume a frozen process."""
         if process.frozen:
             process.frozen = False
             self.frozen.remove(process)
@@ -216,7 +219,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             if process.ready:
                 self._busy.append(process)
 
-    # Turns
+    # Scheduling
 
     def _enqueue(self, process: Process, handle: asyncio.Handle) -> None:
         if not process.ready and not process.frozen:
@@ -227,13 +230,13 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Run callbacks until the loop is stopped."""
         busy, draw = self._busy, self.random.random
         while not self._stopping:
-            if self.faults:
-                raise Broken(self.faults[0])
+            if self.violations:
+                raise InvariantViolation(self.violations[0])
             while not busy:
-                self._pass_time()
-            self.turns += 1
-            if self.turns > MAX_TURNS:
-                raise RuntimeError(f"no end after {MAX_TURNS} turns")
+                self._advance_time()
+            self.callbacks += 1
+            if self.callbacks > MAX_CALLBACKS:
+                raise RuntimeError(f"livelock: still running after {MAX_CALLBACKS} callbacks")
             index = int(draw() * len(busy)) if len(busy) > 1 else 0
             process = busy[index]
             handle = process.ready.popleft()
@@ -242,11 +245,11 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             if not handle.cancelled():
                 handle._run()
 
-    def _pass_time(self) -> None:
-        """Go to the next moment at which something is due."""
+    def _advance_time(self) -> None:
+        """Advance the clock to the next timer, and queue the callbacks that are due."""
         timers = self._timers
         if not timers:
-            raise RuntimeError("every task waits for what nothing will bring")
+            raise RuntimeError("deadlock: all tasks are waiting and no timer is pending")
         self._now = now = max(timers[0][0], self._now)
         while timers and timers[0][0] <= now:
             _, _, process, arrives, handle = heapq.heappop(timers)
@@ -259,7 +262,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
 
 def _outcome(func: Callable[..., T], args: tuple[Any, ...]) -> tuple[T | None, Exception | None]:
-    """Return what a call returned, or what it raised."""
+    """Call a function and return (result, exception)."""
     try:
         return func(*args), None
     except Exception as error:

@@ -1,4 +1,4 @@
-"""The network port between simulated processes: who reaches whom, and what messages suffer."""
+"""The simulated network: reachability, latency, bandwidth and message loss."""
 
 from __future__ import annotations
 
@@ -14,23 +14,25 @@ from tests.harness.simulation.links import ClientEnd, Link
 from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.trace import Trace
 
-NEAR, FAR = 0.00005, 0.002
-"""Seconds that a message takes, mostly."""
-SLOW = 0.15
-"""Seconds that a slow one takes at most."""
-REFUSAL = 0.001
-FEW = 1000
-"""Bytes below which a message takes none of the bandwidth."""
+MIN_LATENCY, MAX_LATENCY = 0.00005, 0.002
+"""Range of normal message latencies in seconds."""
+MAX_SLOW_LATENCY = 0.15
+"""Maximum latency of a delayed message in seconds."""
+REFUSAL_DELAY = 0.001
+SMALL_MESSAGE_BYTES = 1000
+"""Messages smaller than this many bytes use no bandwidth."""
 
 
 class Fabric:
     """The network that connects simulated processes.
 
-    ``slow`` is the share of messages that are slow, ``lossy`` the share that is lost with its link.
-    ``bandwidth`` is the bytes that a process can send in a second, if there is a limit. In the
-    directions (from, to) of ``silent`` nothing arrives; it is sent again when they are heard again.
-    Each of ``foresee`` is called with every request before it is handled, and ``look`` with each answer
-    when it leaves: who asked, who answers, both messages.
+    Attributes:
+        slow: Fraction of messages that are delayed.
+        lossy: Fraction of messages that are lost; each loss breaks its connection.
+        bandwidth: Bytes per second that a process can send, or None for no limit.
+        silent: Partitioned (sender, receiver) pairs; their messages are held until `heal`.
+        request_hooks: Called with every request before it is handled.
+        on_reply: Called with (client, server, request, reply) when a reply is sent.
     """
 
     def __init__(self, loop: SimulatedLoop, trace: Trace) -> None:
@@ -40,8 +42,8 @@ class Fabric:
         self.bandwidth: float | None = None
         self.dead: set[Process] = set()
         self.silent: set[tuple[str, str]] = set()
-        self.foresee: list[Callable[[object], None]] = []
-        self.look: Callable[[Process, Process, object, object], None] = lambda *_: None
+        self.request_hooks: list[Callable[[object], None]] = []
+        self.on_reply: Callable[[Process, Process, object, object], None] = lambda *_: None
         self.listeners: dict[str, SimulatedListener] = {}
         self.links: dict[Link, None] = {}
         self._port = 5000
@@ -51,47 +53,46 @@ class Fabric:
         return f"<Fabric of {len(self.listeners)} listeners and {len(self.links)} links>"
 
     def delay(self) -> float:
-        """Draw the seconds that a message takes."""
+        """Sample a message latency in seconds."""
         random = self.loop.random
-        return random.uniform(NEAR, SLOW if random.random() < self.slow else FAR)
+        return random.uniform(
+            MIN_LATENCY, MAX_SLOW_LATENCY if random.random() < self.slow else MAX_LATENCY
+        )
 
     def sent(self, process: Process, size: int) -> float:
-        """Return the time at which a process has sent so many bytes, after earlier ones.
-
-        Few bytes slip in between.
-        """
+        """Return when ``process`` finishes sending ``size`` bytes; small messages do not queue."""
         now = self.loop.time()
-        if self.bandwidth is None or size < FEW:
+        if self.bandwidth is None or size < SMALL_MESSAGE_BYTES:
             return now
         begins = max(self._sent.get(process.name, now), now)
         self._sent[process.name] = begins + size / self.bandwidth
         return self._sent[process.name]
 
     def free_port(self) -> int:
-        """Return a port that nobody has had."""
+        """Return a port that has never been used."""
         self._port += 1
         return self._port
 
     def cut(self, one: str, other: str) -> int:
-        """Break the links between two processes; what is under way on them is lost."""
-        found = [
+        """Break the links between two processes, losing in-flight messages; return their count."""
+        links = [
             link
             for link in self.links
             if {link.client.process.name, link.server.process.name} == {one, other}
         ]
-        for link in found:
+        for link in links:
             link.sever()
-        return len(found)
+        return len(links)
 
-    def deafen(self, one: str, other: str) -> None:
-        """Lose for good what one process sends to another on the links there are; new ones work."""
+    def drop_one_way(self, one: str, other: str) -> None:
+        """Drop all messages in one direction on the existing links; new links are unaffected."""
         for link in self.links:
             for end in (link.client, link.server):
                 if (end.process.name, end.other.process.name) == (one, other):
                     end.mute = True
 
-    def hear(self, direction: tuple[str, str]) -> None:
-        """End a silence: what was sent meanwhile arrives."""
+    def heal(self, direction: tuple[str, str]) -> None:
+        """End a one-way partition, and deliver the messages that were held."""
         self.silent.discard(direction)
         for link in list(self.links):
             for end in (link.client, link.server):
@@ -101,7 +102,7 @@ class Fabric:
                         end.send(callback, *args)
 
     def isolate(self, process: Process, *, silently: bool) -> None:
-        """Take a process that has died from the network; ``silently`` if its machine went with it."""
+        """Disconnect a dead process; if ``silently``, its peers get no reset or refusal."""
         self.dead.add(process)
         for address, listener in list(self.listeners.items()):
             if listener.process is process:
@@ -113,12 +114,12 @@ class Fabric:
                 if end.process is process:
                     end.stop(ConnectionLost("this process has died"))
                     if not silently:
-                        end.send(end.other.stop, ConnectionLost("reset by the other side"))
+                        end.send(end.other.stop, ConnectionLost("connection reset by peer"))
 
 
 @dataclass(eq=False, slots=True)
 class SimulatedListener:
-    """An address at which a simulated process answers."""
+    """A listening socket of a simulated process."""
 
     fabric: Fabric
     address: str
@@ -129,10 +130,10 @@ class SimulatedListener:
     dead: bool = False
 
     async def announce(self, address: str) -> None:
-        """Do nothing: no way is shorter."""
+        """Do nothing: the simulated network has no same-host shortcut."""
 
     async def close(self, timeout: float) -> None:
-        """Listen no more, and close every link."""
+        """Stop listening, and close every link."""
         self.fabric.listeners.pop(self.address, None)
         ends = [link.server for link in self.fabric.links if link.server._listener is self]
         for end in ends:
@@ -152,42 +153,44 @@ class SimulatedNetwork:
         self._fabric = fabric
         self._process = process
         self._identity = identity
-        self._patience = idle_timeout
+        self._idle_timeout = idle_timeout
 
     def __repr__(self) -> str:
         return f"<SimulatedNetwork of {self._identity.name}>"
 
     async def connect(self, address: str, timeout: float) -> ClientEnd:
-        """Open a link, which takes a message there and one back."""
+        """Open a link, which takes one round trip."""
         fabric, loop = self._fabric, self._fabric.loop
         here = self._process.name
         until = loop.time() + timeout
         while loop.time() < until and self._process not in fabric.dead:
             listener = fabric.listeners.get(address)
             if listener is None:
-                await asyncio.sleep(REFUSAL)
+                await asyncio.sleep(REFUSAL_DELAY)
                 refused = ConnectionRefusedError()
                 raise Unreachable(f"cannot reach {address}: connection refused") from refused
-            there = listener.process
-            heard = {(here, there.name), (there.name, here)}.isdisjoint(fabric.silent)
-            if heard and not listener.dead and not there.frozen:
+            remote = listener.process
+            connected = {(here, remote.name), (remote.name, here)}.isdisjoint(fabric.silent)
+            if connected and not listener.dead and not remote.frozen:
                 await asyncio.sleep(fabric.delay() + fabric.delay())
                 if fabric.listeners.get(address) is listener:
                     return Link(
-                        fabric, self._identity, self._process, listener, self._patience
+                        fabric, self._identity, self._process, listener, self._idle_timeout
                     ).client
             else:
-                await asyncio.sleep(min(0.1, timeout))  # as a system tries again to connect
+                await asyncio.sleep(min(0.1, timeout))  # like SYN retransmission
         raise Unreachable(f"{address}: no connection within {timeout:.1f} s")
 
     async def listen(
         self, host: str, port: int, handler: Handler, budget: ReceiveBudget
     ) -> tuple[str, SimulatedListener]:
-        """Answer requests at an address."""
+        """Serve requests at an address."""
         fabric = self._fabric
         address = f"{host}:{port or fabric.free_port()}"
         if address in fabric.listeners:
-            raise AddressInUse(f"{address} is taken", address=address)
-        made = SimulatedListener(fabric, address, self._identity, self._process, handler, budget)
-        fabric.listeners[address] = made
-        return address, made
+            raise AddressInUse(f"{address} is in use", address=address)
+        listener = SimulatedListener(
+            fabric, address, self._identity, self._process, handler, budget
+        )
+        fabric.listeners[address] = listener
+        return address, listener

@@ -1,23 +1,23 @@
-"""Plays the simulations of many seeds, in several processes."""
+"""Simulates many seeds in parallel processes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 
-from tests.harness.simulation.world import Verdict, simulate
+from tests.harness.simulation.runner import SeedResult, simulate
 
-AT_ONCE = 4
-"""Seeds that a process gets together."""
+CHUNK_SIZE = 4
+"""Seeds sent to a process at a time."""
 
 
-def run_seeds(seeds: Iterable[int], jobs: int) -> Iterator[Verdict]:
-    """Play each seed, in so many processes, and return the verdicts in the seeds' order."""
+def run_seeds(seeds: Iterable[int], jobs: int) -> Iterator[SeedResult]:
+    """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
     if jobs == 1:
         yield from map(simulate, seeds)
         return
     pool = ProcessPoolExecutor(jobs)
     try:
-        yield from pool.map(simulate, seeds, chunksize=AT_ONCE)
+        yield from pool.map(simulate, seeds, chunksize=CHUNK_SIZE)
     finally:
         pool.shutdown(cancel_futures=True)

@@ -1,23 +1,23 @@
-"""What happened in a simulation, as lines for people and as one hash."""
+"""The event log of a simulation, as readable lines and as a hash."""
 
 from __future__ import annotations
 
 import hashlib
 from collections import deque
 
-KEPT = 400
-"""The last lines that are kept for people."""
+MAX_LINES = 400
+"""Number of recent lines kept for display."""
 
 
 class Trace:
-    """Takes each event; two runs with the same events have the same ``digest``.
+    """Records events; two simulations with the same events have the same ``digest``.
 
-    An event is words and numbers that depend on the seed alone.
+    An event's text must depend only on the seed.
     """
 
     def __init__(self) -> None:
         self._hash = hashlib.blake2b(digest_size=16)
-        self.last: deque[str] = deque(maxlen=KEPT)
+        self.last: deque[str] = deque(maxlen=MAX_LINES)
         self.events = 0
 
     def __repr__(self) -> str:
@@ -28,9 +28,9 @@ class Trace:
         """The hash of all events so far."""
         return self._hash.hexdigest()
 
-    def add(self, now: float, what: str) -> None:
-        """Take an event that happens ``now``."""
-        line = f"{now:.6f} {what}"
+    def add(self, now: float, event: str) -> None:
+        """Record an event at virtual time ``now``."""
+        line = f"{now:.6f} {event}"
         self.events += 1
         self.last.append(line)
         self._hash.update(line.encode())

@@ -10,7 +10,7 @@ import pytest
 
 import paramserver
 from paramserver.errors import NonFinite, Unreachable, UserError
-from tests.harness.handmade import handmade
+from tests.harness.fake_peers import fake_peers
 from tests.harness.wire import ME, SECRET, both_loops
 
 ZEROS = np.zeros(3, np.float32)
@@ -34,7 +34,7 @@ async def test_invalid_table_is_rejected_before_sending(tmp_path: Path) -> None:
         ("t", ZEROS, {"microbatches": 0}, "table 't': microbatches: "),
     ]
     async with (
-        handmade(1) as (peer,),
+        fake_peers(1) as (peer,),
         paramserver.connect(peer.address, cluster=ME.cluster, secret_file=secret) as client,
     ):
         for name, weights, more, text in cases:
@@ -44,7 +44,7 @@ async def test_invalid_table_is_rejected_before_sending(tmp_path: Path) -> None:
             assert len(str(error.value)) < 200
         with pytest.raises(NonFinite, match="table 't' contain NaN or infinity: not sent"):
             await client.create_table("t", np.full(3, np.nan, np.float32))
-        assert peer.asked == []
+        assert peer.requests == []
 
 
 @pytest.mark.parametrize("connect", [paramserver.connect, paramserver.connect_sync])

@@ -24,7 +24,7 @@ from paramserver.errors import (
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import Push, PushReply
-from tests.harness.handmade import HandmadePeer, asking, handmade
+from tests.harness.fake_peers import FakePeer, fake_peers, open_map_client
 from tests.harness.wire import both_loops
 
 SIZE = 16 * 1024
@@ -32,7 +32,7 @@ SLICES = 16
 ME = PeerId("me", 1)
 
 
-def cluster_map(serial: int, *peers: HandmadePeer, attempt: int = 1) -> ClusterMap:
+def cluster_map(serial: int, *peers: FakePeer, attempt: int = 1) -> ClusterMap:
     """Return a map whose table "t" is spread over peers."""
     share = SLICES // len(peers)
     blocks = tuple(Block(share, (place,), serial) for place in range(len(peers)))
@@ -54,19 +54,19 @@ def table(pool: ConnectionPool, maps: RemoteMap, timeout: float) -> TableClient:
 async def test_retry_follows_moved_slices_with_the_same_sequence_number(
     rejection: Exception,
 ) -> None:
-    async with handmade(2) as (old, new), asking(old.address) as (pool, maps):
+    async with fake_peers(2) as (old, new), open_map_client(old.address) as (pool, maps):
         old.map = cluster_map(1, old)
         await maps.refresh(2.0)
 
         def move(message: Any) -> Any:
             old.map = new.map = cluster_map(2, new, old)
-            old.answer = applied
+            old.reply = applied
             raise rejection
 
-        old.answer, new.answer = move, applied
+        old.reply, new.reply = move, applied
         result = await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
         assert result.slices == SLICES
-        first, second, third = *old.asked, *new.asked
+        first, second, third = *old.requests, *new.requests
         assert {one.sequence for one in (first, second, third)} == {0}
         assert [one[:2] for one in third.slices] == [(index, 2) for index in range(8)]
         assert [one[:2] for one in second.slices] == [(index, 2) for index in range(8, 16)]
@@ -74,27 +74,27 @@ async def test_retry_follows_moved_slices_with_the_same_sequence_number(
 
 @both_loops
 async def test_retry_after_regrouping_is_not_marked_first() -> None:
-    async with handmade(2) as (old, new), asking(old.address) as (pool, maps):
+    async with fake_peers(2) as (old, new), open_map_client(old.address) as (pool, maps):
         old.map = cluster_map(1, old)
         await maps.refresh(2.0)
 
         def work(message: Push) -> PushReply:
             old.map = new.map = cluster_map(2, new, old)
-            old.answer = forget
+            old.reply = forget
             return replace(applied(message), committed=False)
 
         def forget(message: Push) -> PushReply:
             raise StaleSequence("this worker was forgotten", forgotten=True)
 
-        old.answer, new.answer = work, applied
+        old.reply, new.reply = work, applied
         with pytest.raises(StaleSequence):
             await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
-        assert [one.first for one in old.asked] == [False, False]
+        assert [one.first for one in old.requests] == [False, False]
 
 
 @both_loops
 async def test_dropped_table_fails_immediately() -> None:
-    async with handmade(1) as (peer,), asking(peer.address) as (pool, maps):
+    async with fake_peers(1) as (peer,), open_map_client(peer.address) as (pool, maps):
         peer.map = cluster_map(1, peer)
         await maps.refresh(2.0)
 
@@ -102,7 +102,7 @@ async def test_dropped_table_fails_immediately() -> None:
             peer.map = later.pop()
             raise UnknownTable("no slice of table 't' is held here")
 
-        peer.answer = drop
+        peer.reply = drop
         later = [cluster_map(3, peer, attempt=3), ClusterMap(serial=2)]
         began = time.monotonic()
         for text in ("no table 't' in the cluster; existing tables: none", "dropped and recreated"):
@@ -114,23 +114,23 @@ async def test_dropped_table_fails_immediately() -> None:
 
 @both_loops
 async def test_timeout_names_a_peer_that_lost_its_slices() -> None:
-    async with handmade(1) as (peer,), asking(peer.address) as (pool, maps):
+    async with fake_peers(1) as (peer,), open_map_client(peer.address) as (pool, maps):
         peer.map = cluster_map(1, peer)
         await maps.refresh(2.0)
 
         def reject(message: Any) -> Any:
             raise UnknownTable("no slice of table 't' is held here")
 
-        peer.answer = reject
+        peer.reply = reject
         began = time.monotonic()
         with pytest.raises(DeadlineExceeded, match=f"peer at {peer.address} .*was restarted"):
             await table(pool, maps, 0.4).pull()
         assert 0.2 < time.monotonic() - began < 0.9
-        assert len(peer.asked) > 1
+        assert len(peer.requests) > 1
 
 
 async def test_wait_for_chain_version() -> None:
-    async with handmade(1) as (peer,), asking(peer.address) as (pool, maps):
+    async with fake_peers(1) as (peer,), open_map_client(peer.address) as (pool, maps):
         peer.map = cluster_map(1, peer)
         await maps.refresh(2.0)
         reader = table(pool, maps, 0.3)

@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.cluster.map import ClusterMap
 from paramserver.errors import DeadlineExceeded, Unreachable
-from tests.harness.handmade import asking, handmade
+from tests.harness.fake_peers import fake_peers, open_map_client
 from tests.harness.wire import Raw, both_loops, raw_server
 
 
@@ -18,17 +18,17 @@ async def say_nothing(raw: Raw) -> None:
 
 @both_loops
 async def test_next_peer_is_tried_if_one_refuses_connections_or_is_silent() -> None:
-    async with handmade(1) as (peer,), raw_server(say_nothing) as silent:
+    async with fake_peers(1) as (peer,), raw_server(say_nothing) as silent:
         peer.map = ClusterMap(serial=7)
         for other in ("127.0.0.1:1", silent):
-            async with asking(other, peer.address) as (_, maps):
+            async with open_map_client(other, peer.address) as (_, maps):
                 await maps.refresh(2.0)
                 assert maps.view.map.serial == 7
 
 
 @both_loops
 async def test_map_members_are_tried_once_the_seed_peer_is_gone() -> None:
-    async with handmade(2) as (first, member), asking(first.address) as (_, maps):
+    async with fake_peers(2) as (first, member), open_map_client(first.address) as (_, maps):
         first.map = ClusterMap(serial=1, members=(member.member,))
         await maps.refresh(2.0)
         member.map = ClusterMap(serial=2)
@@ -39,7 +39,10 @@ async def test_map_members_are_tried_once_the_seed_peer_is_gone() -> None:
 
 @both_loops
 async def test_peer_with_a_stale_map_is_skipped() -> None:
-    async with handmade(2) as (behind, ahead), asking(behind.address, ahead.address) as (_, maps):
+    async with (
+        fake_peers(2) as (behind, ahead),
+        open_map_client(behind.address, ahead.address) as (_, maps),
+    ):
         behind.map = ClusterMap(serial=3)
         await maps.refresh(2.0)
         behind.map = ClusterMap(serial=2)
@@ -52,13 +55,13 @@ async def test_peer_with_a_stale_map_is_skipped() -> None:
 
 @both_loops
 async def test_waits_time_out_and_name_the_peer() -> None:
-    async with raw_server(say_nothing) as silent, asking(silent) as (_, maps):
+    async with raw_server(say_nothing) as silent, open_map_client(silent) as (_, maps):
         started = time.monotonic()
         assert not await maps.wait_for_newer(0, 0.2)
         with pytest.raises(DeadlineExceeded, match=silent):
             await maps.refresh(0.2)
         assert time.monotonic() - started < 0.9
-    async with asking("127.0.0.1:1", "127.0.0.1:2") as (_, maps):
+    async with open_map_client("127.0.0.1:1", "127.0.0.1:2") as (_, maps):
         with pytest.raises(Unreachable, match="127.0.0.1:1"):
             await maps.refresh(0.2)
         assert not await maps.wait_for_newer(0, 0.1)

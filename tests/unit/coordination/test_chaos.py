@@ -107,7 +107,7 @@ def test_chaos(number: int, faults: tuple[str, ...], seed: int) -> None:
             elif valid and valid[0] != terms[-1]:
                 terms.extend(valid)
 
-        with virtual_loop().at_every_turn(look):
+        with virtual_loop().on_each_iteration(look):
             await trouble
         if faults is NETWORK_FAULTS:
             assert wrong == []

@@ -24,7 +24,7 @@ async def ask(asleep: float) -> int:
         nonlocal attempts
         attempts += 1
         if attempts == 1:
-            loop.stand_still(asleep)
+            loop.suspend(asleep)
             loop.call_later(0.1, session.move, SessionState.CONNECTED)
             raise Unavailable("the machine slept")
         return attempts

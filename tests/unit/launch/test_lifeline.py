@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.harness.process import ROOT, Running, environment, gone
+from tests.harness.process import ROOT, Running, environment, wait_for_exit
 
 CHILD = """
 import os, sys, time
@@ -30,7 +30,7 @@ def test_stopped_child_exits_when_launcher_is_killed(tmp_path: Path) -> None:
         os.kill(child, signal.SIGSTOP)
         launcher.signal(signal.SIGKILL)
         launcher.process.wait()
-        assert gone([child], 2.0) == []
+        assert wait_for_exit([child], 2.0) == []
 
 
 def test_child_does_not_start_after_launcher_exited(tmp_path: Path) -> None:

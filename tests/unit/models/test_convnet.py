@@ -14,7 +14,7 @@ from nodes.models.forward import EngineForward, HostForward
 from nodes.worker.learner import Learner
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.factory import Engine, open_engine
-from tests.harness.float64_engine import exact_learner
+from tests.harness.float64_engine import float64_learner
 
 LAYERS: list[dict[str, Any]] = [
     {"type": "conv2d", "filters": 3, "kernel_size": 3, "padding": 1, "activation": "tanh"},
@@ -80,7 +80,7 @@ def test_global_pooling_reduces_each_channel(kind: str) -> None:
 
 def test_gradient_matches_finite_differences(rng: np.random.Generator) -> None:
     model = build_model()
-    learner = exact_learner(model, ROWS)
+    learner = float64_learner(model, ROWS)
     x, y = minibatch(rng)
     weights = random_weights(model, rng).astype(np.float64)
     gradient = np.empty(model.size)
@@ -100,7 +100,7 @@ def test_every_device_matches_float64(engine: Engine, rng: np.random.Generator) 
     x, y = minibatch(rng)
     weights = random_weights(model, rng)
     reference, actual = np.empty(model.size), np.empty(model.size, np.float32)
-    expected = exact_learner(model, ROWS).gradient(weights.astype(np.float64), x, y, reference)
+    expected = float64_learner(model, ROWS).gradient(weights.astype(np.float64), x, y, reference)
     learner = Learner(engine, model, ROWS)
     result = learner.gradient(weights, x, y, actual)
     np.testing.assert_allclose(actual, reference, atol=1e-5 * np.abs(reference).max())

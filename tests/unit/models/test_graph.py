@@ -20,7 +20,7 @@ from nodes.worker.learner import Learner
 from nodes.worker.options import BatchPosition
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.factory import Engine, open_engine
-from tests.harness.float64_engine import exact_learner
+from tests.harness.float64_engine import float64_learner
 
 ROWS = 3
 PLACE = BatchPosition(7, 2, 30)
@@ -151,7 +151,7 @@ def test_models_cover_every_layer_type() -> None:
 @pytest.mark.parametrize("name", MODELS)
 def test_gradient_matches_finite_differences(name: str, rng: np.random.Generator) -> None:
     model = build_model(MODELS[name])
-    learner = exact_learner(model, ROWS)
+    learner = float64_learner(model, ROWS)
     x, y = minibatch(rng)
     weights = random_weights(model, rng).astype(np.float64)
     gradient, other = np.empty(model.size), np.empty(model.size)
@@ -180,7 +180,7 @@ def test_every_device_matches_float64(name: str, engine: Engine, rng: np.random.
     x, y = minibatch(rng)
     weights = random_weights(model, rng)
     reference, actual = np.empty(model.size), np.empty(model.size, np.float32)
-    exact = exact_learner(model, ROWS)
+    exact = float64_learner(model, ROWS)
     expected = exact.gradient(weights.astype(np.float64), x, y, reference, PLACE)
     learner = Learner(engine, model, ROWS)
     before = engine.waits
@@ -204,7 +204,7 @@ def test_gradients_match_pytorch(name: str, rng: np.random.Generator) -> None:
     x, y = minibatch(rng)
     weights = random_weights(model, rng)
     actual = np.empty(model.size)
-    exact_learner(model, ROWS).gradient(weights.astype(np.float64), x, y, actual, PLACE)
+    float64_learner(model, ROWS).gradient(weights.astype(np.float64), x, y, actual, PLACE)
     learned = slice(model.size - model.state)
     expected = reference.torch_gradient(model, weights, x, y)
     np.testing.assert_allclose(
@@ -219,7 +219,7 @@ def test_embedding_gradient(rng: np.random.Generator) -> None:
     assert [layer.outputs for layer in model.layers] == [(6, 4), (6, 5), (6, 7)]
     x = rng.integers(0, 7, (ROWS, 6))
     weights, gradient = model.initial_weights(1).astype(np.float64), np.empty(model.size)
-    learner = exact_learner(model, ROWS)
+    learner = float64_learner(model, ROWS)
     labels = rng.integers(0, 7, (ROWS, 6)).astype(np.int32)
     labels[0, 3:] = -1  # padding after the end of a short text
     result = learner.gradient(weights, x.astype(np.float32), labels, gradient)
@@ -244,7 +244,7 @@ def test_frozen_layer_is_packed_last_and_has_zero_gradient() -> None:
     gradient = np.ones(model.size)
     x = np.ones((2, 24), np.float32)
     weights = model.initial_weights(1).astype(np.float64)
-    exact_learner(model, 2).gradient(weights, x, np.array([0, 2], np.int32), gradient)
+    float64_learner(model, 2).gradient(weights, x, np.array([0, 2], np.int32), gradient)
     assert not gradient[-model.state :].any()
     assert gradient[: -model.state].any()
 
@@ -255,7 +255,7 @@ def test_batch_norm_updates_running_statistics(rng: np.random.Generator) -> None
     )
     weights, gradient = model.initial_weights(1).astype(np.float64), np.empty(model.size)
     x, y = minibatch(rng)
-    exact_learner(model, ROWS).gradient(weights, x, y, gradient)
+    float64_learner(model, ROWS).gradient(weights, x, y, gradient)
     inputs = x @ weights[: 24 * 5].reshape(24, 5)
     mean, variance = (weights - gradient / ROWS)[-model.state :].reshape(2, 5)
     np.testing.assert_allclose(mean, 0.25 * inputs.mean(axis=0), atol=1e-6)
@@ -281,7 +281,7 @@ def test_multiple_inputs_and_outputs() -> None:
     )
     model = Model(config, (10,), 3)
     weights = model.initial_weights(1).astype(np.float64)
-    learner, gradient = exact_learner(model, 2), np.empty(model.size)
+    learner, gradient = float64_learner(model, 2), np.empty(model.size)
     x = np.arange(20, dtype=np.float32).reshape(2, 10) / 10
     targets = np.array([[0.5, 1, 0], [2, 0, 0]], np.float32)
     result = learner.gradient(weights, x, targets, gradient)

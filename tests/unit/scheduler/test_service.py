@@ -55,7 +55,7 @@ async def stall_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
         service.handle(report(who))
     watching = asyncio.create_task(service.monitor_workers())
     await elapse(6.0)
-    loop.stand_still(60.0)
+    loop.suspend(60.0)
     await elapse(0.5)
     assert set(run.workers.active) == {A, B}, "its own stall is not the workers' fault"
     service.handle(report(A))
@@ -67,7 +67,7 @@ async def stall_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
     assert "stalled for" in caplog.text
     caplog.clear()
     run.phase = Phase.FINISHED
-    loop.stand_still(60.0)
+    loop.suspend(60.0)
     service._now()
     assert not caplog.text, "a finished run logs no stall"
 

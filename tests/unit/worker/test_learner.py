@@ -17,7 +17,7 @@ from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.factory import Array, Engine, open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference.engine import NumpyEngine
-from tests.harness.float64_engine import exact_learner
+from tests.harness.float64_engine import float64_learner
 
 STEP = 1e-6
 INPUTS, ROWS = 5, 7
@@ -73,7 +73,7 @@ def test_gradient_matches_finite_differences(
     loss: str, hidden: tuple[str, ...], rng: np.random.Generator
 ) -> None:
     which = model(loss, *hidden)
-    learner = exact_learner(which, ROWS)
+    learner = float64_learner(which, ROWS)
     x, y = minibatch(which, rng)
     weights = weights_of(which, rng).astype(np.float64)
     gradient = np.empty(which.size)
@@ -98,7 +98,7 @@ def test_every_device_matches_float64(engine: Engine, loss: str, rng: np.random.
     x, y = minibatch(which, rng)
     weights = weights_of(which, rng)
     precise, found = np.empty(which.size), np.empty(which.size, np.float32)
-    expected = exact_learner(which, ROWS).gradient(weights.astype(np.float64), x, y, precise)
+    expected = float64_learner(which, ROWS).gradient(weights.astype(np.float64), x, y, precise)
     result = Learner(engine, which, 32).gradient(weights, x, y, found)
     np.testing.assert_allclose(found, precise, atol=2e-6 * np.abs(precise).max())
     assert result.sums["loss"] == pytest.approx(expected.sums["loss"], rel=1e-5)

@@ -1,11 +1,11 @@
-"""Shards that fail while clients push over links that lose, and what counted in the end.
+"""Checks that each push is applied exactly once while shards fail and links lose messages.
 
-marks        a push's marks in the weights: they tell how often each slice applied it
-links        the clients' connections, which lose pushes and answers
-readers      pull meanwhile, and notice if a push is taken back
-cuts         the links between peers, which are cut one way
-fail_points  the moments in the life of a push at which a shard can be told to die
-shards       the processes that are killed, frozen and started again
-cluster      these shards together, and when they are whole again
-trial        plays it, and compares the weights with what was acknowledged
+marks        encodes each push in the weights, so that its applications can be counted
+links        client connections that lose requests and replies
+readers      clients that pull concurrently and detect rolled-back pushes
+partitions   one-way network partitions between peers
+fail_points  points on the push path at which a shard can be made to crash
+shards       shard processes that can be killed, frozen and restarted
+cluster      a cluster of those shards, with waits for its recovery
+trial        runs the test, and compares the weights with the acknowledgments
 """

@@ -1,4 +1,4 @@
-"""A cluster whose shards are killed, frozen and cut off, and when it is whole again."""
+"""A cluster whose shards can be killed, frozen and partitioned."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConf
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
 from paramserver_kernels.factory import open_optimizer_device
-from tests.harness.faults.exactly_once.cuts import Cuts
+from tests.harness.faults.exactly_once.partitions import Partitions
 from tests.harness.faults.exactly_once.shards import ShardProcesses
 
 HOST = "host"
-"""The peer of this process; it holds no slices."""
+"""Name of the peer in this process, which holds no slices."""
 SHARDS, REPLICAS = 4, 2
-PATIENCE = 60.0
-"""Seconds from a fault until its victim is gone, or all is whole again."""
-DIES_WITHIN = 1.0
-"""Seconds in which a shard comes to a fail point, if pushes have it do so."""
-LOOK_EVERY, STILL = 0.1, 1.0
-"""Seconds between two looks at the clock, and those after which this process has stood still."""
+RECOVERY_TIMEOUT = 60.0
+"""Seconds allowed for removing a failed shard, or for restoring full replication."""
+FAIL_POINT_TIMEOUT = 1.0
+"""Seconds to wait for a shard to reach a fail point."""
+POLL_INTERVAL, STALL_THRESHOLD = 0.1, 1.0
+"""Seconds between clock readings, and the gap that counts as a stall of this process."""
 
 
 class ShardCluster:
-    """Four shards with two copies of each slice, as ``peer`` of this process sees them."""
+    """Four shards with two replicas per slice, observed through the local ``peer``."""
 
-    def __init__(self, peer: Peer, processes: ShardProcesses, cuts: Cuts) -> None:
+    def __init__(self, peer: Peer, processes: ShardProcesses, partitions: Partitions) -> None:
         self._peer = peer
         self._processes = processes
-        self._cuts = cuts
+        self._partitions = partitions
         self._dead: set[PeerId] = set()
-        self._clock = PauseAwareClock(time.monotonic(), STILL)
+        self._clock = PauseAwareClock(time.monotonic(), STALL_THRESHOLD)
 
     def __repr__(self) -> str:
         return f"<ShardCluster at {self.address}, {len(self._dead)} kills>"
@@ -51,7 +51,7 @@ class ShardCluster:
 
     @property
     def address(self) -> str:
-        """The address at which clients find it."""
+        """The address that clients connect to."""
         return self._peer.address
 
     @property
@@ -61,9 +61,9 @@ class ShardCluster:
 
     @property
     def leader(self) -> PeerId | None:
-        """The shard that leads, None if there was no leader yet."""
-        found = self._peer.coordinator.leader()
-        return found.id if found is not None else None
+        """The current leader, or None if none has been elected yet."""
+        result = self._peer.coordinator.leader()
+        return result.id if result is not None else None
 
     @property
     def shards(self) -> set[PeerId]:
@@ -74,22 +74,22 @@ class ShardCluster:
 
     @property
     def victims(self) -> set[PeerId]:
-        """The shards that may be killed: those that are processes."""
+        """The shards that can be killed: those that run in separate processes."""
         return {one for one in self.shards if one.name in self._processes.names}
 
     @property
     def stalled(self) -> float:
-        """The seconds for which this process stood still: then nothing can be said about others."""
+        """Total seconds for which this process stalled, which invalidates timing measurements."""
         return self._clock.stalled
 
     async def watch_clock(self) -> None:
-        """Notice if this process stands still, until cancelled."""
+        """Detect stalls of this process until cancelled."""
         while True:
             self._clock.read(time.monotonic())
-            await asyncio.sleep(LOOK_EVERY)
+            await asyncio.sleep(POLL_INTERVAL)
 
     def start(self, name: str) -> None:
-        """Start a shard, or one that was killed again."""
+        """Start or restart a shard."""
         self._processes.start(name)
 
     def kill(self, victim: PeerId) -> None:
@@ -97,31 +97,31 @@ class ShardCluster:
         self._processes.kill(victim.name)
         self._dead.add(victim)
 
-    async def die(self, victim: PeerId, point: str) -> bool:
-        """Have a shard die at a fail point; if it does not come there, kill it and return False."""
-        reached = await self._processes.die(victim.name, point, DIES_WITHIN)
+    async def crash_at(self, victim: PeerId, point: str) -> bool:
+        """Crash a shard at a fail point; if it does not get there, kill it and return False."""
+        reached = await self._processes.crash_at(victim.name, point, FAIL_POINT_TIMEOUT)
         self.kill(victim)
         return reached
 
     def freeze(self, victim: PeerId) -> None:
-        """Stop a shard's process; its sockets stay open."""
+        """Suspend a shard's process; its sockets stay open."""
         self._processes.freeze(victim.name)
 
     def thaw(self, victim: PeerId) -> None:
-        """Have a frozen shard go on."""
+        """Resume a frozen shard."""
         self._processes.thaw(victim.name)
 
-    def cut(self, victim: PeerId, *, hears: bool) -> None:
-        """Cut a shard's links to all other peers one way: it hears them, or they hear it."""
+    def cut(self, victim: PeerId, *, outbound: bool) -> None:
+        """Block a shard's outbound traffic to all other peers, or else its inbound traffic."""
         others = [HOST, *(one.name for one in self.shards if one != victim)]
-        ways = [(victim.name, other) for other in others]
-        self._cuts.cut(ways if hears else [(other, me) for me, other in ways])
+        directions = [(victim.name, other) for other in others]
+        self._partitions.cut(directions if outbound else [(other, me) for me, other in directions])
 
-    def mend(self) -> None:
-        """Mend all links."""
-        self._cuts.mend()
+    def heal(self) -> None:
+        """End all partitions."""
+        self._partitions.heal()
 
-    def _is_whole(self) -> bool:
+    def _is_healthy(self) -> bool:
         shards = self.shards
         return len(shards) == SHARDS and all(
             chain.joining is None
@@ -130,56 +130,53 @@ class ShardCluster:
             for chain in self.map.chains
         )
 
-    async def until_whole(self) -> None:
-        """Wait until all shards are there and every slice has all its copies.
+    async def until_healthy(self) -> None:
+        """Wait until all shards are registered and every slice is fully replicated."""
+        await self._until(self._is_healthy, "shards or replicas are missing")
 
-        Raises:
-            NotReady: that took too long, or a shard ended by itself.
-        """
-        await self._until(self._is_whole, "shards or copies are missing")
-
-    async def until_gone(self, victim: PeerId) -> None:
-        """Wait until the session of a frozen shard has ended.
-
-        Raises:
-            NotReady: that took too long, or a shard ended by itself.
-        """
+    async def until_removed(self, victim: PeerId) -> None:
+        """Wait until the session of a frozen shard has expired."""
         await self._until(lambda: victim not in self.shards, f"{victim} is still a member")
 
     async def until_replaced(self, victim: PeerId) -> None:
-        """Wait until a shard that was cut off holds no slice.
-
-        Raises:
-            NotReady: that took too long, or a shard ended by itself.
-        """
+        """Wait until a partitioned shard holds no slices."""
         await self._until(
             lambda: all(victim != one.id for chain in self.map.chains for one in chain.members),
             f"{victim} still holds slices",
         )
 
-    async def _until(self, condition: Callable[[], bool], otherwise: str) -> None:
-        give_up = time.monotonic() + PATIENCE
+    async def _until(self, condition: Callable[[], bool], message: str) -> None:
+        """Poll ``condition``; raise `NotReady` on timeout or if a shard exits unexpectedly."""
+        deadline = time.monotonic() + RECOVERY_TIMEOUT
         while not condition():
-            if (ended := self._processes.ended()) or time.monotonic() > give_up:
-                raise NotReady("; ".join(ended) or f"{otherwise} after {PATIENCE:g} s")
+            if (ended := self._processes.ended()) or time.monotonic() > deadline:
+                raise NotReady("; ".join(ended) or f"{message} after {RECOVERY_TIMEOUT:g} s")
             await asyncio.sleep(0.02)
 
 
 @contextlib.asynccontextmanager
 async def open_cluster(
-    folder: Path, zookeeper: str | None, *, cuts: Cuts | None = None, immortal: int = 0
+    directory: Path,
+    zookeeper: str | None,
+    *,
+    partitions: Partitions | None = None,
+    in_process: int = 0,
 ) -> AsyncIterator[ShardCluster]:
-    """Start a cluster whose logs are in ``folder``, and wait until it is whole.
+    """Start a cluster and wait until it is healthy.
 
-    The peers meet at ``zookeeper``; without one this process hosts the coordinator. If there are
-    ``cuts`` to be made, all connections between peers pass through this process. ``immortal`` shards
-    are peers of this process, the others are processes.
+    Args:
+        directory: Where the shards write their logs.
+        zookeeper: The ZooKeeper address, or None to host the coordinator in this process.
+        partitions: If given, all connections between peers go through its proxies.
+        in_process: Number of shards that run in this process and are never killed.
     """
     shards = [f"shard-{number}" for number in range(SHARDS)]
     async with contextlib.AsyncExitStack() as stack:
-        places = await stack.enter_async_context(cuts.between(HOST, *shards)) if cuts else {}
+        overrides = (
+            await stack.enter_async_context(partitions.between(HOST, *shards)) if partitions else {}
+        )
         cluster = ClusterConfig(
-            zookeeper=ZooKeeperConfig(address=zookeeper), **places.get(HOST, {})
+            zookeeper=ZooKeeperConfig(address=zookeeper), **overrides.get(HOST, {})
         )
         peer = Peer(PeerConfig(cluster=cluster), new_identity(HOST), b"", candidate=False)
         await stack.enter_async_context(peer.running())
@@ -188,18 +185,18 @@ async def open_cluster(
             f"--set=cluster.replicas={REPLICAS}",
             "--set=device.select=numpy",
         ]
-        processes = stack.enter_context(ShardProcesses(folder, options, places))
-        found = ShardCluster(peer, processes, cuts or Cuts())
-        stack.push_async_callback(cancel_and_wait, asyncio.create_task(found.watch_clock()))
-        for name in shards[:immortal]:
-            await stack.enter_async_context(_shard_here(name, cluster, peer.address).running())
-        for name in shards[immortal:]:
-            found.start(name)
-        await found.until_whole()
-        yield found
+        processes = stack.enter_context(ShardProcesses(directory, options, overrides))
+        result = ShardCluster(peer, processes, partitions or Partitions())
+        stack.push_async_callback(cancel_and_wait, asyncio.create_task(result.watch_clock()))
+        for name in shards[:in_process]:
+            await stack.enter_async_context(_local_shard(name, cluster, peer.address).running())
+        for name in shards[in_process:]:
+            result.start(name)
+        await result.until_healthy()
+        yield result
 
 
-def _shard_here(name: str, cluster: ClusterConfig, host: str) -> Peer:
+def _local_shard(name: str, cluster: ClusterConfig, host: str) -> Peer:
     """Return a shard that runs in this process."""
     return Peer(
         PeerConfig(cluster=cluster),

@@ -1,7 +1,7 @@
-"""Fail points: moments in the life of a push at which a shard can be told to die.
+"""Fail points: places on the push path at which a shard can be made to crash.
 
-``python -m tests.harness.faults.exactly_once.fail_points ...`` does what ``python -m paramserver ...`` does. But
-after the signal of a fail point the process kills itself as soon as it comes there.
+Run as a module, this behaves like ``python -m paramserver``. After receiving a fail point's signal,
+the process kills itself the next time it reaches that point.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from paramserver.replication.replicator import Replicator
 
 
 class FailPoint(NamedTuple):
-    """The moment before, or ``after``, a call of a method."""
+    """The point just before a method call, or just after it if ``after`` is True."""
 
     owner: type
     method: str
@@ -28,53 +28,53 @@ class FailPoint(NamedTuple):
 
 POINTS = {
     "applied": FailPoint(ReplicatedTable, "record", after=False),
-    "numbered": FailPoint(ReplicatedTable, "record", after=True),
-    "due": FailPoint(Replicator, "_deliver", after=False),
+    "logged": FailPoint(ReplicatedTable, "record", after=True),
+    "forwarding": FailPoint(Replicator, "_deliver", after=False),
     "forwarded": FailPoint(Replicator, "_deliver", after=True),
     "received": FailPoint(ReplicatedTable, "receive", after=False),
-    "taken": FailPoint(ReplicatedTable, "receive", after=True),
+    "stored": FailPoint(ReplicatedTable, "receive", after=True),
 }
-"""A push is applied and numbered by the primary, forwarded, received and taken by the backup."""
+"""The primary applies, logs and forwards a push; the backup then receives and stores it."""
 
 
 def signal_of(name: str) -> int:
-    """Return the signal that tells a process to die at a fail point."""
+    """Return the signal that arms a fail point."""
     return signal.SIGRTMIN + [*POINTS].index(name)
 
 
-def prepare(name: str) -> None:
-    """Have this process die at a fail point once it gets the signal."""
-    point, told = POINTS[name], False
+def install(name: str) -> None:
+    """Install a fail point and the signal handler that arms it."""
+    point, armed = POINTS[name], False
 
-    def tell(*_: object) -> None:
-        nonlocal told
-        told = True
+    def arm(*_: object) -> None:
+        nonlocal armed
+        armed = True
 
-    def pass_by(*, after: bool) -> None:
-        if told and after == point.after:
+    def crash_if_armed(*, after: bool) -> None:
+        if armed and after == point.after:
             os.kill(os.getpid(), signal.SIGKILL)
 
     method: Callable[..., Any] = getattr(point.owner, point.method)
 
     @functools.wraps(method)
     def call(*arguments: Any, **options: Any) -> Any:
-        pass_by(after=False)
-        found = method(*arguments, **options)
-        pass_by(after=True)
-        return found
+        crash_if_armed(after=False)
+        result = method(*arguments, **options)
+        crash_if_armed(after=True)
+        return result
 
     @functools.wraps(method)
-    async def call_later(*arguments: Any, **options: Any) -> Any:
-        pass_by(after=False)
-        found = await method(*arguments, **options)
-        pass_by(after=True)
-        return found
+    async def call_async(*arguments: Any, **options: Any) -> Any:
+        crash_if_armed(after=False)
+        result = await method(*arguments, **options)
+        crash_if_armed(after=True)
+        return result
 
-    setattr(point.owner, point.method, call_later if iscoroutinefunction(method) else call)
-    signal.signal(signal_of(name), tell)
+    setattr(point.owner, point.method, call_async if iscoroutinefunction(method) else call)
+    signal.signal(signal_of(name), arm)
 
 
 if __name__ == "__main__":
-    for one in POINTS:
-        prepare(one)
+    for point_name in POINTS:
+        install(point_name)
     main()

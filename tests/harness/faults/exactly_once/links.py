@@ -1,4 +1,4 @@
-"""Connections of a client that lose pushes on their way, and their answers."""
+"""Client connections that lose or delay pushes and lose their replies."""
 
 from __future__ import annotations
 
@@ -18,29 +18,32 @@ from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
 
-SHARE = 0.2
-"""The share of requests that each of the three faults befalls."""
-LATE = 0.1
-"""Seconds by which a late request arrives after its repetition may have been sent, on average."""
+FAULT_RATE = 0.2
+"""Probability of each of the three faults, per request."""
+MEAN_DELAY = 0.1
+"""Mean delay of a delayed request in seconds."""
 
 
 class LossyLinks(ConnectionPool):
-    """Connections on which most requests to push fail, as if the connection had ended.
+    """A connection pool in which most push requests fail with `ConnectionLost`.
 
-    The request is lost, or its answer, or the request arrives late: then its repetition is under way
-    too, or answered already. If ``lossy`` is False all is well. ``on_answer`` is called with each push
-    whose answer arrives. While ``behind`` is True, no newer map does.
+    The request is lost, its reply is lost, or the request is delayed so that it races with its own
+    retry. ``on_reply`` is called with each push whose reply arrives.
+
+    Attributes:
+        lossy: If False, no push fails.
+        stale_map: If True, cluster map replies are dropped, so the client keeps its old map.
     """
 
     def __init__(
-        self, network: Network, chance: random.Random, on_answer: Callable[[Push], None]
+        self, network: Network, rng: random.Random, on_reply: Callable[[Push], None]
     ) -> None:
         super().__init__(network)
-        self._chance = chance
-        self._on_answer = on_answer
+        self._rng = rng
+        self._on_reply = on_reply
         self.lossy = True
-        self.behind = False
-        self._late: set[asyncio.Task[None]] = set()
+        self.stale_map = False
+        self._delayed: set[asyncio.Task[None]] = set()
 
     async def request(
         self,
@@ -54,27 +57,29 @@ class LossyLinks(ConnectionPool):
     ) -> A:
         """Send a request; see `ConnectionPool.request`."""
         fails = self.lossy and isinstance(message, Push)
-        fault = int(self._chance.random() / SHARE) if fails else None
+        fault = int(self._rng.random() / FAULT_RATE) if fails else None
         if fault == 0:
             raise ConnectionLost(f"the request to {address} was lost")
         if fault == 1:
             copy = [bytes(piece) for piece in body]
-            late = asyncio.create_task(self._arrive_late(address, message, copy, timeout, attempt))
-            self._late.add(late)
-            late.add_done_callback(self._late.discard)
-            raise ConnectionLost(f"the request to {address} is late")
-        answer = await super().request(
+            delayed = asyncio.create_task(
+                self._send_delayed(address, message, copy, timeout, attempt)
+            )
+            self._delayed.add(delayed)
+            delayed.add_done_callback(self._delayed.discard)
+            raise ConnectionLost(f"the request to {address} was delayed")
+        reply = await super().request(
             address, message, body, timeout=timeout, attempt=attempt, **options
         )
         if fault == 2:
-            raise ConnectionLost(f"the answer of {address} was lost")
-        if self.behind and isinstance(message, GetMap):
-            raise ConnectionLost(f"the map of {address} was lost")
+            raise ConnectionLost(f"the reply from {address} was lost")
+        if self.stale_map and isinstance(message, GetMap):
+            raise ConnectionLost(f"the cluster map from {address} was lost")
         if isinstance(message, Push):
-            self._on_answer(message)
-        return answer
+            self._on_reply(message)
+        return reply
 
-    async def _arrive_late(
+    async def _send_delayed(
         self,
         address: str,
         message: RequestMessage[A],
@@ -82,10 +87,10 @@ class LossyLinks(ConnectionPool):
         timeout: float,
         attempt: int,
     ) -> None:
-        await asyncio.sleep(self._chance.expovariate(1 / LATE))
-        with contextlib.suppress(ParamserverError):  # the answer is not waited for
+        await asyncio.sleep(self._rng.expovariate(1 / MEAN_DELAY))
+        with contextlib.suppress(ParamserverError):  # nobody waits for this reply
             await super().request(address, message, body, timeout=timeout, attempt=attempt)
 
     async def until_arrived(self) -> None:
-        """Wait until no request is under way."""
-        await asyncio.gather(*self._late)
+        """Wait until all delayed requests have completed."""
+        await asyncio.gather(*self._delayed)

@@ -1,7 +1,7 @@
-"""Marks that pushes leave in the weights: they tell how often each push was applied.
+"""Encodes pushes in the weights, so that the weights show how often each push was applied.
 
-A push has a digit of its own in every part of the table. An element holds the digits of several pushes,
-as many as float32 adds up exactly.
+Each push increments its own 3-bit counter in every part of the table. An element packs as many
+counters as float32 can add exactly.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from paramserver.base.arrays import Floats
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 
 BITS = 3
-"""Of a digit: it counts up to seven."""
+"""Bits per counter."""
 DIGITS = 24 // BITS
-"""Of an element: float32 has all whole numbers below 2^24."""
+"""Counters per element: float32 represents all integers below 2^24."""
 PARTS = 4
-"""Of the table; each has slices of its own."""
+"""Number of parts of the table; each lies in different slices."""
 
 
 class Marks:
-    """The marks of so many ``pushes``, in a table of ``size`` elements whose weights begin at zero."""
+    """The counters of ``pushes`` pushes in a zero-initialized table of ``size`` elements."""
 
     def __init__(self, pushes: int) -> None:
         self._pushes = pushes
@@ -34,14 +34,14 @@ class Marks:
         return f"<Marks of {self._pushes} pushes in {self.size} elements>"
 
     def gradient(self, push: int) -> Floats:
-        """Return the gradient with which SGD of rate 1 adds a push's marks."""
+        """Return the gradient that increments a push's counters under SGD with learning rate 1."""
         element, digit = divmod(push, DIGITS)
         gradient = np.zeros(self._shape, np.float32)
         gradient[:, element] = -(1 << BITS * digit)
         return gradient.reshape(-1)
 
     def counts(self, weights: Floats) -> npt.NDArray[Any]:
-        """Return how often each part of the table (row) has each push (column)."""
+        """Return how often each push was applied to each part, with shape [PARTS, pushes]."""
         sums = weights.reshape(self._shape).astype(np.int64)
         digits = sums[:, :, None] >> BITS * np.arange(DIGITS) & (1 << BITS) - 1
         return digits.reshape(len(sums), -1)[:, : self._pushes]

@@ -1,4 +1,4 @@
-"""Readers that pull all the time, and notice if a push that they must see is not there."""
+"""Readers that pull continuously and detect stale or non-monotonic reads."""
 
 from __future__ import annotations
 
@@ -14,15 +14,17 @@ from paramserver.cluster.chain import READ_LEASE_DURATION
 from paramserver.errors import NotReady, RequestFailed
 from tests.harness.faults.exactly_once.marks import PARTS, Marks
 
-REST = 0.02
+REQUEST_INTERVAL = 0.02
 """Seconds between two pulls."""
 
 
 class Reader:
-    """Sees each push that it saw before, and each that was acknowledged a second before it asks.
+    """Checks that each pull includes all pushes seen before or acknowledged a read lease ago.
 
-    ``acknowledged_at`` has the time of each push's acknowledgement, infinity without one. ``missed``
-    has the pushes that the weights lacked nevertheless.
+    ``acknowledged_at`` holds each push's acknowledgment time, or infinity.
+
+    Attributes:
+        missed: The pushes that a pull should have included but did not.
     """
 
     def __init__(
@@ -41,22 +43,22 @@ class Reader:
     async def run(self) -> None:
         """Pull until cancelled."""
         while True:
-            with contextlib.suppress(RequestFailed, NotReady):  # no answer within the timeout
+            with contextlib.suppress(RequestFailed, NotReady):  # timed out
                 await self.pull()
-            await asyncio.sleep(REST)
+            await asyncio.sleep(REQUEST_INTERVAL)
 
     async def pull(self) -> None:
-        """Pull once, and compare.
+        """Pull once and check the weights.
 
         Raises:
-            RequestFailed, NotReady: there was no answer within the timeout.
+            RequestFailed, NotReady: The pull timed out.
         """
         due = self._acknowledged_at < time.monotonic() - READ_LEASE_DURATION
         self.compare(self._marks.counts(await self._table.pull()), due)
         self.pulls += 1
 
     def compare(self, counts: npt.NDArray[np.int64], due: npt.NDArray[np.bool_]) -> None:
-        """Compare how often each part (row) has each push with what was seen, and what is ``due``."""
+        """Record the pushes that ``counts`` [PARTS, pushes] lacks, though seen before or ``due``."""
         missed = counts < np.maximum(self._seen, due)
         self.missed.update(np.flatnonzero(missed.any(axis=0)).tolist())
         self._seen = np.maximum(self._seen, counts)

@@ -1,4 +1,4 @@
-"""Shards that are processes of their own: they are killed, frozen, and started again."""
+"""Shard processes that can be killed, frozen and restarted."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ ROOT = Path(__file__).resolve().parents[4]
 
 
 class ShardProcesses:
-    """Shards with the same ``options``, whose logs are in ``folder``; they end with this context.
+    """A context manager for shard processes that share ``options`` and log to ``directory``.
 
-    ``places`` has values of the section ``cluster`` for some of them.
+    ``overrides`` maps shard names to extra settings of the ``cluster`` section.
     """
 
     def __init__(
-        self, folder: Path, options: Sequence[str], places: Mapping[str, Mapping[str, object]]
+        self, directory: Path, options: Sequence[str], overrides: Mapping[str, Mapping[str, object]]
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._options = options
-        self._places = places
+        self._overrides = overrides
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def __repr__(self) -> str:
@@ -46,17 +46,17 @@ class ShardProcesses:
         return frozenset(self._processes)
 
     def start(self, name: str) -> None:
-        """Start a shard, or one that was killed again under its old name."""
+        """Start a shard, or restart it under the same name."""
         command = [sys.executable, "-m", fail_points.__name__, "start", "--name", name]
         command += self._options
-        place = self._places.get(name, {})
+        place = self._overrides.get(name, {})
         command += [f"--set=cluster.{key}={value}" for key, value in place.items()]
         paths = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT))))
-        with (self._folder / f"{name}.log").open("ab") as log:
+        with (self._directory / f"{name}.log").open("ab") as log:
             self._processes[name] = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "KILL", *command],
-                cwd=self._folder,
-                env={**os.environ, "PYTHONPATH": paths, "TMPDIR": str(self._folder)},
+                cwd=self._directory,
+                env={**os.environ, "PYTHONPATH": paths, "TMPDIR": str(self._directory)},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -69,33 +69,33 @@ class ShardProcesses:
         process.kill()
         process.wait()
 
-    async def die(self, name: str, point: str, within: float) -> bool:
-        """Have a shard die at a fail point; False if it does not come there in so many seconds."""
+    async def crash_at(self, name: str, point: str, within: float) -> bool:
+        """Arm a fail point; return True if the shard crashes within ``within`` seconds."""
         process = self._processes[name]
         process.send_signal(fail_points.signal_of(point))
-        give_up = time.monotonic() + within
+        deadline = time.monotonic() + within
         while process.poll() is None:
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 return False
             await asyncio.sleep(0.001)
         return True
 
     def freeze(self, name: str) -> None:
-        """Stop a shard where it is."""
+        """Send a shard SIGSTOP."""
         self._processes[name].send_signal(signal.SIGSTOP)
 
     def thaw(self, name: str) -> None:
-        """Have a shard go on."""
+        """Send a shard SIGCONT."""
         self._processes[name].send_signal(signal.SIGCONT)
 
     def ended(self) -> list[str]:
-        """Return the shards that ended by themselves, each with the end of its log."""
+        """Describe each shard that has exited, with the last line of its log."""
         return [
-            f"{name} ended ({process.returncode}): {self._said(name)}"
+            f"{name} exited ({process.returncode}): {self._last_log_line(name)}"
             for name, process in self._processes.items()
             if process.poll() is not None
         ]
 
-    def _said(self, name: str) -> str:
-        lines = (self._folder / f"{name}.log").read_text(errors="replace").splitlines()
-        return lines[-1] if lines else "no word"
+    def _last_log_line(self, name: str) -> str:
+        lines = (self._directory / f"{name}.log").read_text(errors="replace").splitlines()
+        return lines[-1] if lines else "empty log"

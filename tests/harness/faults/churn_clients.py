@@ -1,6 +1,6 @@
-"""Clients that join a cluster, push, and leave, one after the other, until they are told to end.
+"""Clients that connect, push and disconnect in a loop until the process is killed.
 
-``python -m tests.harness.faults.visitors ADDRESS`` prints the number of visits as they are done, one a line.
+Usage: ``python -m tests.harness.faults.churn_clients ADDRESS``. Prints an empty line per session.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import numpy as np
 from paramserver.client.connect import connect
 from paramserver.spec.table import Optimizer
 
-TABLE, SIZE = "visited", 1 << 16
-AT_ONCE = 8
-"""Clients that are there at the same time."""
+TABLE, SIZE = "churn", 1 << 16
+CONCURRENCY = 8
+"""Number of concurrent clients."""
 PUSHES = 3
 
 
-async def visit(address: str) -> None:
-    """Join, pull, push and leave."""
+async def run_session(address: str) -> None:
+    """Connect, pull, push and disconnect."""
     values = np.ones(SIZE, np.float32)
     async with connect(address) as client:
         adam = Optimizer(name="adam", learning_rate=0.001)
@@ -30,18 +30,18 @@ async def visit(address: str) -> None:
             await table.push(values)
 
 
-async def visit_on(address: str) -> None:
-    """Visit over and over."""
+async def repeat_sessions(address: str) -> None:
+    """Run client sessions until cancelled."""
     while True:
-        await visit(address)
+        await run_session(address)
         print(flush=True)
 
 
 async def main(address: str) -> None:
-    """Visit with several clients at once, until cancelled."""
+    """Run several clients concurrently until cancelled."""
     async with asyncio.TaskGroup() as group:
-        for _ in range(AT_ONCE):
-            group.create_task(visit_on(address))
+        for _ in range(CONCURRENCY):
+            group.create_task(repeat_sessions(address))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Peers made by hand: they answer with the map that a test gives them, and note what they are asked."""
+"""Fake peers that serve a given cluster map and record the requests that they receive."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ from paramserver.wire.messages.cluster import GetMap, GetMapReply
 from tests.harness.wire import SECRET, YOU, serving
 
 
-class HandmadePeer:
-    """Answers at ``address`` with ``map``, and with ``answer`` to all but questions for the map."""
+class FakePeer:
+    """Replies to `GetMap` with ``map``, and to any other request with ``reply(request)``."""
 
     def __init__(self) -> None:
         self.address = ""
         self.server: Server | None = None
         self.map = ClusterMap()
-        self.asked: list[Any] = []
-        self.answer: Callable[[Any], Any] = lambda message: None
+        self.requests: list[Any] = []
+        self.reply: Callable[[Any], Any] = lambda message: None
 
     @property
     def member(self) -> Member:
         return Member(name=f"peer at {self.address}", incarnation=1, address=self.address)
 
     async def stop(self) -> None:
-        """End as a process does: its address refuses connections from now on."""
+        """Stop serving, so that connections are refused as if the process had exited."""
         assert self.server is not None
         await self.server.close(1.0)
 
@@ -40,14 +40,14 @@ class HandmadePeer:
         if isinstance(message, GetMap):
             newer = self.map.serial > message.after
             return Response(GetMapReply(self.map.dump() if newer else None))
-        self.asked.append(message)
-        return Response(self.answer(message))
+        self.requests.append(message)
+        return Response(self.reply(message))
 
 
 @contextlib.asynccontextmanager
-async def handmade(count: int) -> AsyncIterator[list[HandmadePeer]]:
-    """Serve so many peers."""
-    peers = [HandmadePeer() for _ in range(count)]
+async def fake_peers(count: int) -> AsyncIterator[list[FakePeer]]:
+    """Start ``count`` fake peers."""
+    peers = [FakePeer() for _ in range(count)]
     async with contextlib.AsyncExitStack() as stack:
         for peer in peers:
             peer.server = await stack.enter_async_context(serving(peer.handle))
@@ -56,8 +56,8 @@ async def handmade(count: int) -> AsyncIterator[list[HandmadePeer]]:
 
 
 @contextlib.asynccontextmanager
-async def asking(*addresses: str) -> AsyncIterator[tuple[ConnectionPool, RemoteMap]]:
-    """Be a client that knows the peers at these addresses."""
+async def open_map_client(*addresses: str) -> AsyncIterator[tuple[ConnectionPool, RemoteMap]]:
+    """Yield a client's connection pool and remote cluster map for the peers at ``addresses``."""
     pool = ConnectionPool(TcpNetwork(YOU, SECRET))
     maps = RemoteMap(pool, addresses)
     try:

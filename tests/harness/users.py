@@ -1,4 +1,4 @@
-"""A user that the system does not know, as a container may give a process: no entry, no home."""
+"""Runs commands as a UID without a passwd entry or home directory, as containers often do."""
 
 from __future__ import annotations
 
@@ -12,42 +12,42 @@ from pathlib import Path
 
 import pytest
 
-FIRST = 54321
-# In a child, because setpriv itself may still start what its user may not.
+FIRST_UID = 54321
+# Probe in a child process: setpriv's own exec may succeed where the new user's would not.
 PROBE = """
 import subprocess, sys
 subprocess.run([sys.executable, "-c", "import nodes.cli.train, pyopencl"], check=True)
 """
-READING = "+dac_read_search"
+READ_CAPABILITY = "+dac_read_search"
 
 
 @dataclass(frozen=True, slots=True)
-class Stranger:
-    """Its number, and what to write before a command that it is to run."""
+class User:
+    """A user ID, and the command prefix that switches to it."""
 
     uid: int
     prefix: tuple[str, ...]
 
 
-def unknown(above: int = FIRST) -> int:
-    """Return the first number from ``above`` on that is no user's."""
+def unused_uid(start: int = FIRST_UID) -> int:
+    """Return the first UID from ``start`` on that has no passwd entry."""
     while True:
         try:
-            pwd.getpwuid(above)
+            pwd.getpwuid(start)
         except KeyError:
-            return above
-        above += 1
+            return start
+        start += 1
 
 
-def stranger(above: int = FIRST) -> Stranger:
-    """Return a user without an entry; skip the test if none can run Python and read the checkout."""
+def unknown_user(start: int = FIRST_UID) -> User:
+    """Return a user without a passwd entry; skip the test if it cannot run this checkout."""
     setpriv = shutil.which("setpriv")
     if os.geteuid() != 0 or setpriv is None:
         pytest.skip("NO USER WITHOUT AN ENTRY: that needs root, and setpriv of util-linux")
-    uid = unknown(above)
+    uid = unused_uid(start)
     become = (setpriv, f"--reuid={uid}", f"--regid={uid}", "--clear-groups", "--no-new-privs")
-    # An interpreter in root's home can be read by nobody else. Nothing but reading is allowed more.
-    reads = (f"--inh-caps={READING}", f"--ambient-caps={READING}")
+    # An interpreter in root's home is unreadable for others, so fall back to a read capability.
+    reads = (f"--inh-caps={READ_CAPABILITY}", f"--ambient-caps={READ_CAPABILITY}")
     for prefix in (become, (*become, *reads)):
         done = subprocess.run(
             [*prefix, sys.executable, "-c", PROBE],
@@ -57,5 +57,5 @@ def stranger(above: int = FIRST) -> Stranger:
             check=False,
         )
         if done.returncode == 0:
-            return Stranger(uid, prefix)
+            return User(uid, prefix)
     pytest.skip(f"NO USER WITHOUT AN ENTRY: it cannot read {sys.executable} and the checkout")

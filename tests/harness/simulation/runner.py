@@ -1,0 +1,223 @@
+"""Runs the simulation of one seed."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import random
+import tempfile
+import time
+import traceback
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from paramserver.base.wording import suppress_echo
+from paramserver.wire.messages.run_document import RunDocument
+from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.faults import inject
+from tests.harness.simulation.invariants import InvariantChecker, check_final_state
+from tests.harness.simulation.loop import START_TIME, InvariantViolation, SimulatedLoop
+from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
+from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.training import SimulatedRun
+
+RUN_TIMEOUT = 150.0
+"""Virtual seconds that a run may take, including faults."""
+CLEANUP_TIMEOUT = 1.5 * RECOVERY_TIMEOUT
+"""Virtual seconds allowed for removing a finished run; the map may be lost in the meantime."""
+MAX_CANCEL_ROUNDS = 20
+"""Attempts to cancel the remaining tasks of an aborted simulation."""
+GC_INTERVAL = 50
+"""Number of seeds between full garbage collections."""
+TMPFS = Path("/dev/shm")
+
+
+@dataclass(frozen=True, slots=True)
+class SeedResult:
+    """The result of one seed.
+
+    Attributes:
+        seed: The seed.
+        scenario: A one-line description of the cluster, run and faults.
+        digest: Hash of all traced events.
+        seconds: Elapsed virtual time.
+        turns: Number of event loop callbacks.
+        cpu: Real CPU time in seconds.
+        failure: The end of the traceback, or None if the seed passed.
+        trace: The last traced events.
+    """
+
+    seed: int
+    scenario: str
+    digest: str
+    seconds: float
+    callbacks: int
+    cpu: float
+    failure: str | None
+    trace: tuple[str, ...]
+
+
+def simulate(seed: int) -> SeedResult:
+    """Simulate the scenario of a seed and check all invariants."""
+    if seed % GC_INTERVAL == 0:
+        gc.collect()
+    started = time.process_time()
+    scenario, loop, trace = generate_scenario(seed), SimulatedLoop(seed), Trace()
+    loop.set_exception_handler(lambda _, context: loop.violations.append(_describe_error(context)))
+    random.seed(seed)  # for the backoff jitter
+    failure = None
+    with (
+        tempfile.TemporaryDirectory(dir=TMPFS if TMPFS.is_dir() else None) as directory,
+        suppress_echo(),
+        _capture_logs(loop, trace),
+    ):
+        try:
+            loop.run_until_complete(_run_scenario(scenario, loop, trace, Path(directory)))
+            left = [task for task in asyncio.all_tasks(loop) if not task.done()]
+            gc.collect(0)  # reports task exceptions that were never retrieved
+            if left or loop.violations:
+                raise InvariantViolation(
+                    loop.violations[0] if loop.violations else f"leaked tasks: {left}"
+                )
+        except Exception as error:
+            failure = "".join(traceback.format_exception(error)[-3:]).strip()
+            unwind(loop)
+    loop.close()
+    return SeedResult(
+        seed,
+        str(scenario),
+        trace.digest,
+        loop.time() - START_TIME,
+        loop.callbacks,
+        time.process_time() - started,
+        failure,
+        tuple(trace.last),
+    )
+
+
+def unwind(loop: SimulatedLoop) -> None:
+    """Cancel the remaining tasks of an aborted simulation."""
+
+    async def end() -> None:
+        for process in tuple(loop.frozen):
+            loop.thaw(process)
+        mine = asyncio.current_task()
+        for _ in range(MAX_CANCEL_ROUNDS):
+            left = {task for task in asyncio.all_tasks() if task is not mine}
+            if not left:
+                return
+            for task in left:
+                task.cancel()
+            await asyncio.wait(left, timeout=1.0)
+
+    loop.violations = deque(maxlen=0)  # ignore errors during cleanup
+    loop.run_until_complete(end())
+
+
+async def _run_scenario(
+    scenario: Scenario, loop: SimulatedLoop, trace: Trace, directory: Path
+) -> None:
+    """Start the cluster, train while injecting faults, and shut down."""
+    spec = scenario.spec
+    fabric = Fabric(loop, trace)
+    fabric.slow = scenario.slow
+    cluster = Cluster(
+        fabric,
+        scenario.members,
+        timeout=spec.timeout,
+        recovery_timeout=spec.recovery_timeout,
+        work=scenario.work,
+        replicas=scenario.replicas,
+    )
+    checker = InvariantChecker(cluster, spec, expects_repair=scenario.keeps_a_replica)
+    fabric.on_reply = checker.on_reply
+    cluster.host.start()
+    peer = await cluster.host.running()
+    cluster.first_map = cluster.tree.get(f"{cluster.base}/map")[0]
+    for member in cluster.members:
+        member.start()
+    fabric.lossy = scenario.lossy
+    driver = SimulatedRun(peer, spec, directory, scenario.checkpoint_interval)
+    training = loop.create_task(driver.run(), context=cluster.host.process.context.copy())
+    started = loop.time()
+    chaos = [asyncio.create_task(inject(cluster, fault)) for fault in scenario.faults]
+    done, _ = await asyncio.wait({training}, timeout=RUN_TIMEOUT)
+    if not done:
+        raise InvariantViolation(
+            f"the run did not finish within {RUN_TIMEOUT:g} s: {_describe_state(driver.state)}"
+        )
+    outcome = training.result()
+    check_final_state(outcome, fault_free=scenario.is_fault_free)
+    if scenario.keeps_a_replica and outcome.spec.attempt > 1:
+        raise InvariantViolation(
+            f"attempt {outcome.spec.attempt - 1} was lost, although a replica survived"
+        )
+    if scenario.is_fault_free and loop.time() - started > scenario.max_duration:
+        raise InvariantViolation(
+            f"the run took {loop.time() - started:.1f} s (limit {scenario.max_duration:.1f} s)"
+        )
+    fabric.lossy = 0.0
+    for fault in chaos:
+        fault.cancel()
+    await asyncio.gather(*chaos, return_exceptions=True)
+    await _wait_for_cleanup(cluster)
+    listeners = list(fabric.listeners.values())
+    for member in cluster.members:
+        await member.leave()
+    await cluster.host.leave()
+    held = {listener.process.name: listener.budget.held for listener in listeners}
+    if any(held.values()):
+        raise InvariantViolation(f"receive buffers were not released: {held}")
+
+
+async def _wait_for_cleanup(cluster: Cluster) -> None:
+    """Wait until all peers have dropped the run and its table."""
+    async with asyncio.timeout(CLEANUP_TIMEOUT):
+        while any(
+            member.document is None
+            or (shown := member.document.status())["map"]["tables"]
+            or shown["run"]
+            for member in cluster.members
+        ):
+            await asyncio.sleep(0.1)
+
+
+def _describe_state(state: RunDocument | None) -> str:
+    if state is None:
+        return "no state received"
+    return "phase {phase}, epochs {epochs}, steps {steps}, waits for {waits_for}".format(**state)
+
+
+def _describe_error(context: dict[str, Any]) -> str:
+    error = context.get("exception")
+    return f"{context['message']}: {error!r}"
+
+
+@contextmanager
+def _capture_logs(loop: SimulatedLoop, trace: Trace) -> Iterator[None]:
+    """Add log records to the trace, and treat a logged exception as a violation."""
+
+    class TraceHandler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            text = record.getMessage()
+            if record.exc_info and record.exc_info[1] is not None:
+                loop.violations.append(f"{text}: {record.exc_info[1]!r}")
+            trace.last.append(f"{loop.time():.6f} {record.name}: {text}")
+
+    root = logging.getLogger()
+    handlers, level = root.handlers, root.level
+    root.handlers = [TraceHandler()]
+    root.setLevel(logging.DEBUG)
+    gc.disable()  # finalizers would run at nondeterministic times
+    try:
+        yield
+    finally:
+        gc.enable()
+        root.handlers = handlers
+        root.setLevel(level)
