@@ -80,7 +80,7 @@ def run_partitioned(
             member.start()
             await member.running()
         context = cluster.host.process.context.copy()
-        driving = loop.create_task(driver.run(), context=context)
+        training = loop.create_task(driver.run(), context=context)
         while driver.state is None or not driver.state["steps"]:
             await asyncio.sleep(0.1)
         fabric.silent |= {(f"peer-{a}", f"peer-{b}") for a, b in cuts}
@@ -91,7 +91,7 @@ def run_partitioned(
         leader = cluster.leader()
         assert leader is not None
         address = json.loads(cluster.tree.get(leader[0])[0])["address"]
-        assert not driving.done()
+        assert not training.done()
         state = driver.state
         return Outcome(before, state["steps"], driver.attempt, address.partition(":")[0])
 

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 SIZE = 64 * 128
 TIMEOUT, RECOVERY_TIMEOUT = 10.0, 60.0
-EVERY = 5.0
+CHECKPOINT_INTERVAL = 5.0
 """Seconds between two checkpoints."""
 
 
@@ -40,9 +40,9 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
 
 
-def play(
-    folder: Path,
-    watch: Callable[[Cluster, SimulatedRun, asyncio.Task[RunOutcome]], Awaitable[T]],
+def simulate_run(
+    directory: Path,
+    observe: Callable[[Cluster, SimulatedRun, asyncio.Task[RunOutcome]], Awaitable[T]],
     table: TableSpec,
     *,
     work: float = 1.0,
@@ -52,7 +52,7 @@ def play(
     bandwidth: float | None = None,
     machines: Sequence[tuple[bool, bool]] = ((True, True),),
 ) -> T:
-    """Train on ``machines``, each a (shard, worker); return the result of ``watch``.
+    """Train on ``machines``, each a (shard, worker); return the result of ``observe``.
 
     A minibatch takes up to ``work`` seconds. ``bandwidth`` is the bytes that a process can send in a
     second.
@@ -85,12 +85,12 @@ def play(
 
     async def run() -> T:
         cluster.host.start()
-        driver = SimulatedRun(await cluster.host.running(), spec, folder, EVERY)
+        driver = SimulatedRun(await cluster.host.running(), spec, directory, CHECKPOINT_INTERVAL)
         for member in cluster.members:
             member.start()
             await member.running()
         context = cluster.host.process.context.copy()
-        return await watch(cluster, driver, loop.create_task(driver.run(), context=context))
+        return await observe(cluster, driver, loop.create_task(driver.run(), context=context))
 
     try:
         return loop.run_until_complete(run())
@@ -106,23 +106,23 @@ def test_checkpoints_are_written_despite_slow_steps(tmp_path: Path) -> None:
 
     optimizer = Optimizer(learning_rate=1.0)
     table = TableSpec(size=SIZE, consistency="bsp", microbatches=1, optimizer=optimizer)
-    play(tmp_path, eight_steps, table, work=RECOVERY_TIMEOUT)
+    simulate_run(tmp_path, eight_steps, table, work=RECOVERY_TIMEOUT)
     assert [*tmp_path.glob("checkpoints/*")]
 
 
 def test_checkpoint_slower_than_the_timeout_is_saved_and_resumed(tmp_path: Path) -> None:
     """With Adam's state a checkpoint has three times the bytes of a pull."""
 
-    async def end(_: Cluster, __: SimulatedRun, driving: asyncio.Task[RunOutcome]) -> RunOutcome:
+    async def end(_: Cluster, __: SimulatedRun, training: asyncio.Task[RunOutcome]) -> RunOutcome:
         async with asyncio.timeout(20 * RECOVERY_TIMEOUT):
-            return await driving
+            return await training
 
     table = TableSpec(size=SIZE, optimizer=Optimizer(name="adam"))
     bandwidth = SIZE * 4 / (0.5 * TIMEOUT)
-    first = play(tmp_path, end, table, epochs=10, bandwidth=bandwidth)
+    first = simulate_run(tmp_path, end, table, epochs=10, bandwidth=bandwidth)
     assert first.state["epochs"] == 10
     assert [*tmp_path.glob("checkpoints/*")]
-    again = play(tmp_path, end, table, epochs=12, bandwidth=bandwidth)
+    again = simulate_run(tmp_path, end, table, epochs=12, bandwidth=bandwidth)
     assert (again.spec.resumed, again.state["epochs"]) == (True, 12)
 
 
@@ -135,7 +135,9 @@ def test_push_succeeds_if_replication_exceeds_the_timeout(tmp_path: Path) -> Non
     table = TableSpec(size=SIZE, optimizer=Optimizer(name="adam"))
     bandwidth = SIZE * 4 / (0.25 * TIMEOUT)
     machines = [(True, True)] * 2
-    examples, repeated = play(tmp_path, train, table, bandwidth=bandwidth, machines=machines)
+    examples, repeated = simulate_run(
+        tmp_path, train, table, bandwidth=bandwidth, machines=machines
+    )
     assert examples > 2 * repeated
 
 
@@ -148,22 +150,22 @@ def test_worker_drains_in_time_despite_an_unreachable_shard(tmp_path: Path) -> N
         await asyncio.sleep(0.1 * TIMEOUT)  # by then a push is in flight
         assert worker.peer is not None
         loop, context = asyncio.get_running_loop(), worker.process.context.copy()
-        began = loop.time()
+        started = loop.time()
         await loop.create_task(worker.peer.drain(), context=context)
-        return loop.time() - began
+        return loop.time() - started
 
     machines = [(True, False), (True, False), (False, True)]
-    assert play(tmp_path, leave, TableSpec(size=SIZE), machines=machines) < 1.5 * TIMEOUT
+    assert simulate_run(tmp_path, leave, TableSpec(size=SIZE), machines=machines) < 1.5 * TIMEOUT
 
 
 def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_path: Path) -> None:
     async def first_worker(
-        _: Cluster, run: SimulatedRun, driving: asyncio.Task[RunOutcome]
+        _: Cluster, run: SimulatedRun, training: asyncio.Task[RunOutcome]
     ) -> float:
         loop = asyncio.get_running_loop()
         started = loop.time()
         while run.state is None or not run.state["workers"]:
-            assert not driving.done(), driving.exception()
+            assert not training.done(), training.exception()
             waits_for.add(run.state["waits_for"] if run.state else None)
             await asyncio.sleep(1)
         notices = [event for event in run.state["events"] if event["kind"] == "preparing"]
@@ -172,7 +174,7 @@ def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_p
 
     # Opening the device and building the model each take up to `work` seconds.
     waits_for: set[str | None] = set()
-    waited = play(tmp_path, first_worker, TableSpec(size=SIZE), work=5 * RECOVERY_TIMEOUT)
+    waited = simulate_run(tmp_path, first_worker, TableSpec(size=SIZE), work=5 * RECOVERY_TIMEOUT)
     assert waited > 2 * RECOVERY_TIMEOUT
     assert "a worker: peer-0 is compiling kernels" in waits_for
 
@@ -188,9 +190,11 @@ SHARD, WORKER = (True, False), (False, True)
 def test_slow_links_evict_no_worker_and_lose_no_model(
     consistency: Consistency, tmp_path: Path
 ) -> None:
-    async def finish(_: Cluster, __: SimulatedRun, driving: asyncio.Task[RunOutcome]) -> RunOutcome:
+    async def finish(
+        _: Cluster, __: SimulatedRun, training: asyncio.Task[RunOutcome]
+    ) -> RunOutcome:
         async with asyncio.timeout(50 * RECOVERY_TIMEOUT):
-            return await driving
+            return await training
 
     table = TableSpec(
         size=SIZE,
@@ -199,7 +203,7 @@ def test_slow_links_evict_no_worker_and_lose_no_model(
         optimizer=Optimizer(learning_rate=1.0),
     )
     machines = [SHARD, SHARD, WORKER, WORKER]
-    outcome = play(
+    outcome = simulate_run(
         tmp_path,
         finish,
         table,
@@ -218,8 +222,8 @@ def test_slow_links_evict_no_worker_and_lose_no_model(
 def with_client(tmp_path: Path, use: Callable[[Cluster, Client], Awaitable[T]]) -> T:
     """Call ``use`` with a library client of two shards on `SLOW` links."""
 
-    async def run(cluster: Cluster, _: SimulatedRun, driving: asyncio.Task[RunOutcome]) -> T:
-        driving.cancel()
+    async def run(cluster: Cluster, _: SimulatedRun, training: asyncio.Task[RunOutcome]) -> T:
+        training.cancel()
         me = PeerId("client", 1)
         identity = Identity("local", *me, "client")
         network = SimulatedNetwork(cluster.fabric, cluster.host.process, identity, TIMEOUT / 2)
@@ -229,7 +233,7 @@ def with_client(tmp_path: Path, use: Callable[[Cluster, Client], Awaitable[T]]) 
         context = cluster.host.process.context.copy()
         return await asyncio.create_task(use(cluster, client), context=context)
 
-    return play(
+    return simulate_run(
         tmp_path, run, TableSpec(size=SIZE), bandwidth=SLOW, machines=[SHARD, SHARD, WORKER]
     )
 

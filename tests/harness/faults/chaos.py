@@ -38,11 +38,11 @@ def link(
     """Inject network faults between peers: half-open, refused and reset links, corrupt frames."""
     from tests.harness.faults import links
 
-    actual_seed = _seed(seed)
+    run_seed = _seed(seed)
 
     async def outcomes() -> AsyncIterator[dict[str, Any]]:
         with TemporaryDirectory(prefix="links-") as directory:
-            async for outcome in links.run_trial(actual_seed, faults, Path(directory)):
+            async for outcome in links.run_trial(run_seed, faults, Path(directory)):
                 yield asdict(outcome)
 
     _print_all(outcomes(), as_json)
@@ -96,14 +96,12 @@ def exactly_once(
     """Fail shards while clients push over lossy links; check that each push is applied once."""
     from tests.harness.faults.exactly_once import trial
 
-    actual_seed = _seed(seed)
+    run_seed = _seed(seed)
 
     async def outcomes() -> AsyncIterator[dict[str, Any]]:
         with _environment("exactly-once-", zookeeper) as (directory, zookeeper_address):
             yield asdict(
-                await trial.run_trial(
-                    fault, actual_seed, pushes, kills, directory, zookeeper_address
-                )
+                await trial.run_trial(fault, run_seed, pushes, kills, directory, zookeeper_address)
             )
 
     _print_all(outcomes(), as_json)
@@ -119,12 +117,12 @@ def recovery(
     """Kill and freeze shards, and measure the time until pushes are acknowledged again."""
     from tests.harness.faults import recovery
 
-    actual_seed = _seed(seed)
+    run_seed = _seed(seed)
 
     async def outcomes() -> AsyncIterator[dict[str, Any]]:
         with _environment("recovery-", zookeeper) as (directory, zookeeper_address):
             async for outcome in recovery.run_trial(
-                times, random.Random(actual_seed), directory, zookeeper_address
+                times, random.Random(run_seed), directory, zookeeper_address
             ):
                 yield asdict(outcome)
 
@@ -141,14 +139,12 @@ def soak(
     """Repeatedly kill two of four shards, and check the other two for leaks."""
     from tests.harness.faults import soak
 
-    actual_seed = _seed(seed)
+    run_seed = _seed(seed)
 
     async def outcomes() -> AsyncIterator[dict[str, Any]]:
         with _environment("soak-", zookeeper) as (directory, zookeeper_address):
             yield asdict(
-                await soak.run_trial(
-                    seconds, random.Random(actual_seed), directory, zookeeper_address
-                )
+                await soak.run_trial(seconds, random.Random(run_seed), directory, zookeeper_address)
             )
 
     _print_all(outcomes(), as_json)
@@ -168,12 +164,12 @@ def train(
     """Kill the peers of a training run, and compare the result with a fault-free run."""
     from tests.harness.faults import training
 
-    actual_seed = _seed(seed)
+    run_seed = _seed(seed)
     run = training.Training(recipe, epochs, peers, consistency)
 
     async def outcomes() -> AsyncIterator[dict[str, Any]]:
         with TemporaryDirectory(prefix="training-") as directory:
-            rng = random.Random(actual_seed)
+            rng = random.Random(run_seed)
             async for outcome in training.run_trial(run, every, kills, rng, Path(directory)):
                 yield asdict(outcome)
 
@@ -182,9 +178,9 @@ def train(
 
 def _seed(given: int | None) -> int:
     """Print and return the given seed, or a random one."""
-    actual_seed = secrets.randbelow(1 << 32) if given is None else given
-    print(f"seed {actual_seed}", file=sys.stderr)
-    return actual_seed
+    run_seed = secrets.randbelow(1 << 32) if given is None else given
+    print(f"seed {run_seed}", file=sys.stderr)
+    return run_seed
 
 
 @contextlib.contextmanager

@@ -53,7 +53,7 @@ async def run_trial(seconds: float) -> ChurnResult:
         try:
             while monitor.seconds < seconds:
                 if not await clients.stdout.readline():
-                    raise RuntimeError("the client process exited: see their error above")
+                    raise RuntimeError("the client process exited: see its error above")
                 sessions += 1
                 monitor.sample()
         finally:

@@ -99,7 +99,7 @@ class Load:
 
     def __init__(self, tables: list[TableClient]) -> None:
         self._tables = tables
-        self._pushes: list[tuple[float, float]] = []  # when each began and was acknowledged
+        self._pushes: list[tuple[float, float]] = []  # (start, acknowledgment) times
 
     def __repr__(self) -> str:
         return f"<Load of {len(self._tables)} clients, {len(self._pushes)} pushes>"

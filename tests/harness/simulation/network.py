@@ -64,8 +64,8 @@ class Fabric:
         now = self.loop.time()
         if self.bandwidth is None or size < SMALL_MESSAGE_BYTES:
             return now
-        begins = max(self._sent.get(process.name, now), now)
-        self._sent[process.name] = begins + size / self.bandwidth
+        start = max(self._sent.get(process.name, now), now)
+        self._sent[process.name] = start + size / self.bandwidth
         return self._sent[process.name]
 
     def free_port(self) -> int:

@@ -47,7 +47,7 @@ class SeedResult:
         scenario: A one-line description of the cluster, run and faults.
         digest: Hash of all traced events.
         seconds: Elapsed virtual time.
-        turns: Number of event loop callbacks.
+        callbacks: Number of event loop callbacks.
         cpu: Real CPU time in seconds.
         failure: The end of the traceback, or None if the seed passed.
         trace: The last traced events.
@@ -79,11 +79,11 @@ def simulate(seed: int) -> SeedResult:
     ):
         try:
             loop.run_until_complete(_run_scenario(scenario, loop, trace, Path(directory)))
-            left = [task for task in asyncio.all_tasks(loop) if not task.done()]
+            pending = [task for task in asyncio.all_tasks(loop) if not task.done()]
             gc.collect(0)  # reports task exceptions that were never retrieved
-            if left or loop.violations:
+            if pending or loop.violations:
                 raise InvariantViolation(
-                    loop.violations[0] if loop.violations else f"leaked tasks: {left}"
+                    loop.violations[0] if loop.violations else f"leaked tasks: {pending}"
                 )
         except Exception as error:
             failure = "".join(traceback.format_exception(error)[-3:]).strip()
@@ -104,20 +104,20 @@ def simulate(seed: int) -> SeedResult:
 def unwind(loop: SimulatedLoop) -> None:
     """Cancel the remaining tasks of an aborted simulation."""
 
-    async def end() -> None:
+    async def cancel_all() -> None:
         for process in tuple(loop.frozen):
             loop.thaw(process)
-        mine = asyncio.current_task()
+        current = asyncio.current_task()
         for _ in range(MAX_CANCEL_ROUNDS):
-            left = {task for task in asyncio.all_tasks() if task is not mine}
-            if not left:
+            pending = {task for task in asyncio.all_tasks() if task is not current}
+            if not pending:
                 return
-            for task in left:
+            for task in pending:
                 task.cancel()
-            await asyncio.wait(left, timeout=1.0)
+            await asyncio.wait(pending, timeout=1.0)
 
     loop.violations = deque(maxlen=0)  # ignore errors during cleanup
-    loop.run_until_complete(end())
+    loop.run_until_complete(cancel_all())
 
 
 async def _run_scenario(
@@ -181,8 +181,8 @@ async def _wait_for_cleanup(cluster: Cluster) -> None:
     async with asyncio.timeout(CLEANUP_TIMEOUT):
         while any(
             member.document is None
-            or (shown := member.document.status())["map"]["tables"]
-            or shown["run"]
+            or (status := member.document.status())["map"]["tables"]
+            or status["run"]
             for member in cluster.members
         ):
             await asyncio.sleep(0.1)
