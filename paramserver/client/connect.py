@@ -198,7 +198,7 @@ class Client:
             raise UserError(f"a table name must be a string, not {name!r:.50}")
         cluster_map = await self.cluster_map()
         if name not in cluster_map.tables:
-            await self._maps.wait_for_newer(cluster_map.serial, MAX_MAP_LAG)
+            await self._maps.wait_for_newer(cluster_map.revision, MAX_MAP_LAG)
         return find_table(self._maps.view.map, name)
 
     def _open(self, name: str, entry: TableEntry) -> TableClient:
@@ -215,9 +215,9 @@ class Client:
             lambda remaining: self._maps.request(message, remaining),
             (RequestFailed, NotReady),
         )
-        if not await self._maps.wait_for_newer(changed.serial - 1, deadline - loop.time()):
+        if not await self._maps.wait_for_newer(changed.revision - 1, deadline - loop.time()):
             raise DeadlineExceeded(
-                f"table {message.name!r} was changed in cluster map {changed.serial}, but no peer "
+                f"table {message.name!r} was changed in cluster map {changed.revision}, but no peer "
                 f"has sent that map yet: {self._maps!r}"
             )
 

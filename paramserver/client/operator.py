@@ -69,12 +69,12 @@ class Operator(Client):
         """
         run = self.run
         requested = await self._request_scheduler(run, RequestCheckpoint(run=run))
-        serial = -1
+        revision = -1
         loop = asyncio.get_running_loop()
         start = reported = loop.time()
         while True:
-            status = await self._request_scheduler(run, WatchRun(run=run, after=serial))
-            serial = status.serial
+            status = await self._request_scheduler(run, WatchRun(run=run, after=revision))
+            revision = status.revision
             latest = status.state["checkpoint"]
             if latest["number"] >= requested.number:
                 if latest["error"] is not None:

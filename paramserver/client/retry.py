@@ -89,7 +89,7 @@ class RetryState:
         if self.remaining < 2 * MIN_RETRY_DELAY:
             return False
         await self._source.wait_for_newer(
-            self._source.view.map.serial, min(self._delay, self.remaining / 2)
+            self._source.view.map.revision, min(self._delay, self.remaining / 2)
         )
         self._delay = min(self._delay * 2, MAX_RETRY_DELAY)
         return True

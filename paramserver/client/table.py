@@ -132,7 +132,7 @@ class TableClient:
         deadline = loop.time() + seconds
         with contextlib.suppress(UnknownTable):
             while self.chain_version <= since and (remaining := deadline - loop.time()) > 0:
-                await source.wait_for_newer(source.view.map.serial, remaining)
+                await source.wait_for_newer(source.view.map.revision, remaining)
 
     async def wait_for_chain_version(self, chain_version: int) -> None:
         """Wait until this client knows the table's chains at ``chain_version`` or newer.

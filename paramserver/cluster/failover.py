@@ -55,7 +55,7 @@ def remove_unreachable(
     view: LeaderView,
     sender: PeerId,
     successor: PeerId,
-    serial: int,
+    revision: int,
     tables: Collection[str | None],
     *,
     rejected: Collection[tuple[PeerId, str | None]] | None = None,
@@ -69,7 +69,7 @@ def remove_unreachable(
         view: The leader's view of the cluster.
         sender: The replica that reported the failure.
         successor: The replica that does not accept its batches.
-        serial: Serial of the sender's map; chains that changed since then are left alone.
+        revision: Revision of the sender's map; chains that changed since then are left alone.
         tables: The affected tables; None stands for the scheduler's chain.
         rejected: If only snapshots fail, the (peer, table) pairs that have rejected snapshots.
             Commits are not blocked in that case, so a joining replica stays unless another shard is
@@ -80,7 +80,7 @@ def remove_unreachable(
 
     def remove(chain: Chain) -> Chain:
         order, joining = [peer.id for peer in chain.all_members], chain.joining
-        if chain.table not in tables or chain.chain_version > serial:
+        if chain.table not in tables or chain.chain_version > revision:
             return chain
         if (sender, successor) not in pairwise(order):
             return chain

@@ -197,7 +197,7 @@ class Leader:
         """Add a table to the cluster map. See `add_table` for the arguments.
 
         Returns:
-            The serial of a map that contains the table.
+            The revision of a map that contains the table.
 
         Raises:
             NotReady: This peer is not the leader, or the cluster has no shard.
@@ -214,7 +214,7 @@ class Leader:
         """Remove one attempt of a table from the cluster map, if it is still there.
 
         Returns:
-            The serial of a map without the table.
+            The revision of a map without the table.
 
         Raises:
             NotReady: This peer is not the leader.
@@ -238,7 +238,7 @@ class Leader:
         self,
         sender: PeerId,
         successor: PeerId,
-        serial: int,
+        revision: int,
         tables: Collection[str | None],
         *,
         snapshots: bool,
@@ -260,14 +260,14 @@ class Leader:
                 view,
                 sender,
                 successor,
-                serial,
+                revision,
                 tables,
                 rejected=self._snapshot_rejects if snapshots else None,
             )
         )
 
     async def _update_map(self, change: Callable[[LeaderView], ClusterMap]) -> int:
-        """Write the map that ``change`` returns, if it is new, and return its serial."""
+        """Write the map that ``change`` returns, if it is new, and return its revision."""
         if not self.leads:
             raise NotReady("this peer is not the cluster leader: retry the request")
         async with self._lock:
@@ -279,11 +279,11 @@ class Leader:
                         "active run yet: retry shortly"
                     )
                 cluster_map = change(view)
-                if cluster_map.serial > view.map.serial:
+                if cluster_map.revision > view.map.revision:
                     await self._write(cluster_map, version)
             except (Fenced, StoreError) as error:
                 raise NotReady(f"the leader cannot write the cluster map: {error}") from error
-            return cluster_map.serial
+            return cluster_map.revision
 
     async def _read_view(self) -> tuple[LeaderView, int]:
         """Read the leader's view of the cluster, and the store version of the map node.
@@ -293,9 +293,9 @@ class Leader:
         """
         document = await self._coordinator.records.map_document()
         cluster_map, known = self._stored.read(document), self._view.map
-        if document is None and not known.serial:
+        if document is None and not known.revision:
             cluster_map = initial_map(time.time())
-        map_lost = cluster_map.serial < known.serial
+        map_lost = cluster_map.revision < known.revision
         runs = self._specs.parse(await self._coordinator.records.config_documents())
         ended, stale_outcomes = await self._outcomes(runs)
         present = {
@@ -382,7 +382,7 @@ class Leader:
         return bool(reply.state["phase"] == "finished")
 
     async def _write(self, cluster_map: ClusterMap, version: int) -> None:
-        if version == ABSENT and not self._view.map.serial:
+        if version == ABSENT and not self._view.map.revision:
             await self._check_no_map_exists()
         await self._coordinator.records.put_map(self._stored.dump(cluster_map), version)
         self.wake()
@@ -398,7 +398,7 @@ class Leader:
         """
         members = self._coordinator.members
         await self._fetch_maps([m for m in members.current.values() if m != members.own_info])
-        if self._view.map.serial:
+        if self._view.map.revision:
             self.wake()
             raise BadVersion("the coordinator lost the cluster map; recovered it from other peers")
         if self._clock() < self._rejoin_deadline:
@@ -410,11 +410,11 @@ class Leader:
         The embedded coordinator loses the map when it restarts, while a run may continue. If no
         member supplies a map within the rejoin grace period, this peer creates an initial one,
         which tells clients of an earlier cluster that it is gone. Fetching continues afterward: the
-        initial serial is a timestamp, and if a reboot set the clock back, members would ignore this
+        initial revision is a timestamp, and if a reboot set the clock back, members would ignore this
         peer's maps.
         """
         while True:
-            known = self._view.map.serial
+            known = self._view.map.revision
             current, members = self._members_by_id(), self._coordinator.members
             others = {
                 peer: member for peer, member in current.items() if member != members.own_info
@@ -422,7 +422,7 @@ class Leader:
             new = [member for peer, member in others.items() if peer not in self._queried]
             responded = await self._fetch_maps(new)
             self._queried = self._queried & current.keys() | responded
-            if self._view.map.serial != known:
+            if self._view.map.revision != known:
                 self.wake()
             elif (
                 not known and len(responded) == len(new) and self._clock() >= self._rejoin_deadline

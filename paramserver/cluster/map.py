@@ -29,7 +29,7 @@ from paramserver.spec.table import RUN_TABLE_SUFFIX, FrozenModel, TableSpec
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
 """A non-negative integer that fits in a signed 64-bit message field."""
 
-REQUIRED_KEYS = ("serial", "members", "tables", "run")
+REQUIRED_KEYS = ("revision", "members", "tables", "run")
 """The keys that every release writes into a map. Keys added by later releases have defaults."""
 
 
@@ -57,7 +57,7 @@ class Chain(NamedTuple):
     Attributes:
         members: The replicas in chain order, primary first.
         joining: The replica that is catching up from the tail, if any; not yet a member.
-        chain_version: Serial of the map in which this chain last changed.
+        chain_version: Revision of the map in which this chain last changed.
         slices: The number of slices in the range; 0 for the scheduler's chain.
         replicas: The target number of members.
         table: The table name, or None for the scheduler's chain.
@@ -82,7 +82,7 @@ class Block(NamedTuple):
     Attributes:
         slices: The number of slices.
         chain: Indices into `ClusterMap.members`, primary first.
-        chain_version: Serial of the map in which the chain last changed.
+        chain_version: Revision of the map in which the chain last changed.
         joining: Member index of the joining replica, if any.
     """
 
@@ -98,7 +98,7 @@ class TableEntry(FrozenModel):
     Attributes:
         spec: The table's shapes, optimizer and consistency model.
         attempt: Distinguishes tables with the same name; sent in every frame header. For a run's
-            table it is the run's attempt, otherwise the low 32 bits of the map serial at creation.
+            table it is the run's attempt, otherwise the low 32 bits of the map revision at creation.
         blocks: The chains, run-length encoded so that the map does not grow with the table.
         creation: Idempotency token of the `CreateTable` request that created the table.
         replicas: The target number of replicas per chain.
@@ -160,13 +160,13 @@ class ClusterMap(FrozenModel):
     """An immutable assignment of slices and the scheduler to peers.
 
     Attributes:
-        serial: The map's version, which increases with every change.
+        revision: The map's version, which increases with every change.
         members: The peers that chains refer to by index.
         tables: The tables by name.
         run: The active run, if any.
     """
 
-    serial: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
+    revision: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     members: tuple[Member, ...] = ()
     tables: dict[str, TableEntry] = Field(default_factory=dict)
     run: RunEntry | None = None
@@ -230,31 +230,34 @@ class ClusterMap(FrozenModel):
     ) -> ClusterMap:
         """Return the next map, with a new table placed on ``shards``.
 
-        Chain versions start at the new serial, so a recreated table never reuses a chain version.
+        Chain versions start at the new revision, so a recreated table never reuses a chain version.
 
         Args:
             name: The table name.
             spec: The table's shapes, optimizer and consistency model.
             shards: The peers that may hold slices.
-            attempt: The run's attempt; by default derived from the new serial.
+            attempt: The run's attempt; by default derived from the new revision.
             replicas: The target number of replicas per slice.
             creation: Idempotency token of the creating request.
         """
         members = self._members_with(shards)
-        serial = self.serial + 1
+        revision = self.revision + 1
         chains = place(len(slice_bounds(spec.size)) - 1, [shard.host for shard in shards], replicas)
         entry = TableEntry(
             spec=spec,
-            attempt=attempt if attempt is not None else serial % (1 << 32),
+            attempt=attempt if attempt is not None else revision % (1 << 32),
             blocks=tuple(
-                Block(slices, tuple(members.index(shards[shard]) for shard in chain), serial)
+                Block(slices, tuple(members.index(shards[shard]) for shard in chain), revision)
                 for slices, chain in chains
             ),
             creation=creation,
             replicas=replicas,
         )
         return ClusterMap(
-            serial=serial, members=tuple(members), tables={**self.tables, name: entry}, run=self.run
+            revision=revision,
+            members=tuple(members),
+            tables={**self.tables, name: entry},
+            run=self.run,
         )
 
     def with_run(self, spec: RunSpec, shards: Sequence[Member], *, replicas: int = 1) -> ClusterMap:
@@ -264,14 +267,14 @@ class ClusterMap(FrozenModel):
         )
         chain = cluster_map.tables[spec.table_name].blocks[0].chain
         run = RunEntry(
-            name=spec.name, attempt=spec.attempt, chain=chain, chain_version=cluster_map.serial
+            name=spec.name, attempt=spec.attempt, chain=chain, chain_version=cluster_map.revision
         )
         return cluster_map.model_copy(update={"run": run})
 
     def without_table(self, table: str) -> ClusterMap:
         """Return the next map, without ``table``."""
         tables = {name: entry for name, entry in self.tables.items() if name != table}
-        return self.model_copy(update={"serial": self.serial + 1, "tables": tables})
+        return self.model_copy(update={"revision": self.revision + 1, "tables": tables})
 
     def without_run(self, table: str) -> ClusterMap:
         """Return the next map, without the active run and its ``table``."""
@@ -312,13 +315,13 @@ class ClusterMap(FrozenModel):
         after = [change(chain) for chain in before]
         if after == before:
             return self
-        serial = self.serial + 1
+        revision = self.revision + 1
         members = self._members_with([*dict.fromkeys(m for c in after for m in c.all_members)])
 
         def block(old: Chain, new: Chain) -> Block:
             joining = members.index(new.joining) if new.joining is not None else None
             chain = tuple(members.index(member) for member in new.members)
-            return Block(new.slices, chain, old.chain_version if new == old else serial, joining)
+            return Block(new.slices, chain, old.chain_version if new == old else revision, joining)
 
         blocks, run = map(block, before, after), self.run
         if run is not None:
@@ -336,7 +339,7 @@ class ClusterMap(FrozenModel):
             )
             for name, entry in self.tables.items()
         }
-        return ClusterMap(serial=serial, members=tuple(members), tables=tables, run=run)
+        return ClusterMap(revision=revision, members=tuple(members), tables=tables, run=run)
 
     def _members_with(self, shards: Sequence[Member]) -> list[Member]:
         """Return the member list extended by ``shards``, reusing slots that no chain refers to."""
@@ -376,10 +379,10 @@ def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
 def initial_map(now: float) -> ClusterMap:
     """Return the empty map of a cluster that starts at Unix time ``now``.
 
-    The serial is the time in milliseconds, so that clients of an earlier cluster at the same
+    The revision is the time in milliseconds, so that clients of an earlier cluster at the same
     address accept the map as newer.
     """
-    return ClusterMap(serial=int(now * 1000))
+    return ClusterMap(revision=int(now * 1000))
 
 
 def parse_map(document: object) -> ClusterMap:
@@ -409,6 +412,6 @@ def read_map(document: object) -> tuple[ClusterMap, dict[Key, object]]:
     for key in REQUIRED_KEYS:
         if key not in cluster_map.model_fields_set:
             raise InvalidDocument(f"{key}: missing")
-    if cluster_map.serial == MAX_SAFE_INTEGER:
-        raise InvalidDocument("serial: has reached its maximum")
+    if cluster_map.revision == MAX_SAFE_INTEGER:
+        raise InvalidDocument("revision: has reached its maximum")
     return cluster_map, unknown

@@ -39,7 +39,7 @@ class MapView:
         self.changes = Notifier()
 
     def __repr__(self) -> str:
-        return f"<MapView of {self.map.serial}: {sorted(self.map.tables)}, run {self.map.run}>"
+        return f"<MapView of {self.map.revision}: {sorted(self.map.tables)}, run {self.map.run}>"
 
     def address(self, peer: PeerId) -> str:
         """Return a peer's address.
@@ -54,7 +54,7 @@ class MapView:
 
     def update(self, cluster_map: ClusterMap) -> bool:
         """Replace the cached map if ``cluster_map`` is newer, and return whether it was."""
-        if cluster_map.serial <= self.map.serial:
+        if cluster_map.revision <= self.map.revision:
             return False
         self.map = cluster_map
         self.changes.notify()
@@ -68,8 +68,8 @@ class MapSource(Protocol):
     def view(self) -> MapView:
         """The newest known cluster map."""
 
-    async def wait_for_newer(self, serial: int, timeout: float) -> bool:
-        """Wait up to ``timeout`` seconds for a map newer than ``serial``; return False on timeout."""
+    async def wait_for_newer(self, revision: int, timeout: float) -> bool:
+        """Wait up to ``timeout`` seconds for a map newer than ``revision``; return False on timeout."""
 
     def start_refresh(self) -> None:
         """Start fetching a newer map in the background, unless a fetch is in progress."""
@@ -89,9 +89,9 @@ class LocalMap:
         """The newest known cluster map."""
         return self._view
 
-    async def wait_for_newer(self, serial: int, timeout: float) -> bool:
-        """Wait up to ``timeout`` seconds for a map newer than ``serial``; return False on timeout."""
-        return await self._view.changes.until(lambda: self._view.map.serial > serial, timeout)
+    async def wait_for_newer(self, revision: int, timeout: float) -> bool:
+        """Wait up to ``timeout`` seconds for a map newer than ``revision``; return False on timeout."""
+        return await self._view.changes.until(lambda: self._view.map.revision > revision, timeout)
 
     def start_refresh(self) -> None:
         """Do nothing: the coordinator watch delivers new maps."""
@@ -149,19 +149,19 @@ class RemoteMap:
 
     async def refresh(self, timeout: float) -> None:
         """Fetch a peer's current map. Raises the same errors as `request`."""
-        reply = await self.request(GetMap(after=self._view.map.serial, wait=0.0), timeout)
+        reply = await self.request(GetMap(after=self._view.map.revision, wait=0.0), timeout)
         if reply.document is not None:
             self._view.update(parse_map(reply.document))
 
-    async def wait_for_newer(self, serial: int, timeout: float) -> bool:
-        """Wait up to ``timeout`` seconds for a map newer than ``serial``; return False on timeout.
+    async def wait_for_newer(self, revision: int, timeout: float) -> bool:
+        """Wait up to ``timeout`` seconds for a map newer than ``revision``; return False on timeout.
 
         All callers share one long poll, which outlives ``timeout`` so that later callers can reuse
         it.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        while self._view.map.serial <= serial and (remaining := deadline - loop.time()) > 0:
+        while self._view.map.revision <= revision and (remaining := deadline - loop.time()) > 0:
             self.start_refresh()
             task = self._poll_task
             assert task is not None
@@ -169,7 +169,7 @@ class RemoteMap:
             self._raise_if_closed()
             if task.done():
                 task.result()
-        return self._view.map.serial > serial
+        return self._view.map.revision > revision
 
     def start_refresh(self) -> None:
         """Start fetching a newer map in the background, unless a fetch is in progress."""
@@ -191,7 +191,7 @@ class RemoteMap:
         Raises:
             NotReady: The peer has no newer map.
         """
-        request = GetMap(after=self._view.map.serial, wait=MAX_RETRY_DELAY)
+        request = GetMap(after=self._view.map.revision, wait=MAX_RETRY_DELAY)
         reply = await self._request(address, request, MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT)
         if reply.document is None:
             raise NotReady(f"{address} has no cluster map newer than {request.after}")

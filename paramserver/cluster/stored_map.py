@@ -51,7 +51,7 @@ class StoredMap:
             cluster_map, unknown = read_map(value)
         except InvalidDocument as error:
             return InvalidDocument(str(error))
-        if cluster_map.serial >= self._newest.serial:
+        if cluster_map.revision >= self._newest.revision:
             self._newest, self._unknown = cluster_map, unknown
         return cluster_map
 
@@ -66,7 +66,7 @@ class StoredMap:
 
         Reports an invalid, missing or rolled-back map as a cluster problem.
         """
-        known = self._view.map.serial
+        known = self._view.map.revision
         try:
             cluster_map = self.read(document)
         except InvalidDocument as error:
@@ -76,17 +76,17 @@ class StoredMap:
                 "delete it: the leader will then restore the last valid map"
             )
             return None
-        self._view.lost = cluster_map.serial < known
+        self._view.lost = cluster_map.revision < known
         if not self._view.lost:
             self._report(None)
         elif document is None:
             self._report("the coordinator lost the cluster map in use: was it wiped?")
         else:
             self._report(
-                f"the coordinator rolled back to map {cluster_map.serial}: map {known} remains in "
+                f"the coordinator rolled back to map {cluster_map.revision}: map {known} remains in "
                 "effect"
             )
-        return cluster_map if cluster_map.serial > known else None
+        return cluster_map if cluster_map.revision > known else None
 
     def _report(self, problem: str | None) -> None:
         self._records.report("the map", {"map": problem} if problem is not None else {})

@@ -95,7 +95,7 @@ class RequestRouter:
     async def _get_map(self, request: Request[GetMap]) -> Response:
         message = request.message
         newer = await self._view.changes.until(
-            lambda: self._view.map.serial > message.after,
+            lambda: self._view.map.revision > message.after,
             min(message.wait, LONG_POLL_FRACTION * self._timeout),
         )
         return Response(GetMapReply(document=self._view.map.dump() if newer else None))
@@ -125,7 +125,7 @@ class RequestRouter:
             raise NotReady(f"peer {self._me.name} is not the cluster leader")
         sender = PeerId(message.sender, message.sender_incarnation)
         successor = PeerId(message.successor, message.successor_incarnation)
-        chains = message.serial, message.tables
+        chains = message.revision, message.tables
         await self._leader.remove_unreachable(
             sender, successor, *chains, snapshots=message.snapshots
         )
@@ -142,13 +142,13 @@ class RequestRouter:
         spec = parse_table_spec(name, message.spec) if isinstance(message, CreateTable) else None
         if self._leader is not None and self._leader.leads:
             if isinstance(message, DropTable):
-                serial = await self._leader.drop_table(name, message.attempt)
+                revision = await self._leader.drop_table(name, message.attempt)
             else:
                 assert spec is not None
-                serial = await self._leader.create_table(
+                revision = await self._leader.create_table(
                     name, spec, creation=message.creation, exist_ok=message.exist_ok
                 )
-            return Response(TablesChanged(serial=serial))
+            return Response(TablesChanged(revision=revision))
         if self._coordinator is None:
             raise NotReady(f"peer {self._me.name} has not joined its coordinator yet")
         leader = self._coordinator.leader()

@@ -99,7 +99,7 @@ class PeerStatus:
             },
             "coordinator": self._coordinator_document(),
             "members": self.coordinator.members_document() if self.coordinator is not None else {},
-            "map": {"serial": cluster_map.serial, "tables": self._tables(cluster_map)},
+            "map": {"revision": cluster_map.revision, "tables": self._tables(cluster_map)},
             "run": run_document(),
             "last_run": self._runs.last_document() if self.driver_document is None else None,
         }

@@ -252,8 +252,8 @@ class Replicator:
         for (successor, snapshots), links in groups.items():
             tables = [link.table for link in links]
             log.debug("cannot replicate to %s, tables %s", successor, tables)
-            serial = self._view.map.serial
-            report = ReportUnreachable(*self._me, *successor, serial, tables, snapshots)
+            revision = self._view.map.revision
+            report = ReportUnreachable(*self._me, *successor, revision, tables, snapshots)
             if await self._notify_leader(report):
                 for link in links:
                     self._monitor.reset(link)
@@ -291,7 +291,7 @@ class Replicator:
     async def _receive(self, request: Request[ReplicateSlices]) -> Response:
         message, wait = request.message, LONG_POLL_FRACTION * self._timeout
         newest = max((batch.chain_version for batch in message.batches), default=0)
-        await self._view.changes.until(lambda: self._view.map.serial >= newest, wait)
+        await self._view.changes.until(lambda: self._view.map.revision >= newest, wait)
         replicated = self._tables.get(message.table)
         if replicated is None:
             raise UnknownTable(f"this peer is not a replica of table {message.table!r}")

@@ -123,7 +123,7 @@ def record_stragglers(run: Run, now: float) -> None:
             worker.reported_straggling = straggling
             kind: WorkerEventKind = "straggling" if straggling else "recovered"
             run.journal.record_worker(kind, peer.name, now, reasons.get(peer.name))
-            run.serial += 1
+            run.revision += 1
 
 
 def _next_task(run: Run, worker: Worker) -> Work | None:

@@ -61,7 +61,7 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
     """
     run.commands += 1
     run.time = now
-    serial = run.serial
+    revision = run.revision
     try:
         reply = _dispatch(run, event, now)
         if reply is not None:
@@ -75,7 +75,7 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
             run.instructions.append(SnapshotDue())
     for peer, step in run.leases.bound.release():
         assignment.permit_pull(run, peer, step, now)
-    if run.serial != serial:
+    if run.revision != revision:
         run.instructions.append(StatusChanged())
     instructions, run.instructions = run.instructions, []
     return instructions
@@ -137,10 +137,10 @@ def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested |
             if run.phase is Phase.INITIALIZE:
                 run.restore(event.state, event.updates, now)
         case RequestCheckpoint():
-            run.serial += 1
+            run.revision += 1
             return CheckpointRequested(run.checkpoints.request())
         case CheckpointDone():
-            run.serial += 1
+            run.revision += 1
             run.checkpoints.record(event.number, event.directory, event.error)
             run.journal.record_checkpoint(event.directory, event.error, now)
         case SetBatchSize():
@@ -201,7 +201,7 @@ def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
     """
     if (other := run.workers.previous_incarnation(peer)) is not None:
         run.evict(other, f"replaced by the later incarnation {peer}", now, ban=True)
-    run.serial += 1
+    run.revision += 1
     if report.kind:
         run.kinds.add(report.kind)
     step = run.step.number if run.in_bsp else run.leases.bound.floor
@@ -308,5 +308,5 @@ def _set_batch_size(run: Run, size: int, now: float) -> None:
             f"batch size {size}: must be {low} (train.microbatches) to {high} (training examples)"
         )
     run.batch_size = size
-    run.serial += 1
+    run.revision += 1
     run.journal.record_batch_size(size, now)

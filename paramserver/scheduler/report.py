@@ -40,7 +40,7 @@ def build_directive(run: Run, now: float) -> Directive:
     pass_id, last = run.evaluations.pending_best, run.early_stopping.history.last
     saved, requested = run.checkpoints.number, run.checkpoints.requested
     return Directive(
-        serial=run.serial,
+        revision=run.revision,
         attempt=run.spec.attempt,
         initializing=run.phase is Phase.INITIALIZE,
         save_best=BestWeights(pass_id, run.final_step, last) if pass_id and last else None,

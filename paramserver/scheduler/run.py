@@ -62,7 +62,7 @@ class Run:
         status: "running", "done", "stopped" or "failed".
         error: Why the run failed.
         exit_code: Exit code for the driver.
-        serial: Incremented on every user-visible change.
+        revision: Incremented on every user-visible change.
         commands: Number of events handled.
         time: Time of the last event.
         initializer: The worker that creates the initial weights.
@@ -91,7 +91,7 @@ class Run:
     status: str = "running"
     error: str | None = None
     exit_code: int = 0
-    serial: int = 0
+    revision: int = 0
     commands: int = 0
     time: float = 0.0
     initializer: Peer | None = None
@@ -168,7 +168,7 @@ class Run:
 
     def reschedule(self) -> None:
         """Record a user-visible change that may make tasks available to idle workers."""
-        self.serial += 1
+        self.revision += 1
         self.needs_scheduling = True
 
     # Training
@@ -198,7 +198,7 @@ class Run:
         epochs = self.statistics.epochs_done
         self.step.close(self.statistics, self.journal, now)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
-        self.serial += 1
+        self.revision += 1
         if self.step.number == self.snapshot_step:
             self.snapshot, self.snapshot_step = self.progress(now), None
             self.instructions.append(SnapshotDue())
@@ -242,7 +242,7 @@ class Run:
         for epoch_sums in epochs:
             self.statistics.count_epoch(epoch_sums, self.journal, now)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
-        self.serial += 1
+        self.revision += 1
         stopping = self.stopped_because is not None
         if stopping or lease.position >= lease.span.stop:
             self.leases.release(worker)
@@ -292,7 +292,7 @@ class Run:
 
     def _end_training(self, now: float) -> None:
         self.statistics.ended = now
-        self.serial += 1
+        self.revision += 1
         if self.stop_reason is not None:
             self._finish("stopped", now)
         # A solver's last trial point may be far worse than its best weights.
@@ -317,7 +317,7 @@ class Run:
         """Record the result of evaluation lease `number`, and end the pass if it is complete."""
         if not self.evaluations.record(worker, number, sums):
             return
-        self.serial += 1
+        self.revision += 1
         evaluation = self.evaluations.current
         assert evaluation is not None
         if evaluation.remaining:
@@ -394,7 +394,7 @@ class Run:
         if self.finished or self.stop_reason is not None:
             return
         self.stop_reason = reason
-        self.serial += 1
+        self.revision += 1
         if self.phase is Phase.INITIALIZE or not self.workers.active:
             self._finish("stopped", now)
         self._end_if_drained(now)

@@ -1,14 +1,14 @@
 """Deduplicates SSP and ASP pushes, so that each slice applies a push exactly once.
 
-A push is identified by (worker incarnation, sequence number). It also carries the number below
-which all of its worker's pushes are acknowledged, so only a sliding window is stored per worker. A
+A push is identified by (worker incarnation, sequence number). It also carries its worker's low
+watermark of acknowledged sequence numbers, so only a sliding window is stored per worker. A
 retry of an in-flight push waits for the original, a retry of an applied push is acknowledged
 without effect, and a push below the window is rejected.
 
 The least recently active workers are expired, and their delayed retries must not be mistaken for
-new pushes. Incarnations only increase, so one above all expired incarnations is new. Any other
-unknown worker is rejected unless it declares that it never sent the push before. An evicted
-incarnation is rejected permanently.
+new pushes. Incarnations increase monotonically, so any greater than the highest expired one is new.
+Any other unknown worker is rejected unless it declares that it never sent the push before.
+An evicted incarnation is rejected permanently.
 """
 
 from __future__ import annotations

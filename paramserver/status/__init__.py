@@ -24,7 +24,7 @@ any other key being missing or null.
   errors of invalid documents in the coordinator, by path.
 - ``members``: by name, ``incarnation roles address device driver``, and ``status``, the host:port
   of the member's status server.
-- ``map``: the cluster map's ``serial``, and ``tables`` by name: ``size`` in float32 values,
+- ``map``: the cluster map's ``revision``, and ``tables`` by name: ``size`` in float32 values,
   ``slices``, ``replicas`` (the minimum over slices), ``target_replicas``, and ``local_slices``,
   the number for which this peer is the primary. If it has any, also ``step applied duplicate
   rejected staleness``, and ``stopped``: why the table accepts no more updates, or null.

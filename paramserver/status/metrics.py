@@ -38,7 +38,7 @@ class MetricSpec:
 PEER = (
     MetricSpec("paramserver_uptime_seconds", "peer.uptime", "Seconds since this peer started."),
     MetricSpec("paramserver_is_leader", "coordinator.is_leader", "1 if this peer is the leader."),
-    MetricSpec("paramserver_map_serial", "map.serial", "Version of this peer's cluster map."),
+    MetricSpec("paramserver_map_revision", "map.revision", "Version of this peer's cluster map."),
 )
 TABLES = (
     MetricSpec("paramserver_table_values", "size", "Float32 values in the whole table."),

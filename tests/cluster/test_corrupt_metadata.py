@@ -124,8 +124,8 @@ async def test_training_continues_while_the_map_is_corrupt(
             (b"[" * 100_000, "nested too deeply"),
             (b"x" * MAX_ZNODE_BYTES, "invalid JSON: Expecting value"),
             (with_value([]), "must be a table of keys, not []"),
-            (with_value({}), "serial: missing"),
-            (with_value({**value, "serial": 1 << 70}), "serial: must be at most"),
+            (with_value({}), "revision: missing"),
+            (with_value({**value, "revision": 1 << 70}), "revision: must be at most"),
             (with_value({**value, "tables": {"x": None}}), "tables.x: must be a table of keys"),
             (with_value({**value, "run": gone}), "the run has an invalid chain (9,) for 2 members"),
         ]:
@@ -135,7 +135,7 @@ async def test_training_continues_while_the_map_is_corrupt(
             )  # type: ignore[misc]
             await training.wait_for_progress()
             assert (await store.get(f"{BASE}/map"))[0] == data, "the leader overwrote the map"
-        older = {"serial": 0, "members": [], "tables": {}, "run": None}
+        older = {"revision": 0, "members": [], "tables": {}, "run": None}
         for corrupt in (
             store.delete(f"{BASE}/map", ANY),
             write(store, f"{BASE}/map", with_value(older)),
@@ -161,12 +161,12 @@ async def test_leader_preserves_unknown_keys_in_the_map(
         await training.wait_for_progress()
         document = json.loads((await store.get(f"{BASE}/map"))[0])
         newer = document["value"]
-        newer["serial"] += 1
+        newer["revision"] += 1
         newer["color"] = "red"
         newer["tables"][f"{training.name}/model"]["spec"]["codec"] = "later"
         await store.set(f"{BASE}/map", json.dumps({**document, "version": 2}).encode(), ANY)
         peers = (running.host, *running.peers)
-        await until(lambda: all(one.view.map.serial == newer["serial"] for one in peers))
+        await until(lambda: all(one.view.map.revision == newer["revision"] for one in peers))
         await training.wait_for_progress()
         await training.stop()
         await until(lambda: all(one.view.map.run is None for one in peers))

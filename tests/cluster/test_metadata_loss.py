@@ -92,7 +92,7 @@ async def test_new_leader_recovers_the_map_before_writing_one() -> None:
             assert (await first.pull() == 2).all()
 
 
-async def test_member_with_a_newer_map_serial_follows_a_restarted_coordinator() -> None:
+async def test_member_with_a_newer_map_revision_follows_a_restarted_coordinator() -> None:
     config = PeerConfig(cluster=ClusterConfig(timeout=4.0))
     engine = partial(open_optimizer_device, "numpy")
     host = Peer(config, new_identity("host"), SECRET, shard=True, open_optimizer_device=engine)
@@ -106,15 +106,15 @@ async def test_member_with_a_newer_map_serial_follows_a_restarted_coordinator() 
             open_optimizer_device=engine,
         )
         # Simulate the coordinator's clock going backward across a restart.
-        later = host.view.map.serial + 3_600_000
-        member.view.update(ClusterMap(serial=later))
+        later = host.view.map.revision + 3_600_000
+        member.view.update(ClusterMap(revision=later))
         async with (
             member.running(),
             open_client(
                 Client, [host.address], cluster="local", secret=SECRET, timeout=8.0
             ) as client,
         ):
-            await until(lambda: host.view.map.serial >= later)
+            await until(lambda: host.view.map.revision >= later)
             table = await client.create_table("t", np.zeros(10_000, np.float32))
             await until(lambda: "t" in member.view.map.tables)
             assert (await table.pull() == 0).all()

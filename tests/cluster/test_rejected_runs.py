@@ -88,12 +88,14 @@ async def test_worker_with_rejected_pushes_joins_the_next_run(
         released.clear()
         await until(blocked.is_set)
         moved = view.map.dump()
-        moved["serial"] += 1
+        moved["revision"] += 1
         entry = moved["tables"][spec.table_name]
         for block in entry["blocks"]:
             block[1] = [1]
         await coordinator.documents.put("/local/1/map", moved)
-        await until(lambda: all(one.view.map.serial >= moved["serial"] for one in running.peers))
+        await until(
+            lambda: all(one.view.map.revision >= moved["revision"] for one in running.peers)
+        )
         released.set()
         await until(lambda: f"stopped computing for run {plan.run}" in caplog.text)
         await coordinator.records.delete_config(plan.run)

@@ -84,7 +84,7 @@ def document() -> dict[str, Any]:
             },
         },
         "map": {
-            "serial": 3,
+            "revision": 3,
             "tables": {
                 "mnist-mlp/model": {
                     "size": 669706,

@@ -393,9 +393,9 @@ class SchedulerService:
     async def _watch_run(self, request: Request[WatchRun]) -> Response:
         query = request.message
         self._check_run(query.run)
-        await self._status_changes.until(lambda: self.run.serial > query.after, self._max_wait)
+        await self._status_changes.until(lambda: self.run.revision > query.after, self._max_wait)
         silent = self._now() > self._driver_deadline
-        status = RunStatus(self.run.serial, self.describe(), driver_silent=silent)
+        status = RunStatus(self.run.revision, self.describe(), driver_silent=silent)
         await (
             self._wait_committed()
         )  # after describing, so no failover can roll back what we report
@@ -405,7 +405,7 @@ class SchedulerService:
     async def _await_directive(self, request: Request[AwaitDirective]) -> Response:
         query = request.message
         self._check_run(query.run)
-        await self._status_changes.until(lambda: self.run.serial > query.after, self._max_wait)
+        await self._status_changes.until(lambda: self.run.revision > query.after, self._max_wait)
         directive = build_directive(self.run, self._replicated.time(self._now()))
         await (
             self._wait_committed()

@@ -34,7 +34,7 @@ function renderMembers(status) {
 
 function renderTables(status) {
   const clusterMap = map(status.map);
-  write(byId("tables-note"), isNumber(clusterMap.serial) ? `cluster map ${clusterMap.serial}; counts cover this peer's slices` : "");
+  write(byId("tables-note"), isNumber(clusterMap.revision) ? `cluster map ${clusterMap.revision}; counts cover this peer's slices` : "");
   table(
     "tables",
     [

@@ -240,7 +240,9 @@ class Driver:
 
             timeout = DEAD_DRIVER_SESSIONS * self._peer.config.cluster.session_timeout
             if not await coordinator.changes.until(owner_gone, timeout):
-                raise UserError(f"run {name} is already driven by {owner[0]}: stop it there")
+                raise UserError(
+                    f"run {name} already has a driver ({owner[0]}): stop that one first"
+                )
         # An attempt that died before its first checkpoint may still be in the cluster, half restored.
         placed = self._peer.view.map.run
         attempts = [previous.attempt] if previous is not None else []
@@ -280,7 +282,7 @@ class Driver:
     ) -> RunDocument:
         """Execute the scheduler's directives until the run finishes; checkpoints run in ``group``."""
         name, timeout, pool = self._spec.name, self._spec.timeout, self._peer.pool
-        serial, stop_sent = -1, False
+        revision, stop_sent = -1, False
         failing_since: float | None = None
         while True:
             if self._poll_peers():
@@ -291,7 +293,7 @@ class Driver:
                     await pool.request(address, StopRun(name, self._stop_reason), timeout=timeout)
                     stop_sent = True
                 directive = await pool.request(
-                    address, AwaitDirective(name, serial), timeout=timeout
+                    address, AwaitDirective(name, revision), timeout=timeout
                 )
                 if directive.attempt != self._spec.attempt:
                     raise UnknownTable(f"run {name} is still at an earlier attempt")
@@ -304,14 +306,14 @@ class Driver:
                 await self._resubmit_if_wiped()
                 await self._raise_outcome()
                 failing_since = self._record_failure(failing_since, error)
-                await self._peer.maps.wait_for_newer(self._peer.view.map.serial, 0.2)
+                await self._peer.maps.wait_for_newer(self._peer.view.map.revision, 0.2)
                 continue
             await self._resubmit_if_wiped()
             failing_since = None
             self._record_success()
             if self._solver is not None and self._solving is None:
                 self._solving = group.create_task(self._detect_lost_slices(self._solver.run))
-            serial = directive.serial
+            revision = directive.revision
             result.update(directive.state)
             self._listener(directive.state)
             self._warn_about_workers(directive.state)

@@ -18,7 +18,7 @@ class GetMapReply:
 
 @message(128)
 class GetMap(RequestMessage[GetMapReply]):
-    """Long-poll for a cluster map with a serial above ``after``, for up to ``wait`` seconds."""
+    """Long-poll for a cluster map with a revision above ``after``, for up to ``wait`` seconds."""
 
     after: int
     wait: float
@@ -26,9 +26,9 @@ class GetMap(RequestMessage[GetMapReply]):
 
 @message(131)
 class TablesChanged:
-    """Reply to `CreateTable` and `DropTable`: the serial of a map that includes the change."""
+    """Reply to `CreateTable` and `DropTable`: the revision of a map that includes the change."""
 
-    serial: int
+    revision: int
 
 
 @message(130)

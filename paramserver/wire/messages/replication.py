@@ -128,7 +128,7 @@ class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
     """Report to the leader that ``sender`` cannot replicate to ``successor``, which may be alive.
 
     Attributes:
-        serial: Serial of the sender's cluster map.
+        revision: Revision of the sender's cluster map.
         tables: The affected tables; None stands for the scheduler's chain.
         snapshots: True if only snapshots fail, which affects only chains that ``successor`` is
             joining.
@@ -138,7 +138,7 @@ class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
     sender_incarnation: int
     successor: Name
     successor_incarnation: int
-    serial: int
+    revision: int
     tables: list[str | None]
     snapshots: bool
 

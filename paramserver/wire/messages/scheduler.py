@@ -239,9 +239,9 @@ class RequestPull(RequestMessage[PullPermit]):
 
 @message(107)
 class RunStatus:
-    """Reply to `WatchRun`: the run's status document and its change counter `serial`."""
+    """Reply to `WatchRun`: the run's status document and its change counter `revision`."""
 
-    serial: int
+    revision: int
     state: Annotated[RunDocument, SkipValidation]
     driver_silent: bool = False
     """True if the driver has not polled the scheduler for the run's ``recovery_timeout``."""
@@ -249,7 +249,7 @@ class RunStatus:
 
 @message(106)
 class WatchRun(RequestMessage[RunStatus]):
-    """Long-poll a run's status until its `serial` exceeds `after` or the poll times out."""
+    """Long-poll a run's status until its `revision` exceeds `after` or the poll times out."""
 
     run: str
     after: int
@@ -274,7 +274,7 @@ class Directive:
     """Reply to `AwaitDirective`: the actions that a run needs from its driver.
 
     Attributes:
-        serial: The run's change counter.
+        revision: The run's change counter.
         attempt: The run's current attempt.
         initializing: Upload the checkpoint or initial weights for this attempt, if there are any.
         save_best: Save these weights and send `BestModelSaved`. Training waits until then.
@@ -284,7 +284,7 @@ class Directive:
         state: The run's status document.
     """
 
-    serial: int
+    revision: int
     attempt: int
     initializing: bool
     save_best: BestWeights | None
@@ -296,7 +296,7 @@ class Directive:
 
 @message(121)
 class AwaitDirective(RequestMessage[Directive]):
-    """Long-poll the driver's directive until the run's `serial` exceeds `after`."""
+    """Long-poll for the scheduler's instructions to the driver, until `revision` exceeds `after`."""
 
     run: str
     after: int

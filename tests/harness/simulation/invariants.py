@@ -58,7 +58,7 @@ class InvariantChecker:
         peers = [m.peer for m in self._cluster.members if m.peer is not None and not m.down]
         alive = {peer.me for peer in peers}
         maps = (peer.view.map for peer in peers)
-        newest = max(maps, key=lambda cluster_map: cluster_map.serial, default=None)
+        newest = max(maps, key=lambda cluster_map: cluster_map.revision, default=None)
         chains = newest.chains_of_run if newest is not None else []
         replicas = [sum(member.id in alive for member in chain.members) for chain in chains[1:]]
         if not replicas or chains[0].joining or len(chains[0].members) >= min(replicas):

@@ -72,7 +72,7 @@ class SlowCluster:
         view = MapView()
         entry = TableEntry(spec=TableSpec(size=9), attempt=1, blocks=(Block(1, (0,), 1),))
         shard = Member(name="shard", incarnation=1, address="shard:1")
-        view.map = ClusterMap(serial=1, members=(shard,), tables={"t": entry})
+        view.map = ClusterMap(revision=1, members=(shard,), tables={"t": entry})
         client = CaptureClient(self, LocalMap(view), "t", 1, PeerId("me", 1), timeout=10.0)
         return checkpointer("bsp", self, client)
 

@@ -27,7 +27,7 @@ def wait_for_checkpoint(after_an_hour: Callable[[MapView, Any], None], *progress
     """Request a checkpoint from a scheduler at which nothing happens for an hour."""
     view = MapView()
     view.map = ClusterMap(
-        serial=1,
+        revision=1,
         members=(Member(name="shard", incarnation=1, address="shard:1"),),
         tables={
             "r/model": TableEntry(spec=TableSpec(size=9), attempt=1, blocks=(Block(1, (0,), 1),))
@@ -43,7 +43,7 @@ def wait_for_checkpoint(after_an_hour: Callable[[MapView, Any], None], *progress
             await elapse(2.5)
             if virtual_loop().time() > HOUR:
                 after_an_hour(view, state)
-            return RunStatus(serial=1, state=state)
+            return RunStatus(revision=1, state=state)
 
     arguments: Any = Scheduler(), LocalMap(view), PeerId("me", 1), 10.0
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
@@ -67,7 +67,7 @@ def test_progress_is_reported_while_waiting() -> None:
 
 def test_wait_fails_when_the_run_is_gone() -> None:
     def withdraw(view: MapView, state: Any) -> None:
-        view.map = ClusterMap(serial=2)
+        view.map = ClusterMap(revision=2)
 
     with pytest.raises(NotReady, match="run r has ended"):
         wait_for_checkpoint(withdraw)

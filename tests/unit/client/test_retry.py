@@ -32,13 +32,13 @@ SLICES = 16
 ME = PeerId("me", 1)
 
 
-def cluster_map(serial: int, *peers: FakePeer, attempt: int = 1) -> ClusterMap:
+def cluster_map(revision: int, *peers: FakePeer, attempt: int = 1) -> ClusterMap:
     """Return a map whose table "t" is spread over peers."""
     share = SLICES // len(peers)
-    blocks = tuple(Block(share, (place,), serial) for place in range(len(peers)))
+    blocks = tuple(Block(share, (place,), revision) for place in range(len(peers)))
     entry = TableEntry(spec=TableSpec(size=SIZE), attempt=attempt, blocks=blocks)
     members = tuple(peer.member for peer in peers)
-    return ClusterMap(serial=serial, members=members, tables={"t": entry})
+    return ClusterMap(revision=revision, members=members, tables={"t": entry})
 
 
 def applied(message: Push) -> PushReply:
@@ -103,7 +103,7 @@ async def test_dropped_table_fails_immediately() -> None:
             raise UnknownTable("no slice of table 't' is held here")
 
         peer.reply = drop
-        later = [cluster_map(3, peer, attempt=3), ClusterMap(serial=2)]
+        later = [cluster_map(3, peer, attempt=3), ClusterMap(revision=2)]
         began = time.monotonic()
         for text in ("no table 't' in the cluster; existing tables: none", "dropped and recreated"):
             with pytest.raises(UnknownTable, match=text):

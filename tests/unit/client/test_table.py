@@ -46,7 +46,7 @@ def table(shard: Any) -> TableClient:
     spec = TableSpec(size=SIZE, consistency="bsp", microbatches=2)
     view = MapView()
     view.map = ClusterMap(
-        serial=1,
+        revision=1,
         members=(Member(name="shard", incarnation=1, address="shard:1"),),
         tables={"t": TableEntry(spec=spec, attempt=1, blocks=(Block(2, (0,), 1),))},
     )

@@ -176,7 +176,7 @@ def test_lost_map_is_restored() -> None:
     assert decide(wiped).map is None, "the queued run waits for the active run to be resubmitted"
     without = decide(replace(wiped, run_abandoned=True)).map
     assert without == tables.model_copy(
-        update={"serial": cluster_map.serial + 1, "members": cluster_map.members}
+        update={"revision": cluster_map.revision + 1, "members": cluster_map.members}
     )
 
 

@@ -32,7 +32,7 @@ def test_map_round_trips_through_json_and_lists_primaries() -> None:
     )
     assert again.primary_slices("peer-0", 99) == {}
     assert again.without_run("r/model").tables == {}
-    assert again.without_run("r/model").serial > again.serial
+    assert again.without_run("r/model").revision > again.revision
 
 
 def test_removed_members_considers_only_surviving_tables() -> None:
@@ -68,11 +68,11 @@ def changed(*path: Any, to: Any) -> dict[str, Any]:
     [
         (None, "must be a table of keys, not None"),
         ([VALID], "must be a table of keys"),
-        ({}, "serial: missing"),
+        ({}, "revision: missing"),
         ({key: value for key, value in VALID.items() if key != "run"}, "run: missing"),
-        (changed("serial", to=-1), "serial: must not be negative"),
-        (changed("serial", to=1 << 70), "serial: must be at most"),
-        (changed("serial", to=1 << 53), "serial: has reached its maximum"),
+        (changed("revision", to=-1), "revision: must not be negative"),
+        (changed("revision", to=1 << 70), "revision: must be at most"),
+        (changed("revision", to=1 << 53), "revision: has reached its maximum"),
         (changed("tables", to={"t": None}), "tables.t: must be a table of keys, not None"),
         (
             changed("tables", TABLE, "blocks", 1, 1, to=[7]),
@@ -157,7 +157,7 @@ def test_map_fits_a_thousand_large_tables() -> None:
         Member(name=f"shard-{i}", incarnation=1 << 60, address=f"h{i}:7000") for i in range(10)
     ]
     spec = TableSpec(size=1 << 34, optimizer=Optimizer(name="adam", learning_rate=0.001))
-    one = ClusterMap(serial=1 << 41).with_table("0", spec, shards)
+    one = ClusterMap(revision=1 << 41).with_table("0", spec, shards)
     assert one.tables["0"].slices == len(one.tables["0"].chains) == 4096
     cluster_map = one.model_copy(
         update={"tables": {f"encoder/weights-{i}": one.tables["0"] for i in range(1000)}}

@@ -19,22 +19,22 @@ async def say_nothing(raw: Raw) -> None:
 @both_loops
 async def test_next_peer_is_tried_if_one_refuses_connections_or_is_silent() -> None:
     async with fake_peers(1) as (peer,), raw_server(say_nothing) as silent:
-        peer.map = ClusterMap(serial=7)
+        peer.map = ClusterMap(revision=7)
         for other in ("127.0.0.1:1", silent):
             async with open_map_client(other, peer.address) as (_, maps):
                 await maps.refresh(2.0)
-                assert maps.view.map.serial == 7
+                assert maps.view.map.revision == 7
 
 
 @both_loops
 async def test_map_members_are_tried_once_the_seed_peer_is_gone() -> None:
     async with fake_peers(2) as (first, member), open_map_client(first.address) as (_, maps):
-        first.map = ClusterMap(serial=1, members=(member.member,))
+        first.map = ClusterMap(revision=1, members=(member.member,))
         await maps.refresh(2.0)
-        member.map = ClusterMap(serial=2)
+        member.map = ClusterMap(revision=2)
         await first.stop()
         await maps.refresh(2.0)
-        assert maps.view.map.serial == 2
+        assert maps.view.map.revision == 2
 
 
 @both_loops
@@ -43,14 +43,14 @@ async def test_peer_with_a_stale_map_is_skipped() -> None:
         fake_peers(2) as (behind, ahead),
         open_map_client(behind.address, ahead.address) as (_, maps),
     ):
-        behind.map = ClusterMap(serial=3)
+        behind.map = ClusterMap(revision=3)
         await maps.refresh(2.0)
-        behind.map = ClusterMap(serial=2)
+        behind.map = ClusterMap(revision=2)
         assert not await maps.wait_for_newer(3, 0.1)
-        ahead.map = ClusterMap(serial=4)
+        ahead.map = ClusterMap(revision=4)
         assert await maps.wait_for_newer(3, 2.0)
         await maps.refresh(2.0)
-        assert maps.view.map.serial == 4
+        assert maps.view.map.revision == 4
 
 
 @both_loops

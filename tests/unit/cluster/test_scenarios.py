@@ -98,7 +98,7 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
         case [name, "cannot", "reach", other]:
             one, successor = here[name].member.id, here[other].member.id
             tables = {chain.table for chain in view.map.chains}
-            cluster_map = remove_unreachable(view, one, successor, view.map.serial, tables)
+            cluster_map = remove_unreachable(view, one, successor, view.map.revision, tables)
             return replace(view, map=cluster_map)
         case [joining, "catches", "up", "with", last]:
             cluster_map = view.map
@@ -147,7 +147,7 @@ def test_rejected_snapshots_replace_a_joining_replica_only_if_another_shard_exis
     while (cluster_map := decide(view).map) is not None:
         view = replace(view, map=cluster_map)
     a, b = (one.id for one in view.map.chains[0].members)
-    cluster_map = remove_unreachable(view, a, b, view.map.serial, {None})
+    cluster_map = remove_unreachable(view, a, b, view.map.revision, {None})
     joining = decide(replace(view, map=cluster_map)).map
     assert joining is not None
     run, table = joining.chains
@@ -157,11 +157,11 @@ def test_rejected_snapshots_replace_a_joining_replica_only_if_another_shard_exis
     view = replace(view, map=joining)
     tables = {chain.table for chain in joining.chains}
     rejected = {(b, table) for table in tables}
-    assert remove_unreachable(view, a, b, joining.serial, tables, rejected=rejected) is joining
-    cluster_map = remove_unreachable(view, a, b, joining.serial, tables)
+    assert remove_unreachable(view, a, b, joining.revision, tables, rejected=rejected) is joining
+    cluster_map = remove_unreachable(view, a, b, joining.revision, tables)
     assert {one.joining for one in cluster_map.chains} == {None}, "it has to catch up again"
     view = after(view, ["c@x", "joins"])
-    run, table = remove_unreachable(view, a, b, joining.serial, tables, rejected=rejected).chains
+    run, table = remove_unreachable(view, a, b, joining.revision, tables, rejected=rejected).chains
     assert run.joining is not None
     assert run.joining.name == "c"
     assert len(table.members) == 2

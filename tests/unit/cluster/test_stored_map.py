@@ -34,11 +34,11 @@ def test_last_valid_map_remains_in_effect_and_problems_are_reported() -> None:
 
         assert stored.read_if_newer(None) is None
         assert peer.coordinator.faults == {}
-        fault = await after({"serial": 9})
+        fault = await after({"revision": 9})
         assert "members: missing. No run can start." in fault
         assert await after(FIRST.dump()) == ""
         assert view.map == FIRST
-        for junk in (None, [], "text", 7, {**FIRST.dump(), "serial": 1 << 70}):
+        for junk in (None, [], "text", 7, {**FIRST.dump(), "revision": 1 << 70}):
             fault = await after(junk)
             assert fault.startswith("invalid cluster map:")
             assert "Map 1 remains in effect" in fault

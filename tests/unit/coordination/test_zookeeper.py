@@ -95,12 +95,12 @@ async def leading(
 async def test_another_client_reads_the_tree_as_documented(zookeeper: str, path: str) -> None:
     async def work(coordinator: Coordinator) -> None:
         await coordinator.records.put_config("run", {"epochs": 3})
-        await coordinator.records.put_map({"serial": 1}, -1)
+        await coordinator.records.put_map({"revision": 1}, -1)
         seen = await asyncio.to_thread(read, zookeeper, f"{path}/lab/3")
         assert seen["members"] == ["me"]
         assert seen["me"]["address"] == seen["leader"]["address"] == "me:1"
         assert seen["config"]["value"] == {"epochs": 3}
-        assert seen["map"]["value"] == {"serial": 1}
+        assert seen["map"]["value"] == {"revision": 1}
 
     async with store(f"{zookeeper}{path}") as found:
         await leading(found, work)
@@ -131,13 +131,13 @@ async def test_credentials_restrict_znode_access(
         client.start(5)
         try:
             for node in (path, f"{path}/lab/3/map"):
-                client.set(node, b'{"serial":2}')
+                client.set(node, b'{"revision":2}')
         finally:
             client.stop()
             client.close()
 
     async def work(coordinator: Coordinator) -> None:
-        await coordinator.records.put_map({"serial": 1}, -1)
+        await coordinator.records.put_map({"revision": 1}, -1)
         for wrong in ((), ("lab:another",)):
             with pytest.raises(NoAuthError):
                 await asyncio.to_thread(touch, *wrong)
@@ -398,7 +398,7 @@ async def test_peers_survive_unreadable_znodes(zookeeper: str, path: str) -> Non
         # A leader that cannot read its own znode resigns and rejoins the queue.
         await closed(f"{path}{leader.path}")
         with pytest.raises(Fenced):
-            await a.records.put_map({"serial": 1}, -1)
+            await a.records.put_map({"revision": 1}, -1)
         await until(b, lambda b: b.election.leads)
         await until(a, lambda a: a.faults == {} and a.leader() == b.leader())
         # With the election unreadable, there is no leader and no busy polling.

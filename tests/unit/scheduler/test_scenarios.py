@@ -58,7 +58,7 @@ from tests.harness.runs import report, results_for, spec
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "df100da6e866ef2074719677a7d72f86cdc49fb28b87dd2d98922bbc4711ffda"
+STATES = 9, "33f1a5cafb1ec82dc4b150f211992f9251b29c71c46a5afd2afa04777afdcf31"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

@@ -45,7 +45,7 @@ def test_checkpoint_omits_non_finite_metrics_and_rejects_a_non_finite_loss() -> 
 @pytest.mark.parametrize(
     "change",
     [
-        {"serial": "1"},
+        {"revision": "1"},
         {"phase": "other"},
         {"idle": {"a": None}},
         {"initializer": []},

@@ -95,7 +95,7 @@ def document(**other: Any) -> dict[str, Any]:
             "spare": {"roles": []},
         },
         "map": {
-            "serial": 3,
+            "revision": 3,
             "tables": {
                 "mnist/model": {
                     "size": 1000,
@@ -122,7 +122,7 @@ def test_peer_and_cluster_metrics() -> None:
     assert values["paramserver_members", ()] == 3
     assert values["paramserver_members_by_role", labeled(role="shard")] == 1
     assert values["paramserver_members_by_role", labeled(role="worker")] == 2
-    assert values["paramserver_map_serial", ()] == 3
+    assert values["paramserver_map_revision", ()] == 3
     info = labeled(cluster="local", name="peer-0", incarnation="7", address="", device="pocl")
     assert values["paramserver_peer_info", info] == 1
 
@@ -203,7 +203,7 @@ def test_staleness_is_a_histogram() -> None:
             peer={},
             coordinator={},
             members={"a": None, "b": {"roles": None}},
-            map={"serial": None, "tables": {"t": {"size": None, "local_slices": 0}}},
+            map={"revision": None, "tables": {"t": {"size": None, "local_slices": 0}}},
             run={"run": "mnist", "phase": "initialize", "loss": None, "staleness": None},
         ),
     ],
