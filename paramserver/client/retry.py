@@ -43,11 +43,13 @@ class Deadline:
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
         self._time = asyncio.get_running_loop().time
+        self.frozen = False
         self.restart()
 
     def restart(self) -> None:
-        """Move the deadline to ``timeout`` seconds from now."""
-        self._at = self._time() + self._timeout
+        """Move the deadline to ``timeout`` seconds from now, unless it is ``frozen``."""
+        if not self.frozen:
+            self._at = self._time() + self._timeout
 
     @property
     def remaining(self) -> float:
@@ -58,8 +60,11 @@ class Deadline:
 class RetryState:
     """Exponential backoff for one request, up to the ``deadline`` of its operation."""
 
-    def __init__(self, source: MapSource, deadline: Deadline) -> None:
+    def __init__(
+        self, source: MapSource, deadline: Deadline, record: Callable[[int], None] = lambda _: None
+    ) -> None:
         self._source = source
+        self._record = record
         self._deadline = deadline
         self._delay = MIN_RETRY_DELAY
         self._progressed = False
@@ -73,8 +78,9 @@ class RetryState:
         """Seconds until the deadline; at least a millisecond."""
         return max(self._deadline.remaining, 0.001)
 
-    def on_progress(self, _: int) -> None:
+    def on_progress(self, size: int) -> None:
         """Restart the deadline, unless `MAX_FAILED_TRANSFERS` attempts have already failed midway."""
+        self._record(size)
         self._progressed = True
         if self._failed_transfers < MAX_FAILED_TRANSFERS:
             self._deadline.restart()
@@ -189,7 +195,7 @@ async def _deliver_all(
 
 async def _deliver(router: Router, send: Send[T], deadline: Deadline, group: SliceGroup) -> list[T]:
     """Retry a group's request until it succeeds; regroup its slices if the cluster map changes."""
-    retry = RetryState(router.source, deadline)
+    retry = RetryState(router.source, deadline, router.record_progress)
     while True:
         try:
             return [await send(router.route()[0], group, retry)]

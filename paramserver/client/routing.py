@@ -84,6 +84,9 @@ class Router:
         table: The table's name.
         attempt: The ``attempt`` of the table's entry, which tells it from a later table of that name.
         arrays: Returns how many table-sized arrays one request carries.
+
+    Attributes:
+        transferred: Bytes of progress that slow requests through this router have reported.
     """
 
     def __init__(
@@ -94,6 +97,7 @@ class Router:
         arrays: Callable[[TableEntry], int] = lambda _: 1,
     ) -> None:
         self.source = source
+        self.transferred = 0
         self._table = table
         self._attempt = attempt
         self._arrays = arrays
@@ -101,6 +105,10 @@ class Router:
 
     def __repr__(self) -> str:
         return f"<Router of table {self._table!r} under {self.source!r}>"
+
+    def record_progress(self, size: int) -> None:
+        """Add ``size`` bytes to `transferred`."""
+        self.transferred += size
 
     def route(self) -> tuple[TableEntry, list[SliceGroup]]:
         """Return the table's entry in the newest cluster map, and all its slice groups.

@@ -115,6 +115,11 @@ class TableClient:
         return f"<TableClient {self.name!r}, {self._sequence} pushes>"
 
     @property
+    def transferred(self) -> int:
+        """A byte count that grows while a slow request of this client makes progress."""
+        return self._router.transferred
+
+    @property
     def chain_version(self) -> int:
         """The table's newest chain version that this client knows.
 
@@ -280,6 +285,7 @@ class TableClient:
                 if not not_ready:
                     raise
                 return False  # the deadline cut off a long poll at a shard that is not ready
+            deadline.frozen = True  # or other traffic would extend the polling forever
         return True
 
     # Pushes

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import numpy as np
 
@@ -189,8 +190,15 @@ class Shard:
         replication: TableReplication,
         slices: Sequence[Slice],
     ) -> Response:
-        """Reply to a pull once all slices hold a read lease. Stopped tables serve pulls too."""
-        ready = await self._wait_for(request, table, lambda: replication.has_read_lease(slices))
+        """Reply to a pull once all slices hold a read lease. Stopped tables serve pulls too.
+
+        Only the replication of earlier changes extends the wait. A batch that takes longer than a
+        lease cannot renew it, so later pushes could otherwise keep the pull waiting forever.
+        """
+        leased = partial(replication.has_read_lease, slices)
+        committed = replication.commit_condition(slices)
+        ready = await self._wait_for(request, table, lambda: leased() or committed())
+        ready = ready and await self._applier.published.until(leased, self._wait)
         return _pull_reply(slices if ready else (), None, ready=ready)
 
     # Pushes

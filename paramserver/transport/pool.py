@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -23,9 +22,6 @@ class ConnectionPool:
     Requests that send or receive a body use an address's bulk connection, all others its control
     connection, so heartbeats and reports never queue behind a model. There is no ordering between
     the two. A message class can opt out with `paramserver.wire.registry.RequestMessage.control`.
-
-    Attributes:
-        last_progress: Event loop time at which a slow transfer last made progress.
     """
 
     def __init__(self, network: Network) -> None:
@@ -34,7 +30,6 @@ class ConnectionPool:
         self._locks: dict[_Key, asyncio.Lock] = {}
         self._attempts: dict[str, set[asyncio.Timeout]] = {}
         self._closed = False
-        self.last_progress = -math.inf
 
     def __repr__(self) -> str:
         addresses = sorted({address for address, _ in self._channels})
@@ -118,12 +113,6 @@ class ConnectionPool:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         bulk = bool(body or into) and not message.control
-
-        def record_progress(size: int) -> None:
-            self.last_progress = loop.time()
-            if on_progress is not None:
-                on_progress(size)
-
         while True:
             channel = self._channels.get((address, bulk))
             if channel is None or channel.closed:
@@ -137,7 +126,7 @@ class ConnectionPool:
                     into=into,
                     attempt=attempt,
                     on_interim=on_interim,
-                    on_progress=record_progress,
+                    on_progress=on_progress,
                 )
             except Unreachable:
                 # This process was blocked, and the remote side closed the idle connection.

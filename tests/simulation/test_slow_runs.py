@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -14,8 +14,9 @@ import pytest
 
 from paramserver.base.identity import Consistency, PeerId
 from paramserver.client.connect import Client
+from paramserver.client.table import TableClient
 from paramserver.cluster.map_view import RemoteMap
-from paramserver.errors import RequestFailed
+from paramserver.errors import DeadlineExceeded, RequestFailed
 from paramserver.spec.run import RunSpec
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.transport.pool import ConnectionPool
@@ -219,19 +220,28 @@ def test_slow_links_evict_no_worker_and_lose_no_model(
     assert (tmp_path / "best.safetensors").exists()
 
 
-def with_client(tmp_path: Path, use: Callable[[Cluster, Client], Awaitable[T]]) -> T:
+def new_client(cluster: Cluster, name: str) -> Client:
+    """Return a library client on the host, with connections of its own."""
+    me = PeerId(name, 1)
+    identity = Identity("local", *me, "client")
+    network = SimulatedNetwork(cluster.fabric, cluster.host.process, identity, TIMEOUT / 2)
+    pool = ConnectionPool(network)
+    return Client("local", pool, RemoteMap(pool, [cluster.address]), me, TIMEOUT)
+
+
+def on_host(cluster: Cluster, work: Coroutine[object, object, T]) -> asyncio.Task[T]:
+    return asyncio.create_task(work, context=cluster.host.process.context.copy())
+
+
+def with_client(
+    tmp_path: Path, use: Callable[[Cluster, Client], Coroutine[object, object, T]]
+) -> T:
     """Call ``use`` with a library client of two shards on `SLOW` links."""
 
     async def run(cluster: Cluster, _: SimulatedRun, training: asyncio.Task[RunOutcome]) -> T:
         training.cancel()
-        me = PeerId("client", 1)
-        identity = Identity("local", *me, "client")
-        network = SimulatedNetwork(cluster.fabric, cluster.host.process, identity, TIMEOUT / 2)
-        pool = ConnectionPool(network)
-        client = Client("local", pool, RemoteMap(pool, [cluster.address]), me, TIMEOUT)
         await asyncio.sleep(TIMEOUT)
-        context = cluster.host.process.context.copy()
-        return await asyncio.create_task(use(cluster, client), context=context)
+        return await on_host(cluster, use(cluster, new_client(cluster, "client")))
 
     return simulate_run(
         tmp_path, run, TableSpec(size=SIZE), bandwidth=SLOW, machines=[SHARD, SHARD, WORKER]
@@ -259,3 +269,69 @@ def test_transfer_that_keeps_breaking_is_not_retried_forever(tmp_path: Path) -> 
         assert isinstance(push.exception(), RequestFailed)
 
     with_client(tmp_path, use)
+
+
+# Other traffic is not progress
+
+ADAM = Optimizer(name="adam")
+
+
+async def keep_replication_busy(cluster: Cluster, name: str) -> None:
+    """Create a table, and push to it forever from two clients, faster than it replicates."""
+    ones = np.ones(SIZE, np.float32)
+
+    async def push_forever(client: Client) -> None:
+        table = await client.create_table(name, ones, optimizer=ADAM, exist_ok=True)
+        while True:
+            await table.push(ones)
+
+    await asyncio.gather(*[push_forever(new_client(cluster, f"{name}-{i}")) for i in range(2)])
+
+
+def test_pull_does_not_wait_forever_for_the_read_lease(tmp_path: Path) -> None:
+    async def use(cluster: Cluster, client: Client) -> None:
+        ones = np.ones(SIZE, np.float32)
+        table = await client.create_table("t", ones, optimizer=ADAM)
+        pushing = asyncio.create_task(keep_replication_busy(cluster, "t"))
+        await asyncio.sleep(3 * RECOVERY_TIMEOUT)
+        pull = asyncio.create_task(table.pull())
+        await asyncio.wait({pull}, timeout=6 * RECOVERY_TIMEOUT)
+        assert not pushing.done()
+        assert isinstance(pull.exception(), DeadlineExceeded | None)
+
+    with_client(tmp_path, use)
+
+
+def test_wait_for_a_step_times_out_despite_other_downloads(tmp_path: Path) -> None:
+    async def use(_: Cluster, client: Client) -> None:
+        busy = [await client.create_table(name, np.ones(SIZE, np.float32)) for name in "ab"]
+        stalled = await client.create_table("t", np.ones(4, np.float32), microbatches=2)
+        pull = asyncio.create_task(stalled.pull(step=1))
+
+        async def pull_repeatedly(table: TableClient) -> None:
+            for _ in range(5):
+                await table.pull()
+
+        others = asyncio.gather(*map(pull_repeatedly, busy))
+        await asyncio.wait({pull, others}, return_when=asyncio.FIRST_COMPLETED)
+        assert isinstance(pull.exception(), DeadlineExceeded)
+
+    with_client(tmp_path, use)
+
+
+def test_hung_worker_is_a_straggler_although_its_peer_replicates(tmp_path: Path) -> None:
+    async def hang(cluster: Cluster, driver: SimulatedRun, _: object) -> None:
+        busy = [on_host(cluster, keep_replication_busy(cluster, name)) for name in "ab"]
+        await asyncio.sleep(2 * TIMEOUT)
+        worker = cluster.members[0].peer._role._worker
+        worker._run_compute = lambda *_: asyncio.Event().wait()
+        steps = driver.state["steps"]
+        async with asyncio.timeout(10 * RECOVERY_TIMEOUT):  # steps queue behind the other tables
+            while driver.state["steps"] < steps + 3:
+                await asyncio.sleep(1)
+        assert not any(task.done() for task in busy)
+        assert "peer-0" in driver.state["stragglers"]
+
+    optimizer = Optimizer(learning_rate=1.0)
+    table = TableSpec(size=64, consistency="bsp", microbatches=2, optimizer=optimizer)
+    simulate_run(tmp_path, hang, table, bandwidth=SLOW, machines=[(True, True), SHARD, WORKER])

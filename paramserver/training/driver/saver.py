@@ -178,9 +178,9 @@ class RunSaver:
         """Ask the scheduler to keep training paused for as long as a slow download progresses."""
         pool, message = self._peer.pool, BestModelSaved(self._spec.name, pass_id, in_progress=True)
         while True:
-            before = pool.last_progress
+            before = self._client.transferred
             await asyncio.sleep(self._spec.heartbeat_interval)
-            if pool.last_progress > before:
+            if self._client.transferred > before:
                 with contextlib.suppress(ParamserverError):
                     await pool.request(self._scheduler(), message, timeout=self._spec.timeout)
 

@@ -160,7 +160,8 @@ class RunWorker:
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
-                heartbeats = group.create_task(self._reporter.send_heartbeats())
+                sending = self._reporter.send_heartbeats(lambda: self._table.transferred)
+                heartbeats = group.create_task(sending)
                 try:
                     return await self._loop()
                 finally:

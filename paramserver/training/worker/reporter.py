@@ -204,16 +204,20 @@ class Reporter:
         """Set what heartbeats say that this worker is preparing; may be called from any thread."""
         self.activity = activity
 
-    async def send_heartbeats(self) -> None:
+    async def send_heartbeats(self, transferred: Callable[[], int] = lambda: 0) -> None:
         """Send heartbeats until cancelled.
 
         A failed heartbeat is retried at once, because it has used up much of the eviction timeout.
+
+        Args:
+            transferred: Returns a byte count that grows while the worker's own pulls and pushes
+                make progress. Other traffic of its peer must not count: it would hide a hung device.
         """
         delay = interval = self._spec.heartbeat_interval
-        progress = self._pool.last_progress
+        progress = transferred()
         while True:
             await asyncio.sleep(delay)
-            transferring, progress = self._pool.last_progress > progress, self._pool.last_progress
+            transferring, progress = transferred() > progress, transferred()
             try:
                 await self._request(
                     Heartbeat(self._spec.name, *self._me, self.activity, transferring)
