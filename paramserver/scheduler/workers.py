@@ -26,6 +26,8 @@ GRACEFUL_EXIT = "graceful shutdown"
 
 
 MAX_ACTIVITY_CHARS = 200
+MAX_PREPARATION = 3600.0
+"""Seconds by which preparing workers can extend `recovery_timeout`; they may hang or crash-loop."""
 PREPARING_NOTICE_AFTER = 3.0
 """Seconds of preparation until the first journal event about it; the interval then doubles."""
 
@@ -50,6 +52,7 @@ class Workers:
         empty_since: Time at which the run started or last lost its only worker.
         active: Active workers, in join order.
         preparing: Workers that are compiling kernels or loading data, by name.
+        last_preparing: Time of the latest heartbeat of any preparing worker.
         by_name: The active incarnation of each worker name.
         evicted: Eviction reasons, oldest first.
         banned: Evicted workers that were at fault and must not rejoin automatically.
@@ -63,6 +66,7 @@ class Workers:
     empty_since: float
     active: dict[Peer, Worker] = field(default_factory=dict)
     preparing: dict[str, Preparation] = field(default_factory=dict)
+    last_preparing: float = 0.0
     by_name: dict[str, Peer] = field(default_factory=dict)
     evicted: dict[Peer, str] = field(default_factory=dict)
     banned: set[Peer] = field(default_factory=set)
@@ -94,7 +98,7 @@ class Workers:
 
     def record_preparing(self, peer: PeerId, activity: str, now: float) -> None:
         """Record a heartbeat of a worker that has yet to join; the run keeps waiting for it."""
-        self.empty_since = now
+        self.last_preparing = now
         self.preparing = self._live_preparations(now)
         state = self.preparing.setdefault(peer.name, Preparation(activity, now, now))
         state.activity, state.last_seen = activity[:MAX_ACTIVITY_CHARS], now
@@ -193,19 +197,26 @@ class Workers:
             return None
         for name, state in self._live_preparations(now).items():
             return f"a worker: {name} is {state.activity}"
-        left = max(self.spec.recovery_timeout - (now - self.empty_since), 0.0)
+        left = max(self._join_deadline - now, 0.0)
         return f"a worker: the run fails if none joins within {left:.0f} s"
 
     # Failures that end the run
 
+    @property
+    def _join_deadline(self) -> float:
+        """The time at which a run without active workers fails."""
+        extension = min(max(self.last_preparing - self.empty_since, 0.0), MAX_PREPARATION)
+        return self.empty_since + extension + self.spec.recovery_timeout
+
     def no_workers_error(self, now: float) -> str | None:
         """Return an error message if the run has had no worker for `recovery_timeout` seconds."""
-        if self.active or now - self.empty_since <= self.spec.recovery_timeout:
+        if self.active or now <= self._join_deadline:
             return None
         latest = {peer.name: reason for peer, reason in self.evicted.items()}
+        latest |= {name: f"still {state.activity}" for name, state in self.preparing.items()}
         reasons = "; ".join(f"{name}: {reason}" for name, reason in latest.items())
         return (
-            f"no worker for {self.spec.recovery_timeout:g} s ({reasons or 'none ever joined'}): "
+            f"no worker for {self._join_deadline - self.empty_since:.0f} s ({reasons or 'none ever joined'}): "
             "start one with `paramserver worker`, or raise cluster.recovery_timeout"
         )
 

@@ -19,6 +19,7 @@ from paramserver.scheduler.run import Run
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.scheduler import (
     Finished,
+    Heartbeat,
     InitWeights,
     Microbatches,
     RequestPull,
@@ -180,6 +181,16 @@ def test_run_without_workers_fails_after_recovery_timeout() -> None:
     assert run.finished
     assert run.exit_code == 75
     assert "start one with `paramserver worker`" in str(run.error)
+
+
+def test_worker_that_hangs_while_preparing_does_not_hold_the_run_forever() -> None:
+    run, now = Run(spec(recovery_timeout=60.0), 0.0), 0.0
+    while not run.finished:
+        now += 5.0
+        assert now < 4000
+        handle(run, Heartbeat(run.spec.name, *A, "loading data"), now)
+        tick(run, now)
+    assert "no worker for 3660 s (a: still loading data)" in str(run.error)
 
 
 def test_non_finite_results_quarantine_one_worker_and_two_mean_divergence() -> None:

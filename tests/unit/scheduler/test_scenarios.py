@@ -58,7 +58,7 @@ from tests.harness.runs import report, results_for, spec
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 9, "33f1a5cafb1ec82dc4b150f211992f9251b29c71c46a5afd2afa04777afdcf31"
+STATES = 9, "a7acfcb4af562db22b8ff0bc8166a567a56e28d55bfac98e61f352c95f14a714"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
