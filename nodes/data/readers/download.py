@@ -1,123 +1,93 @@
-"""HTTP download with an idle timeout."""
+"""Downloads a dataset file into the cache, with an idle timeout and a checksum."""
 
 from __future__ import annotations
 
-import asyncio
-import socket
+import hashlib
+import os
+import queue
+import tempfile
 import threading
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from http.client import IncompleteRead
 from pathlib import Path
-
-import aiohttp
-from aiohttp.abc import AbstractResolver, ResolveResult
+from urllib.error import HTTPError, URLError
+from urllib.parse import urlsplit
+from urllib.request import urlopen
 
 from nodes.errors import DataError
 
 CHUNK_BYTES = 1 << 16
-"""Bytes per write."""
+"""Maximum bytes per read."""
 
 
-def download_file(url: str, host: str, target: Path, idle_timeout: float) -> None:
-    """Download ``url`` to ``target``. A failed download leaves a partial file.
-
-    The download runs on its own thread and event loop, because DNS resolution has no timeout.
+def download_file(
+    url: str,
+    target: Path,
+    checksum: str,
+    idle_timeout: float,
+    read: Callable[[Path], bytes] = Path.read_bytes,
+) -> None:
+    """Download ``url``, verify it, and atomically write it to ``target``.
 
     Args:
         url: The URL to fetch.
-        host: The server's name, for error messages.
         target: The file to write.
+        checksum: The expected SHA-256 of the content, in hexadecimal.
         idle_timeout: Seconds without receiving a byte after which the download fails.
+        read: Returns the content of the downloaded file, for example by decompressing it.
 
     Raises:
-        DataError: The server is unreachable, returns an HTTP error or times out.
-        OSError: The file cannot be written.
+        DataError: The download or the verification failed, or the file cannot be written.
     """
-    last_progress = time.monotonic()
-    done = threading.Event()
-    failures: list[Exception] = []
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=target.parent, prefix=".download-") as directory:
+            path = Path(directory) / url.rpartition("/")[2]
+            with path.open("wb") as file:
+                file.writelines(_chunks(url, idle_timeout))
+            content = read(path)
+            if hashlib.sha256(content).hexdigest() != checksum:
+                raise DataError(
+                    f"{urlsplit(url).netloc}: {target.name} failed checksum verification"
+                )
+            path.write_bytes(content)
+            os.replace(path, target)
+    except OSError as error:
+        raise DataError(f"{target.parent}: cannot be written: {error.strerror}") from None
 
-    def on_progress() -> None:
-        nonlocal last_progress
-        last_progress = time.monotonic()
 
-    def work() -> None:
+def _chunks(url: str, idle_timeout: float) -> Iterator[bytes]:
+    """Yield the response body, received on a daemon thread because DNS lookups have no timeout."""
+    received: queue.SimpleQueue[bytes | Exception] = queue.SimpleQueue()
+    host = urlsplit(url).netloc
+
+    def receive() -> None:
         try:
-            asyncio.run(_fetch(url, target, idle_timeout, on_progress))
+            with urlopen(url, timeout=idle_timeout) as response:
+                while chunk := response.read1(CHUNK_BYTES):
+                    received.put(chunk)
+                received.put(IncompleteRead(b"") if response.length else b"")
         except Exception as error:
-            failures.append(error)
-        finally:
-            done.set()
+            received.put(error)
 
-    # A daemon, so that a hanging resolver does not keep the process alive.
-    threading.Thread(target=work, name="download", daemon=True).start()
-    while not done.wait(min(0.1, idle_timeout)):
-        if time.monotonic() - last_progress > idle_timeout:
-            raise DataError(f"{host}: no data received for {idle_timeout:g} s")
-    for error in failures:
-        if isinstance(error, OSError) and not isinstance(error, aiohttp.ClientError | TimeoutError):
-            raise error
-        raise DataError(f"{host}: {_reason(error)}") from error
-
-
-async def _fetch(
-    url: str, target: Path, idle_timeout: float, on_progress: Callable[[], None]
-) -> None:
-    """Stream the response to ``target``, calling ``on_progress`` for each chunk."""
-    limits = aiohttp.ClientTimeout(total=None, sock_connect=idle_timeout, sock_read=idle_timeout)
-    async with (
-        aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(resolver=_BlockingResolver()),
-            timeout=limits,
-            raise_for_status=True,
-            trust_env=True,
-        ) as session,
-        session.get(url) as response,
-    ):
-        on_progress()
-        with target.open("wb") as file:
-            async for chunk in response.content.iter_chunked(CHUNK_BYTES):
-                on_progress()
-                file.write(chunk)
-
-
-class _BlockingResolver(AbstractResolver):
-    """Resolves host names with a blocking call on the download thread.
-
-    The default resolver uses executor threads, which Python joins at exit even if they hang.
-    """
-
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
-    ) -> list[ResolveResult]:
-        flags = socket.AI_ADDRCONFIG
-        addresses = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=flags)
-        return [
-            ResolveResult(
-                hostname=host,
-                host=str(address[0]),
-                port=int(address[1]),
-                family=kind,
-                proto=protocol,
-                flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
-            )
-            for kind, _, protocol, _, address in addresses
-        ]
-
-    async def close(self) -> None:
-        """Do nothing: the resolver holds no resources."""
+    threading.Thread(target=receive, name="download", daemon=True).start()
+    try:
+        while item := received.get(timeout=idle_timeout):
+            if isinstance(item, Exception):
+                raise DataError(f"{host}: {_reason(item)}") from item
+            yield item
+    except queue.Empty:
+        raise DataError(f"{host}: no data received for {idle_timeout:g} s") from None
 
 
 def _reason(error: Exception) -> str:
     """Return a short description of a download error."""
     match error:
-        case aiohttp.ClientResponseError():
-            return f"HTTP status {error.status}"
-        case TimeoutError():
+        case HTTPError():
+            error.close()  # it holds the response
+            return f"HTTP status {error.code}"
+        case TimeoutError() | URLError(reason=TimeoutError()):
             return "timed out"
-        case aiohttp.ClientConnectionError():
-            return "unreachable"
-        case aiohttp.ClientPayloadError():
+        case IncompleteRead():
             return "connection closed during the download"
-        case _:
-            return type(error).__name__
+    return "unreachable" if isinstance(error, OSError) else type(error).__name__

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
-import os
-import tempfile
 from pathlib import Path
 
 import numpy as np
-import numpy.typing as npt
 
 from nodes.data.assemble import Examples, assemble
 from nodes.data.config import DataConfig
@@ -124,6 +120,8 @@ def download(
     Raises:
         DataError: All mirrors failed. The message explains how to provide the files manually.
     """
+    from nodes.data.readers.download import download_file  # urllib is slow to import
+
     remaining = list(mirrors)
     errors: list[str] = []
     for name, checksum in CHECKSUMS.items():
@@ -131,7 +129,9 @@ def download(
             continue
         while remaining:
             try:
-                _fetch(remaining[0], name, checksum, cache, idle_timeout)
+                url = f"{remaining[0]}{name}.gz"
+                download_file(url, cache / name, checksum, idle_timeout, _decompress)
+                _log.info("downloaded %s to %s", url, cache)
                 break
             except DataError as error:
                 errors.append(str(error))
@@ -145,29 +145,8 @@ def download(
     return cache
 
 
-def _fetch(mirror: str, name: str, checksum: str, cache: Path, idle_timeout: float) -> None:
-    from nodes.data.readers.download import download_file  # aiohttp is slow to import
-
-    host = mirror.split("/")[2]
-    try:
-        cache.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=cache, prefix=".download-") as directory:
-            archive = Path(directory) / f"{name}.gz"
-            download_file(f"{mirror}{name}.gz", host, archive, idle_timeout)
-            dimensions = 3 if "images" in name else 1
-            values = read_idx(archive, dimensions)
-            raw = _header(values) + values.tobytes()
-            if hashlib.sha256(raw).hexdigest() != checksum:
-                raise DataError(f"{host}: {name} failed checksum verification")
-            verified = Path(directory) / name
-            verified.write_bytes(raw)
-            os.replace(verified, cache / name)
-    except OSError as error:
-        raise DataError(f"{cache}: cannot be written: {error.strerror}") from None
-    _log.info("downloaded %s from %s to %s", name, host, cache)
-
-
-def _header(values: npt.NDArray[np.uint8]) -> bytes:
-    """Return the IDX header for a uint8 array."""
+def _decompress(archive: Path) -> bytes:
+    """Return the content of a gzipped IDX file, after checking its header and size."""
+    values = read_idx(archive, 3 if "images" in archive.name else 1)
     extents = np.array(values.shape, ">u4").tobytes()
-    return bytes((0, 0, 0x08, values.ndim)) + extents
+    return bytes((0, 0, 0x08, values.ndim)) + extents + values.tobytes()
