@@ -384,7 +384,7 @@ class Leader:
     async def _write(self, cluster_map: ClusterMap, version: int) -> None:
         if version == ABSENT and not self._view.map.revision:
             await self._check_no_map_exists()
-        await self._coordinator.records.put_map(self._stored.dump(cluster_map), version)
+        await self._coordinator.records.put_map(cluster_map.dump(), version)
         self.wake()
 
     async def _check_no_map_exists(self) -> None:

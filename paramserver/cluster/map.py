@@ -18,8 +18,7 @@ from pydantic import Field, field_serializer, model_validator
 
 from paramserver.base.identity import PeerId
 from paramserver.cluster.placement import place
-from paramserver.config.documents import Key
-from paramserver.config.untrusted import parse_lenient
+from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import Attempt, RunSpec
@@ -392,26 +391,23 @@ def parse_map(document: object) -> ClusterMap:
         VersionMismatch: This release cannot read the map.
     """
     try:
-        return read_map(document)[0]
+        return read_map(document)
     except InvalidDocument as error:
         raise VersionMismatch(
             f"cannot read the cluster map ({error}): use the same release as the cluster"
         ) from error
 
 
-def read_map(document: object) -> tuple[ClusterMap, dict[Key, object]]:
+def read_map(document: object) -> ClusterMap:
     """Parse a stored cluster map.
-
-    Returns:
-        The map, and the unknown keys that a newer release wrote.
 
     Raises:
         InvalidDocument: The document is not a valid, consistent map.
     """
-    cluster_map, unknown = parse_lenient(ClusterMap, document)
+    cluster_map = parse_strict(ClusterMap, document)
     for key in REQUIRED_KEYS:
         if key not in cluster_map.model_fields_set:
             raise InvalidDocument(f"{key}: missing")
     if cluster_map.revision == MAX_SAFE_INTEGER:
         raise InvalidDocument("revision: has reached its maximum")
-    return cluster_map, unknown
+    return cluster_map

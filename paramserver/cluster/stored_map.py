@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from paramserver.cluster.map import ClusterMap, read_map
 from paramserver.cluster.map_view import MapView
-from paramserver.config.documents import Key
-from paramserver.config.untrusted import restore_unknown_keys
 from paramserver.coordination.documents import Document
 from paramserver.coordination.records import Records
 from paramserver.errors import InvalidDocument
@@ -23,8 +21,6 @@ class StoredMap:
         self._records = records
         self._view = view
         self._cached: tuple[tuple[int, str], ClusterMap | InvalidDocument] | None = None
-        self._newest = ClusterMap()
-        self._unknown: dict[Key, object] = {}
 
     def __repr__(self) -> str:
         return f"<StoredMap for {self._view!r}>"
@@ -48,18 +44,9 @@ class StoredMap:
         if isinstance(value, InvalidDocument):
             return value
         try:
-            cluster_map, unknown = read_map(value)
+            return read_map(value)
         except InvalidDocument as error:
             return InvalidDocument(str(error))
-        if cluster_map.revision >= self._newest.revision:
-            self._newest, self._unknown = cluster_map, unknown
-        return cluster_map
-
-    def dump(self, cluster_map: ClusterMap) -> dict[str, object]:
-        """Serialize a map for the coordinator, preserving unknown keys that a newer release wrote."""
-        document = cluster_map.dump()
-        restore_unknown_keys(self._unknown, self._newest.dump(), document)
-        return document
 
     def read_if_newer(self, document: Document | None) -> ClusterMap | None:
         """Return the map in ``document`` if it is newer than the cached map, otherwise None.

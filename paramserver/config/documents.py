@@ -55,7 +55,7 @@ def parse_document(data: bytes, name: str, *, json_text: bool = False) -> dict[s
         raise ConfigurationError(f"{name}: not valid {kind}: {error}") from None
     if not isinstance(document, dict):
         raise ConfigurationError(f"{name}: not valid {kind}: the top level must be an object")
-    if _is_deeper(document, MAX_DEPTH):
+    if is_deeper(document, MAX_DEPTH):
         raise ConfigurationError(f"{name}: nested too deeply")
     return document
 
@@ -88,7 +88,7 @@ def _toml_value(value: object) -> str:
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
-def _is_deeper(value: object, max_depth: int) -> bool:
+def is_deeper(value: object, max_depth: int) -> bool:
     """Return True if dicts and lists are nested more than ``max_depth`` levels deep."""
     level = [value]
     for _ in range(max_depth + 1):

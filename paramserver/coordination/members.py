@@ -79,7 +79,7 @@ class MemberInfo:
 
     @classmethod
     def read(cls, reader: NodeReader, data: bytes, stat: Stat) -> MemberInfo:
-        """Parse a member or election znode, ignoring unknown keys from newer releases.
+        """Parse a member or election znode, ignoring unknown keys.
 
         Raises:
             InvalidDocument: The data is invalid, or the znode is not ephemeral.

@@ -1,13 +1,8 @@
 """Encoding and validation of znode data: versioned JSON objects, treated as untrusted input.
 
-During a rolling upgrade, peers of two releases share the store. A release may add keys (and then
-increments `VERSION`) but never changes the meaning of a key. An older peer ignores unknown keys,
-logs the newer version once, and preserves those keys when it writes the cluster map as leader. If a
-key that it needs is missing, it keeps the last cluster map that it could parse and, as leader,
-writes none until it is upgraded or stopped.
-
-Run configurations are the exception. Ignoring a key would train something other than what was
-requested, so the leader rejects a run with unknown keys.
+A peer logs a newer format version once. If it cannot parse the cluster map, it keeps the last one
+that it could parse and, as leader, writes none until it is upgraded or stopped. The leader rejects
+a run configuration with unknown keys.
 """
 
 from __future__ import annotations
@@ -16,8 +11,8 @@ import json
 import logging
 from collections.abc import Mapping
 from itertools import islice
-from typing import Any
 
+from paramserver.config.documents import is_deeper
 from paramserver.coordination.store.interface import MAX_ZNODE_BYTES
 from paramserver.errors import InvalidDocument
 
@@ -64,13 +59,14 @@ class NodeReader:
             raise InvalidDocument(f"invalid JSON: {error}") from None
         if not isinstance(content, dict):
             raise InvalidDocument("not a JSON object")
-        _check_depth(content)
+        if is_deeper(content, MAX_DEPTH - 1):
+            raise InvalidDocument(f"JSON is nested deeper than {MAX_DEPTH} levels")
         version = content.get("version", VERSION)
         if isinstance(version, int) and version > self._newest:
             self._newest = version
             log.warning(
                 "a newer release writes this cluster's documents (version %d; supported: %d): "
-                "ignoring unknown keys",
+                "upgrade this peer",
                 version,
                 VERSION,
             )
@@ -99,20 +95,6 @@ class NodeReader:
 
 def _reject_constant(constant: str) -> None:
     raise ValueError(f"{constant} is not a valid JSON number")
-
-
-def _check_depth(content: dict[str, object]) -> None:
-    level: list[Any] = [content]
-    for _ in range(MAX_DEPTH):
-        level = [
-            inner
-            for one in level
-            if isinstance(one, dict | list)
-            for inner in (one.values() if isinstance(one, dict) else one)
-        ]
-        if not level:
-            return
-    raise InvalidDocument(f"JSON is nested deeper than {MAX_DEPTH} levels")
 
 
 def _printable(text: str) -> str:

@@ -186,7 +186,7 @@ def _parse_decay(value: Mapping[str, object]) -> BaseModel:
         raise ValueError(f"kind must be one of {', '.join(_KINDS)}, not {name!r}")
     unknown = [key for key in value if key not in kind.model_fields]
     if unknown:
-        # Use pydantic's own error type, so that `parse_lenient` can skip these keys.
+        # Report each key at its own location, with the keys that this kind accepts.
         known = ", ".join(kind.model_fields)
         text = PydanticCustomError(
             "extra_forbidden",

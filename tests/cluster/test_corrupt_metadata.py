@@ -150,30 +150,6 @@ async def test_training_continues_while_the_map_is_corrupt(
         await training.stop()
 
 
-async def test_leader_preserves_unknown_keys_in_the_map(
-    zookeeper_address: str | None, tmp_path: Path
-) -> None:
-    async with (
-        cluster(both=2, zookeeper=zookeeper_address) as running,
-        raw_store(running.host) as store,
-    ):
-        training = Training(running, tmp_path)
-        await training.wait_for_progress()
-        document = json.loads((await store.get(f"{BASE}/map"))[0])
-        newer = document["value"]
-        newer["revision"] += 1
-        newer["color"] = "red"
-        newer["tables"][f"{training.name}/model"]["spec"]["codec"] = "later"
-        await store.set(f"{BASE}/map", json.dumps({**document, "version": 2}).encode(), ANY)
-        peers = (running.host, *running.peers)
-        await until(lambda: all(one.view.map.revision == newer["revision"] for one in peers))
-        await training.wait_for_progress()
-        await training.stop()
-        await until(lambda: all(one.view.map.run is None for one in peers))
-        written = await value_of(store, "map")
-        assert (written["color"], written["tables"]) == ("red", {})
-
-
 async def test_training_continues_while_invalid_documents_are_written(
     zookeeper_address: str | None, tmp_path: Path
 ) -> None:

@@ -13,7 +13,7 @@ from paramserver.base.timing import PROBE_TIMEOUT
 from paramserver.base.waiting import root_cause
 from paramserver.base.wording import echo, pluralize
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE
-from paramserver.config.untrusted import parse_lenient
+from paramserver.config.untrusted import parse_strict
 from paramserver.errors import (
     InvalidDocument,
     NotReady,
@@ -228,7 +228,7 @@ class Driver:
         coordinator, name = self._peer.coordinator, self._spec.name
         try:
             config = await coordinator.records.get_config(name)
-            previous = parse_lenient(RunSpec, config)[0] if config is not None else None
+            previous = parse_strict(RunSpec, config) if config is not None else None
         except InvalidDocument:
             previous = None  # it gets overwritten
         owner = previous.driver if previous is not None else None

@@ -141,7 +141,7 @@ def corrupted(document: dict[str, Any]) -> st.SearchStrategy[object]:
 @given(corrupted(VALID))
 def test_corrupt_map_is_either_usable_or_rejected(document: object) -> None:
     try:
-        cluster_map, _ = read_map(document)
+        cluster_map = read_map(document)
     except InvalidDocument:
         return
     # A map that parses can be used without further checks.

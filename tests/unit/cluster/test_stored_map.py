@@ -51,26 +51,3 @@ def test_last_valid_map_remains_in_effect_and_problems_are_reported() -> None:
         assert view.map == second
 
     run_embedded(scenario)
-
-
-def test_unknown_keys_of_a_newer_release_are_preserved() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        peer = await cluster.peer("a")
-        records = peer.coordinator.records
-        stored = StoredMap(records, MapView())
-        newer = FIRST.dump()
-        newer["zones"] = ["north"]
-        newer["tables"]["r/model"]["spec"]["codec"] = "zstd"
-        newer["tables"]["r/model"]["spec"]["optimizer"]["learning_rate"]["floor"] = 0.01
-        newer["members"][0]["zone"] = "north"
-        await peer.coordinator.documents.put("/test/1/map", newer)
-        cluster_map = stored.read(await records.map_document())
-        assert cluster_map == FIRST
-        written = stored.dump(cluster_map.with_table("t", TableSpec(size=10), SHARDS))
-        assert written["zones"] == ["north"]
-        assert written["members"] == newer["members"]
-        assert written["tables"]["r/model"] == newer["tables"]["r/model"]
-        written = stored.dump(cluster_map.without_run("r/model"))
-        assert (written["zones"], written["tables"], written["run"]) == (["north"], {}, None)
-
-    run_embedded(scenario)
