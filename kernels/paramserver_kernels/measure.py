@@ -147,7 +147,7 @@ def _losses(engine: Engine) -> Iterator[Measurement]:
     for loss, target, gigabytes_moved in cases:
         run = partial(loss, engine, output, target, grad_output, stats, work)
         yield Measurement(
-            "loss", loss.__name__, gigabytes_moved / _time_per_call(engine, run), "GB/s"
+            "loss", loss.operation.name, gigabytes_moved / _time_per_call(engine, run), "GB/s"
         )
 
 

@@ -12,7 +12,7 @@ from nodes.errors import DataError
 
 def join_first(items: Sequence[str], limit: int = 10) -> str:
     """Join the first ``limit`` items with commas, followed by "and N more" if there are others."""
-    more = f" and {len(items) - limit} more" if len(items) > limit else ""
+    more = f" and {len(items) - limit:,} more" if len(items) > limit else ""
     return ", ".join(items[:limit]) + more
 
 

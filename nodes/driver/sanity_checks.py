@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 import numpy as np
 
 from nodes.data import Dataset
+from nodes.data.error_messages import join_first
 from nodes.errors import DataError
 from nodes.inference.metric_state import cross_entropy
 from nodes.models import Model
@@ -100,7 +100,9 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
     if dataset.task == "regression":
         constant = dataset.train_y.min(axis=0) == dataset.train_y.max(axis=0)
         if constant.any():
-            which = _listed([str(number) for number in np.flatnonzero(constant)])
+            which = join_first(
+                [str(number) for number in np.flatnonzero(constant)], MAX_LISTED_NAMES
+            )
             lines.append(f"{name}: target {which} is the same in every training row")
     elif dataset.schema.positions == 1 and 2 * dataset.outputs > max(len(dataset.train_x), 20):
         lines.append(
@@ -112,7 +114,7 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
         tested = np.bincount(dataset.test_y, minlength=dataset.outputs)
         few = np.flatnonzero((rows > 0) & (tested == 0))
         if len(few):
-            named = _listed([dataset.schema.labels[code] for code in few])
+            named = join_first([dataset.schema.labels[code] for code in few], MAX_LISTED_NAMES)
             most = pluralize(int(rows[few].max()), "training row")
             lines.append(
                 f"{name}: no test row is of class {named} ({most}): the test says nothing about it"
@@ -139,8 +141,3 @@ def _constant_label(dataset: Dataset) -> str | None:
         return None
     own = labels[0] if target is None else target.inverse(labels[0])
     return ", ".join(f"{value:g}" for value in own)
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MAX_LISTED_NAMES:,} more" if len(names) > MAX_LISTED_NAMES else ""
-    return ", ".join(names[:MAX_LISTED_NAMES]) + more

@@ -9,6 +9,7 @@ import numpy as np
 from safetensors import SafetensorError, safe_open
 
 from nodes.data import Transform
+from nodes.data.error_messages import join_first
 from nodes.errors import ModelError
 from nodes.models.file import FACTOR, MEAN
 from nodes.models.graph import feature_indices
@@ -132,5 +133,4 @@ def _rescale(
 def _format_layers(names: list[str]) -> str:
     if not names:
         return "none"
-    more = f" and {len(names) - MAX_LISTED_NAMES} more" if len(names) > MAX_LISTED_NAMES else ""
-    return f"layer{'s' if len(names) > 1 else ''} {', '.join(names[:MAX_LISTED_NAMES])}{more}"
+    return f"layer{'s' if len(names) > 1 else ''} {join_first(names, MAX_LISTED_NAMES)}"

@@ -124,10 +124,7 @@ def _infer_data_keys(
         DataError: The label column is mostly numeric but has text values. The message names a line.
     """
 
-    def key(name: str) -> str | int:
-        return name if table.named else int(name)
-
-    inferred: dict[str, object] = {"label": key(label), "task": config.task}
+    inferred: dict[str, object] = {"label": table.key(label), "task": config.task}
     column = table.columns[label]
     if not {"data.task", "data.classes"} & set(given):
         _reject_malformed_numbers(table, label)
@@ -150,7 +147,7 @@ def _infer_data_keys(
     if keep_all or len(reasons) == len(features):
         reasons = {}
     if reasons:
-        inferred["drop"] = [*config.drop, *map(key, reasons)]
+        inferred["drop"] = [*config.drop, *map(table.key, reasons)]
         listed = ", ".join(f"{name!r} ({reason})" for name, reason in reasons.items())
         dates = "" if DATES not in reasons.values() else "; convert dates to numbers to use them"
         echo(

@@ -21,59 +21,45 @@ from paramserver_kernels.measure import measure
 
 
 def check_device(select: str, channel: ProbeChannel) -> None:
-    """Open, benchmark and verify a device, sending each result or the error to the parent."""
-    try:
-        start = time.perf_counter()
-        engine = open_engine(select)
-        channel.send(device=asdict(engine.info), seconds=time.perf_counter() - start)
-        for measurement in measure(engine):
-            channel.send(measurement=asdict(measurement))
-        channel.send(wrong=find_mismatches(engine))
-        engine.close()
-    except KernelError as error:
-        channel.send(error=str(error))
-
-
-def choose_device(select: str, channel: ProbeChannel) -> None:
-    """Send the device that ``select`` resolves to, or the error."""
-    try:
-        channel.send(chosen=str(select_device(select)))
-    except KernelError as error:
-        channel.send(error=str(error))
+    """Open, benchmark and verify a device, sending each result to the parent."""
+    start = time.perf_counter()
+    engine = open_engine(select)
+    channel.send(device=asdict(engine.info), seconds=time.perf_counter() - start)
+    for measurement in measure(engine):
+        channel.send(measurement=asdict(measurement))
+    channel.send(wrong=find_mismatches(engine))
+    engine.close()
 
 
 def tune_device(select: str, channel: ProbeChannel) -> None:
     """Autotune and cache the matmul tiling for each shape class, and send the speedups."""
-    try:
-        engine = open_engine(select)
-        channel.send(device=asdict(engine.info))
-        if engine.info.type != "numpy":
-            from paramserver_kernels.opencl.engine import OpenCLEngine  # pyopencl may be missing
+    engine = open_engine(select)
+    channel.send(device=asdict(engine.info))
+    if engine.info.type != "numpy":
+        from paramserver_kernels.opencl.engine import OpenCLEngine  # pyopencl may be missing
 
-            assert isinstance(engine, OpenCLEngine)
-            for result in engine.tune():
-                choice = None if result.config is None else astuple(result.config)
-                channel.send(shape=str(result.shape), choice=choice, ratio=result.speedup)
-        channel.send(end=True)
-        engine.close()
-    except (KernelError, OSError) as error:
-        channel.send(error=str(error))
+        assert isinstance(engine, OpenCLEngine)
+        for result in engine.tune():
+            choice = None if result.config is None else astuple(result.config)
+            channel.send(shape=str(result.shape), choice=choice, ratio=result.speedup)
+    channel.send(end=True)
+    engine.close()
 
 
 def main() -> None:
-    """Run the probe that the command line arguments select."""
+    """Run the probe that the command line arguments select, and send its error if it fails."""
     channel = ProbeChannel()
-    if sys.argv[2:] == ["choose"]:
-        choose_device(sys.argv[1], channel)
-    elif sys.argv[2:] == ["tune"]:
-        tune_device(sys.argv[1], channel)
-    elif len(sys.argv) > 1:
-        check_device(sys.argv[1], channel)
-    else:
-        try:
+    try:
+        if sys.argv[2:] == ["choose"]:
+            channel.send(chosen=str(select_device(sys.argv[1])))
+        elif sys.argv[2:] == ["tune"]:
+            tune_device(sys.argv[1], channel)
+        elif len(sys.argv) > 1:
+            check_device(sys.argv[1], channel)
+        else:
             channel.send(devices=[asdict(info) for info in devices()])
-        except KernelError as error:
-            channel.send(error=str(error))
+    except (KernelError, OSError) as error:
+        channel.send(error=str(error))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+
 from paramserver.wire.registry import RequestMessage, message
 
 SMALL = 1024
@@ -19,3 +21,14 @@ class BytesRequest(RequestMessage[BytesReply]):
     """Request a reply body of ``size`` bytes."""
 
     size: int
+
+
+def receive(source: socket.socket, view: memoryview) -> bool:
+    """Fill ``view`` from a blocking socket; return False on EOF."""
+    filled = 0
+    while filled < len(view):
+        count = source.recv_into(view[filled:])
+        if not count:
+            return False
+        filled += count
+    return True

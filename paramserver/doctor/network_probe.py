@@ -11,7 +11,7 @@ import socket
 import sys
 
 from paramserver.base.loop import run_loop
-from paramserver.doctor.messages import LARGE, SMALL, BytesReply, BytesRequest
+from paramserver.doctor.messages import LARGE, SMALL, BytesReply, BytesRequest, receive
 from paramserver.doctor.probe_process import MAX_LIFETIME, ProbeChannel
 from paramserver.errors import BadMessage
 from paramserver.transport.requests import Request, Response
@@ -47,17 +47,6 @@ def serve_raw(channel: ProbeChannel) -> None:
         request = bytearray(SMALL)
         while receive(client, memoryview(request)):
             client.sendall(BODY if request[0] else request)
-
-
-def receive(source: socket.socket, view: memoryview) -> bool:
-    """Fill ``view`` from a blocking socket; return False on EOF."""
-    filled = 0
-    while filled < len(view):
-        count = source.recv_into(view[filled:])
-        if not count:
-            return False
-        filled += count
-    return True
 
 
 def main() -> None:

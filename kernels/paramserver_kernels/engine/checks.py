@@ -73,6 +73,15 @@ def check_shapes(op_name: str, *pairs: tuple[Array, tuple[int, ...]]) -> None:
             raise KernelError(f"{op_name}: expected shape {list(shape)}, got {list(array.shape)}")
 
 
+def check_matrix(op_name: str, x: Array, *others: Array) -> tuple[int, int]:
+    """Return the shape of `x`; raise `KernelError` unless all are float32 matrices of that shape."""
+    if len(x.shape) != 2 or 0 in x.shape:
+        raise KernelError(f"{op_name}: expected a non-empty matrix, got {list(x.shape)}")
+    check_shapes(op_name, *((other, x.shape) for other in others))
+    check_float32(op_name, x, *others)
+    return x.shape[0], x.shape[1]
+
+
 def check_matmul(
     a: Array,
     b: Array,

@@ -8,10 +8,12 @@ import math
 import numpy as np
 
 from paramserver_kernels.engine.activations import ACTIVATIONS_BY_CODE, get_activation
-from paramserver_kernels.engine.checks import check_dtype, check_same_size, check_shapes
+from paramserver_kernels.engine.checks import (
+    check_matrix,
+    check_same_size,
+)
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
-from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
@@ -49,18 +51,8 @@ def gelu_gradient(engine: Engine, grad_output: Array, x: Array, out: Array) -> N
 
 def softmax(engine: Engine, x: Array, out: Array) -> None:
     """Compute the softmax of each row of x[B,C] into out[B,C], which may alias x."""
-    _run(engine, SOFTMAX, x, out)
-
-
-def _run(engine: Engine, operation: Operation, *arrays: Array) -> None:
-    shape = arrays[0].shape
-    if len(shape) != 2 or 0 in shape:
-        raise KernelError(f"softmax: expected a non-empty matrix, got {list(shape)}")
-    check_shapes("softmax", *((array, shape) for array in arrays))
-    for array in arrays:
-        check_dtype("softmax", array, np.float32)
-    rows, columns = shape
-    engine.run(operation, arrays, (columns,), items=rows, grain=max(1, ROW_GRAIN // columns))
+    rows, columns = check_matrix("softmax", x, out)
+    engine.run(SOFTMAX, (x, out), (columns,), items=rows, grain=max(1, ROW_GRAIN // columns))
 
 
 def activate_reference(x: np.ndarray, out: np.ndarray, code: int) -> None:

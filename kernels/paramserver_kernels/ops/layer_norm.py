@@ -7,10 +7,9 @@ The summation order depends only on the shapes.
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_float32, check_shapes
+from paramserver_kernels.engine.checks import check_float32, check_matrix, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
-from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
@@ -85,11 +84,9 @@ def layer_norm_gradient(
 
 def _check_rows(op_name: str, x: Array, gain: Array, moments: Array) -> tuple[int, int]:
     """Validate the shapes; return (B, C)."""
-    if len(x.shape) != 2 or 0 in x.shape:
-        raise KernelError(f"{op_name}: expected a non-empty matrix, got {list(x.shape)}")
-    rows, columns = x.shape
+    rows, columns = check_matrix(op_name, x)
     check_shapes(op_name, (gain, (columns,)), (moments, (2, rows)))
-    check_float32(op_name, x, gain, moments)
+    check_float32(op_name, gain, moments)
     return rows, columns
 
 

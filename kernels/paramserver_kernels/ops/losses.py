@@ -16,10 +16,11 @@ a NaN in the output of an example that is not ignored.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_dtype, check_shapes
+from paramserver_kernels.engine.checks import check_dtype, check_float32, check_matrix, check_shapes
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -33,128 +34,45 @@ def workspace(engine: Engine, rows: int) -> Array:
     return engine.empty((2, rows))
 
 
-def softmax_cross_entropy(
-    engine: Engine,
-    logits: Array,
-    labels: Array,
-    grad: Array,
-    stats: Array,
-    rows: Array,
-    weight: float = 1.0,
-) -> None:
-    """Compute -log(softmax(logits)[label]), with `grad = softmax - onehot`.
+@dataclass(frozen=True)
+class Loss:
+    """A loss function; see the module docstring for its arguments.
 
-    A prediction is correct if the argmax is the label. See the module docstring for the arguments.
+    Attributes:
+        operation: Computes each example's loss and gradient.
+        labeled: Whether `target` holds class labels.
     """
-    _run(engine, SOFTMAX_CROSS_ENTROPY, logits, labels, grad, stats, rows, weight, labeled=True)
 
+    operation: Operation
+    labeled: bool
 
-def mean_squared_error(
-    engine: Engine,
-    output: Array,
-    target: Array,
-    grad: Array,
-    stats: Array,
-    rows: Array,
-    weight: float = 1.0,
-) -> None:
-    """Compute the mean over C of (output - target)^2.
-
-    A prediction is correct if output and target have the same argmax. See the module docstring for
-    the arguments.
-    """
-    _run(engine, MEAN_SQUARED_ERROR, output, target, grad, stats, rows, weight)
-
-
-def binary_cross_entropy(
-    engine: Engine,
-    logits: Array,
-    target: Array,
-    grad: Array,
-    stats: Array,
-    rows: Array,
-    weight: float = 1.0,
-) -> None:
-    """Compute the mean over C of the binary cross-entropy of sigmoid(logits) and targets in [0, 1].
-
-    A prediction is correct if `(logits > 0) == (target > 0.5)` in every column. See the module
-    docstring for the arguments.
-    """
-    _run(engine, BINARY_CROSS_ENTROPY, logits, target, grad, stats, rows, weight)
-
-
-def mean_absolute_error(
-    engine: Engine,
-    output: Array,
-    target: Array,
-    grad: Array,
-    stats: Array,
-    rows: Array,
-    weight: float = 1.0,
-) -> None:
-    """Compute the mean over C of |output - target|; the subgradient at 0 is 0.
-
-    A prediction is correct if output and target have the same argmax. See the module docstring for
-    the arguments.
-    """
-    _run(engine, MEAN_ABSOLUTE_ERROR, output, target, grad, stats, rows, weight)
-
-
-def hinge(
-    engine: Engine,
-    output: Array,
-    labels: Array,
-    grad: Array,
-    stats: Array,
-    rows: Array,
-    weight: float = 1.0,
-) -> None:
-    """Compute the multiclass hinge loss, max(0, 1 + best other score - the label's score).
-
-    Ties go to the first class. A prediction is correct if the argmax is the label. See the module
-    docstring for the arguments.
-
-    Source: Crammer and Singer 2001, "On the algorithmic implementation of multiclass kernel-based
-    vector machines", as in scikit-learn and Keras.
-    """
-    _run(engine, HINGE, output, labels, grad, stats, rows, weight, labeled=True)
-
-
-def _run(
-    engine: Engine,
-    operation: Operation,
-    output: Array,
-    target: Array,
-    grad: Array,
-    stats: Array,
-    rows: Array,
-    weight: float,
-    *,
-    labeled: bool = False,
-) -> None:
-    """Validate the arrays, then enqueue the per-example loss and its reduction."""
-    if len(output.shape) != 2 or 0 in output.shape:
-        raise KernelError(f"loss: expected a non-empty matrix, got {list(output.shape)}")
-    count, columns = output.shape
-    check_shapes(
-        "loss",
-        (target, (count,) if labeled else (count, columns)),
-        (grad, (count, columns)),
-        (stats, (2,)),
-    )
-    float_labels = target.dtype == np.float32
-    for array in (output, grad, stats, rows, *(() if labeled and not float_labels else (target,))):
-        check_dtype("loss", array, np.float32)
-    if labeled and not float_labels:
-        check_dtype("loss labels", target, np.int32)
-    if rows.size < 2 * count:
-        raise KernelError(
-            f"loss: the workspace holds {rows.size // 2} rows, but {count} are needed"
-        )
-    scalars = (columns, weight, float_labels)
-    grain = max(1, GRAIN // columns)
-    engine.run(operation, (output, target, grad, rows), scalars, items=count, grain=grain)
-    engine.run(SUM_ROWS, (rows, stats), (count,), items=1)
+    def __call__(
+        self,
+        engine: Engine,
+        output: Array,
+        target: Array,
+        grad: Array,
+        stats: Array,
+        rows: Array,
+        weight: float = 1.0,
+    ) -> None:
+        """Validate the arrays, then enqueue the per-example loss and its reduction."""
+        count, columns = check_matrix("loss", output, grad)
+        check_shapes("loss", (target, (count,) if self.labeled else output.shape), (stats, (2,)))
+        check_float32("loss", stats, rows)
+        float_labels = target.dtype == np.float32
+        if self.labeled and not float_labels:
+            check_dtype("loss labels", target, np.int32)
+        else:
+            check_float32("loss", target)
+        if rows.size < 2 * count:
+            raise KernelError(
+                f"loss: the workspace holds {rows.size // 2} rows, but {count} are needed"
+            )
+        scalars = (columns, weight, float_labels)
+        grain = max(1, GRAIN // columns)
+        engine.run(self.operation, (output, target, grad, rows), scalars, items=count, grain=grain)
+        engine.run(SUM_ROWS, (rows, stats), (count,), items=1)
 
 
 def softmax_cross_entropy_reference(
@@ -240,8 +158,8 @@ def sum_rows_reference(rows: np.ndarray, stats: np.ndarray, count: int) -> None:
     stats[...] = pairs.sum(axis=1, dtype=np.float64)
 
 
-def _loss(name: str, unweighted: Callable[..., None], *, labeled: bool = False) -> Operation:
-    """Create a loss `Operation`, adding weighting and label handling to the `unweighted` reference."""
+def _loss(name: str, unweighted: Callable[..., None], *, labeled: bool = False) -> Loss:
+    """Create a `Loss`, adding weighting and label handling to the `unweighted` reference."""
 
     def reference(
         output: np.ndarray,
@@ -264,14 +182,39 @@ def _loss(name: str, unweighted: Callable[..., None], *, labeled: bool = False) 
             ignored = target == -1
             grad[ignored] = losses[ignored] = hits[ignored] = 0
 
-    return Operation(name, "losses.cl", 4, (np.int32, np.float32, np.int32), reference)
+    return Loss(
+        Operation(name, "losses.cl", 4, (np.int32, np.float32, np.int32), reference), labeled
+    )
 
 
-SOFTMAX_CROSS_ENTROPY = _loss(
+softmax_cross_entropy = _loss(
     "softmax_cross_entropy", softmax_cross_entropy_reference, labeled=True
 )
-BINARY_CROSS_ENTROPY = _loss("binary_cross_entropy", binary_cross_entropy_reference)
-MEAN_SQUARED_ERROR = _loss("mean_squared_error", mean_squared_error_reference)
-MEAN_ABSOLUTE_ERROR = _loss("mean_absolute_error", mean_absolute_error_reference)
-HINGE = _loss("hinge", hinge_reference, labeled=True)
+"""The loss -log(softmax(logits)[label]), with `grad = softmax - onehot`.
+
+A prediction is correct if the argmax is the label.
+"""
+mean_squared_error = _loss("mean_squared_error", mean_squared_error_reference)
+"""The mean over C of (output - target)^2.
+
+A prediction is correct if output and target have the same argmax.
+"""
+binary_cross_entropy = _loss("binary_cross_entropy", binary_cross_entropy_reference)
+"""The mean over C of the binary cross-entropy of sigmoid(logits) and targets in [0, 1].
+
+A prediction is correct if `(logits > 0) == (target > 0.5)` in every column.
+"""
+mean_absolute_error = _loss("mean_absolute_error", mean_absolute_error_reference)
+"""The mean over C of |output - target|; the subgradient at 0 is 0.
+
+A prediction is correct if output and target have the same argmax.
+"""
+hinge = _loss("hinge", hinge_reference, labeled=True)
+"""The multiclass hinge loss, max(0, 1 + best other score - the label's score).
+
+Ties go to the first class. A prediction is correct if the argmax is the label.
+
+Source: Crammer and Singer 2001, "On the algorithmic implementation of multiclass kernel-based
+vector machines", as in scikit-learn and Keras.
+"""
 SUM_ROWS = Operation("sum_rows", "losses.cl", 2, (np.int32,), sum_rows_reference)

@@ -6,7 +6,12 @@ from typing import Any, Literal, get_args
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_float32, check_same_size, check_shapes
+from paramserver_kernels.engine.checks import (
+    check_float32,
+    check_matrix,
+    check_same_size,
+    check_shapes,
+)
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -119,7 +124,7 @@ def transpose(engine: Engine, x: Array, out: Array) -> None:
 
 def l2_normalize(engine: Engine, x: Array, out: Array) -> None:
     """Divide each row of x[B,F] by its L2 norm; zero rows stay zero. `out` may alias x."""
-    rows, columns = _check_rows("l2_normalize", x, out)
+    rows, columns = check_matrix("l2_normalize", x, out)
     grain = max(1, GRAIN // columns)
     engine.run(L2_NORMALIZE, (x, out), (columns,), items=rows, grain=grain)
 
@@ -129,14 +134,14 @@ def l2_normalize_gradient(engine: Engine, grad_output: Array, x: Array, out: Arr
 
     `out` may alias `grad_output`.
     """
-    rows, columns = _check_rows("l2_normalize_gradient", x, grad_output, out)
+    rows, columns = check_matrix("l2_normalize_gradient", x, grad_output, out)
     grain, scalars = max(1, GRAIN // columns), (columns,)
     engine.run(L2_NORMALIZE_GRADIENT, (grad_output, x, out), scalars, items=rows, grain=grain)
 
 
 def distance(engine: Engine, a: Array, b: Array, out: Array) -> None:
     """Compute the L2 distance between corresponding rows of a[B,F] and b[B,F] into out[B,1]."""
-    rows, columns = _check_rows("distance", a, b)
+    rows, columns = check_matrix("distance", a, b)
     check_shapes("distance", (out, (rows, 1)))
     check_float32("distance", out)
     grain = max(1, GRAIN // columns)
@@ -148,21 +153,11 @@ def distance_gradient(engine: Engine, grad_output: Array, a: Array, b: Array, ou
 
     It is 0 where the rows are equal. Swap `a` and `b` for the gradient with respect to `b`.
     """
-    rows, columns = _check_rows("distance_gradient", a, b, out)
+    rows, columns = check_matrix("distance_gradient", a, b, out)
     check_shapes("distance_gradient", (grad_output, (rows, 1)))
     check_float32("distance_gradient", grad_output)
     grain, scalars = max(1, GRAIN // columns), (columns,)
     engine.run(ROW_DISTANCES_GRADIENT, (grad_output, a, b, out), scalars, items=rows, grain=grain)
-
-
-def _check_rows(op_name: str, x: Array, *others: Array) -> tuple[int, int]:
-    """Validate the shapes; return (B, F)."""
-    if len(x.shape) != 2 or 0 in x.shape:
-        raise KernelError(f"{op_name}: expected a non-empty matrix, got {list(x.shape)}")
-    check_shapes(op_name, *((other, x.shape) for other in others))
-    check_float32(op_name, x, *others)
-    rows, columns = x.shape
-    return rows, columns
 
 
 def combine_reference(*arguments: Any) -> None:

@@ -5,7 +5,12 @@ The summation order depends only on the shapes and is the same on every device.
 
 import numpy as np
 
-from paramserver_kernels.engine.checks import check_dtype, check_same_size, check_shapes
+from paramserver_kernels.engine.checks import (
+    check_dtype,
+    check_matrix,
+    check_same_size,
+    check_shapes,
+)
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.errors import KernelError
@@ -16,7 +21,7 @@ CHUNK = 256
 
 def column_sum(engine: Engine, a: Array, out: Array) -> None:
     """Sum the rows of a[M,N] sequentially into out[N]."""
-    rows, columns = _check_matrix("column_sum", a)
+    rows, columns = check_matrix("column_sum", a)
     check_shapes("column_sum", (out, (columns,)))
     check_dtype("column_sum", out, np.float32)
     engine.run(COLUMN_SUM, (a, out), (rows,), items=columns, grain=max(16, 4096 // rows))
@@ -57,14 +62,6 @@ def _passes(size: int) -> list[int]:
     while counts[-1] > 1:
         counts.append(-(-counts[-1] // CHUNK))
     return counts
-
-
-def _check_matrix(op_name: str, a: Array) -> tuple[int, int]:
-    if len(a.shape) != 2 or 0 in a.shape:
-        raise KernelError(f"{op_name}: expected a non-empty matrix, got {list(a.shape)}")
-    check_dtype(op_name, a, np.float32)
-    rows, columns = a.shape
-    return rows, columns
 
 
 def column_sum_reference(a: np.ndarray, out: np.ndarray, rows: int) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from paramserver.doctor.checks.devices import format_number
 from paramserver.doctor.findings import Findings
-from paramserver.doctor.messages import LARGE, SMALL, BytesRequest
+from paramserver.doctor.messages import LARGE, SMALL, BytesRequest, receive
 from paramserver.doctor.probe_process import ProbeProcess, start_probe
 from paramserver.errors import ConnectionLost, ParamserverError
 from paramserver.transport.tcp.connection import Connection
@@ -73,12 +73,8 @@ class RawSocket:
         request = bytes([large]) + bytes(SMALL - 1)
         start = time.perf_counter()
         self._socket.sendall(request)
-        filled = 0
-        while filled < len(target):
-            count = self._socket.recv_into(target[filled:])
-            if not count:
-                raise ConnectionLost("the server closed the raw socket")
-            filled += count
+        if not receive(self._socket, target):
+            raise ConnectionLost("the server closed the raw socket")
         return time.perf_counter() - start
 
     def round(self, times: Times) -> None:
