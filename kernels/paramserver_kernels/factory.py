@@ -3,30 +3,11 @@
 from paramserver_kernels.device.discovery import numpy_device
 from paramserver_kernels.device.selection import select_device
 from paramserver_kernels.engine.interface import (
-    Array,
-    DeviceOptimizer,
     Engine,
-    GemmLayout,
-    MappedArray,
     OptimizerBackend,
     ProgressCallback,
-    Replay,
-    StagingArray,
 )
 from paramserver_kernels.errors import DeviceError
-
-__all__ = [
-    "Array",
-    "DeviceOptimizer",
-    "Engine",
-    "GemmLayout",
-    "MappedArray",
-    "OptimizerBackend",
-    "Replay",
-    "StagingArray",
-    "open_engine",
-    "open_optimizer_device",
-]
 
 
 def open_engine(

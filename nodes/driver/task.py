@@ -14,7 +14,7 @@ from nodes.errors import DataError, ModelError
 from nodes.inference.metric_state import deserialize_state, merge_states
 from nodes.inference.metrics import compute_metrics
 from nodes.models.file import read_model, write_model
-from nodes.models.layers import BatchNorm
+from nodes.models.layers.normalization import BatchNorm
 from nodes.pretraining.plan import Pretraining
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import AUTH_FILE

@@ -2,7 +2,7 @@
 
 from nodes.models.config import ModelConfig
 from nodes.models.layer_config import LayerConfig
-from nodes.models.layers import Layer
+from nodes.models.layers.interface import Layer
 from nodes.models.model import Model, TensorSpec
 
 __all__ = ["Layer", "LayerConfig", "Model", "ModelConfig", "TensorSpec"]

@@ -12,8 +12,8 @@ from nodes.errors import ModelError
 from nodes.models.backward_plan import BackwardPlan
 from nodes.models.config import CLASSIFICATION_LOSSES, ModelConfig
 from nodes.models.graph import INPUT_VERTEX, Head, Vertex, feature_indices
-from nodes.models.layers import BatchNorm
 from nodes.models.layers.elementwise import Gelu
+from nodes.models.layers.normalization import BatchNorm
 from nodes.models.layers.sequences import Attention, Embedding, Lstm
 
 

@@ -10,7 +10,7 @@ import numpy.typing as npt
 from nodes.models.backward_plan import VertexBuffers, live_ranges
 from nodes.models.buffer_plan import assign_offsets
 from nodes.models.graph import INPUT_VERTEX, Source
-from nodes.models.layers import InputGrad, LayerContext
+from nodes.models.layers.interface import InputGrad, LayerContext
 from nodes.models.model import Model
 from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.ops.activations import activate_gradient

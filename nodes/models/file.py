@@ -67,7 +67,7 @@ from nodes.data.schema import InputColumn, TableLayout
 from nodes.data.transforms.target import TargetScale
 from nodes.errors import ModelError
 from nodes.models.config import CLASSIFICATION_LOSSES, ModelConfig
-from nodes.models.layers import Weight
+from nodes.models.layers.interface import Weight
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size, write_atomic

@@ -17,7 +17,8 @@ import numpy.typing as npt
 from nodes.errors import ModelError
 from nodes.models.config import Loss
 from nodes.models.layer_config import LayerConfig
-from nodes.models.layers import Layer, Shape, Slice
+from nodes.models.layers.interface import Layer, Shape
+from nodes.models.layers.merging import Slice
 from paramserver_kernels.errors import KernelError
 
 INPUT_VERTEX = -1

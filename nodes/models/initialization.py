@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from nodes.data.sampling import WEIGHTS_STREAM, random_words
 from nodes.models.config import Init
-from nodes.models.layers import Weight
+from nodes.models.layers.interface import Weight
 from paramserver.base.arrays import Doubles, Floats
 
 _BOUND_NUMERATOR = {"glorot": 6.0, "he": 6.0, "lecun": 3.0}

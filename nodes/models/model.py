@@ -19,7 +19,8 @@ from nodes.models.checks import check_data, check_outputs, check_trainable
 from nodes.models.config import CLASSIFICATION_LOSSES, Loss, ModelConfig
 from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, GraphBuilder, Head, Source, Vertex
 from nodes.models.initialization import initialize
-from nodes.models.layers import Layer, Shape, Slice, Weight
+from nodes.models.layers.interface import Layer, Shape, Weight
+from nodes.models.layers.merging import Slice
 from paramserver.base.arrays import Floats
 from paramserver_kernels.engine.interface import Array
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from nodes.models.graph import INPUT_NAME, INPUT_VERTEX, Source
-from nodes.models.layers import Shape
+from nodes.models.layers.interface import Shape
 from nodes.models.model import Model
 
 

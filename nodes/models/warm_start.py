@@ -13,7 +13,8 @@ from nodes.data.error_messages import join_first
 from nodes.errors import ModelError
 from nodes.models.file import FACTOR, MEAN
 from nodes.models.graph import feature_indices
-from nodes.models.layers import Dense, Slice
+from nodes.models.layers.dense import Dense
+from nodes.models.layers.merging import Slice
 from nodes.models.model import Model
 from paramserver.base.arrays import Floats
 from paramserver.base.files import regular_file_size

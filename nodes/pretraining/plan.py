@@ -11,8 +11,9 @@ from nodes.data import Dataset
 from nodes.errors import ModelError
 from nodes.models import Model, ModelConfig
 from nodes.models.graph import INPUT_VERTEX, Vertex
-from nodes.models.layers import Dense, Weight
+from nodes.models.layers.dense import Dense
 from nodes.models.layers.elementwise import Gelu
+from nodes.models.layers.interface import Weight
 from nodes.models.model import TensorSpec
 from nodes.pretraining.config import Method, PretrainConfig, UnitType
 from paramserver.base.arrays import Floats

@@ -19,7 +19,8 @@ from paramserver.spec.run import RunSpec
 from paramserver.spec.table import optimizer_spec
 from paramserver.training.task import Compute, ReportActivity
 from paramserver_kernels.device.selection import select_device
-from paramserver_kernels.factory import Engine, open_engine
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.factory import open_engine
 from paramserver_kernels.optimizer import OptimizerSpec
 
 log = logging.getLogger(__name__)

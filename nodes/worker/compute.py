@@ -20,7 +20,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.scheduler.evaluation import Split
 from paramserver.training.task import FULL_BATCH, MicrobatchInfo, StepResult
-from paramserver_kernels.factory import Engine
+from paramserver_kernels.engine.interface import Engine
 
 MAX_CACHED_EPOCH_ORDERS = 3
 EVAL_BATCH_SIZE = 1024

@@ -10,7 +10,7 @@ from nodes.errors import ModelError
 from nodes.models import Model
 from nodes.models.execution import Parameters
 from paramserver.base.arrays import Floats
-from paramserver_kernels.factory import Array, Engine, MappedArray
+from paramserver_kernels.engine.interface import Array, Engine, MappedArray
 
 MAX_MAPPED_ARRAYS = 64
 """Maximum number of host arrays mapped into the device; further ones are copied."""

@@ -22,8 +22,8 @@ from nodes.worker.options import DEFAULT_POSITION, BatchPosition, GradientClip, 
 from nodes.worker.targets import Targets
 from paramserver.base.arrays import Floats
 from paramserver.training.task import StepResult
+from paramserver_kernels.engine.interface import Array, Engine, Replay
 from paramserver_kernels.engine.magnitude import is_finite
-from paramserver_kernels.factory import Array, Engine, Replay
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.ops.random import rng_state
 

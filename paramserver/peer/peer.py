@@ -49,7 +49,7 @@ from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
-from paramserver_kernels.factory import OptimizerBackend
+from paramserver_kernels.engine.interface import OptimizerBackend
 
 CLOSE_TIMEOUT = 1.0
 """Seconds to wait for the server's connections to close."""

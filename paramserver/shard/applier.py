@@ -20,8 +20,9 @@ from paramserver.errors import (
 )
 from paramserver.shard.jobs import Job, Runners
 from paramserver.shard.table import ShardTable, Work
+from paramserver_kernels.engine.interface import OptimizerBackend
 from paramserver_kernels.errors import DeviceError, HostOutOfMemory, NotFinite
-from paramserver_kernels.factory import OptimizerBackend, open_optimizer_device
+from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec
 
 log = logging.getLogger(__name__)

@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from paramserver_kernels.factory import Array, Engine
+from paramserver_kernels.engine.interface import Array, Engine
 
 
 def put(engine: Engine, host: np.ndarray) -> Array:

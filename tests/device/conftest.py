@@ -6,7 +6,8 @@ import pytest
 
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.device.selection import select_device
-from paramserver_kernels.factory import Engine, open_engine
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 
 # Restricts the tests to devices whose `software` string contains this.

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.engine.activations import ACTIVATIONS
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import activations
 from paramserver_kernels.ops.activations import activate, activate_gradient, gelu, gelu_gradient
 from tests.device.arrays import get, normal, put

@@ -3,8 +3,8 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
+from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.ops.attention import attention, attention_gradient, attention_saved_size
 from paramserver_kernels.reference.float64 import Float64Engine, as_numpy
 from tests.device.arrays import get, normal, put

@@ -5,7 +5,7 @@ import itertools
 import numpy as np
 import pytest
 
-from paramserver_kernels.factory import Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.ops.boltzmann import binarize, pseudo_likelihood
 from paramserver_kernels.ops.random import rng_state
 from tests.device.arrays import get, normal, put

@@ -2,9 +2,9 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import DeviceError, KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference import matmul_conv as reference
 from tests.device.arrays import get, normal, put

@@ -1,8 +1,8 @@
 import numpy as np
 import pytest
 
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops.embedding import (
     embedding,
     embedding_gradient,

@@ -7,9 +7,9 @@ import pyopencl as cl
 import pytest
 
 from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.engine.optimizer import OptimizerSpec
 from paramserver_kernels.errors import DeviceError, KernelError
-from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import losses, random, reductions, vectors
 from tests.device.arrays import get, normal, put

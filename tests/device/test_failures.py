@@ -6,8 +6,9 @@ import pytest
 
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.device_info import POCL
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import DeviceError
-from paramserver_kernels.factory import Engine, open_engine
+from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops.vectors import fill
 from tests.device.arrays import get

@@ -5,8 +5,8 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import losses
 from tests.device.arrays import get, normal, put
 

@@ -5,8 +5,8 @@ import pytest
 
 from paramserver_kernels.engine.activations import ACTIVATIONS
 from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Engine, GemmLayout
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine, GemmLayout
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference import matmul_conv as reference
 from tests.device.arrays import get, normal, put

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops.max_norm import max_norm, max_norm_gradient
 from tests.device.arrays import get, normal, put
 

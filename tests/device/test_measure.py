@@ -1,7 +1,7 @@
 import pytest
 
 from paramserver_kernels import measure as measuring
-from paramserver_kernels.factory import Engine
+from paramserver_kernels.engine.interface import Engine
 
 
 @pytest.mark.heavy

@@ -6,8 +6,8 @@ from typing import Any, get_args
 import numpy as np
 import pytest
 
+from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.ops import merge, vectors
 from paramserver_kernels.ops.merge import Combination
 from paramserver_kernels.reference.float64 import Float64Engine, as_numpy

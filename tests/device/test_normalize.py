@@ -4,8 +4,8 @@ from functools import partial
 import numpy as np
 import pytest
 
+from paramserver_kernels.engine.interface import Array, Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Array, Engine
 from paramserver_kernels.ops.batch_norm import (
     batch_norm,
     batch_norm_gradient,

@@ -2,9 +2,9 @@ import numpy as np
 import pytest
 
 from paramserver_kernels import optimizer as optimizers
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.magnitude import BOUND
 from paramserver_kernels.errors import KernelError, NotFinite
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.optimizer import (
     OPTIMIZERS,

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.engine.activations import get_activation
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.window import Window
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops.pooling import (
     Pooling,
     max_pool_gradient_reference,

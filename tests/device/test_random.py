@@ -7,9 +7,9 @@ from functools import partial
 import numpy as np
 import pytest
 
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.philox import philox4x32
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import random
 from paramserver_kernels.reference.float64 import Float64Engine
 from tests.device.arrays import get, normal, put

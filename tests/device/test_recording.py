@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.engine.epilogue import Epilogue
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.reference import matmul_conv as reference
 from tests.device.arrays import get, normal, put

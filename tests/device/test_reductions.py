@@ -2,8 +2,8 @@ import numpy as np
 import pytest
 
 from paramserver_kernels.device.discovery import numpy_device
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops import reductions
 from paramserver_kernels.reference.engine import NumpyEngine
 from tests.device.arrays import get, normal, put

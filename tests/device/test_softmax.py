@@ -1,8 +1,8 @@
 import numpy as np
 import pytest
 
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.ops.activations import softmax, softmax_reference
 from tests.device.arrays import get, normal, put
 

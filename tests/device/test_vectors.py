@@ -5,9 +5,9 @@ import pyopencl as cl
 import pytest
 
 from paramserver_kernels.device.discovery import numpy_device
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.optimizer import OPTIMIZERS, OptimizerSpec, Update, state_count
 from paramserver_kernels.errors import KernelError
-from paramserver_kernels.factory import Engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.reference.engine import NumpyEngine

@@ -7,9 +7,13 @@ from torch.nn import functional
 
 from nodes.models import Model
 from nodes.models.graph import INPUT_VERTEX
-from nodes.models.layers import BatchNorm, Conv2d, Dense, Layer, Pool2d, merging, sequences
+from nodes.models.layers import merging, sequences
+from nodes.models.layers.convolution import Conv2d
+from nodes.models.layers.dense import Dense
 from nodes.models.layers.elementwise import Activation, Affine, Gelu
-from nodes.models.layers.normalization import LayerNorm
+from nodes.models.layers.interface import Layer
+from nodes.models.layers.normalization import BatchNorm, LayerNorm
+from nodes.models.layers.pooling import Pool2d
 
 Floats = npt.NDArray[np.float32]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver_kernels.factory import Array, Engine, Replay
+from paramserver_kernels.engine.interface import Array, Engine, Replay
 from scripts.benchmarks.harness.baselines import start_contenders
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.reporter import Reporter

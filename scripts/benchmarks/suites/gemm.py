@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver_kernels.factory import Array, Engine, GemmLayout, Replay
+from paramserver_kernels.engine.interface import Array, Engine, GemmLayout, Replay
 from scripts.benchmarks.harness.baselines import start_contenders
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.reporter import Reporter

@@ -7,7 +7,9 @@ from typing import Any
 import numpy as np
 
 from nodes.models import Model
-from nodes.models.layers import Conv2d, Dense, Pool2d
+from nodes.models.layers.convolution import Conv2d
+from nodes.models.layers.dense import Dense
+from nodes.models.layers.pooling import Pool2d
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.frameworks import load
 from scripts.benchmarks.harness.results import Prepared

@@ -6,8 +6,9 @@ from typing import Any
 
 from nodes.models import Model
 from nodes.models.graph import INPUT_VERTEX
-from nodes.models.layers import Dense, Layer
+from nodes.models.layers.dense import Dense
 from nodes.models.layers.elementwise import Gelu
+from nodes.models.layers.interface import Layer
 from nodes.models.layers.merging import ElementwiseMerge, Slice
 from nodes.models.layers.normalization import LayerNorm
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding

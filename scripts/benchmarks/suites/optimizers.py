@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.base.arrays import aligned
-from paramserver_kernels.factory import Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 from scripts.benchmarks.harness.channel import ParentChannel

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nodes.worker.learner import Learner
 from paramserver.base.arrays import aligned
-from paramserver_kernels.factory import Engine
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update
 from scripts.benchmarks.harness.baselines import FALLBACK, start_contenders
 from scripts.benchmarks.harness.comparison import compare

@@ -9,13 +9,16 @@ import numpy.typing as npt
 
 from nodes.models import Model
 from nodes.models.graph import INPUT_VERTEX
-from nodes.models.layers import Conv2d, Dense, Layer, Pool2d
+from nodes.models.layers.convolution import Conv2d
+from nodes.models.layers.dense import Dense
 from nodes.models.layers.elementwise import Gelu
+from nodes.models.layers.interface import Layer
 from nodes.models.layers.merging import (
     ElementwiseMerge,
     Slice,
 )
 from nodes.models.layers.normalization import LayerNorm
+from nodes.models.layers.pooling import Pool2d
 from nodes.models.layers.sequences import Attention, Embedding, Lstm, PositionEmbedding
 from paramserver.errors import ParamserverError
 

@@ -13,7 +13,8 @@ from nodes.models import Model, ModelConfig
 from nodes.models.forward import EngineForward, HostForward
 from nodes.worker.learner import Learner
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.factory import Engine, open_engine
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.factory import open_engine
 from tests.harness.float64_engine import float64_learner
 
 LAYERS: list[dict[str, Any]] = [

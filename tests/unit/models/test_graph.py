@@ -19,7 +19,8 @@ from nodes.models.layer_config import ALLOWED_KEYS
 from nodes.worker.learner import Learner
 from nodes.worker.options import BatchPosition
 from paramserver_kernels.device.discovery import devices
-from paramserver_kernels.factory import Engine, open_engine
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.factory import open_engine
 from tests.harness.float64_engine import float64_learner
 
 ROWS = 3

@@ -14,7 +14,8 @@ from nodes.models import Model, ModelConfig
 from nodes.worker.learner import Learner
 from paramserver_kernels.device.discovery import devices, numpy_device
 from paramserver_kernels.device.selection import select_device
-from paramserver_kernels.factory import Array, Engine, open_engine
+from paramserver_kernels.engine.interface import Array, Engine
+from paramserver_kernels.factory import open_engine
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference.engine import NumpyEngine
 from tests.harness.float64_engine import float64_learner

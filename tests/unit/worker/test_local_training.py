@@ -16,7 +16,8 @@ from nodes.worker.learner import Learner
 from nodes.worker.options import DEFAULT_POSITION, BatchPosition, GradientClip, LocalTraining
 from paramserver.base.spans import Span
 from paramserver_kernels.device.discovery import devices, numpy_device
-from paramserver_kernels.factory import Engine, open_engine
+from paramserver_kernels.engine.interface import Engine
+from paramserver_kernels.factory import open_engine
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.optimizer import OptimizerSpec, Update, state_count
 from paramserver_kernels.reference.engine import HostArray, NumpyEngine
