@@ -21,7 +21,7 @@ from paramserver.cli.options import (
     Sets,
     Verbose,
     ZooKeeper,
-    listen_flags,
+    listener_flags,
     load_peer,
 )
 from paramserver.config.address import check_join
@@ -61,17 +61,8 @@ def worker(
         raise UserError(
             f"--roles {roles}: must be worker or shard,worker; for a shard, use `paramserver serve`"
         )
-    loaded = load_peer(
-        config,
-        set_,
-        {
-            **listen_flags(listen),
-            "device.select": device,
-            "cluster.secret_file": secret_file,
-            "cluster.insecure": insecure,
-            "cluster.zookeeper.address": zookeeper,
-        },
-    )
+    flags = listener_flags(listen, secret_file, insecure, zookeeper)
+    loaded = load_peer(config, set_, {**flags, "device.select": device})
     start_logging(verbose)
     secret = read_secret(loaded.config)
     check_join(join)

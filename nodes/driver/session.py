@@ -264,7 +264,7 @@ class TrainingSession:
                             stream.run, plan.task.untrained_loss, settings
                         )
                         remedy = ("--set", found)
-                    raise _failure(result)
+                    raise error_class(result.exit_code)(result.error or "the run failed")
             except asyncio.CancelledError:
                 if not self._stop_requested:
                     raise
@@ -306,8 +306,3 @@ class TrainingSession:
         self._driver = driver
         if self._page is not None:
             self._page.waits_for = driver.waits_for
-
-
-def _failure(result: Result) -> ParamserverError:
-    """Return the exception that matches a failed run's exit code."""
-    return error_class(result.exit_code)(result.error or "the run failed")

@@ -14,6 +14,7 @@ directory is renamed. A crash at any point therefore leaves the earlier checkpoi
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import math
 import os
@@ -48,7 +49,6 @@ MANIFEST = "manifest.json"
 STATE_FILE = "state.safetensors"
 MODEL_FILE = "model.safetensors"
 CHECKPOINTS_DIR = "checkpoints"
-READ_SIZE = 1 << 20
 MAX_MANIFEST_BYTES = 32 << 20
 _NAME = re.compile(r"[^.].*-([0-9]{1,10})-([0-9]{9,18})")
 
@@ -376,12 +376,8 @@ def _remove_partial(parent: Path) -> None:
 
 
 def _digest(path: Path) -> str:
-    digest = xxhash.xxh3_128()
     with path.open("rb") as file:
-        while block := file.read(READ_SIZE):
-            digest.update(block)
-    checksum: str = digest.hexdigest()
-    return checksum
+        return hashlib.file_digest(file, xxhash.xxh3_128).hexdigest()
 
 
 def _checksum(manifest: Mapping[str, object]) -> str:

@@ -89,15 +89,25 @@ def without_zookeeper(config: PeerConfig) -> PeerConfig:
     return config.model_copy(update={"cluster": cluster})
 
 
-def listen_flags(listen: str | None) -> dict[str, object]:
-    """Convert ``--listen HOST:PORT`` to configuration overrides."""
-    if listen is None:
-        return {}
+def listener_flags(
+    listen: str | None, secret_file: Path | None, insecure: bool | None, zookeeper: str | None
+) -> dict[str, object]:
+    """Map the options that `serve` and `worker` share to configuration keys; None means unset.
+
+    Raises:
+        UserError: ``listen`` is not HOST:PORT.
+    """
     try:
-        host, port = split_address(listen)
+        host, port = split_address(listen) if listen is not None else (None, None)
     except ValueError as error:
         raise UserError(f"--listen {listen}: {error}") from None
-    return {"cluster.host": host, "cluster.port": port}
+    return {
+        "cluster.host": host,
+        "cluster.port": port,
+        "cluster.secret_file": secret_file,
+        "cluster.insecure": insecure,
+        "cluster.zookeeper.address": zookeeper,
+    }
 
 
 @contextlib.contextmanager

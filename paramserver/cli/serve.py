@@ -23,7 +23,7 @@ from paramserver.cli.options import (
     Sets,
     Verbose,
     ZooKeeper,
-    listen_flags,
+    listener_flags,
     load_peer,
 )
 from paramserver.config.address import check_join
@@ -57,16 +57,8 @@ def serve(
         raise UserError(
             f"--roles {roles}: must be shard or none; for a worker, use `paramserver worker`"
         )
-    loaded = load_peer(
-        config,
-        set_,
-        {
-            **listen_flags(listen),
-            "cluster.secret_file": secret_file,
-            "cluster.insecure": insecure,
-            "cluster.zookeeper.address": zookeeper,
-        },
-    )
+    flags = listener_flags(listen, secret_file, insecure, zookeeper)
+    loaded = load_peer(config, set_, flags)
     start_logging(verbose)
     secret = read_secret(loaded.config)
     check_join(join)

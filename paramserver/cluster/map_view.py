@@ -79,19 +79,11 @@ class LocalMap:
     """The `MapSource` of a peer, which watches the coordinator directly."""
 
     def __init__(self, view: MapView) -> None:
-        self._view = view
-
-    def __repr__(self) -> str:
-        return f"<LocalMap: {self._view!r}>"
-
-    @property
-    def view(self) -> MapView:
-        """The newest known cluster map."""
-        return self._view
+        self.view = view
 
     async def wait_for_newer(self, revision: int, timeout: float) -> bool:
         """Wait up to ``timeout`` seconds for a map newer than ``revision``; return False on timeout."""
-        return await self._view.changes.until(lambda: self._view.map.revision > revision, timeout)
+        return await self.view.changes.until(lambda: self.view.map.revision > revision, timeout)
 
     def start_refresh(self) -> None:
         """Do nothing: the coordinator watch delivers new maps."""
@@ -145,7 +137,9 @@ class RemoteMap:
             RequestFailed: No peer responded; the message names the first peer that failed.
             ParamserverError: A peer rejected the request.
         """
-        return await self._try_peers(lambda address: self._request(address, message, timeout))
+        return await self._try_peers(
+            lambda address: self._pool.request(address, message, timeout=timeout)
+        )
 
     async def refresh(self, timeout: float) -> None:
         """Fetch a peer's current map. Raises the same errors as `request`."""
@@ -192,16 +186,14 @@ class RemoteMap:
             NotReady: The peer has no newer map.
         """
         request = GetMap(after=self._view.map.revision, wait=MAX_RETRY_DELAY)
-        reply = await self._request(address, request, MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT)
+        timeout = MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT
+        reply = await self._pool.request(address, request, timeout=timeout)
         if reply.document is None:
             raise NotReady(f"{address} has no cluster map newer than {request.after}")
         cluster_map, known = parse_map(reply.document), self._view.map
         if self._view.update(cluster_map):
             gone = [member.address for member in removed_members(known, cluster_map)]
             await asyncio.gather(*map(self._pool.drop, gone))
-
-    async def _request(self, address: str, message: RequestMessage[A], timeout: float) -> A:
-        return await self._pool.request(address, message, timeout=timeout)
 
     async def _try_peers(self, call: Callable[[str], Coroutine[Any, Any, T]]) -> T:
         members = (member.address for member in self.view.map.members)

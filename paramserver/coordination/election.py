@@ -112,6 +112,7 @@ class Election:
 
     Attributes:
         changes: Notified when this peer's term or the observed leader changes.
+        leader: The leader as last observed, or None if there is none.
     """
 
     def __init__(
@@ -127,10 +128,10 @@ class Election:
         self._candidate_data: bytes | None = None
         self._held: tuple[Term, _Candidate] | None = None
         self._ended_stat: Stat | None = None
-        self._leader: LeaderInfo | None = None
+        self.leader: LeaderInfo | None = None
 
     def __repr__(self) -> str:
-        return f"<Election: term {self.term}, leader {self._leader and self._leader.name}>"
+        return f"<Election: term {self.term}, leader {self.leader and self.leader.name}>"
 
     @property
     def term(self) -> Term | None:
@@ -141,11 +142,6 @@ class Election:
     def leads(self) -> bool:
         """True if this peer may act as the leader now. Do not cache the result."""
         return self._held is not None and self._held[0].valid
-
-    @property
-    def leader(self) -> LeaderInfo | None:
-        """The most recently observed leader, or None."""
-        return self._leader
 
     def join(self, info: MemberInfo) -> None:
         """Become a candidate on the next refresh."""
@@ -403,6 +399,6 @@ class Election:
                 path=node.path,
                 version=node.stat.version,
             )
-        if seen != self._leader:
-            self._leader = seen
+        if seen != self.leader:
+            self.leader = seen
             self.changes.notify()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from typing import Any
 
 from paramserver.coordination.documents import ABSENT, Document, Documents
 from paramserver.coordination.election import Election
@@ -61,7 +60,11 @@ class Records:
         Raises:
             InvalidDocument: The stored configuration is invalid.
         """
-        return await self._value(self._layout.config(run))
+        path = self._layout.config(run)
+        document = await self._documents.get(path)
+        if document is not None and isinstance(document.value, InvalidDocument):
+            raise InvalidDocument(f"{path} cannot be read: {document.value}")
+        return document.value if document is not None else None
 
     async def configs(self) -> dict[str, object]:
         """Return the configurations of all submitted runs, by run name."""
@@ -145,14 +148,7 @@ class Records:
         return self._documents.watch(self._layout.map)
 
     async def _delete(self, path: str, as_leader: bool) -> None:
-        if as_leader:
-            await self._documents.delete(path, commit=self._election.fenced)
-        else:
-            await self._documents.delete(path)
-
-    async def _value(self, path: str) -> dict[str, object] | None:
-        result = await self._documents.get(path)
-        return _read(result, path) if result is not None else None
+        await self._documents.delete(path, commit=self._election.fenced if as_leader else None)
 
     async def _documents_in(self, folder: str) -> dict[str, Document]:
         result: dict[str, Document] = {}
@@ -166,10 +162,3 @@ class Records:
 
 def _values(documents: Mapping[str, Document]) -> dict[str, object]:
     return {name: document.value for name, document in documents.items()}
-
-
-def _read(document: Document, path: str) -> Any:
-    """Return a document's value, or raise `InvalidDocument` if it is invalid."""
-    if isinstance(document.value, InvalidDocument):
-        raise InvalidDocument(f"{path} cannot be read: {document.value}")
-    return document.value

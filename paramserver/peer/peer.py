@@ -142,7 +142,7 @@ class Peer:
             self.pool,
             self.view,
             self.requests.handlers,
-            self._config_of,
+            lambda run: self.coordinator.records.get_config(run),
             monitor,
             timeout=timeout,
             clock=clock,
@@ -344,6 +344,3 @@ class Peer:
     def _leader_address(self) -> str | None:
         leader = self.coordinator.leader()
         return leader.address if leader is not None else None
-
-    async def _config_of(self, run: str) -> dict[str, object] | None:
-        return await self.coordinator.records.get_config(run)

@@ -14,7 +14,7 @@ from paramserver.base.arrays import aligned
 from paramserver.base.waiting import root_cause
 from paramserver.client.connect import Client
 from paramserver.client.table import PulledTable, TableClient
-from paramserver.doctor.network_probe import receive
+from paramserver.doctor.messages import receive
 from paramserver.errors import ConnectionLost
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
