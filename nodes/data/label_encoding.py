@@ -42,9 +42,6 @@ class LabelEncoder:
         if accept_indices and not any(name.lstrip("+-.")[:1].isdecimal() for name in names):
             self._codes |= {code: code for code in range(len(names))}
 
-    def __repr__(self) -> str:
-        return f"<LabelEncoder {self.listed}>"
-
     @property
     def listed(self) -> str:
         """The class names, abbreviated for an error message."""

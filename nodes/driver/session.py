@@ -105,9 +105,6 @@ class TrainingSession:
         self._task: asyncio.Task[object] | None = None
         self._stop_requested = False
 
-    def __repr__(self) -> str:
-        return f"<TrainingSession of {self.result.run} in {self.directory}>"
-
     def __enter__(self) -> TrainingSession:
         self._exit_stack.enter_context(self._directory)
         return self

@@ -29,9 +29,6 @@ class _SessionRun:
         self._lock = threading.RLock()  # a signal's handler may run while its thread holds it
         self.outcome: Future[None] = Future()
 
-    def __repr__(self) -> str:
-        return f"<_SessionRun of {self._session!r}>"
-
     def __call__(self) -> None:
         """Run the session to its end, and store any exception in ``outcome``."""
         try:

@@ -137,9 +137,6 @@ class Pretraining:
         fixed = [index for index in pretrained if self.model.vertices[index].name in frozen]
         self.frozen_tensors = (*groups[-1], *(tensor for i in fixed for tensor in groups[i]))
 
-    def __repr__(self) -> str:
-        return f"<Pretraining of {len(self.stages)} layers of {self.model!r}>"
-
     @property
     def start_epochs(self) -> tuple[int, ...]:
         """The first epoch of each stage, followed by the first epoch of fine-tuning."""

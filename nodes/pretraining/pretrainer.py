@@ -41,9 +41,6 @@ class Pretrainer:
         self._chain_rng_state = engine.staging((4,), np.int32)
         self._host_chain_rng_state = np.zeros(4, np.int32)
 
-    def __repr__(self) -> str:
-        return f"<Pretrainer: {len(self._stages)} stages on {self._engine.info.name}>"
-
     def replay_key(self, index: int | None, share: MicrobatchInfo) -> Hashable:
         """Return the cache key of a recorded step: all that it depends on except the batch size."""
         if index is None or self._stages[index].chains is None:

@@ -32,9 +32,6 @@ class ConjugateGradient:
         self._slope = 0.0
         self._expected_decrease: float | None = None
 
-    def __repr__(self) -> str:
-        return f"<ConjugateGradient: {self._steps} steps since the last restart>"
-
     @property
     def vectors(self) -> Collection[str]:
         """The previous direction, unless the next step is a restart."""

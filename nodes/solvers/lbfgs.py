@@ -42,9 +42,6 @@ class Lbfgs:
         self._history: list[_CorrectionPair] = []
         self._products: dict[Pair, float] = {}
 
-    def __repr__(self) -> str:
-        return f"<Lbfgs: {len(self._history)} of {self._memory} steps>"
-
     @property
     def vectors(self) -> Collection[str]:
         """The vectors of the stored correction pairs."""

@@ -24,9 +24,6 @@ class LineGradientDescent:
     def __init__(self) -> None:
         self._initial_step: float | None = None
 
-    def __repr__(self) -> str:
-        return f"<LineGradientDescent: next step {self._initial_step}>"
-
     @property
     def vectors(self) -> Collection[str]:
         """Empty: the method needs only the current gradient."""

@@ -74,9 +74,6 @@ class LineSearch:
         self.step = initial_step
         self.status = SearchStatus.CONTINUE
 
-    def __repr__(self) -> str:
-        return f"<LineSearch: {self._low.step:g} to {self._high.step:g}, next {self.step:g}>"
-
     def update(self, objective: float, slope: float) -> None:
         """Record the objective and directional derivative at `step`; update `status` and `step`.
 

@@ -67,9 +67,6 @@ class Solver:
         self._objectives = deque([point.objective], maxlen=WINDOW + 1)
         self._allocated = self._saved = self.live_vectors
 
-    def __repr__(self) -> str:
-        return f"<Solver: {self._method!r}, iteration {self._iterations}, {self.point}>"
-
     @classmethod
     async def start(
         cls, vectors: Vectors, objective: Objective, method: Method, position: str, prefix: str = ""

@@ -79,9 +79,6 @@ class ModelCompute:
         )
         self._x, self._y = dataset.buffers(max(self._rows, wanted))
 
-    def __repr__(self) -> str:
-        return f"<ModelCompute of {self._model!r} on {self._dataset!r}>"
-
     def release_buffers(self) -> None:
         """Drop all references to the arrays of earlier calls."""
         self._learner.release_buffers()

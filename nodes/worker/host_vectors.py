@@ -39,9 +39,6 @@ class HostVectors:
         self._device_vectors: dict[Literal["weights", "gradient"], Parameters] = {}
         self._weights: Parameters | None = None
 
-    def __repr__(self) -> str:
-        return f"<HostVectors of {self._model!r}: {len(self._mappings)} mapped>"
-
     def release_buffers(self) -> None:
         """Unmap all host arrays, so that they can be freed; the next call must pass weights."""
         self._mappings.clear()

@@ -82,9 +82,6 @@ class Learner:
         self._sums = reductions.workspace(engine, model.size)
         self._compile()
 
-    def __repr__(self) -> str:
-        return f"<Learner of {self._model!r} on {self._engine.info.name}, {self._max_batch} rows>"
-
     def release_buffers(self) -> None:
         """Drop all references to host arrays passed to earlier calls."""
         self._replays.clear()

@@ -28,9 +28,6 @@ class PauseAwareClock:
         self._last = now
         self.stalled = 0.0
 
-    def __repr__(self) -> str:
-        return f"<PauseAwareClock, {self.stalled:.1f} s stalled>"
-
     def read(self, now: float) -> float:
         """Return the monotonic time ``now`` minus all pauses so far."""
         self.stalled += max(now - self._last - self._max_interval, 0.0)

@@ -31,9 +31,6 @@ class LineWriter:
         self._thread = threading.Thread(target=run, args=(self._work,), name="lines", daemon=True)
         self._thread.start()
 
-    def __repr__(self) -> str:
-        return f"<LineWriter, {self._lines.qsize()} lines queued>"
-
     def __call__(self, line: str) -> None:
         """Queue a line, or drop it if the queue is full."""
         if self._lines.qsize() < MAX_LINES:

@@ -84,9 +84,6 @@ class Checkpointer:
         self._keep = keep
         self._ahead = MIN_STEPS_AHEAD
 
-    def __repr__(self) -> str:
-        return f"<Checkpointer of {self._spec.name} in {self._parent}>"
-
     async def take_snapshot(self) -> Snapshot:
         """Take a consistent snapshot without pausing training.
 

@@ -70,9 +70,6 @@ class RetryState:
         self._progressed = False
         self._failed_transfers = 0
 
-    def __repr__(self) -> str:
-        return f"<RetryState, next backoff {self._delay:g} s>"
-
     @property
     def remaining(self) -> float:
         """Seconds until the deadline; at least a millisecond."""
@@ -108,9 +105,6 @@ class MapPoller:
         self._source = source
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(POLL_INTERVAL, self._poll)
-
-    def __repr__(self) -> str:
-        return f"<MapPoller over {self._source!r}>"
 
     def _poll(self) -> None:
         self._source.start_refresh()

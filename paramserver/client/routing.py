@@ -103,9 +103,6 @@ class Router:
         self._arrays = arrays
         self._routed: tuple[ClusterMap, tuple[TableEntry, list[SliceGroup]]] | None = None
 
-    def __repr__(self) -> str:
-        return f"<Router of table {self._table!r} under {self.source!r}>"
-
     def record_progress(self, size: int) -> None:
         """Add ``size`` bytes to `transferred`."""
         self.transferred += size

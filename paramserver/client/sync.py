@@ -47,9 +47,6 @@ class _ClientThread:
             target=lambda: run_loop(self._serve()), name="paramserver client", daemon=True
         )
 
-    def __repr__(self) -> str:
-        return f"<_ClientThread, {'closed' if self._closing else 'running'}>"
-
     def connect(self) -> Client:
         """Start the thread, and return its client once it is connected."""
         self._thread.start()

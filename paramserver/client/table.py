@@ -52,10 +52,6 @@ class PulledTable:
         self.versions: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
         self.steps: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
 
-    def __repr__(self) -> str:
-        steps = self.steps
-        return f"<PulledTable of {self.weights.size} at steps {steps.min()} to {steps.max()}>"
-
     def buffer_for(self, group: SliceGroup) -> memoryview:
         """Return the part of `weights` that a group of slices covers, as bytes."""
         return self.weights[group.start : group.stop].data.cast("B")

@@ -27,9 +27,6 @@ class RecoveryTimer:
         self._awake = PauseAwareClock(now, MAX_POLL_GAP)
         self._missing_since: dict[tuple[str, int], float] = {}
 
-    def __repr__(self) -> str:
-        return f"<RecoveryTimer {sorted(self._missing_since)}>"
-
     def awaited_peers(self, view: LeaderView, now: float) -> frozenset[tuple[str, int]]:
         """Update the timers, and return the missing peers still within the run's recovery timeout."""
         now = self._awake.read(now)

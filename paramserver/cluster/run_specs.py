@@ -16,9 +16,6 @@ class RunSpecs:
     def __init__(self) -> None:
         self._parsed: dict[str, tuple[tuple[int, str], RunSpec | InvalidDocument]] = {}
 
-    def __repr__(self) -> str:
-        return f"<RunSpecs of {sorted(self._parsed)}>"
-
     def parse(self, documents: Mapping[str, Document]) -> dict[str, RunSpec]:
         """Return the specs of the runs with a valid configuration, by run name.
 

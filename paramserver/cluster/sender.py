@@ -50,9 +50,6 @@ class LinkMonitor:
         self._failing_since: dict[ReplicationLink, float] = {}
         self._unreachable: dict[ReplicationLink, None] = {}
 
-    def __repr__(self) -> str:
-        return f"<LinkMonitor: {', '.join(map(str, self._unreachable)) or 'none'}>"
-
     def record_failure(self, link: ReplicationLink, error: ParamserverError) -> None:
         """Record a network or out-of-memory failure. Any other error proves that the link works."""
         now = self._clock()

@@ -22,9 +22,6 @@ class StoredMap:
         self._view = view
         self._cached: tuple[tuple[int, str], ClusterMap | InvalidDocument] | None = None
 
-    def __repr__(self) -> str:
-        return f"<StoredMap for {self._view!r}>"
-
     def read(self, document: Document | None) -> ClusterMap:
         """Return the cluster map in ``document``, or an empty map if ``document`` is None.
 

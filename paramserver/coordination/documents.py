@@ -82,9 +82,6 @@ class Documents:
         self._parents = parents
         self._reader = reader
 
-    def __repr__(self) -> str:
-        return f"<Documents at {self._store.host}>"
-
     async def get(self, path: str) -> Document | None:
         """Return the document at ``path``, or None if it does not exist.
 
@@ -236,9 +233,6 @@ class DocumentWatcher:
         self._watches = WatchSet(store)
         self._first = True
         self._last_write_id: tuple[int, str] | None = None
-
-    def __repr__(self) -> str:
-        return f"<DocumentWatcher {self._path}>"
 
     def __aiter__(self) -> DocumentWatcher:
         return self

@@ -28,9 +28,6 @@ class Layout:
         self.checkpoints = f"{self.base}/checkpoints"
         self.map = f"{self.base}/map"
 
-    def __repr__(self) -> str:
-        return f"<Layout {self.base}>"
-
     def member(self, name: str) -> str:
         """Return the path of a member."""
         return f"{self.members}/{_validate_name(name, 'peer')}"
@@ -52,9 +49,6 @@ class ParentNodes:
         self._layout = layout
         self._session: int | None = None
         self._lock = asyncio.Lock()
-
-    def __repr__(self) -> str:
-        return f"<ParentNodes of {self._layout.base}>"
 
     def invalidate_cache(self) -> None:
         """Make the next `ensure` check again, because parent znodes may have been deleted."""

@@ -40,9 +40,6 @@ class NodeReader:
         self._by_source: dict[str, dict[str, str]] = {}
         self._newest = VERSION
 
-    def __repr__(self) -> str:
-        return f"<NodeReader, faults at {', '.join(self.faults) or 'no node'}>"
-
     def decode(self, data: bytes, max_bytes: int = MAX_ZNODE_BYTES) -> dict[str, object]:
         """Parse znode data as a JSON object.
 

@@ -26,9 +26,6 @@ class Records:
         self._election = election
         self._reader = reader
 
-    def __repr__(self) -> str:
-        return f"<Records of {self._layout.base}>"
-
     async def exist(self) -> bool:
         """Return True if any peer has created this cluster's znodes."""
         return bool(await self._documents.names(self._layout.base))

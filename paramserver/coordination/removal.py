@@ -29,9 +29,6 @@ class Removals:
         self._removed_at: dict[tuple[str, int], float] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def __repr__(self) -> str:
-        return f"<Removals {sorted(self._removed_at)}>"
-
     async def remove(self, name: str, incarnation: int) -> bool:
         """Delete a suspected peer's member and election znodes; return False if it has none.
 

@@ -75,9 +75,6 @@ class WatchSet:
         self._changes = Notifier()
         self._armed: dict[tuple[str, WatchKind], asyncio.Future[None]] = {}
 
-    def __repr__(self) -> str:
-        return f"<WatchSet {sorted(path for path, _ in self._armed)}>"
-
     def arm(self, path: str, kind: WatchKind) -> bool:
         """Set a watch on ``path``; return False if one is already set."""
         key = (path, kind)

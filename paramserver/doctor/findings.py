@@ -29,9 +29,6 @@ class Findings:
         self._width = min(shutil.get_terminal_size((MAX_WIDTH, 24)).columns, MAX_WIDTH)
         self.problems: list[Problem] = []
 
-    def __repr__(self) -> str:
-        return f"<Findings, {len(self.problems)} problems>"
-
     def heading(self, text: str) -> None:
         """Start a section."""
         self._output("")

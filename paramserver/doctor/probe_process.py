@@ -49,9 +49,6 @@ class ProbeProcess:
         self._timeout = timeout
         self._deadline = asyncio.get_running_loop().time() + timeout
 
-    def __repr__(self) -> str:
-        return f"<ProbeProcess pid {self._process.pid}, exit {self._process.returncode}>"
-
     @property
     def pid(self) -> int:
         """The child's process id."""

@@ -137,9 +137,6 @@ class Children:
         """Log files that this launcher created."""
         self._bootstrap: BootstrapInfo | None = None
 
-    def __repr__(self) -> str:
-        return f"<Children {self.all}>"
-
     async def __aenter__(self) -> Children:
         return self
 

@@ -44,9 +44,6 @@ class Supervisor:
         self.replaced = 0
         """Total number of restarts."""
 
-    def __repr__(self) -> str:
-        return f"<Replacer, {self.replaced} replaced, gone: {', '.join(self.gone) or 'none'}>"
-
     async def __aenter__(self) -> Supervisor:
         return self
 

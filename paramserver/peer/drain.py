@@ -56,9 +56,6 @@ class Drain:
         self._coordinator = coordinator
         self._recovery_timeout = recovery_timeout
 
-    def __repr__(self) -> str:
-        return f"<Drain of {self._me}>"
-
     async def run(self) -> None:
         """Hand this peer's slices off to other shards, and let its role finish its work.
 

@@ -62,9 +62,6 @@ class RequestRouter:
         self._leader: Leader | None = None
         self.handlers: dict[type, Handler] = collect_handlers(self)
 
-    def __repr__(self) -> str:
-        return f"<RequestRouter of {self._me}: {len(self.handlers)} handlers>"
-
     def add(self, handlers: Mapping[type, Handler]) -> None:
         """Register another component's handlers."""
         self.handlers.update(handlers)

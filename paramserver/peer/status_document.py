@@ -60,9 +60,6 @@ class PeerStatus:
         self.coordinator: Coordinator | None = None
         self.driver_document: Callable[[], dict[str, object]] | None = None
 
-    def __repr__(self) -> str:
-        return f"<PeerStatus of {self._me}: {': '.join(self.ready())}>"
-
     def ready(self) -> tuple[str, str]:
         """Return "ok", "degraded" or "not ready", and the reason."""
         if self.coordinator is None:

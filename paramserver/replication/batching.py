@@ -68,9 +68,6 @@ class MessageBudget:
     def __init__(self) -> None:
         self._bytes, self._entries = MAX_BODY_BYTES, MAX_ENTRIES
 
-    def __repr__(self) -> str:
-        return f"<MessageBudget: {self._bytes} bytes, {self._entries} entries>"
-
     @property
     def has_room(self) -> bool:
         """True if another slice may be added to the message."""

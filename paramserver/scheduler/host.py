@@ -76,9 +76,6 @@ class SchedulerHost:
         self.task: asyncio.Task[None] | None = None
         """The task that runs this peer's scheduler replica, if it has one."""
 
-    def __repr__(self) -> str:
-        return f"<SchedulerHost of {self._me}: {self._service!r}>"
-
     def reconcile(self, cluster_map: ClusterMap, group: asyncio.TaskGroup) -> None:
         """Start, reconfigure or stop this peer's replica to match a new map; tasks go in `group`."""
         removed = removed_members(self._map, cluster_map)

@@ -40,9 +40,6 @@ class BufferPool:
         self.capacity = 0
         self._free: dict[int, list[Floats]] = {}
 
-    def __repr__(self) -> str:
-        return f"<BufferPool: {len(self)} arrays>"
-
     def __len__(self) -> int:
         return sum(map(len, self._free.values()))
 

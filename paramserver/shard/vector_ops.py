@@ -64,10 +64,6 @@ class ComputeWork(Work):
         self.dots: list[list[float]] = []
         self.output: list[Floats] = []
 
-    def __repr__(self) -> str:
-        message = self._message
-        return f"<ComputeWork {message.request} of {message.owner}>"
-
     def prepare(self) -> Job:
         """Return the job that computes the new vectors and the dot products.
 

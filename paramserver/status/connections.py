@@ -54,9 +54,6 @@ class HttpConnections:
             self._handle, request_factory=_build_request, handler_cancellation=True
         )
 
-    def __repr__(self) -> str:
-        return f"<HttpConnections, {len(self)} of {self._limit}, {self.subscribers} subscribers>"
-
     def __len__(self) -> int:
         return len(self._open_connections())
 

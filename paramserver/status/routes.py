@@ -59,9 +59,6 @@ class StatusRoutes:
         self._names = names
         self.events = StatusBroadcaster(self._document)
 
-    def __repr__(self) -> str:
-        return f"<StatusRoutes of {', '.join(self._names)}>"
-
     def respond(self, request: web.BaseRequest) -> web.StreamResponse:
         """Return the response to `request`; a bare `web.StreamResponse` starts an event stream."""
         hosts = request.headers.getall("Host", [])

@@ -38,9 +38,6 @@ class IncomingRequests:
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
 
-    def __repr__(self) -> str:
-        return f"<IncomingRequests {len(self._tasks)}>"
-
     def __len__(self) -> int:
         return len(self._tasks)
 

@@ -101,9 +101,6 @@ class RecordedLaunches:
         self.launches: list[Launch] = []
         self._inline: bool | None = None
 
-    def __repr__(self) -> str:
-        return f"<RecordedLaunches of {len(self.launches)} kernels>"
-
     def __call__(self) -> None:
         """Enqueue all recorded launches without blocking."""
         device, launches = self._device, self.launches

@@ -51,9 +51,6 @@ class DeviceMemory:
         self.limit = int(limit * info.memory_bytes if limit <= 1 else limit)
         self.allocated = 0
 
-    def __repr__(self) -> str:
-        return f"<DeviceMemory of {self._info.name}: {self.allocated} of {self.limit} bytes>"
-
     def buffer(self, nbytes: int, host: np.ndarray | None = None) -> Any:
         """Allocate a buffer, backed by `host` if given.
 

@@ -22,9 +22,6 @@ class DeviceMappedArray:
         self._mapped: Any = device.map_for_host(buffer, array.size, writable=writable)
         self.array = array
 
-    def __repr__(self) -> str:
-        return f"<DeviceMappedArray of {self.array!r}>"
-
     def to_device(self) -> None:
         """Transfer ownership of the memory to the device."""
         self._device.unmap(self._mapped)
@@ -52,9 +49,6 @@ class DeviceStagingArray:
         self._unified = unified
         self.array = array
         self.host = host
-
-    def __repr__(self) -> str:
-        return f"<DeviceStagingArray of {self.array!r}>"
 
     def put(self, values: np.ndarray) -> None:
         """Write `values` to the first rows; see `StagingArray.put`."""

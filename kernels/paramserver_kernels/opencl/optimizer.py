@@ -35,9 +35,6 @@ class OptimizerDevice:
         self.info = info
         self.device = DeviceContext(info)
 
-    def __repr__(self) -> str:
-        return f"<OptimizerDevice {self.info}>"
-
     def wait(self) -> None:
         """Block until all enqueued operations have finished."""
         self.device.finish()

@@ -87,9 +87,6 @@ class RecordedOperations:
     def __init__(self) -> None:
         self.operations: list[Callable[[], None]] = []
 
-    def __repr__(self) -> str:
-        return f"<RecordedOperations of {len(self.operations)}>"
-
     def __call__(self) -> None:
         """Run all recorded operations in order."""
         for operation in self.operations:

@@ -37,9 +37,6 @@ class JsonLinesFile:
             raise DataError(f"{path}: contains no rows")
         self.names = tuple(names)
 
-    def __repr__(self) -> str:
-        return f"<JsonLinesFile {self.path}: {len(self.names)} columns>"
-
     def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
         """Read the given columns; see `TableFile.read`.
 

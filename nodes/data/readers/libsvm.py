@@ -54,9 +54,6 @@ class LibsvmFile:
             raise DataError(f"{path}: no row has a feature: expected `label index:value …`")
         self.names = (*map(str, range(min(1, *present), max(present) + 1)), LABEL)
 
-    def __repr__(self) -> str:
-        return f"<LibsvmFile {self.path}: {len(self._lines):,} rows, {len(self.names)} columns>"
-
     def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
         """Read the given columns. All are numeric, so ``strings`` is ignored.
 

@@ -46,9 +46,6 @@ class ParquetFile:
         if len(set(self.names)) < len(self.names) or not self.names:
             raise DataError(f"{path}: has no columns, or duplicate column names")
 
-    def __repr__(self) -> str:
-        return f"<ParquetFile {self.path}: {len(self.names)} columns>"
-
     def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
         """Read the given columns; see `TableFile.read`.
 

@@ -61,9 +61,6 @@ class RunObjective:
         self._moves = False
         self._stopped: Stopped | None = None
 
-    def __repr__(self) -> str:
-        return f"<RunObjective of {self._spec.name} at step {self._step}>"
-
     def next_minibatch(self) -> None:
         """Evaluate the next point on the next minibatch."""
         self._moves = True

@@ -63,9 +63,6 @@ class RecipeSolver:
         self.outcome = SolverOutcome()
         self.weights: Floats | None = None
 
-    def __repr__(self) -> str:
-        return f"<RecipeSolver of {self._spec.name} at {self.outcome.objective}>"
-
     def checkpoint_next(self, save: Callable[[], Awaitable[None]]) -> None:
         """Await ``save`` after the solver's next iteration."""
         self._save = save

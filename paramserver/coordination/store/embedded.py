@@ -46,9 +46,6 @@ class TreeHost:
         self.tree = Tree(clock())
         self.service = StoreService(self.tree, clock)
 
-    def __repr__(self) -> str:
-        return f"<TreeHost of {self.tree}>"
-
     async def run(self) -> None:
         """Expire timed-out sessions on every tick, until canceled."""
         while True:

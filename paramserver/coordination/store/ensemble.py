@@ -47,9 +47,6 @@ class EnsembleDialer:
         self.record = SessionRecord()
         self._next = random.randrange(len(address.hosts))  # spreads a cluster over the servers
 
-    def __repr__(self) -> str:
-        return f"<EnsembleDialer {self._address}>"
-
     async def dial(self, seconds: float) -> Link:
         """Connect to the next reachable server, trying each once within ``seconds`` in total.
 

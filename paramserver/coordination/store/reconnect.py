@@ -87,9 +87,6 @@ class SessionKeeper:
         self._last_event = 0
         self._task: asyncio.Task[None] | None = None
 
-    def __repr__(self) -> str:
-        return f"<SessionKeeper at {self.host}: {self.session}>"
-
     @property
     def linked(self) -> bool:
         """True if a link is currently open."""

@@ -66,9 +66,6 @@ class StoreService:
             AddWatch: self._arm,
         }
 
-    def __repr__(self) -> str:
-        return f"<StoreService of {self._tree}>"
-
     @property
     def handlers(self) -> Mapping[type, Handler]:
         """Request handlers by message class, for `paramserver.transport.tcp.server.Server`."""

@@ -32,9 +32,6 @@ class StoreWatches:
         self._watches: dict[WatchKey, _StoreWatch] = {}
         self._arming: set[asyncio.Task[None]] = set()
 
-    def __repr__(self) -> str:
-        return f"<StoreWatches {sorted(self._watches)}>"
-
     def add(self, path: str, kind: WatchKind) -> asyncio.Future[None]:
         """Add a watch and return a future that completes when it fires."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

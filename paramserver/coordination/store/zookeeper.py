@@ -129,9 +129,6 @@ class ZooKeeperLink:
             reader, writer, host, record, on_event=self._on_event, on_end=self._changes.notify
         )
 
-    def __repr__(self) -> str:
-        return f"<ZooKeeperLink over {self._connection}>"
-
     # The link
 
     async def request(self, message: RequestMessage[A], *, timeout: float) -> A:

@@ -49,9 +49,6 @@ class RunReplica:
         self.changes = Notifier()
         self._clock = clock
 
-    def __repr__(self) -> str:
-        return f"<RunReplica with {self.replicated!r}>"
-
     @property
     def is_primary(self) -> bool:
         """True if this peer is the run's scheduler."""

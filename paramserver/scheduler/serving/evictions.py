@@ -47,9 +47,6 @@ class Evictions:
         self._wakeup = asyncio.Event()
         self._unconfirmed: set[PeerId] = set()
 
-    def __repr__(self) -> str:
-        return f"<Evictions of {self._spec.name}, {len(self._unconfirmed)} not confirmed>"
-
     def notify(self) -> None:
         """Wake `run` because a worker was evicted."""
         self._wakeup.set()

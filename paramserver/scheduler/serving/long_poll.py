@@ -26,9 +26,6 @@ class LongPolls(Generic[A]):
     def __init__(self) -> None:
         self._requests: dict[PeerId, tuple[int, asyncio.Future[A | ParamserverError | None]]] = {}
 
-    def __repr__(self) -> str:
-        return f"<LongPolls: {len(self._requests)} requests>"
-
     def deliver(self, peer: PeerId, result: A, command: int) -> None:
         """Complete a worker's request with the result of `command`, unless the request is newer."""
         if peer in self._requests and self._requests[peer][0] <= command:

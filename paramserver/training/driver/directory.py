@@ -87,9 +87,6 @@ class RunDirectory:
         self._lock: int | None = None
         self._kept = False
 
-    def __repr__(self) -> str:
-        return f"<RunDirectory {self.path}>"
-
     def __enter__(self) -> RunDirectory:
         try:
             self._acquire()

@@ -88,9 +88,6 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._clock = PauseAwareClock(self._loop.time(), 2 * spec.timeout)
 
-    def __repr__(self) -> str:
-        return f"<Driver of {self._spec.name}>"
-
     def next_attempt(self, resume: Resume | None) -> Driver:
         """Return a driver for the run's next attempt, which starts from scratch without ``resume``."""
         last = self._spec

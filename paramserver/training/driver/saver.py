@@ -65,9 +65,6 @@ class RunSaver:
         self._saving: asyncio.Task[None] | None = None
         self._saved_at = self._loop.time()
 
-    def __repr__(self) -> str:
-        return f"<RunSaver of {self._spec.name} in {self._output}>"
-
     def _scheduler(self) -> str:
         return self._peer.runs.address(self._spec.name)
 

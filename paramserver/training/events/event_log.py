@@ -57,9 +57,6 @@ class EventLog:
         self._progress_time = 0.0
         self._progress_step = 0
 
-    def __repr__(self) -> str:
-        return f"<EventLog {self._path}>"
-
     def __enter__(self) -> EventLog:
         return self
 

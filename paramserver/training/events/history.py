@@ -18,9 +18,6 @@ class History:
     def __init__(self) -> None:
         self._epochs: dict[int, EpochEnd] = {}
 
-    def __repr__(self) -> str:
-        return f"<History of {len(self._epochs)} epochs>"
-
     def __call__(self, event: Event) -> None:
         """Record an epoch or a validation; other events are ignored."""
         if event["kind"] == "epoch":

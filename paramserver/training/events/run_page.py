@@ -39,9 +39,6 @@ class RunPage:
         self._port = 0
         self.waits_for: Callable[[], str | None] = lambda: "its peers"
 
-    def __repr__(self) -> str:
-        return f"<RunPage of {self._result.run} at port {self._port}>"
-
     def __call__(self, event: Event) -> None:
         """Store the run's status from a progress event; the status includes the journal."""
         if event["kind"] == "progress":

@@ -47,11 +47,6 @@ class Downpour:
         self._steps_until_pull = 0
         self._pushes_since_pull = 0
 
-    def __repr__(self) -> str:
-        return (
-            f"<Downpour: {self._steps_until_pull} of {self._pull_every} steps until the next pull>"
-        )
-
     async def train(self, epoch: int, batches: Sequence[Span], out: Floats) -> StepResult:
         """Take one step per minibatch, and write the sum of their mean gradients to ``out``."""
         result: StepResult | None = None

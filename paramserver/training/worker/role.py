@@ -48,9 +48,6 @@ class WorkerRole:
         self._idle = Notifier()
         self._leaving = False
 
-    def __repr__(self) -> str:
-        return f"<WorkerRole on {self.device}>"
-
     @property
     def device(self) -> str:
         """The device's display name."""

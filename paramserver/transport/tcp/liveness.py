@@ -56,9 +56,6 @@ class Liveness:
         self._ping_ticks = 0
         self._blocked_ticks = 0
 
-    def __repr__(self) -> str:
-        return f"<Liveness: pinged {self._ping_ticks} ticks ago, blocked for {self._blocked_ticks}>"
-
     def tick(
         self, *, received: bool, sent: bool, reading: bool, incomplete: bool, expecting: bool
     ) -> LivenessAction:

@@ -26,9 +26,6 @@ class TcpNetwork:
         self._secret = secret
         self._patience = idle_timeout
 
-    def __repr__(self) -> str:
-        return f"<TcpNetwork of {self._identity.name}>"
-
     async def connect(self, address: str, timeout: float) -> Connection:
         """Connect; see `paramserver.transport.tcp.dial.connect`."""
         return await connect(

@@ -86,9 +86,6 @@ class PendingRequests:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
 
-    def __repr__(self) -> str:
-        return f"<PendingRequests {len(self._pending)}>"
-
     def __len__(self) -> int:
         return len(self._pending)
 

@@ -67,9 +67,6 @@ class ShmWriter:
     def __del__(self) -> None:
         self.close()
 
-    def __repr__(self) -> str:
-        return f"<ShmWriter with {len(self._held)} bodies>"
-
     def put(self, pieces: Sequence[memoryview], length: int) -> bytes | None:
         """Copy a body of ``length`` bytes in; return its packed reference, or None if full."""
         memory = self._memory
@@ -130,9 +127,6 @@ class SharedBody(RequestBody):
         self._start = start
         super().__init__(memory[start + BLOCK_SIZE : start + BLOCK_SIZE + length])
 
-    def __repr__(self) -> str:
-        return f"<SharedBody of {len(self.view)} bytes>"
-
     def __del__(self) -> None:
         self.release()
 
@@ -163,9 +157,6 @@ class ShmReader:
 
     def __init__(self, memory: memoryview) -> None:
         self._memory = memory
-
-    def __repr__(self) -> str:
-        return f"<ShmReader of {len(self._memory)} bytes>"
 
     @staticmethod
     def open(process: int, descriptor: int) -> ShmReader | None:

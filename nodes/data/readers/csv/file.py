@@ -72,9 +72,6 @@ class CsvFile:
                 f"{role}; if that is wrong, set data.header = {override}"
             )
 
-    def __repr__(self) -> str:
-        return f"<CsvFile {self.path}: {len(self.names)} columns>"
-
     def read(self, columns: Collection[str], strings: Collection[str] = ()) -> Table:
         """Read the given columns; see `TableFile.read`.
 
