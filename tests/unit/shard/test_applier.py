@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pytest
@@ -24,6 +23,7 @@ from paramserver.shard.memory import allocate
 from paramserver.shard.service import Shard
 from paramserver.shard.snapshots import SnapshotWork
 from paramserver.spec.table import Optimizer
+from paramserver.transport.requests import Request
 from paramserver.wire.messages.shard import Capture, SliceRef
 from paramserver_kernels import optimizer
 from paramserver_kernels.errors import DeviceError, HostOutOfMemory
@@ -189,7 +189,7 @@ async def test_capture_behind_a_stalled_step_times_out(
         message = Capture(
             table="t", slices=[SliceRef(0, 7), SliceRef(1, 7), SliceRef(2, 7)], step=None
         )
-        request: Any = SimpleNamespace(message=message, attempt=1)
+        request = Request(cast(Any, None), message, None, 1, attempt=1)
         async with asyncio.timeout(10.0):
             answer = await service._capture(request)
         assert not answer.message.ready

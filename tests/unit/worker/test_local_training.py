@@ -219,7 +219,7 @@ def test_staging_limits_do_not_change_the_result(
         monkeypatch.setattr(computes, "MAX_ENQUEUED_STEPS", ahead)
         one = ModelCompute(engine, model, digits, seed=1, max_batch=largest, local=local)
         before, out = engine.waits, np.empty(model.size, np.float32)
-        result = one.local(one.initial_weights(1), 0, pieces, RATE, out)
+        result = one.train_locally(one.initial_weights(1), 0, pieces, RATE, out)
         assert (result.examples, result.finite) == (1200, True)
         seen.append((result, out.tobytes()))
         waits.append(engine.waits - before)
@@ -239,7 +239,7 @@ def test_weights_passed_with_an_empty_batch_are_used_by_later_calls(
     one.gradient(second, 0, 0, 32, wanted)
     for empty in (
         lambda: one.gradient(second, 0, 7, 7, out),
-        lambda: one.local(second, 0, [Span(7, 7)], RATE, out),
+        lambda: one.train_locally(second, 0, [Span(7, 7)], RATE, out),
     ):
         one.gradient(first, 0, 0, 32, out)
         assert empty().examples == 0
