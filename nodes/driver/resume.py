@@ -181,6 +181,11 @@ def _changes(stored: Mapping[str, object], recipe: Recipe) -> list[tuple[str, An
 
 def _recipe(checkpoint: Checkpoint) -> dict[str, Any]:
     """Return a checkpoint's validated recipe, with all defaults filled in."""
+    if "model" not in checkpoint.spec.recipe:
+        raise BadCheckpoint(
+            f"checkpoint {checkpoint.directory} has no recipe: if a custom Task wrote it, "
+            "resume it from that program"
+        )
     try:
         return Recipe.model_validate(checkpoint.spec.recipe).dump()
     except ValidationError as error:

@@ -165,6 +165,8 @@ class RecipeTask:
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
         """Return the metrics of `nodes.inference.metrics` on the test set; see `Task.test_report`."""
         schema, examples = self.dataset.schema, len(self.dataset.test_x)
+        if not all(payloads):
+            raise DataError("no worker reported statistics for some test examples")
         state = merge_states([deserialize_state(payload, schema) for payload in payloads])
         if state.rows != examples * schema.positions:
             raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")

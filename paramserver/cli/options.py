@@ -26,7 +26,7 @@ Sets = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Override a key listed by `config show`, e.g. cluster.timeout=5. Repeatable.",
+        help="Override a key, e.g. cluster.timeout=5; `config show RECIPE` lists all. Repeatable.",
     ),
 ]
 Join = Annotated[

@@ -93,11 +93,11 @@ def _short_repr(value: object) -> str:
 def _format_unknown_key(key: Key, model: type[BaseModel]) -> str:
     """Describe an unknown key, with a suggestion or else the valid keys.
 
-    A key of the same name in another section is suggested first, then the closest spelling.
+    A key of the same name in another section is suggested first, then the closest spelling in this one.
     """
     section, word = section_at(model, key[:-1]), str(key[-1])
     here = {name: dotted((*key[:-1], name)) for name in (section.model_fields if section else ())}
     elsewhere = {item.rpartition(".")[2]: item for item in reversed(list_keys(model))}
-    near = [elsewhere] if word in elsewhere else [here, elsewhere]
-    listed = f" (known: {', '.join(here)})" if 0 < len(here) <= 20 else ""
+    near = [elsewhere] if word in elsewhere else [here] if key[:-1] else [here, elsewhere]
+    listed = f" (known: {', '.join(here)})" if here else ""
     return "unknown key" + next(filter(None, (did_you_mean(word, item) for item in near)), listed)

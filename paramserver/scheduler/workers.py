@@ -215,8 +215,9 @@ class Workers:
         latest = {peer.name: reason for peer, reason in self.evicted.items()}
         latest |= {name: f"still {state.activity}" for name, state in self.preparing.items()}
         reasons = "; ".join(f"{name}: {reason}" for name, reason in latest.items())
+        waited = self._join_deadline - self.empty_since
         return (
-            f"no worker for {self._join_deadline - self.empty_since:.0f} s ({reasons or 'none ever joined'}): "
+            f"no worker for {waited:.0f} s ({reasons or 'none ever joined'}): "
             "start one with `paramserver worker`, or raise cluster.recovery_timeout"
         )
 

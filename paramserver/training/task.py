@@ -265,7 +265,7 @@ class Task(Protocol):
         """Merge the workers' test statistics into a JSON-serializable report.
 
         Args:
-            payloads: The payload of each `StepResult` of the test pass, in the order of the examples.
+            payloads: The payload of each `StepResult` of the test pass, in order; may be empty.
 
         Raises:
             ParamserverError: The payloads are malformed or incomplete.

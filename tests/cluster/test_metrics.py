@@ -62,4 +62,4 @@ async def test_missing_metric_state_falls_back_to_loss_and_accuracy(
     result, _ = await train(recipe_of(train__epochs=1), tmp_path, shards=1, workers=1)
     assert (result.status, list(result.metrics)) == ("done", ["loss", "accuracy"])
     assert result.accuracy is not None
-    assert "could not compute detailed test metrics" in caplog.text
+    assert "detailed test metrics: no worker reported statistics" in caplog.text

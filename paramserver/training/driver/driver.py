@@ -16,7 +16,6 @@ from paramserver.client.retry import SCHEDULER_UNAVAILABLE
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import (
     InvalidDocument,
-    NotReady,
     ParamserverError,
     RequestFailed,
     SlicesLost,
@@ -210,8 +209,6 @@ class Driver:
                 self._peer.runs.address(name),
             )
             reply = await self._peer.pool.request(address, request, timeout=self._spec.timeout)
-            if not reply.size:
-                raise NotReady(f"no worker reported statistics for test examples from {start:,}")
             payload += reply.chunk
             if not reply.chunk or len(payload) >= reply.size:
                 return payload

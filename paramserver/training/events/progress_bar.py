@@ -217,11 +217,12 @@ class _Content:
     def _metric_lines(self, run: RunDocument, width: int) -> Iterator[Text]:
         """Yield the metrics and statistics, wrapped to `width` columns."""
         validated = run["validation"]["last"]
+        staleness = Text(f"staleness {run['staleness']['mean']:.1f}")
         fields = [
             *map(Text, format_metrics(run)),
             *([Text(f"validation loss {validated['metrics']['loss']:.4f}")] if validated else []),
             Text(f"{run['samples_per_second']:,.0f} examples/s"),
-            Text(f"staleness {run['staleness']['mean']:.1f}"),
+            *([staleness] if run["consistency"] != "bsp" else []),
             _workers_text(run),
         ]
         rate = Text(f"lr {run['learning_rate']:.4g}")

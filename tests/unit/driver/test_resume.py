@@ -85,11 +85,18 @@ def test_cluster_defaults_follow_new_overrides() -> None:
         recipe_of(given, ["cluster.timeout=2"], {})
 
 
-@pytest.mark.parametrize("damage", [{}, {"train": 3}, {"cluster": []}, {"model": {"layers": []}}])
+@pytest.mark.parametrize("damage", [{"train": 3}, {"cluster": []}, {"model": {"layers": []}}])
 def test_corrupt_recipe_gives_a_one_line_error(damage: dict[str, Any]) -> None:
     checkpoint = stored()
-    checkpoint.spec.recipe = {**checkpoint.spec.recipe, **damage} if damage else {}
+    checkpoint.spec.recipe = {**checkpoint.spec.recipe, **damage}
     with pytest.raises(BadCheckpoint, match=r"manifest\.json is corrupt: recipe\.[^\n]*\Z"):
+        recipe_of(checkpoint, [], {})
+
+
+def test_checkpoint_of_a_custom_task_is_not_called_corrupt() -> None:
+    checkpoint = stored()
+    checkpoint.spec.recipe = {}
+    with pytest.raises(BadCheckpoint, match="has no recipe: if a custom Task wrote it"):
         recipe_of(checkpoint, [], {})
 
 
