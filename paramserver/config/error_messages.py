@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from difflib import get_close_matches
 
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
@@ -93,11 +94,13 @@ def _short_repr(value: object) -> str:
 def _format_unknown_key(key: Key, model: type[BaseModel]) -> str:
     """Describe an unknown key, with a suggestion or else the valid keys.
 
-    A key of the same name in another section is suggested first, then the closest spelling in this one.
+    A key of the same name in another section is suggested first, then the closest spelling.
     """
     section, word = section_at(model, key[:-1]), str(key[-1])
     here = {name: dotted((*key[:-1], name)) for name in (section.model_fields if section else ())}
     elsewhere = {item.rpartition(".")[2]: item for item in reversed(list_keys(model))}
-    near = [elsewhere] if word in elsewhere else [here] if key[:-1] else [here, elsewhere]
+    if key[:-1]:  # in another section, a loose match such as "parts" for "port" only misleads
+        elsewhere = {name: elsewhere[name] for name in get_close_matches(word, elsewhere, 1, 0.8)}
+    near = [elsewhere] if word in elsewhere else [here, elsewhere]
     listed = f" (known: {', '.join(here)})" if here else ""
     return "unknown key" + next(filter(None, (did_you_mean(word, item) for item in near)), listed)

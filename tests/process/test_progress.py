@@ -177,7 +177,7 @@ def test_terminal_shows_progress_until_the_run_ends(tmp_path: Path) -> None:
         # Frozen and not killed: the run would replace it within a moment.
         os.kill(running.children()["worker-1"], signal.SIGSTOP)
         running.wait_until(lambda: "1 worker, evicted worker-1" in running.stderr)
-        running.resize(80)
+        running.resize(70)
         running.wait_until(
             lambda: re.search(r"\n  1 worker, evicted worker-1", running.stderr) is not None
         )

@@ -343,6 +343,12 @@ def test_unknown_key_gets_a_suggestion(typo: str, key: str) -> None:
     assert error_lines("digits", sets=[f"{typo}=2"]) == [expected]
 
 
+def test_unknown_key_lists_its_section_instead_of_a_loose_match_elsewhere() -> None:
+    (line,) = error_lines("digits", sets=["train.parts=2"])
+    assert "cluster.port" not in line
+    assert "microbatches" in line
+
+
 def test_unused_momentum_override_is_rejected() -> None:
     environ = {"PARAMSERVER_TRAIN__MOMENTUM": "0.9"}
     assert error_lines("iris-mlp", environ=environ) == [

@@ -172,9 +172,9 @@ def test_vectors_of_the_wrong_size_are_rejected(engine: Engine, rng: np.random.G
     learner = Learner(engine, which, ROWS)
     x, y = minibatch(which, rng)
     right, wrong = np.empty(which.size, np.float32), np.empty(which.size + 1, np.float32)
-    with pytest.raises(ModelError, match=f"for a model of {which.size} parameters"):
+    with pytest.raises(ModelError, match=rf"expected shape \({which.size},\)"):
         learner.gradient(wrong, x, y, right)
-    with pytest.raises(ModelError, match=f"for a model of {which.size} parameters"):
+    with pytest.raises(ModelError, match=rf"expected shape \({which.size},\)"):
         learner.gradient(weights_of(which, rng), x, y, wrong)
 
 
