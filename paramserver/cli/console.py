@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import codecs
 import contextlib
 import io
@@ -55,6 +56,7 @@ def run_app(app: Callable[..., Any], program: str) -> None:
         program: The executable's name, used in help and as the prefix of error messages.
     """
     _open_standard_streams()
+    atexit.register(_discard_unwritable_stderr)
     try:
         code = app(prog_name=program, standalone_mode=False)
         raise SystemExit(code if isinstance(code, int) else 0)
@@ -79,6 +81,15 @@ def run_app(app: Callable[..., Any], program: str) -> None:
         if isinstance(error, BrokenPipeError):
             raise SystemExit(1) from None  # the reader closed the pipe
         _fail(program, f"system error: {error}", ParamserverError.exit_code)
+
+
+def _discard_unwritable_stderr() -> None:
+    """Drop buffered progress output that has no reader, or Python would exit with status 120."""
+    try:
+        if sys.stderr is not None and not sys.stderr.closed:
+            sys.stderr.flush()
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
 
 
 def _open_standard_streams() -> None:

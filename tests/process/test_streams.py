@@ -45,7 +45,7 @@ def test_run_needs_no_standard_streams(tmp_path: Path, closed: str) -> None:
 
 def test_broken_progress_pipe_does_not_stop_the_run(tmp_path: Path) -> None:
     line = f"{TRAIN} --epochs 5 --output out 2>&1 >result | head -n 1"
-    done = shell(f"set -o pipefail; {line}", tmp_path)
+    done = shell(f"set -o pipefail; unset PYTHONUNBUFFERED; {line}", tmp_path)
     assert done.returncode == 0, done.stderr
     assert "done after 5 epochs" in (tmp_path / "result").read_text()
 

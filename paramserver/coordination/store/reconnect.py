@@ -237,7 +237,9 @@ class SessionKeeper:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._send_keepalives(link))
                 group.create_task(self._poll_events(link))
-                group.create_task(self._until_broken())
+                # Awaited here: a group that fails after its body has ended leaves this task marked
+                # as cancelling, and before Python 3.11.3 a later timeout would then cancel it.
+                await self._until_broken()
         except BaseExceptionGroup as several:
             raise root_cause(several) from several
 

@@ -116,7 +116,7 @@ async def test_cancel_and_wait_survives_swallowed_cancellation() -> None:
                     group.create_task(slow())
                     await asyncio.sleep(0)
                     raise Unreachable("it failed")
-            except* Unreachable:
+            except ExceptionGroup:
                 await asyncio.sleep(0.01)
 
     task = asyncio.create_task(again())
