@@ -35,13 +35,13 @@ def test_pinned_optimizer_state_does_not_change() -> None:
     shard = FakeShard(optimizer=Optimizer(name="momentum", learning_rate=1.0))
     shard.finish(shard.push(A, 0, 1.0, 0))
     (slice_, *_) = shard.slices
-    (lent,) = slice_.pin_state()
-    before = lent.copy()
+    (pinned,) = slice_.pin_state()
+    before = pinned.copy()
     shard.finish(shard.push(A, 1, 1.0, 1))
     (own,) = slice_.state
-    assert (lent == before).all()
+    assert (pinned == before).all()
     assert (own != before).all()
-    slice_.unpin_state((lent,))
+    slice_.unpin_state((pinned,))
     shard.finish(shard.push(A, 2, 1.0, 2))
     assert slice_.state[0] is own, "unpinned state is updated in place"
 
