@@ -1,0 +1,42 @@
+"""The reduction tree: the fixed order in which the microbatches of a BSP step are summed.
+
+Floating-point addition is not associative, so the order must not depend on which worker computed
+which microbatch. The microbatches are the leaves of a binary tree. A subtree is a range of
+``2**k`` microbatches that starts at a multiple of ``2**k``, cut off at the end of the step. Its sum
+is the sum of its left half plus the sum of its right half (pairwise summation: Higham 1993).
+
+Two subtrees are either disjoint or nested, so a shard can always tell which of two overlapping
+partial sums to keep.
+"""
+
+from __future__ import annotations
+
+from paramserver.base.spans import Span
+
+
+def subtrees(span: Span, microbatches: int) -> list[Span]:
+    """Return the fewest subtrees that cover ``span``, in order.
+
+    Args:
+        span: A range of microbatch indices.
+        microbatches: The number of microbatches in the step.
+
+    Example:
+        ```python
+        subtrees(Span(3, 7), 7)  # [Span(3, 4), Span(4, 7)]
+        ```
+    """
+    found, start = [], span.start
+    while start < span.stop:
+        size = start & -start or 1 << microbatches.bit_length()
+        while min(start + size, microbatches) > span.stop:
+            size //= 2
+        found.append(Span(start, min(start + size, microbatches)))
+        start += size
+    return found
+
+
+def children(subtree: Span) -> tuple[Span, Span]:
+    """Return the left and right child of a subtree that has at least two microbatches."""
+    middle = subtree.start + (1 << (len(subtree) - 1).bit_length() - 1)
+    return Span(subtree.start, middle), Span(middle, subtree.stop)
