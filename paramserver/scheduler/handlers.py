@@ -224,6 +224,7 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
         assignment.record_completion(run, worker, len(report.microbatches) or range_pushes, now)
     worker.transient_error = report.transient_error
     run.statistics.count_report(report.pushes, report.versions, report.repeated)
+    run.statistics.time_usage.add(worker.id.name, report.seconds, run.workers.by_name)
     worker.pushes += report.repeated > 0  # an abandoned push also used a sequence number
     if report.initialized:
         run.start_training(now)

@@ -84,6 +84,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "elapsed": now - run.journal.started,
         "seconds": seconds,
         "longest_pause": statistics.longest_pause,
+        "time_breakdown": statistics.time_usage.dump(),
         "samples_per_second": _ratio(statistics.examples, seconds),
         "loss": statistics.loss,
         "metrics": (statistics.recent if training else statistics.last_epoch).means(),

@@ -12,6 +12,7 @@ from paramserver.base.histogram import Count, Histogram
 from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.serialization import Spec
 from paramserver.scheduler.state import Curve, MetricSums
+from paramserver.scheduler.time_usage import TimeUsage
 from paramserver.spec.run import PretrainedLayer
 
 RECENT_EXAMPLES = 4096
@@ -60,6 +61,7 @@ class Statistics(Totals):
         last_step_at: Time of the last update.
         recent: Metrics of the last few thousand examples.
         test: Metrics on the test set.
+        time_usage: How the workers spent their time. A resumed run may have other settings.
         started: Start time of training, shifted so that `seconds` counts training time only.
         ended: End time of training.
     """
@@ -68,6 +70,7 @@ class Statistics(Totals):
     last_step_at: float
     recent: MetricSums = field(default_factory=MetricSums)
     test: MetricSums = field(default_factory=MetricSums)
+    time_usage: TimeUsage = field(default_factory=TimeUsage)
     started: float | None = None
     ended: float | None = None
 

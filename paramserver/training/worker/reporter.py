@@ -33,6 +33,7 @@ from paramserver.wire.messages.scheduler import (
     RangeEvaluated,
     Report,
     RequestPull,
+    TimeBreakdown,
     VersionStaleness,
     Work,
 )
@@ -63,6 +64,7 @@ class PendingReport:
     refused: int = 0
     staleness: int = 0
     slices: int = 0
+    seconds: TimeBreakdown = field(default_factory=TimeBreakdown)
     repeated: int = 0
     non_finite_error: str | None = None
     transient_error: str | None = None
@@ -78,6 +80,16 @@ class PendingReport:
         """Add progress within a lease; ``chain_version`` is the table's from after the push."""
         self.chain_version = chain_version
         self.ranges.append(done)
+
+    def record_time(
+        self, *, compute: float = 0.0, network: float = 0.0, waiting: float = 0.0
+    ) -> None:
+        """Add seconds of training time; see `TimeBreakdown`.
+
+        A negative value counts as 0, because a difference of two clocks can be slightly negative.
+        """
+        spent = TimeBreakdown(max(compute, 0.0), max(network, 0.0), max(waiting, 0.0))
+        self.seconds = self.seconds.plus(spent)
 
     def pushed(self, result: PushResult) -> None:
         """Add the outcome and staleness of one push."""
@@ -176,6 +188,7 @@ class Reporter:
             evaluated=done.evaluated,
             pushes=PushCounts(done.applied, done.duplicate, done.refused),
             versions=VersionStaleness(done.staleness, done.slices),
+            seconds=done.seconds,
             repeated=done.repeated,
             non_finite_error=done.non_finite_error,
             transient_error=done.transient_error,

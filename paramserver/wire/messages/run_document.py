@@ -164,6 +164,26 @@ class WorkerDocument(TypedDict):
     seconds_since_contact: float
 
 
+class TimeDocument(TypedDict):
+    """Training time by use; see `paramserver.wire.messages.scheduler.TimeBreakdown`."""
+
+    compute: float
+    network: float
+    waiting: float
+
+
+class TimeBreakdownDocument(TypedDict):
+    """How the workers spent their training time in this attempt.
+
+    Attributes:
+        total: The sum over all workers, including all that have left.
+        workers: By name, the active workers and those that left most recently.
+    """
+
+    total: TimeDocument
+    workers: dict[str, TimeDocument]
+
+
 class RunDocument(TypedDict):
     """The status of a run.
 
@@ -209,6 +229,7 @@ class RunDocument(TypedDict):
     elapsed: float
     seconds: float
     longest_pause: float
+    time_breakdown: TimeBreakdownDocument
     samples_per_second: float
     loss: float | None
     metrics: Metrics

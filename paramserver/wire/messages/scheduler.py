@@ -17,6 +17,8 @@ from paramserver.wire.registry import RequestMessage, message
 
 Increment = Annotated[int, Field(ge=0, le=1 << 40)]
 """A count that a worker reports, bounded so that the run's totals stay valid."""
+Duration = Annotated[float, Field(ge=0, le=1 << 40)]
+"""Seconds that a worker reports. The bounds also exclude NaN and infinity."""
 
 
 @message(98)
@@ -150,6 +152,26 @@ class VersionStaleness(NamedTuple):
     slices: Increment = 0
 
 
+class TimeBreakdown(NamedTuple):
+    """How a worker spent its training time, in seconds. The parts do not overlap.
+
+    Attributes:
+        compute: Computing gradients, whether or not a transfer ran at the same time.
+        network: Idle while weights or gradients were in transit.
+        waiting: Idle for another reason: other workers, the shards' update, or the scheduler.
+    """
+
+    compute: Duration = 0.0
+    network: Duration = 0.0
+    waiting: Duration = 0.0
+
+    def plus(self, other: TimeBreakdown) -> TimeBreakdown:
+        """Return the sum of each part."""
+        return TimeBreakdown(
+            self.compute + other.compute, self.network + other.network, self.waiting + other.waiting
+        )
+
+
 @message(96)
 class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Evaluate | Finished]):
     """A worker's results since its previous report, optionally with a request for work.
@@ -163,6 +185,7 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
         wants_work: Whether to reply with the next task.
         number: Sequence number, starting at 1. A report that is sent twice is counted once.
         initialized: The worker has uploaded the initial weights.
+        seconds: How the worker spent its training time since its previous report.
         repeated: Examples to be recomputed after an abandoned push that some primaries may have
             applied.
         non_finite_error: Describes a result that was NaN or infinite.
@@ -188,6 +211,7 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
     evaluated: list[RangeEvaluated] = field(default_factory=list)
     pushes: PushCounts = PushCounts()
     versions: VersionStaleness = VersionStaleness()
+    seconds: TimeBreakdown = TimeBreakdown()
     repeated: Increment = 0
     non_finite_error: str | None = None
     fatal_error: str | None = None
