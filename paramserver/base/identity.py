@@ -52,3 +52,13 @@ def _sanitize_host(host: str) -> str:
     first = host.partition(".")[0]
     short = host if first.isdecimal() else first  # do not truncate an IP address
     return re.sub(r"[^A-Za-z0-9._-]+", "-", short)[:MAX_HOST_LENGTH].strip("-.") or "peer"
+
+
+class ChainOwner(NamedTuple):
+    """What a replication chain holds: slices of the named table, or the named run's scheduler."""
+
+    kind: Literal["table", "run"]
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"

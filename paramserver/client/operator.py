@@ -35,14 +35,14 @@ class Operator(Client):
         Raises:
             NotReady: No run is in progress.
         """
-        entry = self._maps.view.map.run
+        entry = self._maps.view.map.default_run
         if entry is None:
             raise NotReady(f"cluster {self._cluster} has no run in progress")
         return entry.name
 
     async def state(self) -> RunDocument | None:
         """Return the status document of the run in progress, or None if there is no run."""
-        run = (await self.cluster_map()).run
+        run = (await self.cluster_map()).default_run
         if run is None:
             return None
         try:
@@ -108,9 +108,8 @@ class Operator(Client):
         """Send a request to the run's scheduler, following it through failovers."""
 
         async def attempt(remaining: float) -> A | None:
-            cluster_map = self._maps.view.map
-            scheduler = cluster_map.scheduler()
-            if cluster_map.run is None or cluster_map.run.name != run or scheduler is None:
+            scheduler = self._maps.view.map.scheduler(run)
+            if scheduler is None:
                 return None
             return await self._pool.request(scheduler.address, message, timeout=remaining)
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Generic, NamedTuple, TypeVar
 
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.errors import Moved, NotReady, Rejected
 
 C = TypeVar("C")
@@ -57,13 +57,13 @@ class CatchUpStatus(NamedTuple):
     Attributes:
         joining: The joining replica.
         chain_version: The chain version under which it catches up.
-        table: The table being replicated, or None for the scheduler's chain.
+        owner: The table or run being replicated.
         caught_up: True if it has all committed changes.
     """
 
     joining: PeerId
     chain_version: int
-    table: str | None
+    owner: ChainOwner
     caught_up: bool
 
 

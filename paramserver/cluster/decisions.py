@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
+from functools import reduce
 
 from paramserver.cluster.failover import lost_chains, repair_chains
-from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map import ClusterMap, RunEntry
 from paramserver.cluster.view import LeaderView, available_shards, is_registered, workers_of
 from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
 from paramserver.spec.table import TableSpec
+
+MAX_ACTIVE_RUNS = 1
+"""Runs beyond this number wait in the queue: every worker computes for one run at a time."""
 
 MAX_DIFFS = 5
 """Maximum number of differences between two table specs that an error message lists."""
@@ -38,7 +42,7 @@ def decide(view: LeaderView) -> Decision:
     if view.map_lost:
         decision = _restore_map(view)
     else:
-        decision = _check_run(view) if view.map.run is not None else _start_run(view)
+        decision = _end_or_start_run(view)
         if decision.map is None and (repaired := repair_chains(view)) is not view.map:
             decision.map = repaired
     decision.expired_outcomes = sorted(
@@ -58,11 +62,11 @@ def _restore_map(view: LeaderView) -> Decision:
     If a run is active, first wait for its driver to resubmit the configuration. Without the
     configuration the run would look withdrawn, so it continues and nothing else is decided.
     """
-    if not view.run_config_lost:
+    if not view.lost_runs:
         return Decision(map=view.map)
-    run = view.map.run
-    assert run is not None
-    return Decision(map=view.map.without_run(run.table) if view.run_abandoned else None)
+    if not view.run_abandoned:
+        return Decision()
+    return Decision(map=reduce(ClusterMap.without_run, view.lost_runs, view.map))
 
 
 def add_table(
@@ -119,12 +123,12 @@ def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
     """Return the cluster map without this attempt of a table; unchanged if it is already gone.
 
     Raises:
-        Rejected: The table holds the model of the active run.
+        Rejected: The table holds the model of an active run.
     """
-    entry, run = view.map.tables.get(name), view.map.run
+    entry, run = view.map.tables.get(name), view.map.run_of(name)
     if entry is None or entry.attempt != attempt:
         return view.map
-    if run is not None and name == run.table:
+    if run is not None:
         raise Rejected(f"cannot drop table {name!r}: it is the model of active run {run.name}")
     return view.map.without_table(name)
 
@@ -151,6 +155,14 @@ def _flatten_spec(spec: TableSpec) -> dict[str, object]:
     return {**arrays, **values, **optimizer}
 
 
+def _end_or_start_run(view: LeaderView) -> Decision:
+    """End one active run that is over or, if there is room, start a queued one."""
+    for run in view.map.runs.values():
+        if (decision := _check_run(view, run)).map is not None:
+            return decision
+    return _start_run(view) if len(view.map.runs) < MAX_ACTIVE_RUNS else Decision()
+
+
 def _start_run(view: LeaderView) -> Decision:
     """Start the first queued run for which enough shards and workers are available."""
     shards, workers = available_shards(view), workers_of(view)
@@ -161,36 +173,33 @@ def _start_run(view: LeaderView) -> Decision:
     return Decision()
 
 
-def _check_run(view: LeaderView) -> Decision:
-    """End the active run if it was withdrawn, lost all replicas of a chain, or blocks another run.
+def _check_run(view: LeaderView, run: RunEntry) -> Decision:
+    """End an active run if it was withdrawn, lost all replicas of a chain, or blocks another run.
 
     A finished run keeps its weights until its driver fetches them and withdraws the run or, if the
     driver is gone, until another run is queued.
     """
-    run = view.map.run
-    assert run is not None
     spec = view.runs.get(run.name)
-    table = run.table
     if spec is None or run.name in view.outcomes:
-        return Decision(map=view.map.without_run(table))
-    if spec.attempt != run.attempt or spec.table != view.map.tables[table].spec:  # resubmitted
-        return Decision(map=view.map.without_run(table))
-    if view.finished and view.queued_runs and not is_registered(view, spec.driver):
+        return Decision(map=view.map.without_run(run.name))
+    if spec.attempt != run.attempt or not view.map.has_tables_of(spec):  # resubmitted
+        return Decision(map=view.map.without_run(run.name))
+    if run.name in view.finished and view.queued_runs and not is_registered(view, spec.driver):
         outcome = {"status": "finished", "attempt": run.attempt}
-        return Decision(map=view.map.without_run(table), outcomes={run.name: outcome})
-    lost = lost_chains(view)
+        return Decision(map=view.map.without_run(run.name), outcomes={run.name: outcome})
+    lost = lost_chains(view, run.name)
     if not lost:
         return Decision()
-    entry = view.map.tables[table]
-    total = entry.slices
+    total = sum(view.map.tables[table].slices for table in run.tables)
+    scheduler = view.map.scheduler(run.name)
     descriptions = []
     for members, slices in lost.items():
         held = f"{slices} of {total} slices" if slices else "no slices"
         descriptions.append(
             f"{' and '.join(f'{member.name} at {member.address}' for member in members)} "
-            f"({held}{', the scheduler' if members[0] == view.map.scheduler() else ''})"
+            f"({held}{', the scheduler' if members[0] == scheduler else ''})"
         )
     error = f"lost {'; '.join(descriptions)}: no other replica exists"
     code = SlicesLost.exit_code
     outcome = {"status": "failed", "error": error, "exit_code": code, "attempt": run.attempt}
-    return Decision(map=view.map.without_run(table), outcomes={run.name: outcome})
+    return Decision(map=view.map.without_run(run.name), outcomes={run.name: outcome})

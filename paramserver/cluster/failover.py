@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from itertools import pairwise
 
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.view import LeaderView, available_shards, is_registered
 
@@ -56,9 +56,9 @@ def remove_unreachable(
     sender: PeerId,
     successor: PeerId,
     revision: int,
-    tables: Collection[str | None],
+    owners: Collection[ChainOwner],
     *,
-    rejected: Collection[tuple[PeerId, str | None]] | None = None,
+    rejected: Collection[tuple[PeerId, ChainOwner]] | None = None,
 ) -> ClusterMap:
     """Remove ``successor`` from the chains in which ``sender`` cannot replicate to it.
 
@@ -70,8 +70,8 @@ def remove_unreachable(
         sender: The replica that reported the failure.
         successor: The replica that does not accept its batches.
         revision: Revision of the sender's map; chains that changed since then are left alone.
-        tables: The affected tables; None stands for the scheduler's chain.
-        rejected: If only snapshots fail, the (peer, table) pairs that have rejected snapshots.
+        owners: The affected tables and runs.
+        rejected: If only snapshots fail, the (peer, owner) pairs that have rejected snapshots.
             Commits are not blocked in that case, so a joining replica stays unless another shard is
             eligible.
     """
@@ -80,13 +80,13 @@ def remove_unreachable(
 
     def remove(chain: Chain) -> Chain:
         order, joining = [peer.id for peer in chain.all_members], chain.joining
-        if chain.table not in tables or chain.chain_version > revision:
+        if chain.owner not in owners or chain.chain_version > revision:
             return chain
         if (sender, successor) not in pairwise(order):
             return chain
         is_joining = joining is not None and joining.id == successor
         if rejected is not None:
-            eligible = [peer for peer in shards if (peer.id, chain.table) not in rejected]
+            eligible = [peer for peer in shards if (peer.id, chain.owner) not in rejected]
             if len(chain.members) >= chain.replicas:  # only host diversity is missing
                 used_hosts = {peer.host for peer in chain.members}
                 eligible = [peer for peer in eligible if peer.host not in used_hosts]
@@ -105,7 +105,7 @@ def promote_joining(
     tail: PeerId,
     replica: PeerId,
     chain_version: int,
-    tables: Collection[str | None],
+    owners: Collection[ChainOwner],
 ) -> ClusterMap:
     """Return the cluster map with a caught-up joining replica promoted to the tail of its chains.
 
@@ -114,12 +114,12 @@ def promote_joining(
         tail: The replica that reported the catch-up.
         replica: The joining replica.
         chain_version: The version under which it caught up; other chains are left alone.
-        tables: The tables that it caught up on; None stands for the scheduler's chain.
+        owners: The tables and runs that it caught up on.
     """
 
     def promote(chain: Chain) -> Chain:
         joining = chain.joining
-        if joining is None or chain.chain_version != chain_version or chain.table not in tables:
+        if joining is None or chain.chain_version != chain_version or chain.owner not in owners:
             return chain
         if (chain.members[-1].id, joining.id) != (tail, replica):
             return chain
@@ -128,28 +128,29 @@ def promote_joining(
     return cluster_map.with_chains(promote)
 
 
-def lost_chains(view: LeaderView) -> dict[tuple[Member, ...], int]:
-    """Return the active run's chains that lost every replica, mapped to their slice counts."""
+def lost_chains(view: LeaderView, run: str) -> dict[tuple[Member, ...], int]:
+    """Return a run's chains that lost every replica, mapped to their slice counts."""
     lost = Counter[tuple[Member, ...]]()
-    for chain in view.map.chains_of_run:
+    for chain in view.map.chains_of_run(run):
         if all(_is_permanently_lost(view, peer) for peer in chain.members):
             lost[chain.members] += chain.slices
     return lost
 
 
-def missing_replicas(view: LeaderView) -> set[PeerId]:
-    """Return the members of the active run's chains that have no available replica."""
+def missing_replicas(view: LeaderView, run: str) -> set[PeerId]:
+    """Return the members of a run's chains that have no available replica."""
     return {
         m.id
-        for c in view.map.chains_of_run
+        for c in view.map.chains_of_run(run)
         if not any(is_registered(view, p.id) and p.id not in view.unreachable for p in c.members)
         for m in c.members
     }
 
 
 def unreachable_replicas(view: LeaderView) -> set[PeerId]:
-    """Return the `missing_replicas` that are still registered but that the leader cannot reach."""
-    return {p for p in missing_replicas(view) if p in view.unreachable and is_registered(view, p)}
+    """Return all runs' `missing_replicas` that are registered but that the leader cannot reach."""
+    missing = {peer for run in view.map.runs for peer in missing_replicas(view, run)}
+    return {p for p in missing if p in view.unreachable and is_registered(view, p)}
 
 
 def _slice_counts(cluster_map: ClusterMap) -> Counter[Member]:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 
 from paramserver.base.clock import Clock
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.base.waiting import Notifier
 from paramserver.cluster.decisions import add_table, decide, drop_table
@@ -82,7 +82,7 @@ class Leader:
         clock: Clock = time.monotonic,
     ) -> None:
         self._queried: set[PeerId] = set()
-        self._snapshot_rejects: set[tuple[PeerId, str | None]] = set()
+        self._snapshot_rejects: set[tuple[PeerId, ChainOwner]] = set()
         self._view = view
         self._replicas = replicas
         self._clock = clock
@@ -141,7 +141,7 @@ class Leader:
             view, version = await self._read_view()
             if await self._step_down_if_partitioned(view):
                 return
-            await self._withdraw_orphaned_run(view)
+            await self._withdraw_orphaned_runs(view)
             decision = decide(view)
             for run, outcome in decision.outcomes.items():
                 log.warning("run %s ended: %s", run, outcome.get("error", outcome["status"]))
@@ -149,7 +149,7 @@ class Leader:
             if decision.map is not None:
                 if view.map_lost:
                     log.warning("the coordinator lost the cluster map: restoring it from this peer")
-                await self._write_decision(decision.map, version)
+                await self._write_decision(view, decision.map, version)
             for run in decision.expired_outcomes:  # last, so that a failure blocks nothing
                 await self._coordinator.records.delete_outcome(run, as_leader=True)
 
@@ -166,30 +166,33 @@ class Leader:
         log.warning("stepping down as leader: cannot reach %s", names)
         return True
 
-    async def _write_decision(self, cluster_map: ClusterMap, version: int) -> None:
-        """Write a map. If it is too large, fail its run, which would otherwise stay queued forever."""
+    async def _write_decision(
+        self, view: LeaderView, cluster_map: ClusterMap, version: int
+    ) -> None:
+        """Write a map. If it is too large, fail the runs that made it grow, so that none hangs."""
         try:
             await self._write(cluster_map, version)
         except ValueTooLarge as error:
-            if cluster_map.run is None:
+            started = [run for name, run in cluster_map.runs.items() if name not in view.map.runs]
+            if not cluster_map.runs:
                 raise
             text = (
                 f"the run does not fit in the cluster map ({error}): shorten its learning rate "
                 "schedule, or drop tables with `paramserver tables drop NAME`"
             )
-            log.warning("run %s cannot start: %s", cluster_map.run.name, text)
-            outcome = {"status": "failed", "error": text, "attempt": cluster_map.run.attempt}
-            await self._coordinator.records.put_outcome(cluster_map.run.name, outcome)
+            for run in started or cluster_map.runs.values():
+                log.warning("run %s cannot start: %s", run.name, text)
+                outcome = {"status": "failed", "error": text, "attempt": run.attempt}
+                await self._coordinator.records.put_outcome(run.name, outcome)
 
-    async def _withdraw_orphaned_run(self, view: LeaderView) -> None:
-        """Withdraw the active run if its driver has been gone for the run's ``recovery_timeout``."""
-        run = view.map.run
-        spec = view.runs.get(run.name) if run is not None else None
-        if spec is None or spec.driver is None or not view.quiesced:
-            return
-        if not is_registered(view, spec.driver) and spec.driver not in view.awaited:
-            log.warning("withdrawing run %s: its driver %s is gone", spec.name, spec.driver[0])
-            await self._coordinator.records.delete_config(spec.name, as_leader=True)
+    async def _withdraw_orphaned_runs(self, view: LeaderView) -> None:
+        """Withdraw each active run whose driver has been gone for its ``recovery_timeout``."""
+        for spec in map(view.runs.get, view.map.runs):
+            if spec is None or spec.driver is None or not view.quiesced:
+                continue
+            if not is_registered(view, spec.driver) and spec.driver not in view.awaited:
+                log.warning("withdrawing run %s: its driver %s is gone", spec.name, spec.driver[0])
+                await self._coordinator.records.delete_config(spec.name, as_leader=True)
 
     async def create_table(
         self, name: str, spec: TableSpec, *, creation: int, exist_ok: bool
@@ -218,12 +221,12 @@ class Leader:
 
         Raises:
             NotReady: This peer is not the leader.
-            Rejected: The active run needs the table.
+            Rejected: An active run needs the table.
         """
         return await self._update_map(lambda view: drop_table(view, name, attempt))
 
     async def promote_joining(
-        self, tail: PeerId, joining: PeerId, chain_version: int, tables: Collection[str | None]
+        self, tail: PeerId, joining: PeerId, chain_version: int, owners: Collection[ChainOwner]
     ) -> None:
         """Promote a caught-up replica; see `paramserver.cluster.failover.promote_joining`.
 
@@ -231,7 +234,7 @@ class Leader:
             NotReady: This peer is not the leader.
         """
         await self._update_map(
-            lambda view: promote_joining(view.map, tail, joining, chain_version, tables)
+            lambda view: promote_joining(view.map, tail, joining, chain_version, owners)
         )
 
     async def remove_unreachable(
@@ -239,7 +242,7 @@ class Leader:
         sender: PeerId,
         successor: PeerId,
         revision: int,
-        tables: Collection[str | None],
+        owners: Collection[ChainOwner],
         *,
         snapshots: bool,
     ) -> None:
@@ -254,14 +257,14 @@ class Leader:
         if snapshots:
             current = self._members_by_id()
             self._snapshot_rejects = {e for e in self._snapshot_rejects if e[0] in current}
-            self._snapshot_rejects |= {(successor, table) for table in tables}
+            self._snapshot_rejects |= {(successor, owner) for owner in owners}
         await self._update_map(
             lambda view: remove_unreachable(
                 view,
                 sender,
                 successor,
                 revision,
-                tables,
+                owners,
                 rejected=self._snapshot_rejects if snapshots else None,
             )
         )
@@ -273,7 +276,7 @@ class Leader:
         async with self._lock:
             try:
                 view, version = await self._read_view()
-                if view.run_config_lost:
+                if view.lost_runs:
                     raise NotReady(
                         "the coordinator was wiped, and the driver has not resubmitted the "
                         "active run yet: retry shortly"
@@ -329,8 +332,9 @@ class Leader:
             log.warning("%s is unresponsive: waiting for up to cluster.recovery_timeout", name)
         self._awaited = awaited
         view = replace(view, awaited=awaited, run_abandoned=self._timer.is_run_abandoned(view, now))
-        if self._may_preempt(view):
-            view = replace(view, finished=await self._has_finished(view.map))
+        preemptible = [run for run in view.map.runs if self._may_preempt(view, run)]
+        finished = [run for run in preemptible if await self._has_finished(view.map, run)]
+        view = replace(view, finished=frozenset(finished))
         return view, document.version if document is not None else ABSENT
 
     async def _outcomes(self, runs: Mapping[str, RunSpec]) -> tuple[frozenset[str], frozenset[str]]:
@@ -357,27 +361,25 @@ class Leader:
         )
         return frozenset(outcomes.keys() - unreadable.keys() - stale_outcomes), stale_outcomes
 
-    def _may_preempt(self, view: LeaderView) -> bool:
-        """Return True if a run is queued and the active run's driver is gone."""
-        run, scheduler = view.map.run, view.map.scheduler()
-        if run is None or scheduler is None or scheduler.id in view.unreachable:
+    def _may_preempt(self, view: LeaderView, run: str) -> bool:
+        """Return True if another run is queued and the driver of the active ``run`` is gone."""
+        scheduler, spec = view.map.scheduler(run), view.runs.get(run)
+        if scheduler is None or scheduler.id in view.unreachable:
             return False
-        spec = view.runs.get(run.name)
         return bool(view.queued_runs) and spec is not None and not is_registered(view, spec.driver)
 
-    async def _has_finished(self, cluster_map: ClusterMap) -> bool:
-        """Query the scheduler for whether the active run has finished."""
-        scheduler = cluster_map.scheduler()
-        assert cluster_map.run is not None
+    async def _has_finished(self, cluster_map: ClusterMap, run: str) -> bool:
+        """Query an active run's scheduler for whether the run has finished."""
+        scheduler = cluster_map.scheduler(run)
         assert scheduler is not None
         try:
             reply = await self._pool.request(
                 scheduler.address,
-                WatchRun(run=cluster_map.run.name, after=-1),
+                WatchRun(run=run, after=-1),
                 timeout=PROBE_TIMEOUT,
             )
         except ParamserverError as error:
-            log.debug("cannot query the phase of run %s: %s", cluster_map.run.name, error)
+            log.debug("cannot query the phase of run %s: %s", run, error)
             return False
         return bool(reply.state["phase"] == "finished")
 

@@ -1,4 +1,4 @@
-"""The cluster map: which peers hold each slice and the run's scheduler.
+"""The cluster map: which peers hold each slice and each run's scheduler.
 
 Slice bounds depend only on the table's size, never on the number of peers, so checkpoints,
 deduplication logs and checksums are portable between clusters.
@@ -16,19 +16,19 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field, field_serializer, model_validator
 
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.cluster.placement import place
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import Attempt, RunSpec
 from paramserver.spec.slicing import slice_bounds
-from paramserver.spec.table import RUN_TABLE_SUFFIX, FrozenModel, TableSpec
+from paramserver.spec.table import FrozenModel, TableSpec
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
 """A non-negative integer that fits in a signed 64-bit message field."""
 
-REQUIRED_KEYS = ("revision", "members", "tables", "run")
+REQUIRED_KEYS = ("revision", "members", "tables", "runs")
 """The keys that every release writes into a map. Keys added by later releases have defaults."""
 
 
@@ -51,15 +51,15 @@ class Member(FrozenModel):
 
 
 class Chain(NamedTuple):
-    """The replicas of a range of slices, or of the scheduler.
+    """The replicas of a range of slices, or of a run's scheduler.
 
     Attributes:
         members: The replicas in chain order, primary first.
         joining: The replica that is catching up from the tail, if any; not yet a member.
         chain_version: Revision of the map in which this chain last changed.
-        slices: The number of slices in the range; 0 for the scheduler's chain.
+        slices: The number of slices in the range; 0 for a scheduler's chain.
         replicas: The target number of members.
-        table: The table name, or None for the scheduler's chain.
+        owner: The table of the slices, or the run of the scheduler.
     """
 
     members: tuple[Member, ...]
@@ -67,7 +67,7 @@ class Chain(NamedTuple):
     chain_version: int
     slices: int
     replicas: int
-    table: str | None
+    owner: ChainOwner
 
     @property
     def all_members(self) -> tuple[Member, ...]:
@@ -141,34 +141,35 @@ class TableEntry(FrozenModel):
 
 
 class RunEntry(FrozenModel):
-    """The active run and its scheduler's chain. The chain fields are the same as in `Block`."""
+    """An active run and its scheduler's chain. The chain fields are the same as in `Block`.
+
+    Attributes:
+        tables: The names of the tables that are created and dropped with the run. The scheduler has
+            as many replicas as the first.
+    """
 
     name: str
     attempt: Attempt
+    tables: Annotated[tuple[str, ...], Field(min_length=1)]
     chain: tuple[int, ...]
     chain_version: NonNegativeInt64
     joining: int | None = None
 
-    @property
-    def table(self) -> str:
-        """The name of the table that holds the run's weights."""
-        return f"{self.name}{RUN_TABLE_SUFFIX}"
-
 
 class ClusterMap(FrozenModel):
-    """An immutable assignment of slices and the scheduler to peers.
+    """An immutable assignment of slices and schedulers to peers.
 
     Attributes:
         revision: The map's version, which increases with every change.
         members: The peers that chains refer to by index.
         tables: The tables by name.
-        run: The active run, if any.
+        runs: The active runs by name. `paramserver.cluster.decisions` limits their number.
     """
 
     revision: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     members: tuple[Member, ...] = ()
     tables: dict[str, TableEntry] = Field(default_factory=dict)
-    run: RunEntry | None = None
+    runs: dict[str, RunEntry] = Field(default_factory=dict)
 
     @model_validator(mode="after")
     def _check(self) -> ClusterMap:
@@ -182,11 +183,17 @@ class ClusterMap(FrozenModel):
                 )
             for chain, joining in {(block.chain, block.joining) for block in entry.blocks}:
                 self._check_chain(chain, joining, f"table {name!r:.100}")
-        if self.run is not None:
-            self._check_chain(self.run.chain, self.run.joining, "the run")
-            table = self.tables.get(self.run.table)
-            if table is None or table.attempt != self.run.attempt:
-                raise ValueError(f"run {self.run.name!r:.100} has no table with a matching attempt")
+        owned = [table for run in self.runs.values() for table in run.tables]
+        if len(set(owned)) < len(owned):
+            raise ValueError("runs list a table twice")
+        for name, run in self.runs.items():
+            if run.name != name:
+                raise ValueError(f"run {run.name!r:.100} is listed as {name!r:.100}")
+            self._check_chain(run.chain, run.joining, f"run {name!r:.100}")
+            if any(
+                t not in self.tables or self.tables[t].attempt != run.attempt for t in run.tables
+            ):
+                raise ValueError(f"run {name!r:.100} has no table with a matching attempt")
         return self
 
     def _check_chain(self, chain: tuple[int, ...], joining: int | None, owner: str) -> None:
@@ -201,9 +208,27 @@ class ClusterMap(FrozenModel):
         """Return the map as a JSON-serializable dict."""
         return self.model_dump(mode="json")
 
-    def scheduler(self) -> Member | None:
-        """Return the primary of the scheduler's chain, or None if no run is active."""
-        return self.members[self.run.chain[0]] if self.run is not None else None
+    @property
+    def default_run(self) -> RunEntry | None:
+        """The run that commands and status pages refer to if none is named: the first by name."""
+        return self.runs[min(self.runs)] if self.runs else None
+
+    def has_run(self, name: str, attempt: int) -> bool:
+        """Return True if this attempt of a run is active."""
+        return name in self.runs and self.runs[name].attempt == attempt
+
+    def has_tables_of(self, spec: RunSpec) -> bool:
+        """Return True if the map holds a run's tables as ``spec`` describes them."""
+        entry = self.tables.get(spec.table_name)
+        return entry is not None and entry.spec == spec.table
+
+    def run_of(self, table: str) -> RunEntry | None:
+        """Return the run that a table belongs to, or None for a client's table."""
+        return next((run for run in self.runs.values() if table in run.tables), None)
+
+    def scheduler(self, run: str) -> Member | None:
+        """Return the primary of a run's scheduler, or None if the run is not active."""
+        return self.members[self.runs[run].chain[0]] if run in self.runs else None
 
     def primary_slices(self, name: str, incarnation: int) -> dict[str, list[int]]:
         """Return the indices of the slices whose primary is the given peer, by table name."""
@@ -256,7 +281,7 @@ class ClusterMap(FrozenModel):
             revision=revision,
             members=tuple(members),
             tables={**self.tables, name: entry},
-            run=self.run,
+            runs=self.runs,
         )
 
     def with_run(self, spec: RunSpec, shards: Sequence[Member], *, replicas: int = 1) -> ClusterMap:
@@ -266,47 +291,56 @@ class ClusterMap(FrozenModel):
         )
         chain = cluster_map.tables[spec.table_name].blocks[0].chain
         run = RunEntry(
-            name=spec.name, attempt=spec.attempt, chain=chain, chain_version=cluster_map.revision
+            name=spec.name,
+            attempt=spec.attempt,
+            tables=(spec.table_name,),
+            chain=chain,
+            chain_version=cluster_map.revision,
         )
-        return cluster_map.model_copy(update={"run": run})
+        return cluster_map.model_copy(update={"runs": {**self.runs, spec.name: run}})
 
     def without_table(self, table: str) -> ClusterMap:
         """Return the next map, without ``table``."""
         tables = {name: entry for name, entry in self.tables.items() if name != table}
         return self.model_copy(update={"revision": self.revision + 1, "tables": tables})
 
-    def without_run(self, table: str) -> ClusterMap:
-        """Return the next map, without the active run and its ``table``."""
-        return self.without_table(table).model_copy(update={"run": None})
+    def without_run(self, run: str) -> ClusterMap:
+        """Return the next map, without an active run and its tables."""
+        runs = {name: entry for name, entry in self.runs.items() if name != run}
+        tables = {name: e for name, e in self.tables.items() if name not in self.runs[run].tables}
+        return self.model_copy(
+            update={"revision": self.revision + 1, "tables": tables, "runs": runs}
+        )
 
     @property
     def chains(self) -> list[Chain]:
-        """All chains: the scheduler's first, then those of each table."""
-        return self._scheduler_chain() + [c for name in self.tables for c in self.chains_of(name)]
+        """All chains: the schedulers' first, then those of each table."""
+        schedulers = [self.scheduler_chain(run) for run in self.runs]
+        return schedulers + [chain for name in self.tables for chain in self.chains_of(name)]
 
-    @property
-    def chains_of_run(self) -> list[Chain]:
-        """The active run's chains: the scheduler's first, then those of the run's table."""
-        run = self.run
-        return [*self._scheduler_chain(), *self.chains_of(run.table)] if run is not None else []
-
-    def _scheduler_chain(self) -> list[Chain]:
-        run = self.run
-        if run is None:
+    def chains_of_run(self, run: str) -> list[Chain]:
+        """Return the chain of a run's scheduler, then those of its tables; none if it is inactive."""
+        if run not in self.runs:
             return []
-        return [self._chain(run, 0, self.tables[run.table].replicas, None)]
+        tables = [chain for table in self.runs[run].tables for chain in self.chains_of(table)]
+        return [self.scheduler_chain(run), *tables]
+
+    def scheduler_chain(self, run: str) -> Chain:
+        """Return the chain of an active run's scheduler."""
+        entry = self.runs[run]
+        return self._chain(entry, 0, self.tables[entry.tables[0]].replicas, ChainOwner("run", run))
 
     def chains_of(self, table: str) -> list[Chain]:
         """Return a table's chains in slice order."""
-        entry = self.tables[table]
-        return [self._chain(block, block.slices, entry.replicas, table) for block in entry.blocks]
+        entry, owner = self.tables[table], ChainOwner("table", table)
+        return [self._chain(block, block.slices, entry.replicas, owner) for block in entry.blocks]
 
     def _chain(
-        self, entry: Block | RunEntry, slices: int, replicas: int, table: str | None
+        self, entry: Block | RunEntry, slices: int, replicas: int, owner: ChainOwner
     ) -> Chain:
         joining = self.members[entry.joining] if entry.joining is not None else None
         members = tuple(self.members[i] for i in entry.chain)
-        return Chain(members, joining, entry.chain_version, slices, replicas, table)
+        return Chain(members, joining, entry.chain_version, slices, replicas, owner)
 
     def with_chains(self, change: Callable[[Chain], Chain]) -> ClusterMap:
         """Return the next map, with ``change`` applied to every chain; ``self`` if none changes."""
@@ -322,10 +356,10 @@ class ClusterMap(FrozenModel):
             chain = tuple(members.index(member) for member in new.members)
             return Block(new.slices, chain, old.chain_version if new == old else revision, joining)
 
-        blocks, run = map(block, before, after), self.run
-        if run is not None:
+        blocks, runs = map(block, before, after), {}
+        for name, run in self.runs.items():
             _, chain, chain_version, joining = next(blocks)
-            run = run.model_copy(
+            runs[name] = run.model_copy(
                 update={"chain": chain, "chain_version": chain_version, "joining": joining}
             )
         tables = {
@@ -338,7 +372,7 @@ class ClusterMap(FrozenModel):
             )
             for name, entry in self.tables.items()
         }
-        return ClusterMap(revision=revision, members=tuple(members), tables=tables, run=run)
+        return ClusterMap(revision=revision, members=tuple(members), tables=tables, runs=runs)
 
     def _members_with(self, shards: Sequence[Member]) -> list[Member]:
         """Return the member list extended by ``shards``, reusing slots that no chain refers to."""

@@ -39,7 +39,7 @@ class MapView:
         self.changes = Notifier()
 
     def __repr__(self) -> str:
-        return f"<MapView of {self.map.revision}: {sorted(self.map.tables)}, run {self.map.run}>"
+        return f"<MapView of {self.map.revision}: {[*self.map.tables]}, runs {[*self.map.runs]}>"
 
     def address(self, peer: PeerId) -> str:
         """Return a peer's address.

@@ -1,4 +1,4 @@
-"""Tracks how long the active run has been waiting for missing peers or its driver. No I/O."""
+"""Tracks how long active runs have been waiting for missing peers or their drivers. No I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MAX_POLL_GAP = 5.0
 
 
 class RecoveryTimer:
-    """Records since when each peer that the active run depends on has been missing.
+    """Records since when each peer that an active run depends on has been missing.
 
     Such a peer is the driver or holds the last replica of a chain. The run can resume when the peer
     returns, so it waits for its ``recovery_timeout``.
@@ -25,27 +25,30 @@ class RecoveryTimer:
         self._recovery_timeout = recovery_timeout
         self._config_lost_since: float | None = None
         self._awake = PauseAwareClock(now, MAX_POLL_GAP)
-        self._missing_since: dict[tuple[str, int], float] = {}
+        self._missing_since: dict[tuple[str, tuple[str, int]], float] = {}  # by run and peer
 
     def awaited_peers(self, view: LeaderView, now: float) -> frozenset[tuple[str, int]]:
-        """Update the timers, and return the missing peers still within the run's recovery timeout."""
+        """Update the timers, and return the missing peers still within a run's recovery timeout."""
         now = self._awake.read(now)
-        run = view.map.run
-        spec = view.runs.get(run.name) if run is not None else None
-        if spec is None or not view.quiesced:
-            self._missing_since = {}
-            return frozenset()
-        missing: set[tuple[str, int]] = {*missing_replicas(view)}
-        if spec.driver is not None and not is_registered(view, spec.driver):
-            missing.add(spec.driver)
-        self._missing_since = {peer: self._missing_since.get(peer, now) for peer in missing}
-        timeout = spec.recovery_timeout
-        return frozenset(p for p, since in self._missing_since.items() if now - since <= timeout)
+        previous, self._missing_since = self._missing_since, {}
+        for run in view.map.runs:
+            spec = view.runs.get(run)
+            if spec is None or not view.quiesced:
+                continue
+            missing: set[tuple[str, int]] = {*missing_replicas(view, run)}
+            if spec.driver is not None and not is_registered(view, spec.driver):
+                missing.add(spec.driver)
+            self._missing_since |= {(run, peer): previous.get((run, peer), now) for peer in missing}
+        return frozenset(
+            peer
+            for (run, peer), since in self._missing_since.items()
+            if now - since <= view.runs[run].recovery_timeout
+        )
 
     def is_run_abandoned(self, view: LeaderView, now: float) -> bool:
         """Return True if the wait for the driver to resubmit a lost run has timed out."""
         now = self._awake.read(now)
-        if not view.run_config_lost or not view.quiesced:
+        if not view.lost_runs or not view.quiesced:
             self._config_lost_since = None
             return False
         if self._config_lost_since is None:

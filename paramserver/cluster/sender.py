@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
 from paramserver.base.clock import Clock
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import MIN_RETRY_DELAY, REPORT_UNREACHABLE_AFTER
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import OutOfMemory, ParamserverError, RequestFailed
@@ -30,12 +30,12 @@ class ReplicationLink(NamedTuple):
 
     Attributes:
         successor: The next replica in the chain.
-        table: The replicated table, or None for the scheduler's command log.
+        owner: The table whose slices, or the run whose commands, are replicated.
         snapshots: True for snapshots to a joining replica, False for incremental changes.
     """
 
     successor: PeerId
-    table: str | None
+    owner: ChainOwner
     snapshots: bool = False
 
 
@@ -63,9 +63,9 @@ class LinkMonitor:
         self._failing_since.pop(link, None)
         self._unreachable.pop(link, None)
 
-    def remove_table(self, table: str) -> None:
-        """Clear the failures of all links of a dropped table."""
-        for link in [link for link in self._failing_since if link.table == table]:
+    def forget(self, owner: ChainOwner) -> None:
+        """Clear the failures of all links of a dropped table or an ended run."""
+        for link in [link for link in self._failing_since if link.owner == owner]:
             self.reset(link)
 
     @property

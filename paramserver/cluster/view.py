@@ -32,13 +32,13 @@ class LeaderView:
         invalid_runs: The validation error of each run with an invalid configuration.
         stale_outcomes: Names of the runs whose stored outcome is from an earlier attempt.
         map_lost: True if the coordinator's map is missing or older than the last known one.
-        run_abandoned: True if the coordinator also lost the active run, and its driver did not
+        run_abandoned: True if the coordinator also lost an active run, and its driver did not
             resubmit it in time.
-        finished: True if the scheduler reports that the active run has finished.
+        finished: Names of the active runs whose scheduler reports that they have finished.
         quiesced: False while peers may still be registering again after a coordinator outage.
         removed: Peers confirmed dead, regardless of ``quiesced``.
         suspects: Peers removed moments ago, which will register again if they are alive.
-        awaited: Missing peers that are still within the run's recovery timeout.
+        awaited: Missing peers that are still within their run's recovery timeout.
         unreachable: Peers that the leader's failure detector cannot reach.
         unconfirmed: Peers that have not responded to this leader's latest probe, or were not probed
             yet.
@@ -53,7 +53,7 @@ class LeaderView:
     stale_outcomes: frozenset[str] = frozenset()
     map_lost: bool = False
     run_abandoned: bool = False
-    finished: bool = False
+    finished: frozenset[str] = frozenset()
     quiesced: bool = True
     removed: frozenset[tuple[str, int]] = frozenset()
     suspects: frozenset[tuple[str, int]] = frozenset()
@@ -62,18 +62,15 @@ class LeaderView:
     unconfirmed: frozenset[PeerId] = frozenset()
 
     @property
-    def run_config_lost(self) -> bool:
-        """True if the coordinator lost the active run and its driver has not resubmitted it yet."""
-        run = self.map.run
-        return (
-            self.map_lost and run is not None and run.name not in {*self.runs, *self.invalid_runs}
-        )
+    def lost_runs(self) -> list[str]:
+        """The active runs that the coordinator lost and that their drivers have not resubmitted."""
+        known = {*self.runs, *self.invalid_runs}
+        return [name for name in self.map.runs if self.map_lost and name not in known]
 
     @property
     def queued_runs(self) -> list[str]:
         """The sorted names of the submitted runs that have neither started nor ended."""
-        current = self.map.run.name if self.map.run is not None else None
-        return sorted(name for name in self.runs if name not in self.outcomes and name != current)
+        return sorted(self.runs.keys() - self.outcomes - self.map.runs.keys())
 
 
 def available_shards(view: LeaderView) -> list[Member]:

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LEAVE_TIMEOUT, POLL_INTERVAL
-from paramserver.cluster.map import Chain, ClusterMap, RunEntry
+from paramserver.cluster.map import Chain, RunEntry
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator, MemberInfo
 from paramserver.errors import ParamserverError
@@ -59,18 +59,18 @@ class Drain:
     async def run(self) -> None:
         """Hand this peer's slices off to other shards, and let its role finish its work.
 
-        If this peer still holds a last replica of the run, stop the run and wait for the driver to
+        If this peer still holds a last replica of a run, stop the run and wait for the driver to
         save it.
         """
         await self._hand_off_slices()
         cluster_map = self._view.map
-        run = cluster_map.run
-        run_table = run.table if run is not None else None
-        unreplicated = {chain.table for chain in cluster_map.chains if self._is_last_replica(chain)}
-        for table in sorted({name for name in unreplicated if name is not None} - {run_table}):
-            log.warning("table %s will lose this peer's slices: no other replica exists", table)
-        if run is not None and self._is_needed(cluster_map):
-            await self._stop(run)
+        unreplicated = {chain.owner for chain in cluster_map.chains if self._is_last_replica(chain)}
+        for kind, name in sorted(unreplicated):
+            if kind == "table" and cluster_map.run_of(name) is None:
+                log.warning("table %s will lose this peer's slices: no other replica exists", name)
+        if needed := [run for run in cluster_map.runs.values() if self._is_needed(run)]:
+            for run in needed:
+                await self._stop(run)
         elif self._role is not None:
             await self._role.leave(self._recovery_timeout)
 
@@ -154,7 +154,7 @@ class Drain:
                     spec = await self._runs.spec(run)
         driver = spec.driver if spec is not None else None
         reason = await self._wait_for(
-            lambda: self._is_over(run), lambda: self._save_blocker(driver)
+            lambda: not self._is_needed(run), lambda: self._save_blocker(driver)
         )
         if reason is not None:
             log.warning("shutting down although run %s may not be saved: %s", run.name, reason)
@@ -187,13 +187,9 @@ class Drain:
             return True
         return False
 
-    def _is_over(self, run: RunEntry) -> bool:
-        cluster_map = self._view.map
-        return cluster_map.run is None or not self._is_needed(cluster_map)
-
-    def _is_needed(self, cluster_map: ClusterMap) -> bool:
+    def _is_needed(self, run: RunEntry) -> bool:
         """Return True if this peer holds the last replica of any of the run's chains."""
-        return any(map(self._is_last_replica, cluster_map.chains_of_run))
+        return any(map(self._is_last_replica, self._view.map.chains_of_run(run.name)))
 
     def _is_last_replica(self, chain: Chain) -> bool:
         """Return True if this peer is in the chain and no other member can take over.

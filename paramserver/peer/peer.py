@@ -132,7 +132,7 @@ class Peer:
                 self.view,
                 self._leader_address,
                 timeout=timeout,
-                run_catch_up=lambda: self.runs.catch_up_status(),
+                run_catch_up=lambda: self.runs.catch_up_statuses(),
                 monitor=monitor,
                 clock=clock,
             )
@@ -182,9 +182,7 @@ class Peer:
                     try:
                         yield self
                     finally:
-                        if self.runs.task is not None:
-                            tasks.append(self.runs.task)
-                        for task in tasks:
+                        for task in [*tasks, *self.runs.tasks]:
                             task.cancel()
             except BaseExceptionGroup as errors:
                 raise root_cause(errors) from errors

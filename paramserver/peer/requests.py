@@ -112,7 +112,7 @@ class RequestRouter:
             raise NotReady(f"peer {self._me.name} is not the cluster leader")
         tail = PeerId(message.tail, message.tail_incarnation)
         joining = PeerId(message.joining, message.joining_incarnation)
-        await self._leader.promote_joining(tail, joining, message.chain_version, message.tables)
+        await self._leader.promote_joining(tail, joining, message.chain_version, message.owners)
         return Response(ReportCaughtUpReply())
 
     @handles(ReportUnreachable)
@@ -122,7 +122,7 @@ class RequestRouter:
             raise NotReady(f"peer {self._me.name} is not the cluster leader")
         sender = PeerId(message.sender, message.sender_incarnation)
         successor = PeerId(message.successor, message.successor_incarnation)
-        chains = message.revision, message.tables
+        chains = message.revision, message.owners
         await self._leader.remove_unreachable(
             sender, successor, *chains, snapshots=message.snapshots
         )

@@ -32,7 +32,7 @@ async def watch_coordinator(peer: Peer) -> None:
         elif now - since > timeout:
             state, was_finished = await peer.runs.fetch_summary(), finished
             finished = state is None or state["phase"] == "finished"
-            if finished and (was_finished or (state is None and peer.view.map.run is None)):
+            if finished and (was_finished or (state is None and not peer.view.map.runs)):
                 raise TryAgain(
                     f"the coordinator at {peer.join} was unreachable for {timeout:g} s and no run "
                     "is active: restart the peer that hosts it, then this peer"

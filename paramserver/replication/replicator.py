@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.base.clock import Clock
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, POLL_INTERVAL
 from paramserver.cluster.chain import CatchUpStatus, Position, Replica
 from paramserver.cluster.map import ClusterMap
@@ -77,8 +77,7 @@ class Replicator:
         view: The cluster map.
         leader: Returns the leader's address, or None if it is unknown.
         timeout: Request timeout in seconds.
-        run_catch_up: Returns the status of this peer's joining successor in the scheduler's chain,
-            if any.
+        run_catch_up: Returns the status of this peer's joining successors in schedulers' chains.
         monitor: Tracks failing links, which are reported to the leader.
         clock: Returns monotonic seconds.
     """
@@ -93,7 +92,7 @@ class Replicator:
         leader: Callable[[], str | None],
         *,
         timeout: float,
-        run_catch_up: Callable[[], CatchUpStatus | None],
+        run_catch_up: Callable[[], list[CatchUpStatus]],
         monitor: LinkMonitor,
         clock: Clock = time.monotonic,
     ) -> None:
@@ -134,7 +133,7 @@ class Replicator:
             replicated.reconfigure(positions_of(cluster_map, name, self._me), table)
         for name in set(self._tables) - set(cluster_map.tables):
             del self._tables[name]
-            self._monitor.remove_table(name)
+            self._monitor.forget(ChainOwner("table", name))
         self._applier.published.notify()
 
     # Sending
@@ -200,7 +199,9 @@ class Replicator:
     ) -> bool:
         """Send batches in one message; return True if all downstream replicas acknowledged them all."""
         acked = set[int]()
-        link = ReplicationLink(stream.successor, stream.table, stream.snapshots)
+        link = ReplicationLink(
+            stream.successor, ChainOwner("table", stream.table), stream.snapshots
+        )
         message = ReplicateSlices(replicated.name, [outgoing.message for outgoing in batches])
         body = [array.data.cast("B") for outgoing in batches for array in outgoing.body]
         failures, progressed = replicated.failed_transfers, False
@@ -235,14 +236,14 @@ class Replicator:
         """
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            groups: dict[tuple[PeerId, int], list[str | None]] = {}
+            groups: dict[tuple[PeerId, int], list[ChainOwner]] = {}
             for status in self._catch_up_statuses():
                 if status.caught_up:
                     groups.setdefault((status.joining, status.chain_version), []).append(
-                        status.table
+                        status.owner
                     )
-            for (joining, version), tables in groups.items():
-                await self._notify_leader(ReportCaughtUp(*self._me, *joining, version, tables))
+            for (joining, version), owners in groups.items():
+                await self._notify_leader(ReportCaughtUp(*self._me, *joining, version, owners))
             await self._report_unreachable()
 
     async def _report_unreachable(self) -> None:
@@ -250,10 +251,10 @@ class Replicator:
         for link in self._monitor.unreachable:
             groups.setdefault((link.successor, link.snapshots), []).append(link)
         for (successor, snapshots), links in groups.items():
-            tables = [link.table for link in links]
-            log.debug("cannot replicate to %s, tables %s", successor, tables)
+            owners = [link.owner for link in links]
+            log.debug("cannot replicate to %s: %s", successor, owners)
             revision = self._view.map.revision
-            report = ReportUnreachable(*self._me, *successor, revision, tables, snapshots)
+            report = ReportUnreachable(*self._me, *successor, revision, owners, snapshots)
             if await self._notify_leader(report):
                 for link in links:
                     self._monitor.reset(link)
@@ -272,8 +273,7 @@ class Replicator:
 
     def _catch_up_statuses(self) -> list[CatchUpStatus]:
         """Return the status of each joining successor, aggregated over the slices of each table."""
-        run = self._run_catch_up()
-        statuses = [run] if run is not None else []
+        statuses = self._run_catch_up()
         for name, replicated in self._tables.items():
             groups: dict[tuple[PeerId, int], list[Replica[Change]]] = {}
             for replica in (local.replica for local in replicated.slices.values()):
@@ -282,7 +282,9 @@ class Replicator:
                     groups.setdefault((successor, chain_version), []).append(replica)
             for (joining, version), replicas in groups.items():
                 caught_up = all(replica.successor_caught_up for replica in replicas)
-                statuses.append(CatchUpStatus(joining, version, name, caught_up))
+                statuses.append(
+                    CatchUpStatus(joining, version, ChainOwner("table", name), caught_up)
+                )
         return statuses
 
     # Receiving

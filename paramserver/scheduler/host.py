@@ -1,14 +1,17 @@
-"""Tracks the cluster's current run on a peer, and hosts its scheduler replica if assigned."""
+"""Tracks the cluster's runs on a peer, and hosts the scheduler replicas assigned to it."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
 
 from paramserver.base.clock import Clock
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.cluster.chain import CatchUpStatus, Position
 from paramserver.cluster.map import ClusterMap, Member, RunEntry, removed_members
@@ -17,13 +20,13 @@ from paramserver.cluster.positions import position_in
 from paramserver.cluster.run_specs import read_spec
 from paramserver.cluster.sender import LinkMonitor
 from paramserver.config.untrusted import parse_strict
-from paramserver.errors import ParamserverError, StoreError, UnknownTable
+from paramserver.errors import ParamserverError, StoreError, UnknownTable, Unsupported
 from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.scheduler.report import RunSummary
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.spec.run import RunSpec
 from paramserver.transport.pool import ConnectionPool
-from paramserver.transport.requests import Handler
+from paramserver.transport.requests import Handler, HandlerResult, Request
 from paramserver.wire.messages.scheduler import WatchRun
 
 log = logging.getLogger(__name__)
@@ -33,16 +36,36 @@ ConfigReader = Callable[[str], Awaitable[dict[str, object] | None]]
 """Fetches a run's configuration by name; returns None if the coordinator has none."""
 
 
+@dataclass(slots=True)
+class _HostedRun:
+    """This peer's part in the scheduler of one attempt of a run.
+
+    Attributes:
+        attempt: The run's attempt.
+        task: Runs the replica.
+        replica: The replica, once the run's spec is known.
+        service: The scheduler, while this peer is the primary.
+        removed: The members that left the map since this peer joined the run's chain.
+    """
+
+    attempt: int
+    task: asyncio.Task[None] = field(init=False)
+    replica: RunReplica | None = None
+    service: SchedulerService | None = None
+    removed: set[Member] = field(default_factory=set)
+
+
 class SchedulerHost:
-    """Runs the scheduler of the current run, or a backup of it, as the cluster map dictates.
+    """Runs the scheduler of each active run, or a backup of it, as the cluster map dictates.
 
     Args:
         me: This peer.
         pool: Connections to other peers.
         view: The current cluster map.
-        handlers: The peer's request handlers. The scheduler's are added while it runs here.
+        handlers: The peer's request handlers. A scheduler's message types are added while it runs
+            here, and dispatched by their ``run`` field.
         config: Fetches a run's configuration from the coordinator.
-        link_monitor: Notified when the successor in the run's chain is unreachable.
+        link_monitor: Notified when the successor in a run's chain is unreachable.
         timeout: Seconds after which a wait rechecks its condition.
         clock: Returns monotonic seconds.
     """
@@ -67,107 +90,133 @@ class SchedulerHost:
         self._read_config = config
         self._link_monitor = link_monitor
         self._timeout = timeout
-        self._replica: RunReplica | None = None
-        self._service: SchedulerService | None = None
-        self._serving: tuple[str, int] | None = None
+        self._hosted: dict[str, _HostedRun] = {}
+        self._routes: dict[type, dict[str, Handler]] = {}  # by message type, then by run
         self._last: Mapping[str, object] | None = None
         self._map = view.map
-        self._removed: set[Member] = set()  # since this peer joined the run's chain
-        self.task: asyncio.Task[None] | None = None
-        """The task that runs this peer's scheduler replica, if it has one."""
+
+    @property
+    def tasks(self) -> list[asyncio.Task[None]]:
+        """The tasks that run this peer's scheduler replicas."""
+        return [hosted.task for hosted in self._hosted.values()]
 
     def reconcile(self, cluster_map: ClusterMap, group: asyncio.TaskGroup) -> None:
-        """Start, reconfigure or stop this peer's replica to match a new map; tasks go in `group`."""
+        """Start, reconfigure or stop this peer's replicas to match a new map; tasks go in `group`.
+
+        The map must already be in the view.
+        """
         removed = removed_members(self._map, cluster_map)
         self._map = cluster_map
-        position = self._position(cluster_map)
-        run = cluster_map.run if position is not None else None
-        if cluster_map.run is not None and not self.is_primary(cluster_map):
-            self._last = self._remote_status(cluster_map)
-        target = (run.name, run.attempt) if run is not None else None
-        replica = self._replica
-        deposed = replica is not None and replica.is_primary and not self.is_primary(cluster_map)
-        if target == self._serving and not deposed:
-            self._removed.update(removed)
-            if replica is not None and position is not None:
+        if (shown := cluster_map.default_run) is not None and not self.is_primary(shown.name):
+            self._last = self._remote_status()
+        for name, hosted in list(self._hosted.items()):
+            position, replica = self._position(name), hosted.replica
+            deposed = replica is not None and replica.is_primary and not self.is_primary(name)
+            if position is None or deposed or not cluster_map.has_run(name, hosted.attempt):
+                if hosted.service is not None:
+                    self._last = {**hosted.service.describe(), "ended": time.time()}
+                self._hosted.pop(name).task.cancel()
+                self._link_monitor.forget(ChainOwner("run", name))
+                continue
+            hosted.removed.update(removed)
+            if replica is not None:
                 replica.reconfigure(position)
-            if self._service is not None:
-                self._service.suspect(removed)
-                self._service.update_map(cluster_map)
-            return
-        if self.task is not None:
-            self.task.cancel()
-            self.task = None
-        self._serving = target
-        self._removed.clear()
-        if run is not None:
-            self.task = group.create_task(self._run_replica(run), name=f"replica of {run.name}")
+            if hosted.service is not None:
+                hosted.service.suspect(removed)
+                hosted.service.update_map(cluster_map)
+        for name, run in cluster_map.runs.items():
+            if name not in self._hosted and self._position(name) is not None:
+                hosted = self._hosted[name] = _HostedRun(run.attempt)
+                replicate = self._run_replica(run, hosted)
+                hosted.task = group.create_task(replicate, name=f"replica of {name}")
 
-    def _position(self, cluster_map: ClusterMap) -> Position | None:
-        """Return this peer's position in the run's chain, or None if it is not in the chain."""
-        return position_in(cluster_map.chains_of_run[0], self._me) if cluster_map.run else None
+    def _position(self, run: str) -> Position | None:
+        """Return this peer's position in a run's chain, or None if it is not in the chain."""
+        cluster_map = self._view.map
+        if run not in cluster_map.runs:
+            return None
+        return position_in(cluster_map.scheduler_chain(run), self._me)
 
-    async def _run_replica(self, run: RunEntry) -> None:
+    async def _run_replica(self, run: RunEntry, hosted: _HostedRun) -> None:
         """Replicate a run until cancelled, and serve it once this peer is the primary."""
         while (spec := await self.spec(run)) is None:
-            if not self._is_current(run):
+            if not self._view.map.has_run(run.name, run.attempt):
                 return
             # The coordinator has lost the run's configuration; the driver will publish it again.
             await asyncio.sleep(POLL_INTERVAL)
-        position = self._position(self._view.map)
+        position = self._position(run.name)
         if position is None:
             return
-        replica = RunReplica(
+        hosted.replica = replica = RunReplica(
             spec, position, self._pool, self._view, self._link_monitor, clock=self._clock
         )
-        self._replica = replica
-        self._handlers.update(replica.handlers)
-        try:
+        with self._routing(run.name, replica.handlers):
             async with asyncio.TaskGroup() as group:
                 group.create_task(replica.replicate())
                 failover = not replica.is_primary
                 while not await replica.changes.until(lambda: replica.is_primary, self._timeout):
                     pass
-                await self._serve(replica, failover=failover)
-        finally:
-            if self._replica is replica:
-                self._replica = None
-                for message in replica.handlers:
-                    self._handlers.pop(message, None)
+                await self._serve(hosted, replica, failover=failover)
 
-    async def _serve(self, replica: RunReplica, *, failover: bool) -> None:
+    async def _serve(self, hosted: _HostedRun, replica: RunReplica, *, failover: bool) -> None:
         """Serve a run as its scheduler until cancelled."""
         service = SchedulerService(replica.replicated, self._pool, self._view, clock=self._clock)
-        self._service = service
-        self._handlers.update(service.handlers)
+        hosted.service = service
         unsubscribe = replica.changes.subscribe(service.apply_committed)
         log.debug("serving run %s as its scheduler", service.spec.name)
         try:
-            if failover:
-                await service.take_over(self._removed)
-            await service.monitor_workers()
+            with self._routing(service.spec.name, service.handlers):
+                if failover:
+                    await service.take_over(hosted.removed)
+                await service.monitor_workers()
         finally:
             unsubscribe()
-            if self._service is service:
-                self._service = None
-                self._last = {**service.describe(), "ended": time.time()}
-                for message in service.handlers:
-                    self._handlers.pop(message, None)
 
-    def catch_up_status(self) -> CatchUpStatus | None:
-        """Return the status of the joining replica that this peer is catching up, if any."""
-        position = self._position(self._view.map)
-        if position is None or position.successor is None or not position.successor_joining:
-            return None
-        replica = self._replica.replicated.replica if self._replica is not None else None
-        caught_up = (
-            replica is not None and replica.position == position and replica.successor_caught_up
-        )
-        return CatchUpStatus(position.successor, position.chain_version, None, caught_up)
+    @contextlib.contextmanager
+    def _routing(self, run: str, handlers: Mapping[type, Handler]) -> Iterator[None]:
+        """Route the requests that name ``run`` to ``handlers`` while the context is open."""
+        for kind, handler in handlers.items():
+            self._routes.setdefault(kind, {})[run] = handler
+            self._handlers[kind] = self._dispatch
+        try:
+            yield
+        finally:
+            for kind, handler in handlers.items():
+                routes = self._routes.get(kind, {})
+                if routes.get(run) is handler:  # the next attempt may have taken the route
+                    del routes[run]
+                    if not routes:
+                        del self._routes[kind], self._handlers[kind]
 
-    def is_primary(self, cluster_map: ClusterMap) -> bool:
-        """Return True if the cluster map makes this peer the run's scheduler."""
-        scheduler = cluster_map.scheduler()
+    def _dispatch(self, request: Request[Any]) -> HandlerResult:
+        """Pass a request to the scheduler or the replica of the run that it names."""
+        run = request.message.run
+        if (handler := self._routes[type(request.message)].get(run)) is not None:
+            return handler(request)
+        if run in self._view.map.runs:
+            raise Unsupported(f"peer {self._me.name} does not serve run {run!r}")
+        raise UnknownTable(f"run {run!r:.100} not found on peer {self._me.name}")
+
+    def catch_up_statuses(self) -> list[CatchUpStatus]:
+        """Return the status of each joining scheduler replica that this peer is catching up."""
+        statuses = []
+        for name, hosted in self._hosted.items():
+            position = self._position(name)
+            if position is None or position.successor is None or not position.successor_joining:
+                continue
+            replica = hosted.replica.replicated.replica if hosted.replica is not None else None
+            caught_up = (
+                replica is not None and replica.position == position and replica.successor_caught_up
+            )
+            owner = ChainOwner("run", name)
+            statuses.append(
+                CatchUpStatus(position.successor, position.chain_version, owner, caught_up)
+            )
+        return statuses
+
+    def is_primary(self, run: str) -> bool:
+        """Return True if the cluster map makes this peer a run's scheduler."""
+        scheduler = self._view.map.scheduler(run)
         return scheduler is not None and scheduler.id == self._me
 
     async def spec(self, run: RunEntry) -> RunSpec | None:
@@ -178,7 +227,7 @@ class SchedulerHost:
             cluster map has switched to another run.
         """
         last_error = ""
-        while self._is_current(run):
+        while self._view.map.has_run(run.name, run.attempt):
             try:
                 config = await self._read_config(run.name)
                 spec = read_spec(run.name, config) if config is not None else None
@@ -188,36 +237,28 @@ class SchedulerHost:
                     log.warning("cannot read the config of run %s, retrying: %s", run.name, error)
                 await asyncio.sleep(POLL_INTERVAL)
                 continue
-            table = self._view.map.tables.get(run.table)
-            if spec is not None and table is not None and table.spec != spec.table:
+            if spec is not None and not self._view.map.has_tables_of(spec):
                 await asyncio.sleep(POLL_INTERVAL)  # the leader is about to recreate the table
                 continue
             return spec if spec is not None and spec.attempt == run.attempt else None
         return None
 
-    def _is_current(self, target: RunEntry) -> bool:
-        run = self._view.map.run
-        return run is not None and (run.name, run.attempt) == (target.name, target.attempt)
-
     async def next_run(self, other_than: tuple[str, int] | None) -> RunEntry:
         """Wait for a run in the cluster map whose (name, attempt) differs from `other_than`."""
 
-        def is_new() -> bool:
-            run = self._view.map.run
-            return run is not None and (run.name, run.attempt) != other_than
+        def new_runs() -> list[RunEntry]:
+            runs = self._view.map.runs.values()
+            return [run for run in runs if (run.name, run.attempt) != other_than]
 
-        while not await self._view.changes.until(is_new, self._timeout):
-            pass
-        run = self._view.map.run
-        assert run is not None
-        return run
+        while not (runs := new_runs()):
+            await self._view.changes.until(lambda: bool(new_runs()), self._timeout)
+        return runs[0]
 
     async def wait_for_end(self, name: str, attempt: int) -> None:
         """Wait until this attempt of the run is no longer in the cluster map."""
 
         def gone() -> bool:
-            run = self._view.map.run
-            return run is None or (run.name, run.attempt) != (name, attempt)
+            return not self._view.map.has_run(name, attempt)
 
         while not await self._view.changes.until(gone, self._timeout):
             pass
@@ -228,19 +269,18 @@ class SchedulerHost:
         Raises:
             UnknownTable: The run is not in the cluster map.
         """
-        cluster_map = self._view.map
-        scheduler = cluster_map.scheduler()
-        if cluster_map.run is None or cluster_map.run.name != name or scheduler is None:
+        scheduler = self._view.map.scheduler(name)
+        if scheduler is None:
             raise UnknownTable(f"the cluster has no run {name!r} now")
         return scheduler.address
 
     async def fetch_summary(self) -> dict[str, object] | None:
-        """Fetch the current run's `RunSummary` from its scheduler.
+        """Fetch the default run's `RunSummary` from its scheduler.
 
         Returns:
             The summary as a dict, or None if there is no run or no valid reply.
         """
-        run = self._view.map.run
+        run = self._view.map.default_run
         if run is None:
             return None
         try:
@@ -253,20 +293,22 @@ class SchedulerHost:
             return None
 
     def document(self) -> Mapping[str, object] | None:
-        """Return the run's status if this peer serves it, else its name and its scheduler's name.
+        """Return the default run's status if this peer serves it, else its name and its scheduler's.
 
         Returns None if the cluster has no run.
         """
-        if self._service is not None:
-            return self._service.describe()
-        return self._remote_status(self._view.map)
+        run = self._view.map.default_run
+        hosted = self._hosted.get(run.name) if run is not None else None
+        if hosted is not None and hosted.service is not None:
+            return hosted.service.describe()
+        return self._remote_status()
 
     def last_document(self) -> Mapping[str, object] | None:
         """Return the final `document` of the previous run, or None while a run is active."""
-        return self._last if self._service is None and self._view.map.run is None else None
+        return None if self._view.map.runs else self._last
 
-    def _remote_status(self, cluster_map: ClusterMap) -> dict[str, object] | None:
-        scheduler = cluster_map.scheduler()
-        if cluster_map.run is None or scheduler is None:
+    def _remote_status(self) -> dict[str, object] | None:
+        cluster_map = self._view.map
+        if (run := cluster_map.default_run) is None:
             return None
-        return {"run": cluster_map.run.name, "at": scheduler.name}
+        return {"run": run.name, "at": cluster_map.members[run.chain[0]].name}

@@ -51,8 +51,8 @@ async def test_waits_for_the_active_run_to_finish(
         spare_runs = spare.running()
         await spare_runs.__aenter__()
     monkeypatch.setattr(spare.runs, "fetch_summary", fetch_summary)
-    active = RunEntry(name="r", attempt=1, chain=(0,), chain_version=1)
-    spare.view.map = spare.view.map.model_copy(update={"run": active})
+    active = RunEntry(name="r", attempt=1, tables=("r/model",), chain=(0,), chain_version=1)
+    spare.view.map = spare.view.map.model_copy(update={"runs": {"r": active}})
     try:
         with pytest.raises(TryAgain):
             await asyncio.wait_for(watch_coordinator(spare), 10.0)

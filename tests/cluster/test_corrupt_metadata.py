@@ -115,7 +115,7 @@ async def test_training_continues_while_the_map_is_corrupt(
         def with_value(value: object) -> bytes:
             return json.dumps({**document, "value": value}).encode()
 
-        gone = {"name": "r", "attempt": 1, "chain": [9], "chain_version": 1}
+        gone = {"name": "r", "attempt": 1, "tables": ["r/model"], "chain": [9], "chain_version": 1}
         for data, reason in [
             (b"", "invalid JSON: Expecting value"),
             (b"[1]", "not a JSON object"),
@@ -127,7 +127,10 @@ async def test_training_continues_while_the_map_is_corrupt(
             (with_value({}), "revision: missing"),
             (with_value({**value, "revision": 1 << 70}), "revision: must be at most"),
             (with_value({**value, "tables": {"x": None}}), "tables.x: must be a table of keys"),
-            (with_value({**value, "run": gone}), "the run has an invalid chain (9,) for 2 members"),
+            (
+                with_value({**value, "runs": {"r": gone}}),
+                "run 'r' has an invalid chain (9,) for 2 members",
+            ),
         ]:
             await store.set(f"{BASE}/map", data, ANY)
             await until(
@@ -135,7 +138,7 @@ async def test_training_continues_while_the_map_is_corrupt(
             )  # type: ignore[misc]
             await training.wait_for_progress()
             assert (await store.get(f"{BASE}/map"))[0] == data, "the leader overwrote the map"
-        older = {"revision": 0, "members": [], "tables": {}, "run": None}
+        older = {"revision": 0, "members": [], "tables": {}, "runs": {}}
         for corrupt in (
             store.delete(f"{BASE}/map", ANY),
             write(store, f"{BASE}/map", with_value(older)),

@@ -25,6 +25,10 @@ from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, 
 DRAIN_LIMIT = 6.0
 
 
+def is_scheduler(peer: Peer) -> bool:
+    return any(map(peer.runs.is_primary, peer.view.map.runs))
+
+
 @contextlib.asynccontextmanager
 async def training(directory: Path, **topology: int) -> AsyncIterator[tuple[Cluster, Any]]:
     """Start an endless run; yield the cluster and the task that returns the run's result."""
@@ -45,7 +49,7 @@ async def test_drain_does_not_wait_for_an_unreachable_coordinator(
 ) -> None:
     async with training(tmp_path, both=replicas, replicas=replicas) as (running, task):
         await running.host._listener.close(0.1)  # the coordinator becomes unreachable
-        leaving = next(one for one in running.peers if one.runs.is_primary(running.host.view.map))
+        leaving = next(one for one in running.peers if is_scheduler(one))
         assert await leaving.coordinator.changes.until(
             lambda: leaving.coordinator.state != "connected", DRAIN_LIMIT
         )
@@ -96,7 +100,7 @@ async def test_slices_are_handed_off_despite_a_brief_coordinator_outage(
 ) -> None:
     async with training(tmp_path, both=3, replicas=2) as (running, task):
         view, clock = running.host.view, asyncio.get_running_loop().time
-        leaving = next(one for one in running.peers if one.runs.is_primary(view.map))
+        leaving = next(one for one in running.peers if is_scheduler(one))
         back = clock() + 1.5
         state = Coordinator.state.fget
         assert state is not None
@@ -120,8 +124,7 @@ async def test_draining_a_replicated_peer_does_not_stop_the_run(
 
     monkeypatch.setattr(Drain, "_hand_off_slices", skip_handoff)
     async with training(tmp_path, both=3, replicas=2) as (running, task):
-        view = running.host.view
-        leaving = next(one for one in running.peers if one.runs.is_primary(view.map))
+        leaving = next(one for one in running.peers if is_scheduler(one))
         await leaving.drain()
         assert not task.done()
         task.cancel()
@@ -146,7 +149,7 @@ async def test_queued_run_is_not_placed_on_a_draining_peer(tmp_path: Path) -> No
         assert (await task)[0].status == "stopped"
         here = running.host.coordinator.members
         await here.changes.until(lambda: here.current["peer-0"].leaving, DRAIN_LIMIT)
-        assert view.map.run is None
+        assert view.map.default_run is None
 
 
 async def test_drain_does_not_wait_for_a_dead_driver(
@@ -163,7 +166,7 @@ async def test_drain_does_not_wait_for_a_dead_driver(
         async with driver.running():
             orphan = spec.model_copy(update={"driver": tuple(driver.me)})
             await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
-            assert await view.changes.until(lambda: view.map.run is not None, 5.0)
+            assert await view.changes.until(lambda: view.map.default_run is not None, 5.0)
         async with asyncio.timeout(DRAIN_LIMIT):
             await running.peers[0].drain()
     assert "its driver driver is unreachable" in caplog.text
@@ -188,10 +191,9 @@ async def test_drain_hands_off_the_scheduler_and_its_worker_leaves_gracefully(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with training(tmp_path, both=3, replicas=2) as (running, task):
-        view = running.host.view
-        leaving = next(one for one in running.peers if one.runs.is_primary(view.map))
+        leaving = next(one for one in running.peers if is_scheduler(one))
         await leaving.drain()
-        scheduler = next(one for one in running.peers if one.runs.is_primary(view.map))
+        scheduler = next(one for one in running.peers if is_scheduler(one))
         run = scheduler.runs.document()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)

@@ -60,7 +60,7 @@ async def test_run_and_table_creation_survive_metadata_loss(
         await training.wait_for_progress()
         # Deleting only the run's config is a deliberate withdrawal, not data loss.
         await store.delete(f"{BASE}/config/{training.name}", ANY)
-        await until(lambda: running.host.view.map.run is None)
+        await until(lambda: running.host.view.map.default_run is None)
         assert await value_of(store, f"config/{training.name}") is None
         training.task.cancel()
         await asyncio.gather(training.task, return_exceptions=True)

@@ -19,7 +19,7 @@ async def test_checkpoint_fails_when_the_driver_is_silent() -> None:
         host = running.host
         spec = spec.model_copy(update={"driver": tuple(host.me), "recovery_timeout": 2.0})
         await host.coordinator.records.put_config(spec.name, spec.model_dump(mode="json"))
-        await until(lambda: host.view.map.run is not None)
+        await until(lambda: host.view.map.default_run is not None)
         async with (
             open_client(
                 Operator, [host.address], cluster="local", secret=SECRET, timeout=5.0

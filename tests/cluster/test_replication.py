@@ -187,13 +187,13 @@ async def test_run_continues_if_the_scheduler_cannot_reach_a_backup_or_joining_r
 ) -> None:
     async with training(tmp_path) as (running, wait_for_progress):
         view, peers = running.host.view, {peer.me: peer for peer in running.peers}
-        scheduler, backup = (peers[one.id] for one in view.map.chains_of_run[0].members)
+        scheduler, backup = (peers[one.id] for one in view.map.chains[0].members)
         (joining,) = (
             one for one in running.peers if "shard" in one.roles and one not in (scheduler, backup)
         )
 
         def belongs(peer: Peer) -> bool:
-            return peer.me in [one.id for one in view.map.chains_of_run[0].members]
+            return peer.me in [one.id for one in view.map.chains[0].members]
 
         cut_link(scheduler, joining, ReplicateSlices)  # commands arrive, slices do not
         cut_link(scheduler, backup)

@@ -166,7 +166,7 @@ async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoin
         dead = spec.model_copy(update={"driver": ("dead", 1)})
         host = running.host
         await host.coordinator.records.put_config(dead.name, dead.model_dump(mode="json"))
-        assert await host.view.changes.until(lambda: host.view.map.run is not None, 5.0)
+        assert await host.view.changes.until(lambda: host.view.map.default_run is not None, 5.0)
         client = CaptureClient(
             host.pool, host.maps, dead.table_name, dead.attempt, host.me, timeout=5.0
         )

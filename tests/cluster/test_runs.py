@@ -58,7 +58,7 @@ async def test_orphaned_run_does_not_block_the_next(tmp_path: Path) -> None:
             orphan = spec.model_copy(update={"driver": tuple(driver.me)})
             await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
             view = running.host.view
-            assert await view.changes.until(lambda: view.map.run is not None, 5.0)
+            assert await view.changes.until(lambda: view.map.default_run is not None, 5.0)
         plan = plan_of(recipe_of(train__epochs=1))
         spec = plan.spec(workers=2, min_workers=2, min_shards=2)
         result, _ = await running.train(plan, spec, tmp_path, lambda _: None)
@@ -123,8 +123,8 @@ async def test_orphaned_run_is_withdrawn_after_recovery_timeout() -> None:
         async with driver.running():
             orphan = spec.model_copy(update={"driver": tuple(driver.me), "recovery_timeout": 0.5})
             await driver.coordinator.records.put_config(orphan.name, orphan.model_dump(mode="json"))
-            assert await view.changes.until(lambda: view.map.run is not None, 5.0)
-        assert await view.changes.until(lambda: view.map.run is None, 10.0)
+            assert await view.changes.until(lambda: view.map.default_run is not None, 5.0)
+        assert await view.changes.until(lambda: view.map.default_run is None, 10.0)
         assert await running.host.coordinator.records.configs() == {}
 
 
@@ -146,7 +146,7 @@ async def test_worker_survives_withdrawal_of_the_run_it_is_preparing(tmp_path: P
         await coordinator.records.delete_config(early.name)
         for peer in (running.host, *running.peers):
             seen = peer.view
-            assert await seen.changes.until(lambda seen=seen: seen.map.run is None, 5.0)
+            assert await seen.changes.until(lambda seen=seen: seen.map.default_run is None, 5.0)
         withdrawn.set()
         result, _ = await running.train(plan, spec, tmp_path, lambda _: None)
         assert (result.status, result.examples) == ("done", 1438)
@@ -182,8 +182,8 @@ async def test_worker_with_a_stale_map_joins_the_new_attempt(
             again = spec.model_copy(update={"attempt": spec.attempt + 1, "epochs": 1})
             await records.put_config(spec.name, again.model_dump(mode="json"))
             await until(lambda: "is at attempt 2, not 1" in caplog.text)
-            assert late.view.map.run is not None
-            assert late.view.map.run.attempt == 1
+            assert late.view.map.default_run is not None
+            assert late.view.map.default_run.attempt == 1
             proxy.frozen = False
             await until(lambda: state().get("phase") == "finished")
             assert (state()["status"], state()["examples"]) == ("done", 1438)

@@ -118,9 +118,9 @@ class Cluster:
 
         async def join() -> None:
             view = self.host.view
-            await view.changes.until(lambda: view.map.run is not None, 10.0)
-            assert view.map.run is not None
-            assert view.map.run.name == after_start_of
+            await view.changes.until(lambda: view.map.default_run is not None, 10.0)
+            assert view.map.default_run is not None
+            assert view.map.default_run.name == after_start_of
             role = worker_role()
             peer = Peer(
                 self.host.config, new_identity(name), SECRET, role=role, join=self.host.address

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from paramserver.base.clock import Clock
+from paramserver.base.identity import ChainOwner
 from paramserver.base.timing import LONG_POLL_FRACTION
 from paramserver.base.waiting import Notifier
 from paramserver.cluster.chain import Batch, Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.sender import LinkMonitor, ReplicationLink, ReplicationSender
-from paramserver.errors import Moved, NotReady, UnknownTable, WrongAttempt
+from paramserver.errors import Moved, NotReady, WrongAttempt
 from paramserver.scheduler.commands.history import Command
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.spec.run import RunSpec
@@ -77,7 +78,7 @@ class RunReplica:
         if batch is None or successor is None:
             return None
         body = self._encode(batch)  # before any await: the next command changes the run
-        link = ReplicationLink(successor, None, batch.prev_index is None)
+        link = ReplicationLink(successor, ChainOwner("run", spec.name), batch.prev_index is None)
         message = ReplicateCommands(
             spec.name, batch.chain_version, batch.prev_index, batch.last_index
         )
@@ -97,8 +98,6 @@ class RunReplica:
     @handles(ReplicateCommands)
     async def _receive(self, request: Request[ReplicateCommands]) -> Response:
         message, spec, replica = request.message, self.replicated.spec, self.replicated.replica
-        if message.run != spec.name:
-            raise UnknownTable(f"run {message.run!r} has no replica on this peer")
         if request.attempt != spec.attempt:
             raise WrongAttempt(
                 f"run {message.run} is at attempt {spec.attempt}, not {request.attempt}",

@@ -115,11 +115,15 @@ class Driver:
         self._stop_reason = reason
         self._arm_stop_timeout()
 
+    def _run_ahead(self) -> str | None:
+        """Return the name of an active run behind which this run is queued, if any."""
+        active = self._peer.view.map.runs
+        return None if self._spec.name in active else min(active, default=None)
+
     def waits_for(self) -> str | None:
         """Describe what the run is waiting for; return None if it is in progress."""
-        run = self._peer.view.map.run
-        if run is not None and run.name != self._spec.name:
-            return f"run {run.name} to end"
+        if (ahead := self._run_ahead()) is not None:
+            return f"run {ahead} to end"
         if self._unreachable:
             return "an unreachable peer"
         if self.started:
@@ -238,9 +242,9 @@ class Driver:
                     f"run {name} already has a driver ({owner[0]}): stop that one first"
                 )
         # An attempt that died before its first checkpoint may still be in the cluster, half restored.
-        placed = self._peer.view.map.run
+        placed = self._peer.view.map.runs.get(name)
         attempts = [previous.attempt] if previous is not None else []
-        if placed is not None and placed.name == name:
+        if placed is not None:
             attempts.append(placed.attempt)
         attempt = max(self._spec.attempt, max(attempts, default=-1) + 1)
         self._spec = self._spec.model_copy(update={"attempt": attempt})
@@ -328,7 +332,7 @@ class Driver:
         """
         if self._peer.coordinator.state == "connected":
             return
-        chains = self._peer.view.map.chains_of_run
+        chains = self._peer.view.map.chains_of_run(self._spec.name)
         for member in dict.fromkeys(member for chain in chains for member in chain.members):
             try:
                 reply = await self._peer.pool.request(
@@ -357,8 +361,7 @@ class Driver:
         someone withdrew the run on purpose.
         """
         coordinator, view, spec = self._peer.coordinator, self._peer.view, self._spec
-        run = view.map.run
-        placed = run is not None and (run.name, run.attempt) == (spec.name, spec.attempt)
+        placed = view.map.has_run(spec.name, spec.attempt)
         if not view.lost or (self.started and not placed) or coordinator.state != "connected":
             return
         try:
@@ -411,11 +414,10 @@ class Driver:
         """
         spec, now = self._spec, self._clock.read(self._loop.time())
         since = since if since is not None else now
-        run = self._peer.view.map.run
-        if run is not None and run.name != spec.name:
-            if self._queued_behind != run.name:
-                self._queued_behind = run.name
-                echo(f"the cluster is training run {run.name}: this run starts when that one ends")
+        if (ahead := self._run_ahead()) is not None:
+            if self._queued_behind != ahead:
+                self._queued_behind = ahead
+                echo(f"the cluster is training run {ahead}: this run starts when that one ends")
             return now
         self._unreachable |= self.started
         elapsed = now - since
@@ -426,7 +428,7 @@ class Driver:
         self._arm_stop_timeout()
         if elapsed <= spec.recovery_timeout:
             return since
-        if self.started or run is not None:
+        if self.started or spec.name in self._peer.view.map.runs:
             raise TryAgain(
                 f"run {spec.name} was unreachable for {elapsed:.0f} s: {error}"
             ) from error

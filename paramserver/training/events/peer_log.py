@@ -41,8 +41,8 @@ async def log_cluster_events(peer: Peer) -> None:
 
     while True:
         cluster_map = view.map
-        run, document = cluster_map.run, runs.document() or runs.last_document()
-        if run is not None and not runs.is_primary(cluster_map) and loop.time() >= next_poll:
+        run, document = cluster_map.default_run, runs.document() or runs.last_document()
+        if run is not None and not runs.is_primary(run.name) and loop.time() >= next_poll:
             document = await runs.fetch_summary() or document
             peers = len(coordinator.members.current)
             next_poll = loop.time() + max(EPOCH_LOG_INTERVAL, peers / MAX_POLL_RATE)

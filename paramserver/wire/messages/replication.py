@@ -6,6 +6,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
+from paramserver.base.identity import ChainOwner
 from paramserver.wire.messages.shard import Count, Name
 from paramserver.wire.registry import RequestMessage, message
 
@@ -129,7 +130,7 @@ class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
 
     Attributes:
         revision: Revision of the sender's cluster map.
-        tables: The affected tables; None stands for the scheduler's chain.
+        owners: The affected tables and runs.
         snapshots: True if only snapshots fail, which affects only chains that ``successor`` is
             joining.
     """
@@ -139,7 +140,7 @@ class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
     successor: Name
     successor_incarnation: int
     revision: int
-    tables: list[str | None]
+    owners: list[ChainOwner]
     snapshots: bool
 
 
@@ -154,7 +155,7 @@ class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
 
     Attributes:
         chain_version: The version of the chains in which it caught up.
-        tables: The tables that it caught up on; None stands for the scheduler's chain.
+        owners: The tables and runs that it caught up on.
     """
 
     tail: Name
@@ -162,4 +163,4 @@ class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
     joining: Name
     joining_incarnation: int
     chain_version: int
-    tables: list[str | None]
+    owners: list[ChainOwner]

@@ -275,7 +275,8 @@ class Killer:
 
     async def _holders(self, client: Client) -> list[PeerId]:
         """Return the peers that hold slices, or an empty list while any replica is missing."""
-        chains = (await client.cluster_map()).chains_of_run
+        cluster_map = await client.cluster_map()
+        chains = [chain for run in cluster_map.runs for chain in cluster_map.chains_of_run(run)]
         members = {one.id for chain in chains for one in chain.members}
         replicated = all(one.joining is None and len(one.members) == REPLICAS for one in chains)
         return sorted(members) if replicated and not members & self._dead else []

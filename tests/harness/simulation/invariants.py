@@ -59,7 +59,7 @@ class InvariantChecker:
         alive = {peer.me for peer in peers}
         maps = (peer.view.map for peer in peers)
         newest = max(maps, key=lambda cluster_map: cluster_map.revision, default=None)
-        chains = newest.chains_of_run if newest is not None else []
+        chains = [c for run in newest.runs for c in newest.chains_of_run(run)] if newest else []
         replicas = [sum(member.id in alive for member in chain.members) for chain in chains[1:]]
         if not replicas or chains[0].joining or len(chains[0].members) >= min(replicas):
             self._repair_deadline = math.inf

@@ -32,7 +32,7 @@ def wait_for_checkpoint(after_an_hour: Callable[[MapView, Any], None], *progress
         tables={
             "r/model": TableEntry(spec=TableSpec(size=9), attempt=1, blocks=(Block(1, (0,), 1),))
         },
-        run=RunEntry(name="r", attempt=1, chain=(0,), chain_version=1),
+        runs={"r": RunEntry(name="r", attempt=1, tables=("r/model",), chain=(0,), chain_version=1)},
     )
     state = describe(Run(spec("bsp"), 0.0), 0.0)
 

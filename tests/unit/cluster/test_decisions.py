@@ -32,7 +32,7 @@ def test_run_starts_once_enough_members_are_registered() -> None:
     enough = LeaderView(present(a="shard worker", b="worker", c="shard", d=""), ClusterMap(), runs)
     cluster_map = decide(enough).map
     assert cluster_map is not None
-    assert cluster_map.run is not None
+    assert cluster_map.default_run is not None
     assert [one.name for one in cluster_map.members] == ["a", "c"]
     assert decide(LeaderView(enough.present, cluster_map, runs)).map is None
 
@@ -42,32 +42,32 @@ def test_runs_start_in_order_and_ended_runs_do_not_restart() -> None:
     runs = {"r": RUN, "s": RUN.model_copy(update={"name": "s"})}
     first = decide(LeaderView(here, ClusterMap(), runs)).map
     assert first is not None
-    assert first.run is not None
-    assert first.run.name == "r"
+    assert first.default_run is not None
+    assert first.default_run.name == "r"
     second = decide(LeaderView(here, ClusterMap(), runs, frozenset({"r"}))).map
     assert second is not None
-    assert second.run is not None
-    assert second.run.name == "s"
+    assert second.default_run is not None
+    assert second.default_run.name == "s"
 
 
 def test_finished_run_is_preempted_only_by_a_queued_run() -> None:
     here = present(a="shard worker", b="worker")
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
-    assert decide(LeaderView(here, cluster_map, {"r": RUN}, finished=True)).map is None
+    assert decide(LeaderView(here, cluster_map, {"r": RUN}, finished=frozenset({"r"}))).map is None
     runs = {"r": RUN, "s": RUN.model_copy(update={"name": "s"})}
     assert decide(LeaderView(here, cluster_map, runs)).map is None
     driven = {**runs, "r": RUN.model_copy(update={"driver": ("b", 1)})}
-    assert decide(LeaderView(here, cluster_map, driven, finished=True)).map is None, (
+    assert decide(LeaderView(here, cluster_map, driven, finished=frozenset({"r"}))).map is None, (
         "b fetches the result"
     )
-    decision = decide(LeaderView(here, cluster_map, runs, finished=True))
+    decision = decide(LeaderView(here, cluster_map, runs, finished=frozenset({"r"})))
     assert decision.map is not None
-    assert decision.map.run is None
+    assert decision.map.default_run is None
     assert decision.outcomes == {"r": {"status": "finished", "attempt": 1}}
     begun = decide(LeaderView(here, decision.map, runs, frozenset({"r"}))).map
     assert begun is not None
-    assert begun.run is not None
-    assert begun.run.name == "s"
+    assert begun.default_run is not None
+    assert begun.default_run.name == "s"
 
 
 def test_silent_replica_is_removed_only_after_another_responds() -> None:
@@ -99,7 +99,7 @@ def test_run_restarts_when_its_table_spec_changes() -> None:
     larger = {"r": RUN.model_copy(update={"table": TableSpec(size=200_000)})}
     first = decide(LeaderView(here, cluster_map, larger)).map
     assert first is not None
-    assert first.run is None
+    assert first.default_run is None
     again = decide(LeaderView(here, first, larger)).map
     assert again is not None
     assert again.tables["r/model"].spec.size == 200_000
@@ -110,7 +110,7 @@ def test_withdrawn_run_is_removed_from_the_map() -> None:
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
     after = decide(LeaderView(here, cluster_map, {})).map
     assert after is not None
-    assert after.run is None
+    assert after.default_run is None
     assert after.tables == {}
 
 
@@ -128,7 +128,7 @@ def test_lost_shard_fails_the_run_and_is_named_in_the_error() -> None:
     assert decide(replace(suspecting, suspects=frozenset())).outcomes["r"]["exit_code"] == 75
     decision = decide(LeaderView(present(a="shard worker"), cluster_map, runs))
     assert decision.map is not None
-    assert decision.map.run is None
+    assert decision.map.default_run is None
     outcome = decision.outcomes["r"]
     assert outcome["exit_code"] == 75
     assert "lost b at b:7000 (8 of 17 slices)" in outcome["error"]
@@ -146,8 +146,8 @@ def test_invalid_run_is_rejected_once_and_others_continue() -> None:
     view = LeaderView(here, ClusterMap(), {"r": RUN}, invalid_runs={"s": "colour: unknown key"})
     decision = decide(view)
     assert decision.map is not None
-    assert decision.map.run is not None
-    assert decision.map.run.name == "r"
+    assert decision.map.default_run is not None
+    assert decision.map.default_run.name == "r"
     assert decision.outcomes["s"] == {
         "status": "failed",
         "error": "run s was rejected: invalid configuration: colour: unknown key",
@@ -160,7 +160,7 @@ def test_invalid_run_is_rejected_once_and_others_continue() -> None:
     begun = LeaderView(here, decision.map, {}, invalid_runs={"r": "spoilt"})
     after = decide(begun)
     assert after.map is not None
-    assert after.map.run is None
+    assert after.map.default_run is None
     assert "spoilt" in after.outcomes["r"]["error"]
 
 
@@ -172,7 +172,7 @@ def test_lost_map_is_restored() -> None:
     assert decide(LeaderView(here, tables, {}, map_lost=True)).map == tables
     wiped = LeaderView(here, cluster_map, {}, map_lost=True)
     wiped = replace(wiped, runs={"s": RUN.model_copy(update={"name": "s"})})
-    assert wiped.run_config_lost
+    assert wiped.lost_runs
     assert decide(wiped).map is None, "the queued run waits for the active run to be resubmitted"
     without = decide(replace(wiped, run_abandoned=True)).map
     assert without == tables.model_copy(
@@ -185,7 +185,7 @@ def test_outcome_of_an_earlier_attempt_is_deleted_and_ignored() -> None:
     decision = decide(LeaderView(here, ClusterMap(), {"r": RUN}, stale_outcomes=frozenset({"r"})))
     assert decision.expired_outcomes == ["r"]
     assert decision.map is not None
-    assert decision.map.run is not None
+    assert decision.map.default_run is not None
 
 
 MAX_BYTES = 100_000

@@ -2,12 +2,15 @@
 
 import pytest
 
-from paramserver.base.identity import PeerId
+from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import REPORT_UNREACHABLE_AFTER
 from paramserver.cluster.sender import LinkMonitor, ReplicationLink
 from paramserver.errors import NotReady, OutOfMemory, Unreachable
 
-COMMANDS, CHANGES = (ReplicationLink(PeerId("a", 1), table) for table in (None, "t"))
+COMMANDS, CHANGES = (
+    ReplicationLink(PeerId("a", 1), owner)
+    for owner in (ChainOwner("run", "t"), ChainOwner("table", "t"))
+)
 SNAPSHOTS = CHANGES._replace(snapshots=True)
 
 
@@ -42,5 +45,5 @@ def test_out_of_memory_is_tracked_per_link(
         for other in {COMMANDS, CHANGES, SNAPSHOTS} - {link}:
             monitor.reset(other)
     assert monitor.unreachable == (link,)
-    monitor.remove_table("t")
+    monitor.forget(CHANGES.owner)
     assert not monitor.unreachable

@@ -25,14 +25,28 @@ def test_map_round_trips_through_json_and_lists_primaries() -> None:
     cluster_map = ClusterMap().with_run(spec, PEERS)
     again = parse_map(cluster_map.dump())
     assert again == cluster_map
-    assert again.scheduler() == PEERS[0]
+    assert again.scheduler("r") == PEERS[0]
     held = [again.primary_slices(peer.name, peer.incarnation)["r/model"] for peer in PEERS]
     assert sorted(index for one in held for index in one) == list(
         range(len(slice_bounds(100_000)) - 1)
     )
     assert again.primary_slices("peer-0", 99) == {}
-    assert again.without_run("r/model").tables == {}
-    assert again.without_run("r/model").revision > again.revision
+    assert again.without_run("r").tables == {}
+    assert again.without_run("r").revision > again.revision
+
+
+def test_chains_of_two_runs_change_and_end_independently() -> None:
+    r, s = (RunSpec(name=name, table=TableSpec(size=10), examples=10) for name in "rs")
+    both = ClusterMap().with_run(r, PEERS, replicas=2).with_run(s, PEERS, replicas=2)
+    moved = both.with_chains(
+        lambda c: c._replace(members=c.members[1:]) if c.owner == ("run", "s") else c
+    )
+    assert parse_map(moved.dump()) == moved
+    assert moved.chains_of_run("r") == both.chains_of_run("r")
+    assert moved.scheduler("s") == both.scheduler_chain("s").members[1]
+    rest = moved.without_run("r")
+    assert (list(rest.runs), list(rest.tables)) == (["s"], ["s/model"])
+    assert rest.chains == moved.chains_of_run("s")
 
 
 def test_removed_members_considers_only_surviving_tables() -> None:
@@ -69,7 +83,7 @@ def changed(*path: Any, to: Any) -> dict[str, Any]:
         (None, "must be a table of keys, not None"),
         ([VALID], "must be a table of keys"),
         ({}, "revision: missing"),
-        ({key: value for key, value in VALID.items() if key != "run"}, "run: missing"),
+        ({key: value for key, value in VALID.items() if key != "runs"}, "runs: missing"),
         (changed("revision", to=-1), "revision: must not be negative"),
         (changed("revision", to=1 << 70), "revision: must be at most"),
         (changed("revision", to=1 << 53), "revision: has reached its maximum"),
@@ -96,12 +110,15 @@ def changed(*path: Any, to: Any) -> dict[str, Any]:
         (changed("tables", TABLE, "attempt", to=1 << 32), "attempt: must be less than"),
         (changed("members", 1, to=VALID["members"][0]), "a member is listed twice"),
         (changed("members", to=[]), "for 0 members"),
-        (changed("run", "chain", to=[3]), "the run has an invalid chain (3,) for 3 members"),
+        (changed("runs", "r", "chain", to=[3]), "run 'r' has an invalid chain (3,) for 3 members"),
         (
-            changed("run", "name", to="another"),
-            "run 'another' has no table with a matching attempt",
+            changed("runs", "r", "name", to="another"),
+            "run 'another' is listed as 'r'",
         ),
-        (changed("run", "attempt", to=2), "run 'r' has no table with a matching attempt"),
+        (changed("runs", "r", "tables", to=["t"]), "run 'r' has no table with a matching attempt"),
+        (changed("runs", "r", "tables", to=[TABLE, TABLE]), "runs list a table twice"),
+        (changed("runs", "r", "tables", to=[]), "runs.r.tables"),
+        (changed("runs", "r", "attempt", to=2), "run 'r' has no table with a matching attempt"),
     ],
 )
 def test_inconsistent_map_is_rejected_with_its_first_error(document: object, fault: str) -> None:
@@ -145,11 +162,12 @@ def test_corrupt_map_is_either_usable_or_rejected(document: object) -> None:
     except InvalidDocument:
         return
     # A map that parses can be used without further checks.
-    cluster_map.scheduler()
+    for run in cluster_map.runs:
+        assert cluster_map.scheduler(run) == cluster_map.chains_of_run(run)[0].members[0]
+        assert parse_map(cluster_map.without_run(run).dump())
     for peer in PEERS:
         cluster_map.primary_slices(peer.name, peer.incarnation)
     assert parse_map(cluster_map.with_table("t", TableSpec(size=5000), PEERS).dump())
-    assert parse_map(cluster_map.without_run(TABLE).dump())
 
 
 def test_map_fits_a_thousand_large_tables() -> None:

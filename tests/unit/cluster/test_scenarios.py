@@ -97,7 +97,7 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
             return replace(view, quiesced=True)
         case [name, "cannot", "reach", other]:
             one, successor = here[name].member.id, here[other].member.id
-            tables = {chain.table for chain in view.map.chains}
+            tables = {chain.owner for chain in view.map.chains}
             cluster_map = remove_unreachable(view, one, successor, view.map.revision, tables)
             return replace(view, map=cluster_map)
         case [joining, "catches", "up", "with", last]:
@@ -106,7 +106,7 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
                 if chain.joining is not None and chain.joining.name == joining:
                     who = here[last].member.id, chain.joining.id
                     cluster_map = promote_joining(
-                        cluster_map, *who, chain.chain_version, {chain.table}
+                        cluster_map, *who, chain.chain_version, {chain.owner}
                     )
             return replace(view, map=cluster_map)
         case _:
@@ -116,10 +116,10 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
 
 def describe(cluster_map: ClusterMap) -> Iterator[str]:
     """Yield one line per chain: the primary, the backups and the joining replica."""
-    if cluster_map.run is None:
+    if cluster_map.default_run is None:
         yield "no run"
         return
-    scheduler, *chains = cluster_map.chains_of_run
+    scheduler, *chains = cluster_map.chains
     yield f"scheduler: {_members(scheduler)}"
     first = 0
     for chain in chains:
@@ -147,7 +147,7 @@ def test_rejected_snapshots_replace_a_joining_replica_only_if_another_shard_exis
     while (cluster_map := decide(view).map) is not None:
         view = replace(view, map=cluster_map)
     a, b = (one.id for one in view.map.chains[0].members)
-    cluster_map = remove_unreachable(view, a, b, view.map.revision, {None})
+    cluster_map = remove_unreachable(view, a, b, view.map.revision, {view.map.chains[0].owner})
     joining = decide(replace(view, map=cluster_map)).map
     assert joining is not None
     run, table = joining.chains
@@ -155,7 +155,7 @@ def test_rejected_snapshots_replace_a_joining_replica_only_if_another_shard_exis
     assert run.joining.id == b
     assert len(table.members) == 2, "the table's chain is not affected"
     view = replace(view, map=joining)
-    tables = {chain.table for chain in joining.chains}
+    tables = {chain.owner for chain in joining.chains}
     rejected = {(b, table) for table in tables}
     assert remove_unreachable(view, a, b, joining.revision, tables, rejected=rejected) is joining
     cluster_map = remove_unreachable(view, a, b, joining.revision, tables)

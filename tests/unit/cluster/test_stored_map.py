@@ -43,7 +43,7 @@ def test_last_valid_map_remains_in_effect_and_problems_are_reported() -> None:
             assert fault.startswith("invalid cluster map:")
             assert "Map 1 remains in effect" in fault
             assert "delete it: the leader will then restore the last valid map" in fault
-        second = FIRST.without_run("r/model")
+        second = FIRST.without_run("r")
         assert await after(second.dump()) == ""
         assert "rolled back to map 1: map 2 remains in effect" in await after(FIRST.dump())
         assert stored.read_if_newer(None) is None
