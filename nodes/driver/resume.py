@@ -92,6 +92,9 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask], output: Path) ->
             f"{where}: the run was trained on different data (fingerprint {spec.data_fingerprint}, "
             f"here {expected.data_fingerprint}): resume it with the same data"
         )
+    # A resumed run keeps its slices, whatever its recipe asks of a new run.
+    table = expected.table.model_copy(update={"min_slice_bytes": spec.table.min_slice_bytes})
+    expected = expected.model_copy(update={"table": table})
     for key in DERIVED_FIELDS:
         if getattr(expected, key) != getattr(spec, key):
             raise BadCheckpoint(

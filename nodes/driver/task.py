@@ -100,6 +100,7 @@ class RecipeTask:
                 microbatches=microbatches,
                 combine="solver" if solves else combine,
                 state=self.model.state,
+                min_slice_bytes=recipe.cluster.min_slice_bytes,
             ),
             staleness=recipe.staleness,
             batch_size=batch_size,

@@ -197,7 +197,7 @@ class Checkpointer:
 
     async def warm_start(self, weights: Floats) -> None:
         """Start the run from the given weights (float32 [size]) instead of random ones."""
-        table = TableState.empty(self._spec.table.size, self._spec.table.optimizer.name)
+        table = TableState.empty(self._spec.table)
         for array in table.arrays:
             array[...] = 0
         table.weights[...] = weights

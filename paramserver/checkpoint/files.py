@@ -40,7 +40,6 @@ from paramserver.client.capture import TableState
 from paramserver.errors import BadCheckpoint, NotReady
 from paramserver.scheduler.progress import Progress
 from paramserver.spec.run import MAX_ATTEMPTS, RunSpec
-from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import FrozenModel, TableSpec
 from paramserver_kernels.optimizer import state_count
 
@@ -71,7 +70,7 @@ class _Manifest(FrozenModel):
     def _check(self) -> _Manifest:
         if set(self.files) != {STATE_FILE, MODEL_FILE}:
             raise ValueError(f"unexpected list of files: {', '.join(self.files) or 'none'}")
-        slices = len(slice_bounds(self.spec.table.size)) - 1
+        slices = self.spec.table.slices
         if len(self.versions) != slices:
             raise ValueError(f"{len(self.versions)} slices instead of {slices}")
         consistency = self.spec.table.consistency

@@ -14,7 +14,7 @@ from paramserver.client.routing import SliceGroup, slice_refs
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import NotReady
-from paramserver.spec.slicing import slice_bounds
+from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.shard import Capture, CapturedVersion, Restore
 from paramserver_kernels.optimizer import state_count
 
@@ -34,10 +34,10 @@ class TableState:
     versions: npt.NDArray[np.int64]
 
     @classmethod
-    def empty(cls, size: int, optimizer: str) -> TableState:
-        """Allocate uninitialized arrays for a table of ``size`` elements and the named optimizer."""
-        arrays = [aligned(size) for _ in range(1 + state_count(optimizer))]
-        versions = np.zeros((len(slice_bounds(size)) - 1, 2), np.int64)
+    def empty(cls, spec: TableSpec) -> TableState:
+        """Allocate uninitialized arrays for a table and its optimizer."""
+        arrays = [aligned(spec.size) for _ in range(1 + state_count(spec.optimizer.name))]
+        versions = np.zeros((spec.slices, 2), np.int64)
         return cls(arrays[0], tuple(arrays[1:]), versions)
 
     @property
@@ -76,7 +76,7 @@ class CaptureClient(TableClient):
             RequestFailed, NotReady: A shard did not respond, or did not reach ``step``, in time.
         """
         entry, groups = self._router.route()
-        state = TableState.empty(self.size, entry.spec.optimizer.name)
+        state = TableState.empty(entry.spec)
         pending = {index for group in groups for index in group.indices}
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:

@@ -85,6 +85,7 @@ class Client:
         *,
         optimizer: Optimizer | None = None,
         microbatches: int | None = None,
+        min_slice_bytes: int | None = None,
         exist_ok: bool = False,
     ) -> TableClient:
         """Create a table and set its initial weights.
@@ -100,7 +101,9 @@ class Client:
             microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
                 synchronous (BSP): each update uses the mean gradient of this many
                 `TableClient.push_microbatch` calls.
-            exist_ok: Open the table if it exists with the same shapes, optimizer and microbatches, so
+            min_slice_bytes: The minimum size of a slice, about 500 kB by default. Smaller slices
+                spread a small table over more shards.
+            exist_ok: Open the table if it exists with the same shapes and settings, so
                 that several processes can share it. Existing weights are never overwritten. If its
                 creator has not set all weights within half the timeout, ``initial`` supplies the
                 missing slices.
@@ -129,6 +132,7 @@ class Client:
         fields: dict[str, object] = {
             "size": sum(array.size for array in arrays.values()),
             "shapes": shapes,
+            "min_slice_bytes": min_slice_bytes,
         }
         if optimizer is not None:
             fields["optimizer"] = optimizer
@@ -159,7 +163,7 @@ class Client:
         if entry.creation != message.creation:
             # Give the creator half of the remaining time, then fill the slices that are still empty.
             with contextlib.suppress(DeadlineExceeded):
-                buffer = PulledTable(entry.spec.size)
+                buffer = PulledTable(entry.spec)
                 if await table.pull_into(buffer, step=None, timeout=(deadline - now()) / 2):
                     return table
         await table.initialize(initial, timeout=deadline - now())

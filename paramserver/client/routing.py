@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from paramserver.cluster.map import ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import MapSource
 from paramserver.errors import UnknownTable
-from paramserver.spec.slicing import slice_bounds
 from paramserver.wire.messages.shard import SliceRef
 
 MAX_BODY_BYTES = 32 * 1024 * 1024
@@ -30,7 +29,7 @@ def group_slices(
     entry: TableEntry, members: tuple[Member, ...], slices: Sequence[int], arrays: int = 1
 ) -> list[SliceGroup]:
     """Group adjacent ``slices`` by primary, so that ``arrays`` arrays of a group fit in 32 MiB."""
-    bounds = slice_bounds(entry.spec.size)
+    bounds = entry.spec.bounds
     groups: list[SliceGroup] = []
     adjacent: list[int] = []
 

@@ -309,6 +309,7 @@ class SyncClient:
         *,
         optimizer: Optimizer | None = None,
         microbatches: int | None = None,
+        min_slice_bytes: int | None = None,
         exist_ok: bool = False,
     ) -> SyncTable:
         """Create a table and set its initial weights; see `Client.create_table` for details.
@@ -319,7 +320,8 @@ class SyncClient:
             optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1.
             microbatches: The number of microbatches per BSP step; if None, pushes are applied as they
                 arrive.
-            exist_ok: Open the table if it exists with the same shapes, optimizer and microbatches.
+            min_slice_bytes: The minimum size of a slice, about 500 kB by default.
+            exist_ok: Open the table if it exists with the same shapes and settings.
 
         Returns:
             A handle to the table.
@@ -331,7 +333,12 @@ class SyncClient:
         """
         on_host = _to_host(name, initial)
         creation = self._client.create_table(
-            name, on_host, optimizer=optimizer, microbatches=microbatches, exist_ok=exist_ok
+            name,
+            on_host,
+            optimizer=optimizer,
+            microbatches=microbatches,
+            min_slice_bytes=min_slice_bytes,
+            exist_ok=exist_ok,
         )
         return SyncTable(self, self.call(creation))
 

@@ -23,7 +23,6 @@ from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
 from paramserver.errors import DeadlineExceeded, NotReady, StaleSequence, UnknownTable, UserError
-from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import (
@@ -46,9 +45,9 @@ class PulledTable:
         steps: The BSP step of each slice, int64 [slices].
     """
 
-    def __init__(self, size: int) -> None:
-        slices = len(slice_bounds(size)) - 1
-        self.weights = aligned(size)
+    def __init__(self, spec: TableSpec) -> None:
+        slices = spec.slices
+        self.weights = aligned(spec.size)
         self.versions: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
         self.steps: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
 
@@ -211,7 +210,7 @@ class TableClient:
             UnknownTable: The table was dropped.
         """
         spec = self._spec
-        buffer = PulledTable(spec.size)
+        buffer = PulledTable(spec)
         step = check_integer(step) if step is not None else None
         if step:
             reason = f"has not reached step {step}: the previous step is missing microbatches"

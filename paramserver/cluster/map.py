@@ -1,6 +1,6 @@
 """The cluster map: which peers hold each slice and each run's scheduler.
 
-Slice bounds depend only on the table's size, never on the number of peers, so checkpoints,
+Slice bounds depend only on the table's spec, never on the number of peers, so checkpoints,
 deduplication logs and checksums are portable between clusters.
 
 `ClusterMap` validates its internal consistency, so callers can index members and slices without
@@ -9,6 +9,7 @@ checks.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from itertools import groupby, islice
@@ -22,7 +23,6 @@ from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import Attempt, RunSpec
-from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import FrozenModel, TableSpec
 
 NonNegativeInt64 = Annotated[int, Field(ge=0, lt=1 << 63)]
@@ -176,7 +176,7 @@ class ClusterMap(FrozenModel):
         if len(set(self.members)) < len(self.members):
             raise ValueError("a member is listed twice")
         for name, entry in self.tables.items():
-            slices = len(slice_bounds(entry.spec.size)) - 1
+            slices = entry.spec.slices
             if entry.slices != slices:
                 raise ValueError(
                     f"table {name!r:.100} has {slices} slices, but its blocks cover {entry.slices}"
@@ -259,14 +259,16 @@ class ClusterMap(FrozenModel):
         Args:
             name: The table name.
             spec: The table's shapes, optimizer and consistency model.
-            shards: The peers that may hold slices.
+            shards: The peers that may hold slices. A table with fewer slices goes to the least loaded.
             attempt: The run's attempt; by default derived from the new revision.
             replicas: The target number of replicas per slice.
             creation: Idempotency token of the creating request.
         """
         members = self._members_with(shards)
         revision = self.revision + 1
-        chains = place(len(slice_bounds(spec.size)) - 1, [shard.host for shard in shards], replicas)
+        if spec.slices < len(shards):
+            shards = self._least_loaded_first(shards)
+        chains = place(spec.slices, [shard.host for shard in shards], replicas)
         entry = TableEntry(
             spec=spec,
             attempt=attempt if attempt is not None else revision % (1 << 32),
@@ -373,6 +375,16 @@ class ClusterMap(FrozenModel):
             for name, entry in self.tables.items()
         }
         return ClusterMap(revision=revision, members=tuple(members), tables=tables, runs=runs)
+
+    def _least_loaded_first(self, shards: Sequence[Member]) -> list[Member]:
+        """Sort shards by the elements that they hold, then by those that they are the primary of."""
+        held, served = Counter[Member](), Counter[Member]()
+        for name, entry in self.tables.items():
+            for chain in self.chains_of(name):
+                elements = entry.spec.size * chain.slices // entry.slices
+                held.update(dict.fromkeys(chain.all_members, elements))
+                served[chain.members[0]] += elements
+        return sorted(shards, key=lambda shard: (held[shard], served[shard]))
 
     def _members_with(self, shards: Sequence[Member]) -> list[Member]:
         """Return the member list extended by ``shards``, reusing slots that no chain refers to."""

@@ -25,6 +25,7 @@ from pydantic_core import PydanticCustomError
 from paramserver.base.timing import MIN_TIMEOUT, SESSION_TIMEOUT, SESSION_TIMEOUT_FRACTION
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.spec.rates import MAX_SAFE_INTEGER
+from paramserver.spec.slicing import MAX_SLICE_BYTES, MIN_SLICE_BYTES
 from paramserver_kernels.device.target_cpu import validate_cpu_name
 from paramserver_kernels.errors import DeviceError
 
@@ -140,6 +141,8 @@ class ClusterConfig(Section):
         shards: The number of dedicated local shards. Requires ``workers``, and then defaults to 1.
         workers: The number of dedicated local workers.
         replicas: The number of replicas of each slice, each on a different peer.
+        min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
+            about 500 kB by default. Smaller slices spread a small model over more shards.
         min_workers: The number of workers that a run waits for before it starts.
         timeout: How long a request may go without progress.
         recovery_timeout: How long a run survives without workers, or while it is unreachable.
@@ -159,6 +162,7 @@ class ClusterConfig(Section):
     shards: Annotated[int, Field(gt=0, le=1024)] | None = None
     workers: Annotated[int, Field(gt=0, le=1024)] | None = None
     replicas: PositiveInt = 2
+    min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
     min_workers: PositiveInt = 1
     timeout: Seconds = DEFAULT_TIMEOUT
     recovery_timeout: Seconds = 60.0

@@ -15,7 +15,6 @@ from paramserver.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.memory import copy_array
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
-from paramserver.spec.slicing import slice_bounds
 from paramserver.wire.messages.replication import SliceBatch
 from paramserver_kernels.optimizer import state_count
 
@@ -41,7 +40,7 @@ class ReplicatedTable:
         self.failed_transfers: Counter[PeerId] = Counter()
         """Consecutive transfers that failed midway, by successor."""
         self._states = state_count(entry.spec.optimizer.name)
-        self._bounds = slice_bounds(entry.spec.size)
+        self._bounds = entry.spec.bounds
         self._on_change = on_change
         self._clock = clock
 

@@ -12,7 +12,6 @@ from paramserver.shard.dedup import DedupLog
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import BufferPool
 from paramserver.shard.slice import MicrobatchSum, Slice
-from paramserver.spec.slicing import slice_bounds
 from paramserver.spec.table import TableSpec, optimizer_spec
 from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry
 from paramserver_kernels.optimizer import OptimizerSpec
@@ -58,7 +57,7 @@ class ShardTable:
         self.spec = spec
         self.attempt = attempt
         self.has_steps = spec.consistency == "bsp"
-        self.bounds = slice_bounds(spec.size)
+        self.bounds = spec.bounds
         self.optimizer = optimizer_spec(spec.optimizer)
         self.optimizers: tuple[OptimizerSpec, ...] = ()
         """The optimizers that this table's jobs use; none if updates are averaged."""

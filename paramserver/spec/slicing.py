@@ -7,16 +7,24 @@ ITEMSIZE = 4
 ALIGNMENT = 128
 """Slice sizes are multiples of this many bytes."""
 MIN_SLICE_BYTES = 4 * 1024
+"""The lowest minimum slice size that a table can ask for."""
+DEFAULT_MIN_SLICE_BYTES = 500_000
+"""Transferring and updating this much takes about as long as one more request does."""
 MAX_SLICE_BYTES = 4 * 1024 * 1024
 TARGET_SLICES = 16
 MAX_SLICES = 4096
 
 
-def slice_bounds(size: int) -> tuple[int, ...]:
+def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ...]:
     """Partition a table of ``size`` elements into slices.
 
-    A large enough table has at least 16 slices of 4 KiB to 4 MiB each; slices are larger only if
-    there would be more than 4096. All slices but the last are multiples of 128 bytes.
+    A large enough table has at least 16 slices of at most 4 MiB; slices are larger only if there
+    would be more than 4096. All slices but the last have the same size, a multiple of 128 bytes.
+
+    Args:
+        size: The number of elements.
+        min_slice_bytes: The minimum size of all slices but the last. If None, a small table is
+            halved as long as the parts have 500 kB, so that it divides evenly among 2, 4 or 8 shards.
 
     Returns:
         The boundaries in elements: slice ``i`` is ``[bounds[i], bounds[i + 1])``.
@@ -26,11 +34,11 @@ def slice_bounds(size: int) -> tuple[int, ...]:
     """
     if size <= 0:
         raise ValueError(f"a table needs at least one element, not {size}")
-    total = size * ITEMSIZE
-    slice_bytes = min(
-        max(total // TARGET_SLICES // ALIGNMENT * ALIGNMENT, MIN_SLICE_BYTES), MAX_SLICE_BYTES
+    total, slices = size * ITEMSIZE, TARGET_SLICES
+    while min_slice_bytes is None and slices > 1 and total < slices * DEFAULT_MIN_SLICE_BYTES:
+        slices //= 2
+    slice_bytes = max(
+        min(-(-total // slices), MAX_SLICE_BYTES), -(-total // MAX_SLICES), min_slice_bytes or 0
     )
-    if total > MAX_SLICES * slice_bytes:
-        slice_bytes = -(-total // (MAX_SLICES * ALIGNMENT)) * ALIGNMENT
-    elements = slice_bytes // ITEMSIZE
+    elements = -(-slice_bytes // ALIGNMENT) * ALIGNMENT // ITEMSIZE
     return (*range(0, size, elements), size)

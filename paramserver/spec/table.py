@@ -24,6 +24,7 @@ from paramserver.spec.rates import (
     rate_at,
 )
 from paramserver.spec.shapes import Shape, check_shapes, shapes_by_path
+from paramserver.spec.slicing import MAX_SLICE_BYTES, MIN_SLICE_BYTES, slice_bounds
 from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
 Combine = Literal["update", "mean", "solver"]
@@ -204,6 +205,8 @@ class TableSpec(FrozenModel):
             The optimizer skips them; the pushed values, times the push's scale, are subtracted
             instead. "mean" averages them like the weights.
         shapes: The shapes of the arrays that clients see; see `paramserver.spec.shapes`.
+        min_slice_bytes: The minimum size of a slice, from 4 KiB to 4 MiB; None means about 500 kB.
+            Smaller slices spread a small table over more shards.
     """
 
     size: Annotated[int, Field(gt=0, le=1 << 40)]
@@ -213,6 +216,17 @@ class TableSpec(FrozenModel):
     combine: Combine = "update"
     state: Annotated[int, Field(ge=0)] = 0
     shapes: Any = None
+    min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
+
+    @property
+    def bounds(self) -> tuple[int, ...]:
+        """The slice boundaries in elements: slice ``i`` is ``[bounds[i], bounds[i + 1])``."""
+        return slice_bounds(self.size, self.min_slice_bytes)
+
+    @property
+    def slices(self) -> int:
+        """The number of slices."""
+        return len(self.bounds) - 1
 
     @cached_property
     def arrays(self) -> dict[str, Shape]:

@@ -29,6 +29,7 @@ from paramserver.errors import (
 )
 from paramserver.peer.peer import Peer
 from paramserver.shard import dedup, memory
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.wire.messages.cluster import CreateTable
 from paramserver.wire.messages.shard import (
@@ -56,7 +57,9 @@ class Rig:
         self.client = client
 
     async def table(self, name: str = "t", optimizer: Optimizer = PLAIN) -> TableClient:
-        return await self.client.create_table(name, 0 * ONE, optimizer=optimizer)
+        return await self.client.create_table(
+            name, 0 * ONE, optimizer=optimizer, min_slice_bytes=MIN_SLICE_BYTES
+        )
 
     async def send(self, message: Any, *body: Floats, attempt_offset: int = 0) -> Any:
         """Send a message to the shard, with `attempt_offset` added to the table's attempt number."""
@@ -96,7 +99,7 @@ async def rig(tmp_path: Any) -> AsyncIterator[Rig]:
 async def test_invalid_optimizer_is_rejected_by_client_and_server(rig: Rig) -> None:
     with pytest.raises(UserError, match="less than 1"):
         Optimizer(name="adam", beta1=1.0)
-    spec = TableSpec(size=SIZE).model_dump(mode="json")
+    spec = TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES).model_dump(mode="json")
     for optimizer, fault in (
         ({"name": "adam", "beta1": 1.0}, "optimizer.beta1: Input should be less than 1"),
         ({"learning_rate": 1e300}, "optimizer.learning_rate: .* at most 1e"),
@@ -113,8 +116,11 @@ async def test_invalid_optimizer_is_rejected_by_client_and_server(rig: Rig) -> N
 
 @pytest.mark.parametrize("name", ["", "x" * 100_000, "a\nb", "a b", "\x1b[2J", "run-1/model"])
 async def test_invalid_table_name_is_rejected(rig: Rig, name: str) -> None:
-    spec = TableSpec(size=SIZE).model_dump(mode="json")
-    for call in (rig.client.create_table(name, ONE), rig.send(CreateTable(name, spec))):
+    spec = TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES).model_dump(mode="json")
+    for call in (
+        rig.client.create_table(name, ONE, min_slice_bytes=MIN_SLICE_BYTES),
+        rig.send(CreateTable(name, spec)),
+    ):
         with pytest.raises(UserError, match="invalid table name") as caught:
             await call
         assert len(str(caught.value)) < 300
@@ -220,7 +226,7 @@ async def test_push_is_retried_after_transient_shard_oom(
     assert (await table.pull() == -1).all()
     left[0], rig.client._timeout = -1, 0.3
     with pytest.raises(OutOfMemory, match="cannot allocate .* more bytes: start another shard"):
-        await rig.client.create_table("more", ONE)
+        await rig.client.create_table("more", ONE, min_slice_bytes=MIN_SLICE_BYTES)
 
 
 async def test_eviction_from_an_earlier_attempt_is_rejected(rig: Rig) -> None:

@@ -30,6 +30,7 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.peer.peer import Peer
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from tests.harness.cluster import until
 from tests.harness.shard_thread import shard_thread
 
@@ -130,7 +131,9 @@ def test_only_one_concurrent_creator_sets_the_weights(client: SyncClient) -> Non
     size = 100_000  # several slices
 
     def create(number: int) -> Any:
-        return client.create_table("t", np.full(size, number), exist_ok=True).pull()
+        return client.create_table(
+            "t", np.full(size, number), exist_ok=True, min_slice_bytes=MIN_SLICE_BYTES
+        ).pull()
 
     with ThreadPoolExecutor(8) as pool:
         pulled = list(pool.map(create, range(8)))
@@ -138,7 +141,7 @@ def test_only_one_concurrent_creator_sets_the_weights(client: SyncClient) -> Non
 
     def create_exclusively(number: int) -> bool:
         try:
-            client.create_table("u", np.full(size, number))
+            client.create_table("u", np.full(size, number), min_slice_bytes=MIN_SLICE_BYTES)
         except TableExists:
             return False
         return True

@@ -15,6 +15,7 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.coordination.store.interface import ANY, CoordinationStore, Delete
 from paramserver.peer.peer import Peer
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver_kernels.factory import open_optimizer_device
 from tests.cluster.test_corrupt_metadata import (
     BASE,
@@ -115,7 +116,9 @@ async def test_member_with_a_newer_map_revision_follows_a_restarted_coordinator(
             ) as client,
         ):
             await until(lambda: host.view.map.revision >= later)
-            table = await client.create_table("t", np.zeros(10_000, np.float32))
+            table = await client.create_table(
+                "t", np.zeros(10_000, np.float32), min_slice_bytes=MIN_SLICE_BYTES
+            )
             await until(lambda: "t" in member.view.map.tables)
             assert (await table.pull() == 0).all()
 

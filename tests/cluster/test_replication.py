@@ -19,6 +19,7 @@ from paramserver.client.table import TableClient
 from paramserver.cluster.chain import READ_LEASE_DURATION
 from paramserver.errors import NonFinite, Quarantined, Unreachable
 from paramserver.peer.peer import Peer
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.wire.messages.replication import ReplicateSlices
 from paramserver_kernels.factory import open_optimizer_device
 from paramserver_kernels.optimizer import OptimizerRunner, Update
@@ -78,7 +79,9 @@ async def test_pushes_apply_exactly_once_while_all_shards_are_replaced() -> None
         ) as client,
     ):
         shards = [await start_shard(running, f"shard-{at}") for at in range(SHARDS)]
-        table = await client.create_table("t", np.zeros(SIZE, np.float32), optimizer=PLAIN)
+        table = await client.create_table(
+            "t", np.zeros(SIZE, np.float32), optimizer=PLAIN, min_slice_bytes=MIN_SLICE_BYTES
+        )
         for life in range(SHARDS):
             half = asyncio.Event()
             pushing = asyncio.create_task(push(table, half))
@@ -102,7 +105,9 @@ async def test_quarantined_table_can_still_be_pulled(monkeypatch: pytest.MonkeyP
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=4.0
         ) as client,
     ):
-        table = await client.create_table("t", np.zeros(SIZE, np.float32), optimizer=PLAIN)
+        table = await client.create_table(
+            "t", np.zeros(SIZE, np.float32), optimizer=PLAIN, min_slice_bytes=MIN_SLICE_BYTES
+        )
         await table.push(np.ones(SIZE, np.float32))
         monkeypatch.setattr(OptimizerRunner, "apply", fail)
         with pytest.raises(Quarantined):
@@ -122,9 +127,15 @@ async def test_diverged_table_does_not_block_rereplication_of_others() -> None:
         shards = [await start_shard(running, f"shard-{number}") for number in range(SHARDS)]
         for shard in shards:
             others.push_async_callback(shard.aclose)
-        table = await client.create_table("good", np.zeros(SIZE, np.float32), optimizer=PLAIN)
+        table = await client.create_table(
+            "good", np.zeros(SIZE, np.float32), optimizer=PLAIN, min_slice_bytes=MIN_SLICE_BYTES
+        )
         diverged = await client.create_table(
-            "bad", np.zeros(SIZE, np.float32), optimizer=PLAIN, microbatches=2
+            "bad",
+            np.zeros(SIZE, np.float32),
+            optimizer=PLAIN,
+            microbatches=2,
+            min_slice_bytes=MIN_SLICE_BYTES,
         )
         huge = np.full(SIZE, 3e38, np.float32)
         microbatches = (
@@ -154,7 +165,9 @@ async def test_pushes_survive_a_cut_link_between_shards() -> None:
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=8.0
         ) as client,
     ):
-        table = await client.create_table("t", np.zeros(SIZE, np.float32), optimizer=PLAIN)
+        table = await client.create_table(
+            "t", np.zeros(SIZE, np.float32), optimizer=PLAIN, min_slice_bytes=MIN_SLICE_BYTES
+        )
         cut_link(*running.peers[:2])
         await table.push(np.ones(SIZE, np.float32))
         await until(lambda: is_fully_replicated(running))

@@ -170,7 +170,7 @@ async def test_resume_supersedes_an_attempt_that_died_before_its_first_checkpoin
         client = CaptureClient(
             host.pool, host.maps, dead.table_name, dead.attempt, host.me, timeout=5.0
         )
-        other = TableState.empty(dead.table.size, dead.table.optimizer.name)
+        other = TableState.empty(dead.table)
         for array in other.arrays:
             array[:] = 0
         other.versions[:] = 0

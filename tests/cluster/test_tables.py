@@ -20,6 +20,7 @@ from paramserver.client.connect import Client, open_client
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import RequestFailed, UnknownTable
 from paramserver.peer.peer import Peer
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.cluster import CreateTable
 from paramserver_kernels.factory import open_optimizer_device
@@ -63,7 +64,7 @@ class SnapshotClient(Client):
         )
 
     async def create_empty(self, name: str) -> None:
-        spec = TableSpec(size=SIZE).model_dump(mode="json")
+        spec = TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES).model_dump(mode="json")
         await self._change_tables(CreateTable(name=name, spec=spec), self._deadline())
 
 
@@ -92,8 +93,8 @@ async def behind_proxy(timeout: float) -> AsyncIterator[tuple[SnapshotClient, Lo
 
 async def calls_of(client: SnapshotClient) -> dict[str, Callable[[], Awaitable[Any]]]:
     """Return every call of a client and its tables."""
-    table = await client.create_table("t", ONES, optimizer=ADD)
-    await client.create_table("old", ONES)
+    table = await client.create_table("t", ONES, optimizer=ADD, min_slice_bytes=MIN_SLICE_BYTES)
+    await client.create_table("old", ONES, min_slice_bytes=MIN_SLICE_BYTES)
     await client.create_empty("empty")
     await client.create_empty("copy")
     capturing, copy = await client.open("t"), await client.open("copy")
@@ -107,7 +108,7 @@ async def calls_of(client: SnapshotClient) -> dict[str, Callable[[], Awaitable[A
         "restore": lambda: copy.restore(state, timeout=client._timeout),
         "tables": client.tables,
         "open_table": lambda: client.open_table("t"),
-        "create_table": lambda: client.create_table("new", ONES),
+        "create_table": lambda: client.create_table("new", ONES, min_slice_bytes=MIN_SLICE_BYTES),
         "drop_table": lambda: client.drop_table("old"),
     }
 
@@ -142,7 +143,7 @@ async def test_every_call_times_out_and_names_the_silent_peer() -> None:
 async def test_create_and_push_apply_once_if_the_reply_is_lost() -> None:
     async with behind_proxy(5.0) as (client, proxy):
         proxy.drops_reply = True
-        table = await client.create_table("t", ONES, optimizer=ADD)
+        table = await client.create_table("t", ONES, optimizer=ADD, min_slice_bytes=MIN_SLICE_BYTES)
         assert not proxy.drops_reply
         proxy.drops_reply = True
         assert (await table.push(ONES)).duplicate
@@ -160,10 +161,12 @@ async def test_client_fails_over_from_its_first_peer() -> None:
         async with open_client(
             Client, addresses, cluster="local", secret=SECRET, timeout=5.0
         ) as client:
-            table = await client.create_table("t", ONES, optimizer=ADD)
+            table = await client.create_table(
+                "t", ONES, optimizer=ADD, min_slice_bytes=MIN_SLICE_BYTES
+            )
             await proxy.close()
             await table.push(ONES)
-            other = await client.create_table("u", ONES)
+            other = await client.create_table("u", ONES, min_slice_bytes=MIN_SLICE_BYTES)
             assert (await other.pull() == 1).all()
             assert await client.tables() == {"t": SIZE, "u": SIZE}
             assert (await (await client.open_table("t")).pull() == 0).all()
@@ -180,7 +183,7 @@ async def test_a_dropped_table_frees_its_memory_and_is_unknown_to_all() -> None:
             Client, [running.peers[1].address], cluster="local", secret=SECRET, timeout=5.0
         ) as other,
     ):
-        mine = await client.create_table("t", ONES, optimizer=ADD)
+        mine = await client.create_table("t", ONES, optimizer=ADD, min_slice_bytes=MIN_SLICE_BYTES)
         theirs = await other.open_table("t")
         await theirs.push(ONES)
         stores = [peer.store for peer in running.peers]
@@ -200,7 +203,9 @@ async def test_a_dropped_table_frees_its_memory_and_is_unknown_to_all() -> None:
         async with asyncio.timeout(5.0):
             while any(ref() is not None for ref in held):
                 await asyncio.sleep(0.01)
-        again = await client.create_table("t", 2 * ONES, optimizer=ADD)
+        again = await client.create_table(
+            "t", 2 * ONES, optimizer=ADD, min_slice_bytes=MIN_SLICE_BYTES
+        )
         with pytest.raises(UnknownTable, match="dropped and recreated"):
             await mine.push(ONES)
         with pytest.raises(UnknownTable, match="no table 't' in the cluster|dropped and recreated"):
@@ -213,12 +218,14 @@ async def test_client_reconnects_to_a_restarted_server() -> None:
         port = int(first.address.rpartition(":")[2])
         clients = open_client(Client, [first.address], cluster="local", secret=SECRET, timeout=5.0)
         client = await clients.__aenter__()
-        table = await client.create_table("t", ONES, optimizer=ADD)
+        table = await client.create_table("t", ONES, optimizer=ADD, min_slice_bytes=MIN_SLICE_BYTES)
     async with shard(port=port).running():
         with pytest.raises(UnknownTable, match="no table 't' in the cluster"):
             await table.push(ONES)
         assert await client.tables() == {}
-        table = await client.create_table("t", 2 * ONES, optimizer=ADD)
+        table = await client.create_table(
+            "t", 2 * ONES, optimizer=ADD, min_slice_bytes=MIN_SLICE_BYTES
+        )
         await table.push(ONES)
         assert (await table.pull() == 1).all()
         await clients.__aexit__(None, None, None)

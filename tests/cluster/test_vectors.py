@@ -20,6 +20,7 @@ from paramserver.base.arrays import Doubles
 from paramserver.client.connect import Client, open_client
 from paramserver.client.vectors import TableVectors
 from paramserver.errors import NonFinite, Rejected, UserError
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.messages.vectors import Compute
@@ -43,7 +44,7 @@ async def test_vector_operations_on_shards(rng: np.random.Generator) -> None:
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=10.0
         ) as client,
     ):
-        table = await client.create_table("t", a, optimizer=PLAIN)
+        table = await client.create_table("t", a, optimizer=PLAIN, min_slice_bytes=MIN_SLICE_BYTES)
         async with table.vectors() as vectors:
             await vectors.put("b", b)
             actual = await vectors.compute(
@@ -74,7 +75,9 @@ async def test_last_client_to_open_vectors_owns_them() -> None:
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=10.0
         ) as client,
     ):
-        table = await client.create_table("t", np.ones(SIZE, np.float32))
+        table = await client.create_table(
+            "t", np.ones(SIZE, np.float32), min_slice_bytes=MIN_SLICE_BYTES
+        )
         async with table.vectors() as first, table.vectors() as last:
             await first.compute({"a": {"weights": 1.0}})
             await last.compute({"a": {"weights": 2.0}})
@@ -91,7 +94,9 @@ async def test_vectors_survive_failover_with_exactly_once_requests() -> None:
         ) as client,
     ):
         shards = [await start_shard(running, f"shard-{at}") for at in range(3)]
-        table = await client.create_table("t", np.ones(SIZE, np.float32), optimizer=PLAIN)
+        table = await client.create_table(
+            "t", np.ones(SIZE, np.float32), optimizer=PLAIN, min_slice_bytes=MIN_SLICE_BYTES
+        )
         async with table.vectors() as vectors:
             await vectors.compute({"sum": {}, "one": {"weights": 1.0}})
             total = 0
@@ -192,7 +197,9 @@ async def test_minimum_matches_scipy(
             Client, [running.host.address], cluster="local", secret=SECRET, timeout=10.0
         ) as client,
     ):
-        table = await client.create_table("t", np.zeros(size, np.float32))
+        table = await client.create_table(
+            "t", np.zeros(size, np.float32), min_slice_bytes=MIN_SLICE_BYTES
+        )
         async with table.vectors() as vectors:
             await vectors.compute({"start": {"weights": 1.0}})
             objective = Function(vectors, function, grad)

@@ -24,6 +24,7 @@ from paramserver.base.spans import Span
 from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConfig
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import optimizer_spec
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
@@ -53,6 +54,7 @@ def recipe_of(**changes: Any) -> Recipe:
             values[section] = {**values.get(section, {}), rest: value}
         else:
             values[section] = value
+    values["cluster"] = {"min_slice_bytes": MIN_SLICE_BYTES, **values["cluster"]}
     return Recipe.model_validate(values)
 
 

@@ -53,6 +53,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ[SESSION_VARIABLE] = f"{os.getpid()}-{secrets.token_hex(8)}"
     # Disable kernel autotuning in the processes that the tests start.
     os.environ["PARAMSERVER_DEVICE__TUNE"] = "false"
+    # Spread their tiny models over all shards, as large ones are.
+    os.environ["PARAMSERVER_CLUSTER__MIN_SLICE_BYTES"] = "4096"
 
 
 def pytest_xdist_auto_num_workers() -> int:

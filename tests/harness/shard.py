@@ -16,6 +16,7 @@ from paramserver.shard.pushes import MicrobatchPush, PushWork, SequencedPush
 from paramserver.shard.slice import Slice
 from paramserver.shard.store import SliceStore
 from paramserver.shard.table import ShardTable, Work
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.wire.messages.shard import Push, PushedSlice, PushMicrobatch, SliceRef
 from paramserver_kernels.engine.magnitude import euclidean_norm
@@ -74,6 +75,7 @@ class FakeShard:
             microbatches=steps or 1,
             combine=combine,
             state=state,
+            min_slice_bytes=MIN_SLICE_BYTES,
         )
         self.load_table(spec)
         assert sum(slice_.size for slice_ in self.slices) == SIZE

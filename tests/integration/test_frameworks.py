@@ -12,6 +12,7 @@ import pytest
 
 import paramserver
 from paramserver.client.table import PulledTable, TableClient
+from paramserver.spec.table import TableSpec
 from tests.harness.process import Running, run
 from tests.harness.shard_thread import shard_thread
 
@@ -54,7 +55,7 @@ def cluster(tmp_path: Path) -> Iterator[tuple[str, dict[str, Running]]]:
 
 async def count_updates(table: TableClient) -> set[int]:
     """Return the distinct numbers of updates that the table's slices have applied."""
-    pulled = PulledTable(table.size)
+    pulled = PulledTable(TableSpec(size=table.size))
     assert await table.pull_into(pulled, step=None, timeout=30)
     return set(pulled.versions.tolist())
 

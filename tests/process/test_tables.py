@@ -11,6 +11,7 @@ import pytest
 
 import paramserver
 from paramserver import Optimizer
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from tests.harness.process import Running, run
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
@@ -20,7 +21,12 @@ async def create_tables(address: str) -> None:
     async with paramserver.connect(address) as client:
         await client.create_table("line", np.zeros(3, np.float32))
         adam = Optimizer(name="adam", learning_rate=0.001)
-        await client.create_table("net/encoder", np.zeros(100_000, np.float32), optimizer=adam)
+        await client.create_table(
+            "net/encoder",
+            np.zeros(100_000, np.float32),
+            optimizer=adam,
+            min_slice_bytes=MIN_SLICE_BYTES,
+        )
 
 
 async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
@@ -33,7 +39,7 @@ async def test_tables_are_listed_and_dropped(tmp_path: Path) -> None:
         listed = run("paramserver", "tables", *join, cwd=tmp_path)
         assert listed.stdout.splitlines() == [
             f"line         3 values        sgd   1 slice, 1 replica: 1 at shard ({address})",
-            f"net/encoder  100,000 values  adam  17 slices, 1 replica: 17 at shard ({address})",
+            f"net/encoder  100,000 values  adam  16 slices, 1 replica: 16 at shard ({address})",
         ]
         tables = json.loads(run("paramserver", "tables", "--json", *join, cwd=tmp_path).stdout)
         assert tables["line"] == {

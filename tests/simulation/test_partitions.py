@@ -15,6 +15,7 @@ import pytest
 from paramserver.coordination.election import Election
 from paramserver.errors import Unavailable
 from paramserver.spec.run import RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import TableSpec
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import SimulatedLoop
@@ -55,7 +56,7 @@ def run_partitioned(
     roles = [role for _, role in machines]
     spec = RunSpec(
         name="r",
-        table=TableSpec(size=64 * 128),
+        table=TableSpec(size=64 * 128, min_slice_bytes=MIN_SLICE_BYTES),
         examples=64,
         epochs=100_000,
         batch_size=8,

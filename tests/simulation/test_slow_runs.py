@@ -18,6 +18,7 @@ from paramserver.client.table import TableClient
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.errors import DeadlineExceeded, RequestFailed
 from paramserver.spec.run import RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.handshake import Identity
@@ -106,7 +107,13 @@ def test_checkpoints_are_written_despite_slow_steps(tmp_path: Path) -> None:
             await asyncio.sleep(1)
 
     optimizer = Optimizer(learning_rate=1.0)
-    table = TableSpec(size=SIZE, consistency="bsp", microbatches=1, optimizer=optimizer)
+    table = TableSpec(
+        size=SIZE,
+        consistency="bsp",
+        microbatches=1,
+        optimizer=optimizer,
+        min_slice_bytes=MIN_SLICE_BYTES,
+    )
     simulate_run(tmp_path, eight_steps, table, work=RECOVERY_TIMEOUT)
     assert [*tmp_path.glob("checkpoints/*")]
 
@@ -118,7 +125,7 @@ def test_checkpoint_slower_than_the_timeout_is_saved_and_resumed(tmp_path: Path)
         async with asyncio.timeout(20 * RECOVERY_TIMEOUT):
             return await training
 
-    table = TableSpec(size=SIZE, optimizer=Optimizer(name="adam"))
+    table = TableSpec(size=SIZE, optimizer=Optimizer(name="adam"), min_slice_bytes=MIN_SLICE_BYTES)
     bandwidth = SIZE * 4 / (0.5 * TIMEOUT)
     first = simulate_run(tmp_path, end, table, epochs=10, bandwidth=bandwidth)
     assert first.state["epochs"] == 10
@@ -133,7 +140,7 @@ def test_push_succeeds_if_replication_exceeds_the_timeout(tmp_path: Path) -> Non
         assert driver.state is not None
         return driver.state["examples"], driver.state["repeated_examples"]
 
-    table = TableSpec(size=SIZE, optimizer=Optimizer(name="adam"))
+    table = TableSpec(size=SIZE, optimizer=Optimizer(name="adam"), min_slice_bytes=MIN_SLICE_BYTES)
     bandwidth = SIZE * 4 / (0.25 * TIMEOUT)
     machines = [(True, True)] * 2
     examples, repeated = simulate_run(
@@ -156,7 +163,15 @@ def test_worker_drains_in_time_despite_an_unreachable_shard(tmp_path: Path) -> N
         return loop.time() - started
 
     machines = [(True, False), (True, False), (False, True)]
-    assert simulate_run(tmp_path, leave, TableSpec(size=SIZE), machines=machines) < 1.5 * TIMEOUT
+    assert (
+        simulate_run(
+            tmp_path,
+            leave,
+            TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES),
+            machines=machines,
+        )
+        < 1.5 * TIMEOUT
+    )
 
 
 def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_path: Path) -> None:
@@ -175,7 +190,12 @@ def test_run_waits_for_a_worker_that_prepares_longer_than_recovery_timeout(tmp_p
 
     # Opening the device and building the model each take up to `work` seconds.
     waits_for: set[str | None] = set()
-    waited = simulate_run(tmp_path, first_worker, TableSpec(size=SIZE), work=5 * RECOVERY_TIMEOUT)
+    waited = simulate_run(
+        tmp_path,
+        first_worker,
+        TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES),
+        work=5 * RECOVERY_TIMEOUT,
+    )
     assert waited > 2 * RECOVERY_TIMEOUT
     assert "a worker: peer-0 is compiling kernels" in waits_for
 
@@ -202,6 +222,7 @@ def test_slow_links_evict_no_worker_and_lose_no_model(
         consistency=consistency,
         microbatches=1,
         optimizer=Optimizer(learning_rate=1.0),
+        min_slice_bytes=MIN_SLICE_BYTES,
     )
     machines = [SHARD, SHARD, WORKER, WORKER]
     outcome = simulate_run(
@@ -244,14 +265,20 @@ def with_client(
         return await on_host(cluster, use(cluster, new_client(cluster, "client")))
 
     return simulate_run(
-        tmp_path, run, TableSpec(size=SIZE), bandwidth=SLOW, machines=[SHARD, SHARD, WORKER]
+        tmp_path,
+        run,
+        TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES),
+        bandwidth=SLOW,
+        machines=[SHARD, SHARD, WORKER],
     )
 
 
 def test_library_calls_wait_for_slow_transfers_and_slow_replication(tmp_path: Path) -> None:
     async def use(_: Cluster, client: Client) -> None:
         ones = np.ones(SIZE, np.float32)
-        table = await client.create_table("t", ones, optimizer=Optimizer(name="adam"))
+        table = await client.create_table(
+            "t", ones, optimizer=Optimizer(name="adam"), min_slice_bytes=MIN_SLICE_BYTES
+        )
         assert not (await table.push(ones)).duplicate
         assert (await table.pull() < 1).all()
 
@@ -260,7 +287,9 @@ def test_library_calls_wait_for_slow_transfers_and_slow_replication(tmp_path: Pa
 
 def test_transfer_that_keeps_breaking_is_not_retried_forever(tmp_path: Path) -> None:
     async def use(cluster: Cluster, client: Client) -> None:
-        table = await client.create_table("t", np.ones(SIZE, np.float32))
+        table = await client.create_table(
+            "t", np.ones(SIZE, np.float32), min_slice_bytes=MIN_SLICE_BYTES
+        )
         push = asyncio.create_task(table.push(np.ones(SIZE, np.float32)))
         for _ in range(10):
             await asyncio.wait({push}, timeout=TIMEOUT / 2)
@@ -281,7 +310,9 @@ async def keep_replication_busy(cluster: Cluster, name: str) -> None:
     ones = np.ones(SIZE, np.float32)
 
     async def push_forever(client: Client) -> None:
-        table = await client.create_table(name, ones, optimizer=ADAM, exist_ok=True)
+        table = await client.create_table(
+            name, ones, optimizer=ADAM, exist_ok=True, min_slice_bytes=MIN_SLICE_BYTES
+        )
         while True:
             await table.push(ones)
 
@@ -291,7 +322,9 @@ async def keep_replication_busy(cluster: Cluster, name: str) -> None:
 def test_pull_does_not_wait_forever_for_the_read_lease(tmp_path: Path) -> None:
     async def use(cluster: Cluster, client: Client) -> None:
         ones = np.ones(SIZE, np.float32)
-        table = await client.create_table("t", ones, optimizer=ADAM)
+        table = await client.create_table(
+            "t", ones, optimizer=ADAM, min_slice_bytes=MIN_SLICE_BYTES
+        )
         pushing = asyncio.create_task(keep_replication_busy(cluster, "t"))
         await asyncio.sleep(3 * RECOVERY_TIMEOUT)
         pull = asyncio.create_task(table.pull())
@@ -304,8 +337,15 @@ def test_pull_does_not_wait_forever_for_the_read_lease(tmp_path: Path) -> None:
 
 def test_wait_for_a_step_times_out_despite_other_downloads(tmp_path: Path) -> None:
     async def use(_: Cluster, client: Client) -> None:
-        busy = [await client.create_table(name, np.ones(SIZE, np.float32)) for name in "ab"]
-        stalled = await client.create_table("t", np.ones(4, np.float32), microbatches=2)
+        busy = [
+            await client.create_table(
+                name, np.ones(SIZE, np.float32), min_slice_bytes=MIN_SLICE_BYTES
+            )
+            for name in "ab"
+        ]
+        stalled = await client.create_table(
+            "t", np.ones(4, np.float32), microbatches=2, min_slice_bytes=MIN_SLICE_BYTES
+        )
         pull = asyncio.create_task(stalled.pull(step=1))
 
         async def pull_repeatedly(table: TableClient) -> None:

@@ -147,7 +147,7 @@ class RunSaver:
         pass_id, step, validation = best
         if pass_id == self._best_pass:
             return
-        table = PulledTable(self._spec.table.size)
+        table = PulledTable(self._spec.table)
         reporting = asyncio.create_task(self._report_download(pass_id))
         try:
             if not await self._client.pull_into(table, step=step, timeout=self._spec.timeout):

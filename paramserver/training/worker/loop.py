@@ -64,7 +64,7 @@ class RunWorker:
         self._executor = executor
         self._reporter = reporter
         wait_for_permit = self._wait_for_permit if spec.table.consistency == "ssp" else None
-        self._prefetcher = WeightPrefetcher(table, spec.table.size, spec.timeout, wait_for_permit)
+        self._prefetcher = WeightPrefetcher(table, spec.table, spec.timeout, wait_for_permit)
         self._downpour: Downpour | None = None
         if spec.pull_every is not None:
             accumulate = partial(self._run_compute, compute.accumulate)

@@ -11,6 +11,7 @@ from paramserver.base.timing import LONG_POLL_FRACTION, MIN_RETRY_DELAY
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.errors import ParamserverError
+from paramserver.spec.table import TableSpec
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +26,7 @@ class WeightPrefetcher:
 
     Args:
         table: The table to pull from.
-        size: Its number of elements.
+        spec: Its specification.
         timeout: Timeout of each request, in seconds.
         wait_for_permit: In SSP, waits until the weights of an iteration may be pulled.
     """
@@ -33,15 +34,15 @@ class WeightPrefetcher:
     def __init__(
         self,
         table: TableClient,
-        size: int,
+        spec: TableSpec,
         timeout: float,
         wait_for_permit: Callable[[int], Awaitable[None]] | None,
     ) -> None:
         self._table = table
         self._timeout = timeout
         self._wait_for_permit = wait_for_permit
-        self.front = PulledTable(size)
-        self._back = PulledTable(size)
+        self.front = PulledTable(spec)
+        self._back = PulledTable(spec)
         self._on_device = False
         self.iteration = NO_WEIGHTS
         """The front buffer's iteration: the step in BSP, the worker's own counter in SSP and ASP."""

@@ -16,6 +16,7 @@ import numpy as np
 from paramserver.base.arrays import aligned
 from paramserver.client.connect import Client
 from paramserver.client.table import PulledTable, TableClient
+from paramserver.spec.table import TableSpec
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
@@ -77,7 +78,7 @@ class Ours:
         self._client = client
         self._quick = quick
         self._table: TableClient | None = None
-        self._pulled = PulledTable(SIZE // 4)
+        self._pulled = PulledTable(TableSpec(size=SIZE // 4))
         self._gradient = aligned(SIZE // 4)
         self._gradient[:] = np.random.default_rng(1).random(SIZE // 4, np.float32)
 

@@ -16,6 +16,7 @@ from paramserver.client.connect import Client
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.doctor.messages import receive
 from paramserver.errors import ConnectionLost
+from paramserver.spec.table import TableSpec
 from scripts.benchmarks.harness.channel import ParentChannel
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.processes import BenchProcess, spawn, wait_all_started
@@ -99,7 +100,7 @@ class Ours:
             table = await create(self._client, name, self._size, bsp=bsp)
             self._tables[bsp, size] = table
         self._table = table
-        self._pulled = PulledTable(self._size)
+        self._pulled = PulledTable(TableSpec(size=self._size))
         self._gradient = aligned(self._size)
         self._gradient[:] = np.random.default_rng(1).random(self._size, np.float32)
         await self.measure()

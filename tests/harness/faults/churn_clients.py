@@ -11,6 +11,7 @@ import sys
 import numpy as np
 
 from paramserver.client.connect import connect
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer
 
 TABLE, SIZE = "churn", 1 << 16
@@ -24,7 +25,9 @@ async def run_session(address: str) -> None:
     values = np.ones(SIZE, np.float32)
     async with connect(address) as client:
         adam = Optimizer(name="adam", learning_rate=0.001)
-        table = await client.create_table(TABLE, values, optimizer=adam, exist_ok=True)
+        table = await client.create_table(
+            TABLE, values, optimizer=adam, exist_ok=True, min_slice_bytes=MIN_SLICE_BYTES
+        )
         await table.pull()
         for _ in range(PUSHES):
             await table.push(values)

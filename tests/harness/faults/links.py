@@ -27,6 +27,7 @@ from paramserver.base.identity import Consistency, new_identity
 from paramserver.client.connect import Client, connect
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.peer.peer import Peer
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
@@ -93,7 +94,9 @@ class Counter:
         """Push until ``stopping`` is set."""
         optimizer = Optimizer(name="sgd", learning_rate=1.0)
         zeros, ones = np.zeros(TABLE, np.float32), np.ones(TABLE, np.float32)
-        table = await self._client.create_table(self._name, zeros, optimizer=optimizer)
+        table = await self._client.create_table(
+            self._name, zeros, optimizer=optimizer, min_slice_bytes=MIN_SLICE_BYTES
+        )
         while not self.stopping:
             await table.push(ones)
             self.pushes += 1

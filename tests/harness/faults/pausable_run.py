@@ -28,6 +28,8 @@ from typing import Any, Literal
 from safetensors.numpy import load_file
 from xxhash import xxh3_128_hexdigest
 
+from paramserver.spec.slicing import MIN_SLICE_BYTES
+
 ROOT = Path(__file__).resolve().parents[3]
 START_TIMEOUT = 60.0
 FINISH_TIMEOUT = 120.0
@@ -65,6 +67,7 @@ class PausableRun:
         self._timeout_args = ("--set", f"cluster.timeout={timeout}")
         self._train = [
             *("train", "digits", "--json", "--consistency", consistency, "--epochs", str(epochs)),
+            *("--set", f"cluster.min_slice_bytes={MIN_SLICE_BYTES}"),
             *("--output", str(self._output), *self._timeout_args, *options),
         ]
         self._processes: dict[str, subprocess.Popen[bytes]] = {}

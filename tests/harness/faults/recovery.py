@@ -25,6 +25,7 @@ from paramserver.client.connect import Client, connect
 from paramserver.client.table import TableClient
 from paramserver.coordination.store.tree import TICK
 from paramserver.errors import NotReady, RequestFailed
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer
 from tests.harness.faults.exactly_once.cluster import SHARDS, ShardCluster, open_cluster
 from tests.harness.zookeeper.server import TICK as ZOOKEEPER_TICK
@@ -201,7 +202,12 @@ class Trial:
         client, zeros = self._clients[0], np.zeros(SIZE, np.float32)
         deadline = time.monotonic() + PLACEMENT_TIMEOUT
         while True:
-            await client.create_table(TABLE, zeros, optimizer=Optimizer(learning_rate=1.0))
+            await client.create_table(
+                TABLE,
+                zeros,
+                optimizer=Optimizer(learning_rate=1.0),
+                min_slice_bytes=MIN_SLICE_BYTES,
+            )
             chains = (await client.cluster_map()).chains_of(TABLE)
             if len({chain.members[0] for chain in chains}) == SHARDS:
                 return

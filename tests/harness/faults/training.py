@@ -29,6 +29,7 @@ from paramserver.base.identity import PeerId
 from paramserver.client.connect import Client, open_client
 from paramserver.errors import ParamserverError
 from paramserver.launch.local_runs import find_local_run
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.training.events.event_log import EVENTS_FILE
 from tests.harness.faults.pausable_run import ROOT, peers_of
 
@@ -63,6 +64,7 @@ class Training:
             *("--epochs", str(self.epochs), "--peers", str(self.peers)),
             *("--consistency", self.consistency, "--output", str(output), *microbatches),
             *("--set", f"cluster.replicas={REPLICAS}", "--set", "train.max_restarts=0"),
+            *("--set", f"cluster.min_slice_bytes={MIN_SLICE_BYTES}"),
         ]
 
 

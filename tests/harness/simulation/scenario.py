@@ -8,6 +8,7 @@ from random import Random
 
 from paramserver.base.identity import Consistency
 from paramserver.spec.run import RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 from tests.harness.simulation.faults import KINDS, Fault
 from tests.harness.simulation.network import MAX_SLOW_LATENCY
@@ -171,6 +172,7 @@ def _draw_scenario(rng: Random) -> Scenario:
             consistency=consistency,
             microbatches=rng.randint(1, workers + 1) if consistency == "bsp" else 1,
             optimizer=Optimizer(name="sgd", learning_rate=1.0),
+            min_slice_bytes=MIN_SLICE_BYTES,
         ),
         staleness=rng.randint(0, 3),
         batch_size=batch,

@@ -30,6 +30,7 @@ from paramserver.errors import BadCheckpoint, NotReady
 from paramserver.scheduler.progress import Progress
 from paramserver.scheduler.run import Run
 from paramserver.spec.run import RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 from tests.harness.process import ROOT
 
@@ -39,13 +40,17 @@ SPEC = RunSpec(
     name="a-run",
     examples=100,
     table=TableSpec(
-        size=SIZE, optimizer=Optimizer(name="adam", phases=PHASES), consistency="bsp", state=10
+        size=SIZE,
+        optimizer=Optimizer(name="adam", phases=PHASES),
+        consistency="bsp",
+        state=10,
+        min_slice_bytes=MIN_SLICE_BYTES,
     ),
 )
 
 
 def state_of(step: int) -> TableState:
-    state = TableState.empty(SIZE, "adam")
+    state = TableState.empty(SPEC.table)
     for index, array in enumerate(state.arrays):
         array[:] = step * 10 + index
     state.versions[:] = step

@@ -21,6 +21,7 @@ from paramserver.errors import (
     UnknownTable,
     WrongAttempt,
 )
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import Push, PushReply
@@ -36,7 +37,9 @@ def cluster_map(revision: int, *peers: FakePeer, attempt: int = 1) -> ClusterMap
     """Return a map whose table "t" is spread over peers."""
     share = SLICES // len(peers)
     blocks = tuple(Block(share, (place,), revision) for place in range(len(peers)))
-    entry = TableEntry(spec=TableSpec(size=SIZE), attempt=attempt, blocks=blocks)
+    entry = TableEntry(
+        spec=TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES), attempt=attempt, blocks=blocks
+    )
     members = tuple(peer.member for peer in peers)
     return ClusterMap(revision=revision, members=members, tables={"t": entry})
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.client.routing import MAX_BODY_BYTES, group_slices
 from paramserver.cluster.map import Block, Member, TableEntry
-from paramserver.spec.slicing import slice_bounds
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import TableSpec
 
 SIZE = 16 * 1024
@@ -13,8 +13,10 @@ MEMBERS = tuple(Member(name=name, incarnation=1, address=f"{name}:7000") for nam
 
 def test_adjacent_slices_of_one_primary_are_grouped() -> None:
     blocks = (Block(10, (0,), 1), Block(6, (1,), 1))
-    entry = TableEntry(spec=TableSpec(size=SIZE), attempt=1, blocks=blocks)
-    bounds = slice_bounds(SIZE)
+    entry = TableEntry(
+        spec=TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES), attempt=1, blocks=blocks
+    )
+    bounds = entry.spec.bounds
     whole = group_slices(entry, MEMBERS, range(16))
     assert [(group.member.name, len(group.indices)) for group in whole] == [("a", 10), ("b", 6)]
     assert (whole[0].start, whole[0].stop, whole[1].stop) == (0, bounds[10], SIZE)

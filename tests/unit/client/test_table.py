@@ -14,6 +14,7 @@ from paramserver.client.table import TableClient
 from paramserver.cluster.map import Block, ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.errors import DeadlineExceeded, UserError
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.shard import Pull, PullReply, PushReply, SliceVersion
 from tests.harness.virtual_time import VirtualLoop, elapse
@@ -43,7 +44,7 @@ class Shard:
 
 def table(shard: Any) -> TableClient:
     """Return a client with a timeout of 3 s, for a table with two slices on one shard."""
-    spec = TableSpec(size=SIZE, consistency="bsp", microbatches=2)
+    spec = TableSpec(size=SIZE, consistency="bsp", microbatches=2, min_slice_bytes=MIN_SLICE_BYTES)
     view = MapView()
     view.map = ClusterMap(
         revision=1,

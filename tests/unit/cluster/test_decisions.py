@@ -11,6 +11,7 @@ from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.view import LeaderView, Registration
 from paramserver.errors import NotReady, Rejected, TableExists
 from paramserver.spec.run import RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 
 
@@ -22,7 +23,13 @@ def present(**roles: str) -> dict[str, Registration]:
     return {name: Registration(member(name), tuple(has.split())) for name, has in roles.items()}
 
 
-RUN = RunSpec(name="r", table=TableSpec(size=100_000), examples=10, min_workers=2, min_shards=1)
+RUN = RunSpec(
+    name="r",
+    table=TableSpec(size=100_000, min_slice_bytes=MIN_SLICE_BYTES),
+    examples=10,
+    min_workers=2,
+    min_shards=1,
+)
 
 
 def test_run_starts_once_enough_members_are_registered() -> None:
@@ -96,7 +103,11 @@ def test_outcomes_of_withdrawn_runs_are_deleted() -> None:
 def test_run_restarts_when_its_table_spec_changes() -> None:
     here = present(a="shard worker", b="worker")
     cluster_map = ClusterMap().with_run(RUN, [member("a")])
-    larger = {"r": RUN.model_copy(update={"table": TableSpec(size=200_000)})}
+    larger = {
+        "r": RUN.model_copy(
+            update={"table": TableSpec(size=200_000, min_slice_bytes=MIN_SLICE_BYTES)}
+        )
+    }
     first = decide(LeaderView(here, cluster_map, larger)).map
     assert first is not None
     assert first.default_run is None
@@ -131,7 +142,7 @@ def test_lost_shard_fails_the_run_and_is_named_in_the_error() -> None:
     assert decision.map.default_run is None
     outcome = decision.outcomes["r"]
     assert outcome["exit_code"] == 75
-    assert "lost b at b:7000 (8 of 17 slices)" in outcome["error"]
+    assert "lost b at b:7000 (8 of 16 slices)" in outcome["error"]
 
 
 def test_restarted_peer_counts_as_lost() -> None:

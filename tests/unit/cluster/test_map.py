@@ -14,21 +14,23 @@ from paramserver.cluster.leader import MAX_TABLES_BYTES
 from paramserver.cluster.map import Chain, ClusterMap, Member, parse_map, read_map, removed_members
 from paramserver.errors import InvalidDocument, VersionMismatch
 from paramserver.spec.run import RunSpec
-from paramserver.spec.slicing import slice_bounds
+from paramserver.spec.slicing import MIN_SLICE_BYTES, slice_bounds
 from paramserver.spec.table import Optimizer, TableSpec
 
 PEERS = tuple(Member(name=f"peer-{i}", incarnation=i, address=f"h:{i}") for i in range(3))
 
 
 def test_map_round_trips_through_json_and_lists_primaries() -> None:
-    spec = RunSpec(name="r", table=TableSpec(size=100_000), examples=10)
+    spec = RunSpec(
+        name="r", table=TableSpec(size=100_000, min_slice_bytes=MIN_SLICE_BYTES), examples=10
+    )
     cluster_map = ClusterMap().with_run(spec, PEERS)
     again = parse_map(cluster_map.dump())
     assert again == cluster_map
     assert again.scheduler("r") == PEERS[0]
     held = [again.primary_slices(peer.name, peer.incarnation)["r/model"] for peer in PEERS]
     assert sorted(index for one in held for index in one) == list(
-        range(len(slice_bounds(100_000)) - 1)
+        range(len(slice_bounds(100_000, MIN_SLICE_BYTES)) - 1)
     )
     assert again.primary_slices("peer-0", 99) == {}
     assert again.without_run("r").tables == {}
@@ -50,7 +52,9 @@ def test_chains_of_two_runs_change_and_end_independently() -> None:
 
 
 def test_removed_members_considers_only_surviving_tables() -> None:
-    cluster_map = ClusterMap().with_table("t", TableSpec(size=100_000), PEERS, replicas=2)
+    cluster_map = ClusterMap().with_table(
+        "t", TableSpec(size=100_000, min_slice_bytes=MIN_SLICE_BYTES), PEERS, replicas=2
+    )
     gone, *others = PEERS
 
     def without(chain: Chain) -> Chain:
@@ -58,11 +62,13 @@ def test_removed_members_considers_only_surviving_tables() -> None:
 
     assert removed_members(cluster_map, cluster_map.with_chains(without)) == {gone}
     assert removed_members(cluster_map, cluster_map.without_table("t")) == set()
-    recreated = cluster_map.without_table("t").with_table("t", TableSpec(size=100_000), others)
+    recreated = cluster_map.without_table("t").with_table(
+        "t", TableSpec(size=100_000, min_slice_bytes=MIN_SLICE_BYTES), others
+    )
     assert removed_members(cluster_map, recreated) == set()
 
 
-RUN = RunSpec(name="r", table=TableSpec(size=100_000), examples=10)
+RUN = RunSpec(name="r", table=TableSpec(size=100_000, min_slice_bytes=MIN_SLICE_BYTES), examples=10)
 VALID = ClusterMap().with_run(RUN, PEERS).dump()
 TABLE = "r/model"
 
@@ -101,8 +107,8 @@ def changed(*path: Any, to: Any) -> dict[str, Any]:
             changed("tables", TABLE, "blocks", 1, 1, to=[1, 1]),
             "has an invalid chain (1, 1) for 3 members",
         ),
-        (changed("tables", TABLE, "blocks", to=[[1, [0], 1]]), "17 slices, but its blocks cover 1"),
-        (changed("tables", TABLE, "blocks", to=[]), "17 slices, but its blocks cover 0"),
+        (changed("tables", TABLE, "blocks", to=[[1, [0], 1]]), "16 slices, but its blocks cover 1"),
+        (changed("tables", TABLE, "blocks", to=[]), "16 slices, but its blocks cover 0"),
         (changed("tables", TABLE, "blocks", 0, 0, to=1 << 60), "its blocks cover 11529"),
         (changed("tables", TABLE, "blocks", 0, 0, to=0), "must be positive"),
         (changed("tables", TABLE, "blocks", 0, 2, to=-1), "must not be negative"),
@@ -200,3 +206,13 @@ def test_recreated_table_gets_a_new_attempt_and_member_slots_are_reused() -> Non
         cluster_map = cluster_map.without_table("t")
     assert len(attempts) == 49
     assert len(cluster_map.members) == 2
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_small_tables_go_to_the_least_loaded_shards(replicas: int) -> None:
+    cluster_map = ClusterMap()
+    for name in "abc":
+        cluster_map = cluster_map.with_table(name, TableSpec(size=9), PEERS[:3], replicas=replicas)
+    assert len({chain.members[0] for chain in cluster_map.chains}) > 1
+    held = [member for chain in cluster_map.chains for member in chain.members]
+    assert [held.count(peer) for peer in PEERS[:3]] == [replicas] * 3

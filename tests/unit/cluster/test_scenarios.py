@@ -19,6 +19,7 @@ from paramserver.cluster.failover import promote_joining, remove_unreachable
 from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.view import LeaderView, Registration
 from paramserver.spec.run import RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import TableSpec
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
@@ -60,7 +61,11 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
     match words:
         case ["shards", *shards, "replicas", replicas, "slices", slices]:
             members = [member(*one.split("@")) for one in shards]
-            spec = RunSpec(name="r", table=TableSpec(size=SLICE * int(slices)), examples=10)
+            spec = RunSpec(
+                name="r",
+                table=TableSpec(size=SLICE * int(slices), min_slice_bytes=MIN_SLICE_BYTES),
+                examples=10,
+            )
             runs = {"r": spec.model_copy(update={"min_shards": len(shards)})}
             return LeaderView(registered(*members), ClusterMap(), runs, replicas=int(replicas))
         case [shard, "joins"]:

@@ -18,6 +18,7 @@ from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.serving.long_poll import LongPolls
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.spec.run import Phase, RunSpec
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import TableSpec
 from paramserver.transport.inprocess import LoopbackChannel
 from paramserver.transport.pool import ConnectionPool
@@ -175,7 +176,11 @@ def test_status_has_only_committed_events() -> None:
 
 
 async def fail_over_some_slices() -> None:
-    run = spec(table=TableSpec(size=6144, consistency="bsp", microbatches=2))
+    run = spec(
+        table=TableSpec(
+            size=6144, consistency="bsp", microbatches=2, min_slice_bytes=MIN_SLICE_BYTES
+        )
+    )
     a, b, c = (Member(name=name, incarnation=1, address=f"{name}:1") for name in "abc")
     placed = ClusterMap().with_run(run, [a, b, c], replicas=2)
 

@@ -8,6 +8,7 @@ import pytest
 from paramserver.errors import BadMessage, NonFinite, Rejected
 from paramserver.shard import snapshots
 from paramserver.shard.snapshots import SnapshotWork
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
 from paramserver.wire.messages.shard import SliceRef
 from tests.harness.shard import SIZE, A, FakeShard
@@ -51,7 +52,12 @@ def test_asp_table_is_captured_immediately() -> None:
 def test_initial_weights_are_set_once_and_must_be_finite() -> None:
     shard = FakeShard()
     assert snapshots.initialize(shard.table, shard.slices, np.ones(SIZE, np.float32)) == 0
-    other = shard.store.assign("other", TableSpec(size=2000), 1, [SliceRef(0, 1), SliceRef(1, 1)])
+    other = shard.store.assign(
+        "other",
+        TableSpec(size=2000, min_slice_bytes=MIN_SLICE_BYTES),
+        1,
+        [SliceRef(0, 1), SliceRef(1, 1)],
+    )
     fresh = shard.store.find(other, [SliceRef(0, 1), SliceRef(1, 1)])
     assert fresh[0].current is None
     bad = np.ones(2000, np.float32)

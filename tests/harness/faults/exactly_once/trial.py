@@ -30,6 +30,7 @@ from paramserver.client.table import TableClient
 from paramserver.cluster.map import Member
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.errors import NotReady, ParamserverError, RequestFailed
+from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.transport.tcp.network import TcpNetwork
@@ -115,7 +116,12 @@ class Trial:
         """Inject ``faults`` faults during the pushes, then verify the weights."""
         zeros = np.zeros(self._marks.size, np.float32)
         async with connect(self._cluster.address) as client:
-            await client.create_table(TABLE, zeros, optimizer=Optimizer(learning_rate=1.0))
+            await client.create_table(
+                TABLE,
+                zeros,
+                optimizer=Optimizer(learning_rate=1.0),
+                min_slice_bytes=MIN_SLICE_BYTES,
+            )
             started = time.monotonic()
             await self._push_all(faults)
             self._outcome.seconds = time.monotonic() - started
