@@ -25,6 +25,7 @@ from scripts.benchmarks.suites import (
     latency,
     optimizers,
     replication,
+    scaling,
     scheduler,
     start,
     step,
@@ -43,6 +44,7 @@ SUITES: dict[str, Suite] = {
         latency.SUITE,
         scheduler.SUITE,
         train.SUITE,
+        scaling.SUITE,
         checkpoint.SUITE,
         replication.SUITE,
         faults.SUITE,
@@ -52,7 +54,7 @@ SUITES: dict[str, Suite] = {
 ALL = "all"
 USAGE = "\n".join(
     [
-        "usage: scripts/bench SUITE… [--json] [--quick] [--device cpu]",
+        "usage: scripts/bench SUITE… [--json] [--quick] [--case PATTERN] [--rounds N] [--device cpu]",
         *(f"  {suite.name:10} {suite.summary}" for suite in SUITES.values()),
         f"  {ALL:10} all of these",
     ]
@@ -71,6 +73,15 @@ def bench(
     quick: Annotated[
         bool, typer.Option("--quick", help="Run a few short cases as a smoke test.")
     ] = False,
+    case: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATTERN", help="Run only matching cases, e.g. 'lenet/*'; repeatable."
+        ),
+    ] = None,
+    rounds: Annotated[
+        int | None, typer.Option(min=1, help="Timed rounds per case. Default: set by the suite.")
+    ] = None,
     device: Annotated[
         str, typer.Option(help="Device for our code: cpu, gpu, numpy, an index or a name.")
     ] = "cpu",
@@ -84,8 +95,8 @@ def bench(
         if name not in SUITES:
             raise UserError(f"unknown suite {name!r}: use {', '.join(SUITES)} or {ALL}")
     cores = tuple(sorted(os.sched_getaffinity(0)))
-    settings = Settings(device=device, cores=cores, quick=quick)
-    reporter = Reporter(sys.stdout, as_json=json)
+    settings = Settings(device=device, cores=cores, quick=quick, requested_rounds=rounds)
+    reporter = Reporter(sys.stdout, as_json=json, patterns=case or ())
     run_loop(run_suites([SUITES[name] for name in selected], settings, reporter)).reraise()
 
 

@@ -19,7 +19,7 @@ older instruction set or a non-default algorithm.
 
 
 def for_ours(threads: int) -> dict[str, str]:
-    """Return the environment that `node train` would give a peer with ``threads`` cores."""
+    """Return the environment that `paramserver train` would give a peer with ``threads`` cores."""
     return {**os.environ, **environment(threads)}
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
 from typing import TextIO
 
 from rich.console import Console
@@ -13,16 +14,23 @@ from rich.table import Table
 from rich.text import Text
 
 from paramserver.base.wording import echo
-from scripts.benchmarks.harness.results import Row, geomean
+from scripts.benchmarks.harness.results import Case, Row, geomean
 
 WIDTH = 100
 """Table width in characters when the output is not a terminal."""
 
 
 class Reporter:
-    """Collects the rows of a suite and prints them."""
+    """Collects the rows of a suite and prints them.
 
-    def __init__(self, stream: TextIO, *, as_json: bool) -> None:
+    Args:
+        stream: Receives the results.
+        as_json: Print JSON Lines instead of tables.
+        patterns: Shell-style patterns of the case names to report; all cases if empty.
+    """
+
+    def __init__(self, stream: TextIO, *, as_json: bool, patterns: Sequence[str] = ()) -> None:
+        self._patterns = patterns
         self._stream = stream
         self._as_json = as_json
         self._rows: list[Row] = []
@@ -42,6 +50,8 @@ class Reporter:
         finished = False
         try:
             yield
+            if self._patterns and not self._rows:
+                self.note(f"no case matches {' or '.join(self._patterns)}")
             finished = True
         finally:
             self._clear()
@@ -50,6 +60,10 @@ class Reporter:
                 self._print_json(mean)
             elif self._rows and not self._as_json:
                 self._print_table(mean)
+
+    def selects(self, case: Case) -> bool:
+        """Return True if a case is to be measured and reported."""
+        return not self._patterns or any(fnmatchcase(case.name, p) for p in self._patterns)
 
     def note(self, text: str) -> None:
         """Print an informational line, such as the device in use."""
@@ -98,12 +112,13 @@ class Reporter:
         for title in ("ours", *titles) if multiple_baselines else ("ours", other, *titles):
             table.add_column(title, justify="right")
         table.add_column("unit")
-        for title in ("ratio", "spread"):
+        show_target = any(row.target is not None for row in self._rows)
+        for title in ("ratio", "spread", *(["target"] if show_target else [])):
             table.add_column(title, justify="right")
         if show_against:
             table.add_column("against")
         for row in self._rows:
-            others = [row.extra[name] for name in extra]
+            others = [row.extra.get(name) for name in extra]
             values = (row.ours, *others) if multiple_baselines else (row.ours, row.other, *others)
             table.add_row(
                 row.case,
@@ -111,6 +126,7 @@ class Reporter:
                 row.unit,
                 f"{row.ratio:.2f}",
                 f"{row.spread:.0%}",
+                *([_format_target(row)] if show_target else []),
                 *([row.against] if show_against else []),
             )
         if mean is not None:
@@ -128,6 +144,13 @@ class Reporter:
         if mean is None:
             self._console.print("(not finished)")
         self._console.print()
+
+
+def _format_target(row: Row) -> str:
+    """Format a row's target, and say if the row misses it."""
+    if row.target is None:
+        return ""
+    return f"{'missed ' if row.ratio < row.target else ''}{row.target:.2f}"
 
 
 def _format_number(value: float | None) -> str:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 GEOMEAN = "geomean"
-TIME_UNITS = {"ms": 1e3, "µs": 1e6}
+TIME_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6}
 """Conversion factors from seconds. Any unit not listed here is a rate."""
 
 
@@ -22,12 +22,14 @@ class Case:
         unit: A key of `TIME_UNITS`, or a rate such as GFLOP/s.
         work: For a rate, the work per run in the unit's numerator, such as GFLOP.
         params: JSON values that are passed to each contender's ``prepare``.
+        target: The ratio that the project aims for; None if there is none.
     """
 
     name: str
     unit: str
     work: float = 0.0
     params: Mapping[str, Any] = field(default_factory=dict)
+    target: float | None = None
 
     def convert(self, seconds: float) -> float:
         """Convert the duration of one run to the case's unit."""
@@ -91,6 +93,7 @@ class Row:
         ratios: The speedup in each round.
         extra: Additional columns, in ``unit``.
         metadata: Descriptions of the contenders, for ``--json``.
+        target: The case's target ratio, if it has one.
     """
 
     suite: str
@@ -103,6 +106,7 @@ class Row:
     ratios: tuple[float, ...]
     extra: Mapping[str, Any] = field(default_factory=dict)
     metadata: Mapping[str, Any] = field(default_factory=dict)
+    target: float | None = None
 
     @property
     def spread(self) -> float:
@@ -123,6 +127,7 @@ class Row:
             "unit": self.unit,
             "ratio": _round_floats(self.ratio),
             "spread": _round_floats(self.spread),
+            **({} if self.target is None else {"target": self.target}),
             **{name: _round_floats(value) for name, value in self.extra.items()},
             **self.metadata,
         }
@@ -163,6 +168,7 @@ def build_row(
         ratios=tuple(b / a for a, b in zip(ours.seconds, best.seconds, strict=True)),
         extra=extra,
         metadata={name: value for name, value in metadata.items() if value},
+        target=case.target,
     )
 
 
@@ -185,7 +191,7 @@ def geomean(rows: Sequence[Row]) -> Row:
         ratio=statistics.geometric_mean(row.ratio for row in rows),
         ratios=tuple(
             statistics.geometric_mean(sample)
-            for sample in zip(*(row.ratios for row in rows), strict=True)
+            for sample in zip(*(row.ratios for row in rows), strict=False)
         ),
         extra={
             "worst": worst.ratio,

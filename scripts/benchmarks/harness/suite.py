@@ -15,11 +15,16 @@ class Settings:
     device: str
     cores: tuple[int, ...]
     quick: bool = False
+    requested_rounds: int | None = None
 
     @property
     def rounds(self) -> int:
-        """Number of timed rounds per contender."""
-        return 3 if self.quick else 7
+        """Number of timed rounds per contender, for a suite whose rounds are short."""
+        return self.rounds_or(7, quick=3)
+
+    def rounds_or(self, default: int, *, quick: int) -> int:
+        """Return the value of ``--rounds``, or else the suite's default or its ``quick`` default."""
+        return self.requested_rounds or (quick if self.quick else default)
 
     @property
     def pair(self) -> tuple[int, int]:

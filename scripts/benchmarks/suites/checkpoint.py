@@ -30,16 +30,18 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         reporter.note(f"all processes on cores {', '.join(str(core) for core in cores)}")
         baseline = TrainCommand(directory, settings, cores, data, **{"checkpoint.every": ONE_DAY})
         for name, interval in INTERVALS.items():
-            ours = TrainCommand(directory, settings, cores, data, **{"checkpoint.every": interval})
             case = Case(f"{name}/{NETWORK}/batch{BATCH}", "examples/s", 1.0)
-            rounds = QUICK_ROUNDS if settings.quick else ROUNDS
+            if not reporter.selects(case):
+                continue
+            ours = TrainCommand(directory, settings, cores, data, **{"checkpoint.every": interval})
+            rounds = settings.rounds_or(ROUNDS, quick=QUICK_ROUNDS)
             await compare(reporter, SUITE.name, [case], ours, {"none": baseline}, rounds)
             reporter.note(f"{name}: {ours.checkpoints / ours.seconds:.1f} checkpoints per second")
 
 
 SUITE = Suite(
     "checkpoint",
-    "`node train mnist` with two peers and periodic checkpoints, vs. only a final checkpoint",
+    "`paramserver train mnist` with two peers and periodic checkpoints, vs. only a final one",
     ("BSP, one push per step, SGD, global minibatch 128; every checkpoint is fsynced",),
     run,
 )

@@ -84,8 +84,11 @@ async def run(settings: Settings, reporter: Reporter) -> None:
                 directory, settings.pair, data, epochs, killers[TORCHRUN]
             )
         baselines["no kills"] = OurRun(command, None)
+        baselines = {name: run for name, run in baselines.items() if reporter.selects(_case(name))}
+        if not baselines:
+            return
         contenders = [ours, *baselines.values()]
-        rounds = 1 if settings.quick else ROUNDS
+        rounds = settings.rounds_or(ROUNDS, quick=1)
         all_samples: list[list[dict[str, float]]] = [[] for _ in contenders]
         for index in range(rounds):
             reporter.show_progress(f"{SUITE.name}, all contenders", index + 1, rounds)
@@ -93,17 +96,17 @@ async def run(settings: Settings, reporter: Reporter) -> None:
                 samples.append({"seconds": await event.measure()})
         reporter.note("; ".join(f"{name}: {killer}" for name, killer in killers.items()))
         for against, samples in zip(baselines, all_samples[1:], strict=True):
-            case = Case(f"{against.replace(' ', '-')}/{NETWORK}/batch{BATCH}", "examples/s", 1.0)
-            reporter.add(
-                build_row(
-                    SUITE.name, case, Measurements(all_samples[0]), {against: Measurements(samples)}
-                )
-            )
+            mine, theirs = Measurements(all_samples[0]), Measurements(samples)
+            reporter.add(build_row(SUITE.name, _case(against), mine, {against: theirs}))
+
+
+def _case(against: str) -> Case:
+    return Case(f"{against.replace(' ', '-')}/{NETWORK}/batch{BATCH}", "examples/s", 1.0)
 
 
 SUITE = Suite(
     "faults",
-    "`node train mnist` while peers are killed, vs. DDP under torchrun and a fault-free run",
+    "`paramserver train mnist` while peers are killed, vs. DDP under torchrun and no kills",
     (
         f"every {KILL_INTERVAL:g} s one of two processes is killed, on the same schedule for both",
         "goodput: examples in the final model per second, including recovery time",
@@ -141,7 +144,7 @@ class ProcessKiller:
 
 
 class OurRun:
-    """Runs `node train`, which restarts any peers that the optional ``killer`` kills."""
+    """Runs `paramserver train`, which restarts any peers that the optional ``killer`` kills."""
 
     def __init__(self, command: TrainCommand, killer: ProcessKiller | None) -> None:
         self._command = command

@@ -39,7 +39,7 @@ BASELINE = "one replica"
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure pushes and training with two replicas and with one."""
     cores = tuple(dict.fromkeys(settings.pair))
-    rounds = QUICK_ROUNDS if settings.quick else ROUNDS
+    rounds = settings.rounds_or(ROUNDS, quick=QUICK_ROUNDS)
     async with AsyncExitStack() as stack:
 
         async def start_cluster(replicas: int) -> BenchProcess:

@@ -27,11 +27,10 @@ from paramserver.wire.messages.scheduler import (
     VersionStaleness,
     Work,
 )
-from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.comparison import Budget, compare
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.start import Budget
 
 BUDGET = 20e-6
 """Target CPU seconds per worker and BSP step, and per ASP lease."""

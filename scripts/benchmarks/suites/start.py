@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from paramserver.errors import NotReady
-from scripts.benchmarks.harness.comparison import compare
+from scripts.benchmarks.harness.comparison import Budget, compare
 from scripts.benchmarks.harness.pinning import pinned_command
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
@@ -24,28 +24,8 @@ BUDGETS = {"cold": 15.0, "warm": 2.0}
 ROUNDS = 5
 
 
-class Budget:
-    """A baseline that always reports a fixed target time."""
-
-    description = ""
-
-    def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
-
-    async def prepare(self, case: Case) -> Prepared:
-        """Do nothing."""
-        return Prepared()
-
-    async def measure(self) -> dict[str, float]:
-        """Return the budget."""
-        return {"seconds": self._seconds}
-
-    async def wait_idle(self) -> None:
-        """Do nothing."""
-
-
 class Startup:
-    """A `Contender` that runs `node train digits` with private kernel caches."""
+    """A `Contender` that runs `paramserver train digits` with private kernel caches."""
 
     description = ""
 
@@ -98,11 +78,13 @@ class Startup:
             async with asyncio.timeout(RUN_TIMEOUT):
                 await process.wait()
         except TimeoutError:
-            raise NotReady(f"node train timed out after {RUN_TIMEOUT:g} s") from None
+            raise NotReady(f"paramserver train timed out after {RUN_TIMEOUT:g} s") from None
         finally:
             await terminate(process)
         if process.returncode != 0:
-            raise NotReady(f"node train exited with code {process.returncode}: {log_tail(log)}")
+            raise NotReady(
+                f"paramserver train exited with code {process.returncode}: {log_tail(log)}"
+            )
         events = map(json.loads, (output / "events.jsonl").read_text().splitlines())
         first: float = next(
             event["time"] for event in events if event["kind"] in ("progress", "epoch")
@@ -116,14 +98,14 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         for name, budget in BUDGETS.items():
             directory = Path(stack.enter_context(TemporaryDirectory(prefix="bench-")))
             ours = Startup(directory, settings, cold=name == "cold")
-            rounds = 1 if settings.quick else ROUNDS
+            rounds = settings.rounds_or(ROUNDS, quick=1)
             case = Case(name, "ms")
             await compare(reporter, SUITE.name, [case], ours, {"budget": Budget(budget)}, rounds)
 
 
 SUITE = Suite(
     "start",
-    "time to the first step of `node train digits` with two peers, vs. a fixed budget",
+    "time to the first step of `paramserver train digits` with two peers, vs. a fixed budget",
     ("cold: empty kernel caches; warm: caches populated by an earlier run",),
     run,
 )

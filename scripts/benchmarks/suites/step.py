@@ -21,6 +21,7 @@ DENSE = ((64, 64, 10), (784, 512, 512, 10), (784, 2048, 2048, 10))
 BATCHES = (32, 128, 512)
 FRAMEWORK_ONLY = (("transformer", 12), ("lstm", 32), (NETWORK, 100))
 """(network, minibatch size) of the cases that the NumPy baseline does not implement."""
+TARGET = 0.9
 BASELINES = ("torch", "torch.compile", "jax")
 
 
@@ -30,7 +31,7 @@ def cases(quick: bool) -> list[Case]:
     batches = BATCHES[:2] if quick else BATCHES
     pairs = [(name, batch) for name in (names[:1] if quick else names) for batch in batches]
     return [
-        Case(f"{name}/batch{batch}", "ms", params={"network": name, "batch": batch})
+        Case(f"{name}/batch{batch}", "ms", params={"network": name, "batch": batch}, target=TARGET)
         for name, batch in [*pairs, *([] if quick else FRAMEWORK_ONLY)]
     ]
 

@@ -126,7 +126,7 @@ def _compute(torch: Any, layer: Layer, module: Any, inputs: list[Any]) -> Any:
         case Gelu():
             return functional.gelu(x)
         case ElementwiseMerge(kind="add"):
-            return torch.stack(inputs).sum(0)
+            return sum(inputs[1:], x)
         case Slice():
             return x.narrow(layer.axis + 1, layer.start, layer.stop - layer.start)
         case Conv2d() | LayerNorm():

@@ -75,7 +75,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 
 SUITE = Suite(
     "train",
-    "`node train mnist` with two peers, excluding startup, vs. PyTorch DDP",
+    "`paramserver train mnist` with two peers, excluding startup, vs. PyTorch DDP",
     ("BSP, one push per step, SGD, global minibatch 128; DDP over Gloo; one thread per process",),
     run,
 )

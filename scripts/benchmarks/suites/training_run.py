@@ -1,4 +1,4 @@
-"""Runs `node train mnist` locally for the end-to-end benchmarks; startup time is excluded."""
+"""Runs `paramserver train` locally for the end-to-end benchmarks; startup time is excluded."""
 
 from __future__ import annotations
 
@@ -6,27 +6,30 @@ import asyncio
 import json
 import os
 import signal
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
 import numpy as np
 
+from nodes.data.text.shakespeare import DIRECTORY, FILE
 from paramserver.errors import NotReady
 from paramserver.training.events.event_log import EVENTS_FILE
 from scripts.benchmarks.harness.pinning import pinned_command
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings
-from scripts.benchmarks.suites.networks import LEARNING_RATE
+from scripts.benchmarks.suites.networks import CHARACTERS, LEARNING_RATE
 
 NETWORK = "784-512-512-10"
 FEATURES, CLASSES = 784, 10
+IMAGE = (28, 28)
 BATCH = 128
 PEERS = 2
 EPOCHS = 2
 ROWS = 60000
 QUICK_ROWS = 2560
+TEXT_LENGTH = 1_000_000
 RUN_TIMEOUT = 300.0
 SHUTDOWN_TIMEOUT = 5.0
 
@@ -54,7 +57,7 @@ def prepare_data(directory: Path, *, quick: bool) -> tuple[dict[str, Any], str]:
     arrays = {}
     for suffix, count in (("", rows), ("_test", 256)):
         x = source.integers(0, 256, (count, FEATURES), np.uint8)
-        arrays[f"x{suffix}"] = x
+        arrays[f"x{suffix}"] = x.reshape(count, *IMAGE)
         # A learnable label: the index of the brightest band of the image.
         sums = x[:, : FEATURES // 10 * 10].reshape(count, 10, -1).sum(axis=2)
         arrays[f"y{suffix}"] = sums.argmax(axis=1)
@@ -69,8 +72,19 @@ def prepare_data(directory: Path, *, quick: bool) -> tuple[dict[str, Any], str]:
     }, f"{rows:,} synthetic MNIST-shaped examples ({reason})"
 
 
+def prepare_text(directory: Path) -> tuple[dict[str, Any], str]:
+    """Like `prepare_data`, for Tiny Shakespeare or else random text with as many characters."""
+    data_root = os.environ.get("PARAMSERVER_DATA")
+    if data_root and (path := Path(data_root).absolute() / DIRECTORY / FILE).is_file():
+        return {"path": str(path)}, f"Tiny Shakespeare from {path}"
+    path = directory / "synthetic.txt"
+    codes = np.random.default_rng(1).integers(0, CHARACTERS, TEXT_LENGTH, np.uint8) + ord("0")
+    path.write_bytes(codes.tobytes())
+    return {"path": str(path)}, f"random text ($PARAMSERVER_DATA/{DIRECTORY} not found)"
+
+
 class TrainCommand:
-    """A `Contender` that runs `node train` once per round, with ``overrides`` as ``--set``."""
+    """A `Contender` that runs `paramserver train` once per round, with ``overrides`` as ``--set``."""
 
     description = ""
 
@@ -91,7 +105,7 @@ class TrainCommand:
         self.checkpoints = 0
         """Number of checkpoints written during training."""
         values = {
-            **{f"data.{key}": value for key, value in data.items()},
+            **data_keys(data),
             "consistency": "bsp",
             "cluster.peers": PEERS,
             "train.batch_size": BATCH,
@@ -102,10 +116,7 @@ class TrainCommand:
             "device.cores": 1,
             **overrides,
         }
-        self._set_options = [
-            f"--set={key}={json.dumps(value) if isinstance(value, bool) else value}"
-            for key, value in values.items()
-        ]
+        self._options = set_options(values)
 
     async def prepare(self, case: Case) -> Prepared:
         """Do nothing: every round starts a new process, whose startup is not timed."""
@@ -134,33 +145,55 @@ class TrainCommand:
         self._runs += 1
         output = self._directory / f"run-{self._name}-{self._runs}"
         log = output.with_suffix(".log")
-        arguments = ["train", "mnist", "--json", f"--output={output}", *self._set_options]
-        with log.open("wb") as errors:
-            process = await asyncio.create_subprocess_exec(
-                *pinned_command(self._cores, "nodes", *arguments),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=errors,
-                start_new_session=True,
-            )
+        process = await start_training("mnist", self._options, self._cores, output, log)
         injector = asyncio.create_task(inject_faults(process.pid, output))
         try:
             async with asyncio.timeout(RUN_TIMEOUT):
                 out, _ = await process.communicate()
         except TimeoutError:
-            raise NotReady(f"node train timed out after {RUN_TIMEOUT:g} s") from None
+            raise NotReady(f"paramserver train timed out after {RUN_TIMEOUT:g} s") from None
         finally:
             injector.cancel()
             await terminate(process)
         if process.returncode != 0:
-            raise NotReady(f"node train exited with code {process.returncode}: {log_tail(log)}")
+            raise NotReady(
+                f"paramserver train exited with code {process.returncode}: {log_tail(log)}"
+            )
         return json.loads(out), read_events(output)
+
+
+def data_keys(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recipe's ``data`` section by dotted key."""
+    return {f"data.{key}": value for key, value in data.items()}
+
+
+def set_options(values: Mapping[str, Any]) -> list[str]:
+    """Return the arguments of ``--set`` for values by dotted key."""
+    return [
+        f"{key}={value if isinstance(value, str) else json.dumps(value)}"
+        for key, value in values.items()
+    ]
+
+
+async def start_training(
+    recipe: str, options: Sequence[str], cores: tuple[int, ...], output: Path, log: Path
+) -> asyncio.subprocess.Process:
+    """Start `paramserver train --json` on ``cores``, with each of ``options`` as a ``--set``."""
+    arguments = ["train", recipe, "--json", f"--output={output}"]
+    with log.open("wb") as errors:
+        return await asyncio.create_subprocess_exec(
+            *pinned_command(cores, "nodes", *arguments, *(f"--set={text}" for text in options)),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=errors,
+            start_new_session=True,
+        )
 
 
 def read_events(output: Path) -> list[Event]:
     """Return the events logged so far in a run's output directory."""
     try:
-        lines = (output / EVENTS_FILE).read_text().splitlines()
+        *lines, _unfinished = (output / EVENTS_FILE).read_text().split("\n")
     except FileNotFoundError:
         return []
     return [json.loads(line) for line in lines]

@@ -18,8 +18,8 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 BENCH = (sys.executable, "-m", "scripts.benchmarks")
 FIELDS = {"suite", "case", "ours", "other", "against", "unit", "ratio", "spread"}
 SUITES = (
-    "gemm, conv, step, optimizers, wire, latency, scheduler, train, checkpoint, replication, "
-    "faults, start"
+    "gemm, conv, step, optimizers, wire, latency, scheduler, train, scaling, checkpoint, "
+    "replication, faults, start"
 )
 
 

@@ -1,0 +1,78 @@
+"""Scaling with real compute: `paramserver train` with two peers against one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from nodes.recipe.loading import load_recipe
+from scripts.benchmarks.harness.comparison import Pairing, compare_pairings
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case
+from scripts.benchmarks.harness.suite import Settings
+from scripts.benchmarks.suites.steady_run import PERIODS, Job, SteadyRun, prepare_jobs
+
+ROUNDS = 3
+ONE_CORE = "1 core"
+
+MNIST_DEFAULT = Case("default/mnist", "examples/s", 1.0, target=1.0)
+MNIST_STRONG = Case("global-batch/mnist", "examples/s", 1.0, target=1.35)
+LENET_STRONG = Case("global-batch/lenet", "examples/s", 1.0, target=1.35)
+LENET_WEAK = Case("worker-batch/lenet", "examples/s", 1.0, target=1.7)
+TRANSFORMER_WEAK = Case("worker-batch/transformer", "examples/s", 1.0, target=1.7)
+CASES = (MNIST_DEFAULT, MNIST_STRONG, LENET_STRONG, LENET_WEAK, TRANSFORMER_WEAK)
+
+
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure two peers on two cores against one peer."""
+    cases = CASES[:1] if settings.quick else CASES
+    if not any(map(reporter.selects, cases)):
+        return
+    if len(settings.cores) < 2:
+        reporter.note("real compute is skipped: it needs two cores")
+        return
+    reporter.note("default: the recipe as it is, vs. --peers 1 on the same two cores")
+    reporter.note("global-batch: two peers on two cores split the recipe's batch, vs. one on one")
+    reporter.note("worker-batch: the same, but each peer computes a whole batch of the recipe")
+    reporter.note(f"these runs are {PERIODS.under(settings)}")
+    with TemporaryDirectory(prefix="bench-") as name:
+        directory = Path(name)
+        mnist, lenet, transformer = prepare_jobs(directory, settings, reporter)
+
+        def on_cores(count: int, job: Job) -> SteadyRun:
+            return SteadyRun(directory, settings, settings.cores[:count], job)
+
+        default, lenet_alone = on_cores(2, mnist), on_cores(1, _one_peer(lenet))
+        groups = (
+            (
+                Pairing(MNIST_DEFAULT, default, "--peers 1", on_cores(2, _one_peer(mnist))),
+                Pairing(MNIST_STRONG, default, ONE_CORE, on_cores(1, _one_peer(mnist))),
+            ),
+            (
+                Pairing(LENET_STRONG, on_cores(2, lenet), ONE_CORE, lenet_alone),
+                Pairing(LENET_WEAK, on_cores(2, _double_batch(lenet)), ONE_CORE, lenet_alone),
+            ),
+            (
+                Pairing(
+                    TRANSFORMER_WEAK,
+                    on_cores(2, _double_batch(transformer)),
+                    ONE_CORE,
+                    on_cores(1, _one_peer(transformer)),
+                ),
+            ),
+        )
+        for group in groups:
+            pairings = [pairing for pairing in group if pairing.case in cases]
+            await compare_pairings(
+                reporter, "scaling", pairings, settings.rounds_or(ROUNDS, quick=1)
+            )
+
+
+def _one_peer(job: Job) -> Job:
+    """Return the job on one peer, which is fastest with an unsplit batch."""
+    return job.with_keys({"cluster.peers": 1, "train.microbatches": 1})
+
+
+def _double_batch(job: Job) -> Job:
+    batch_size = load_recipe(job.recipe).config.train.batch_size
+    return job.with_keys({"train.batch_size": 2 * batch_size})
