@@ -99,8 +99,8 @@ class OptimizerRunner:
 
         State is updated in place, so it is backed up first in case a result is not finite. The backup
         takes a fifth of the time and is skipped when overflow is impossible: bounded values are below
-        2^36, so with safe hyperparameters a gradient including weight decay and L1 is below 2^47, its
-        square below 2^94, and a step below gradient * rate / epsilon / (1 - beta1) = 2^111.
+        2^36, so with safe hyperparameters a gradient with addend, weight decay and L1 is below 2^48,
+        its square below 2^96, and a step below gradient * rate / epsilon / (1 - beta1) = 2^112.
 
         Args:
             updates: The updates; their arrays must not overlap those of another update.
@@ -124,7 +124,7 @@ class OptimizerRunner:
                     or not array.flags.c_contiguous
                 ):
                     self._check(update)
-            if len(update.state) != self._states or update.step < 1:
+            if len(update.state) != self._states or update.step < 1 or update.addend is not None:
                 self._check(update)
             total += size
             safe = (
@@ -162,7 +162,8 @@ class OptimizerRunner:
             raise KernelError(
                 f"optimizer {self.spec.name} needs {self._states} state arrays, got {len(state)}"
             )
-        for array in (update.weights, update.out, update.gradient, *state):
+        addends = () if update.addend is None else (update.addend,)
+        for array in (update.weights, update.out, update.gradient, *addends, *state):
             if array.size != size or array.dtype != _FLOAT32 or not array.flags.c_contiguous:
                 raise KernelError(
                     f"optimizer {self.spec.name} needs contiguous float32 arrays of equal size "
@@ -186,9 +187,11 @@ class OptimizerRunner:
         by_kernel = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
         by_reference = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
         for step in (1, 2, 3):
-            gradient = random_values()
+            gradient, addend = random_values(), random_values() if step == 2 else None
             updates = [
-                Update(arrays[0], arrays[0], arrays[1:], gradient, 1 / 96, 0.01, step)
+                Update(
+                    arrays[0], arrays[0], arrays[1:], gradient, 1 / 96, 0.01, step, addend=addend
+                )
                 for arrays in (by_kernel, by_reference)
             ]
             kernel.apply(updates[:1], self._engine.wait)

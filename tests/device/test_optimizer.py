@@ -113,6 +113,26 @@ def test_kernel_and_reference_are_bit_identical(
             np.testing.assert_array_equal(a.view(np.uint32), b.view(np.uint32))
 
 
+@pytest.mark.parametrize("name", ["sgd", "momentum", "adam"])
+@pytest.mark.parametrize("size", [17, 70001])
+@pytest.mark.parametrize("threshold", [0, 1 << 40])
+def test_addend_is_bit_identical_to_adding_first(
+    engine: Engine, name: str, size: int, threshold: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(optimizers, "REFERENCE_THRESHOLDS", (threshold,) * 3)
+    runner = OptimizerRunner(engine, OptimizerSpec(name))
+    left, right = values_with_zeros(1, size), values_with_zeros(2, size)
+    left.flags.writeable = right.flags.writeable = False
+    results = []
+    for gradient, addend in ((left + right, None), (left, right)):
+        w, state = normal(3, size), tuple(np.zeros_like(left) for _ in range(state_count(name)))
+        runner.apply([Update(w, w, state, gradient, 0.3, RATE, 1, addend=addend)])
+        results.append([array.tobytes() for array in (w, *state)])
+    assert results[0] == results[1]
+    with pytest.raises(KernelError, match="equal size"):
+        runner.apply([Update(w, w, state, left, 0.3, RATE, 2, addend=right[1:])])
+
+
 def test_bound_is_checked_on_first_step(engine: Engine) -> None:
     runner = OptimizerRunner(engine, OptimizerSpec("momentum"))
     weights, velocity = (np.zeros(8, np.float32) for _ in range(2))

@@ -43,7 +43,8 @@ DEFINE_OPTIMIZER(16, float16)
 #define LARGER(a, b) ((a) > (b) ? (a) : (b))
 
 /* A work-item updates `per_thread` elements. Unused state arguments are never accessed. If
- * `max_magnitudes` is not NULL, each work-item writes the bits of the largest |x| it stored there. */
+ * `max_magnitudes` is not NULL, each work-item writes the bits of the largest |x| it stored there.
+ * If `addend` is not NULL, it is added to the gradient; it has no offset. */
 __kernel
 #if LANES == 16
 __attribute__((reqd_work_group_size(1, 1, 1)))
@@ -51,7 +52,7 @@ __attribute__((reqd_work_group_size(1, 1, 1)))
 void apply_optimizer(
   const __global float *weights, __global float *out, const __global float *gradient,
   __global float *state_one, __global float *state_two, __global uint *max_magnitudes,
-  ulong8 scalars, float16 constants)
+  const __global float *addend, ulong8 scalars, float16 constants)
 {
   /* In the order of opencl/optimizer.py and of `Coefficients` in engine/optimizer.py. */
   weights += scalars.s0;
@@ -74,8 +75,10 @@ void apply_optimizer(
     float16 first = 0, second = 0;
     if (STATES > 0) first = LOAD16(state_one + x);
     if (STATES > 1) second = LOAD16(state_two + x);
+    float16 sum = LOAD16(gradient + x);
+    if (addend) sum += LOAD16(addend + x);
     const float16 result = optimizer_16(
-      LOAD16(weights + x), LOAD16(gradient + x), &first, &second, scale, rate, decay_factor,
+      LOAD16(weights + x), sum, &first, &second, scale, rate, decay_factor,
       beta1, beta2, one_minus_beta1, one_minus_beta2, correction, epsilon, decay, l1);
     STORE16(out + x, result);
     max_lanes = LARGER(max_lanes, MAGNITUDE_16(result));
@@ -94,8 +97,9 @@ void apply_optimizer(
     float first = 0, second = 0;
     if (STATES > 0) first = state_one[x];
     if (STATES > 1) second = state_two[x];
+    const float sum = addend ? gradient[x] + addend[x] : gradient[x];
     const float result = optimizer_1(
-      weights[x], gradient[x], &first, &second, scale, rate, decay_factor, beta1, beta2,
+      weights[x], sum, &first, &second, scale, rate, decay_factor, beta1, beta2,
       one_minus_beta1, one_minus_beta2, correction, epsilon, decay, l1);
     out[x] = result;
     max_bits = LARGER(max_bits, MAGNITUDE_1(result));

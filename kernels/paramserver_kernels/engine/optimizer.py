@@ -62,8 +62,10 @@ class Update:
         scale: Multiplier applied to the gradient, e.g. 1 / batch size.
         rate: Learning rate.
         step: 1-based step number since the state was reset, for Adam's bias correction.
-        bounded: True if weights, state and gradient are known to be below `magnitude.BOUND`.
+        bounded: True if weights, state, gradient and addend are known to be below `magnitude.BOUND`.
         momentum: Overrides the optimizer's momentum for this step; below 1.
+        addend: Added to the gradient before scaling, in the same pass; not modified. The result is
+            bit-identical to that for ``gradient + addend``.
     """
 
     weights: np.ndarray
@@ -75,6 +77,7 @@ class Update:
     step: int
     bounded: bool = False
     momentum: float | None = None
+    addend: np.ndarray | None = None
 
 
 class Coefficients(NamedTuple):

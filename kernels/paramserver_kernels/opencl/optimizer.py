@@ -55,7 +55,7 @@ class OptimizerProgram:
         values = {**codes, "OPTIMIZER": OPTIMIZERS.index(spec.name), "STATES": self._states}
         values["L1"] = int(spec.l1 != 0)
         text = define(values) + source("common.cl", "optimizers.cl")
-        types = (*(None,) * 6, cltypes.ulong8, cltypes.float16)
+        types = (*(None,) * 7, cltypes.ulong8, cltypes.float16)
         self._bytes = 4 * (3 + 2 * self._states)
         self._constants: Coefficients | None = None
         self._floats = np.zeros(16, np.float32)
@@ -82,11 +82,12 @@ class OptimizerProgram:
         constants: Coefficients,
         *,
         max_magnitudes: BufferRef = _NULL,
+        addend: object = None,
     ) -> None:
         """Enqueue one update of `size` elements; `out` may alias `weights`.
 
         On a CPU, `max_magnitudes` receives one uint32 per work-item: the bit pattern of the largest
-        magnitude it wrote.
+        magnitude it wrote. `addend` is a whole buffer that is added to the gradient.
         """
         if size == 0:
             return
@@ -102,6 +103,7 @@ class OptimizerProgram:
             (-(-size // per_thread),),
             (1,) if self._cpu else None,
             *(buffer for buffer, _ in arrays),
+            addend,
             scalars,
             self._floats,
             work=NS_PER_BYTE * self._bytes * size,
@@ -155,6 +157,9 @@ class OptimizerKernel:
         out = weights if in_place else device.host_buffer(update.out, caller_owned=True)
         gradient = device.host_buffer(update.gradient, writable=False, caller_owned=True)
         state = [device.host_buffer(array, caller_owned=True) for array in update.state]
+        addend = None
+        if update.addend is not None:
+            addend = device.host_buffer(update.addend, writable=False, caller_owned=True)
         self._program.enqueue(
             (weights, 0),
             (out, 0),
@@ -163,10 +168,11 @@ class OptimizerKernel:
             size,
             self._coefficients(update.scale, update.rate, update.step, update.momentum),
             max_magnitudes=(self._max_buffer, start),
+            addend=addend,
         )
         for buffer in (out, *state):
             device.map_for_host(buffer, size)
-        self._buffers += [weights, out, gradient, *state]
+        self._buffers += [weights, out, gradient, addend, *state]
 
 
 def _same_address(a: np.ndarray, b: np.ndarray) -> bool:

@@ -181,24 +181,30 @@ class ReferenceOptimizer:
         if not self._scaled and weights.size == self._rows[0].size and weights.ndim == 1:
             # Fast path for plain SGD with an unchanged size, where Python overhead dominates.
             scratch = self._rows[0]
-            multiply(update.gradient, c.rate, scratch)
+            gradient = update.gradient
+            if update.addend is not None:
+                gradient = np.add(gradient, update.addend, scratch)
+            multiply(gradient, c.rate, scratch)
             subtract(weights, scratch, update.out)
             return
         arrays = (update.weights, update.out, update.gradient, *update.state)
         if update.weights.ndim != 1:
             arrays = tuple(array.reshape(-1) for array in arrays)
         size = update.weights.size
+        addend = None if update.addend is None else update.addend.reshape(-1)
         if size <= CHUNK:
-            self._chunk(c, size, *arrays)
+            self._chunk(c, size, addend, *arrays)
             return
         for start in range(0, size, CHUNK):
             stop = min(start + CHUNK, size)
-            self._chunk(c, stop - start, *(array[start:stop] for array in arrays))
+            part = None if addend is None else addend[start:stop]
+            self._chunk(c, stop - start, part, *(array[start:stop] for array in arrays))
 
     def _chunk(
         self,
         c: Coefficients,
         size: int,
+        addend: np.ndarray | None,
         w: np.ndarray,
         out: np.ndarray,
         gradient: np.ndarray,
@@ -207,6 +213,8 @@ class ReferenceOptimizer:
         if self._rows[0].size != size:
             self._rows = tuple(self._scratch[:, :size])
         g, t, decayed = self._rows
+        if addend is not None:
+            gradient = np.add(gradient, addend, g)
         if self._scaled:
             multiply(gradient, c.scale, g)
         else:
