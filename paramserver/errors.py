@@ -27,6 +27,7 @@
     │   ├── NonFinite
     │   ├── Quarantined
     │   ├── StaleSequence
+    │   ├── StepNotOpen
     │   ├── WrongAttempt
     │   ├── TableExists
     │   ├── UnknownTable
@@ -190,6 +191,10 @@ class Quarantined(Rejected):
 
 class StaleSequence(Rejected):
     """A push's sequence number is older than the deduplication window."""
+
+
+class StepNotOpen(Rejected):
+    """A slice is at an earlier BSP step than the push, as after a failover; see ``detail``."""
 
 
 class WrongAttempt(Rejected):

@@ -41,7 +41,7 @@ class Deadline:
     """The end of an operation's retries: ``timeout`` seconds after its start or last progress."""
 
     def __init__(self, timeout: float) -> None:
-        self._timeout = timeout
+        self.timeout = timeout
         self._time = asyncio.get_running_loop().time
         self.frozen = False
         self.restart()
@@ -49,7 +49,7 @@ class Deadline:
     def restart(self) -> None:
         """Move the deadline to ``timeout`` seconds from now, unless it is ``frozen``."""
         if not self.frozen:
-            self._at = self._time() + self._timeout
+            self._at = self._time() + self.timeout
 
     @property
     def remaining(self) -> float:
@@ -65,7 +65,7 @@ class RetryState:
     ) -> None:
         self._source = source
         self._record = record
-        self._deadline = deadline
+        self.deadline = deadline
         self._delay = MIN_RETRY_DELAY
         self._progressed = False
         self._failed_transfers = 0
@@ -73,14 +73,27 @@ class RetryState:
     @property
     def remaining(self) -> float:
         """Seconds until the deadline; at least a millisecond."""
-        return max(self._deadline.remaining, 0.001)
+        return max(self.deadline.remaining, 0.001)
+
+    @property
+    def expired(self) -> bool:
+        """True if the deadline has passed."""
+        return self.deadline.remaining <= 0
+
+    def restart(self) -> None:
+        """Start over with a deadline of its own, because the peer has replied "keep waiting".
+
+        The operation's other requests keep theirs: their peers may be dead.
+        """
+        self.deadline = Deadline(self.deadline.timeout)
+        self._delay = MIN_RETRY_DELAY
 
     def on_progress(self, size: int) -> None:
         """Restart the deadline, unless `MAX_FAILED_TRANSFERS` attempts have already failed midway."""
         self._record(size)
         self._progressed = True
         if self._failed_transfers < MAX_FAILED_TRANSFERS:
-            self._deadline.restart()
+            self.deadline.restart()
 
     async def backoff(self) -> bool:
         """Wait before the next attempt; return False at once if there is no time left for one.
@@ -150,6 +163,8 @@ async def send_to_all(
     send: Send[T],
     deadline: Deadline,
     select: Callable[[SliceGroup], bool] | None = None,
+    *,
+    arrays: int = 1,
 ) -> list[T]:
     """Send a request to each group of a table's slices concurrently, retrying failed requests.
 
@@ -160,6 +175,7 @@ async def send_to_all(
         send: Sends one request. A retry may group the same slices differently.
         deadline: Nothing is retried after it. Progress of any group restarts it.
         select: If given, only the groups for which it returns True are sent.
+        arrays: See `Router.route`.
 
     Returns:
         The replies, in slice order.
@@ -168,26 +184,30 @@ async def send_to_all(
         UnknownTable: The table was dropped.
         RequestFailed, NotReady: A group got no reply in time; the message names its peer.
     """
-    groups = router.route()[1]
+    groups = router.route(arrays)[1]
     if select is not None:
         groups = [group for group in groups if select(group)]
     poller = MapPoller(router.source)
     try:
         if len(groups) == 1:  # fast path for small tables: no task is needed
-            return await _deliver(router, send, deadline, groups[0])
-        return await _deliver_all(router, send, deadline, groups)
+            return await _deliver(router, send, deadline, groups[0], arrays)
+        return await _deliver_all(router, send, deadline, groups, arrays)
     finally:
         poller.stop()
 
 
 async def _deliver_all(
-    router: Router, send: Send[T], deadline: Deadline, groups: Sequence[SliceGroup]
+    router: Router, send: Send[T], deadline: Deadline, groups: Sequence[SliceGroup], arrays: int
 ) -> list[T]:
-    replies = await gather_or_cancel(_deliver(router, send, deadline, group) for group in groups)
+    replies = await gather_or_cancel(
+        _deliver(router, send, deadline, group, arrays) for group in groups
+    )
     return [reply for batch in replies for reply in batch]
 
 
-async def _deliver(router: Router, send: Send[T], deadline: Deadline, group: SliceGroup) -> list[T]:
+async def _deliver(
+    router: Router, send: Send[T], deadline: Deadline, group: SliceGroup, arrays: int
+) -> list[T]:
     """Retry a group's request until it succeeds; regroup its slices if the cluster map changes."""
     retry = RetryState(router.source, deadline, router.record_progress)
     while True:
@@ -203,6 +223,6 @@ async def _deliver(router: Router, send: Send[T], deadline: Deadline, group: Sli
         except (RequestFailed, NotReady):
             if not await retry.backoff():
                 raise
-        groups = router.group(group.indices)
+        groups = router.group(group.indices, arrays)
         if groups != [group]:
-            return await _deliver_all(router, send, deadline, groups)
+            return await _deliver_all(router, send, retry.deadline, groups, arrays)

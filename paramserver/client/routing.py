@@ -100,31 +100,38 @@ class Router:
         self._table = table
         self._attempt = attempt
         self._arrays = arrays
-        self._routed: tuple[ClusterMap, tuple[TableEntry, list[SliceGroup]]] | None = None
+        self._routed: dict[int, tuple[ClusterMap, tuple[TableEntry, list[SliceGroup]]]] = {}
 
     def record_progress(self, size: int) -> None:
         """Add ``size`` bytes to `transferred`."""
         self.transferred += size
 
-    def route(self) -> tuple[TableEntry, list[SliceGroup]]:
+    def route(self, arrays: int = 1) -> tuple[TableEntry, list[SliceGroup]]:
         """Return the table's entry in the newest cluster map, and all its slice groups.
+
+        Args:
+            arrays: Makes the groups small enough for this many times the usual body.
 
         Raises:
             UnknownTable: The table was dropped.
         """
         cluster_map = self.source.view.map
-        if self._routed is None or self._routed[0] is not cluster_map:
+        routed = self._routed.get(arrays)
+        if routed is None or routed[0] is not cluster_map:
             entry = find_table(cluster_map, self._table)
             if entry.attempt != self._attempt:
                 raise UnknownTable(
                     f"table {self._table!r} was dropped and recreated: open it again"
                 )
-            self._routed = cluster_map, (entry, self._group(entry, range(entry.slices)))
-        return self._routed[1]
+            groups = self._group(entry, range(entry.slices), arrays)
+            routed = self._routed[arrays] = cluster_map, (entry, groups)
+        return routed[1]
 
-    def group(self, slices: Sequence[int]) -> list[SliceGroup]:
+    def group(self, slices: Sequence[int], arrays: int = 1) -> list[SliceGroup]:
         """Group the given slices by their primaries in the newest cluster map; see `route`."""
-        return self._group(self.route()[0], slices)
+        return self._group(self.route()[0], slices, arrays)
 
-    def _group(self, entry: TableEntry, slices: Sequence[int]) -> list[SliceGroup]:
-        return group_slices(entry, self.source.view.map.members, slices, self._arrays(entry))
+    def _group(self, entry: TableEntry, slices: Sequence[int], arrays: int) -> list[SliceGroup]:
+        return group_slices(
+            entry, self.source.view.map.members, slices, arrays * self._arrays(entry)
+        )

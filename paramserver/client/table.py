@@ -13,11 +13,13 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.base.arrays import aligned
 from paramserver.base.identity import PeerId, new_identity
+from paramserver.base.spans import Span
+from paramserver.client.pulled_table import PulledTable
 from paramserver.client.push_result import PushResult
 from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.client.steps import PartialSum, StepOutcome, StepPush
 from paramserver.client.values import check_integer, check_scale, flatten, unflatten
 from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
@@ -30,40 +32,10 @@ from paramserver.wire.messages.shard import (
     Pull,
     Push,
     PushedSlice,
-    PushMicrobatch,
     PushReply,
-    SliceVersion,
 )
 
-
-class PulledTable:
-    """A reusable buffer for pulling a table.
-
-    Attributes:
-        weights: float32 [size].
-        versions: The update count of each slice, int64 [slices].
-        steps: The BSP step of each slice, int64 [slices].
-    """
-
-    def __init__(self, spec: TableSpec) -> None:
-        slices = spec.slices
-        self.weights = aligned(spec.size)
-        self.versions: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
-        self.steps: npt.NDArray[np.int64] = np.zeros(slices, np.int64)
-
-    def buffer_for(self, group: SliceGroup) -> memoryview:
-        """Return the part of `weights` that a group of slices covers, as bytes."""
-        return self.weights[group.start : group.stop].data.cast("B")
-
-    def record_versions(self, slices: Sequence[int], versions: Sequence[SliceVersion]) -> None:
-        """Record the versions of slices whose weights have arrived."""
-        for index, version in zip(slices, versions, strict=True):
-            self.versions[index] = version.n
-            self.steps[index] = version.step
-
-    def is_at_step(self, step: int) -> bool:
-        """Return True if every slice holds the weights from the start of ``step``."""
-        return bool((self.steps == step).all())
+__all__ = ["PartialSum", "PulledTable", "StepOutcome", "TableClient"]
 
 
 class TableClient:
@@ -231,7 +203,9 @@ class TableClient:
         self._pulled, self._step = buffer.versions, int(buffer.steps.min())
         return unflatten(spec, buffer.weights)
 
-    async def pull_into(self, buffer: PulledTable, *, step: int | None, timeout: float) -> bool:
+    async def pull_into(
+        self, buffer: PulledTable, *, step: int | None, timeout: float, uncommitted: bool = False
+    ) -> bool:
         """Pull the weights into an existing buffer.
 
         Args:
@@ -239,6 +213,8 @@ class TableClient:
             step: In BSP, wait until this step has started. A slice may already be past it; check
                 ``buffer.steps``.
             timeout: Seconds to wait for the weights to be ready.
+            uncommitted: In BSP, do not wait until the previous step is replicated. A failover may
+                then undo it; see ``buffer.committed``.
 
         Returns:
             False if the weights were not ready within ``timeout``.
@@ -249,12 +225,13 @@ class TableClient:
         deadline = Deadline(timeout)
         pending = set(range(self._router.route()[0].slices))
         not_ready = False
+        committed: list[int] = []
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> bool:
             nonlocal not_ready
             reply = await self._pool.request(
                 group.member.address,
-                Pull(table=self.name, slices=slice_refs(entry, group), step=step),
+                Pull(self.name, slice_refs(entry, group), step, uncommitted),
                 timeout=retry.remaining,
                 on_progress=retry.on_progress,
                 into=[buffer.buffer_for(group)],
@@ -263,6 +240,7 @@ class TableClient:
             if reply.ready:
                 buffer.record_versions(group.indices, reply.versions)
                 pending.difference_update(group.indices)
+                committed.append(reply.committed)
             not_ready = not_ready or not reply.ready
             return reply.ready
 
@@ -281,6 +259,7 @@ class TableClient:
                     raise
                 return False  # the deadline cut off a long poll at a shard that is not ready
             deadline.frozen = True  # or other traffic would extend the polling forever
+        buffer.committed = min(committed)
         return True
 
     # Pushes
@@ -427,97 +406,85 @@ class TableClient:
             DeadlineExceeded: Other microbatches are still missing. Push this one again: it is not
                 replicated until the step completes, and duplicates are ignored.
         """
-        deadline, received = Deadline(self._timeout), asyncio.Event()
+        step, microbatch, examples = map(check_integer, (step, microbatch, examples))
+        spec = self._spec
+        values = flatten(self.name, gradient, spec, finite=True)
+        push = StepPush(
+            self._pool,
+            self._router,
+            self._me,
+            self.name,
+            [PartialSum(Span(microbatch, microbatch + 1), examples, values)],
+            step=step,
+            microbatches=spec.microbatches,
+            into=None,
+            early=False,
+            timeout=self._timeout,
+        )
+        await push.send(bounded=True)
+        return push.result
 
-        async def send(deadline: Deadline) -> PushResult:
-            try:
-                return await self.send_microbatch(
-                    gradient,
-                    step=step,
-                    microbatch=microbatch,
-                    examples=examples,
-                    on_received=received.set,
-                    deadline=deadline,
-                )
-            except DeadlineExceeded:
-                if not received.is_set():
-                    raise
-                return PushResult(committed=False)  # received by all; the step is incomplete
+    async def push_sums(
+        self,
+        sums: Sequence[PartialSum],
+        *,
+        step: int,
+        microbatches: int,
+        into: PulledTable | None,
+        early: bool,
+    ) -> StepOutcome:
+        """Push partial sums of a BSP step, and wait for the step as long as the primaries respond.
 
-        result = await send(deadline)
-        while not result.committed:
-            if deadline.remaining <= 0:
-                raise DeadlineExceeded(
-                    f"step {step} of table {self.name!r} is still missing microbatches after "
-                    f"{self._timeout:g} s: push microbatch {microbatch} again"
-                )
-            # Sending the same gradient again is no progress, so it must not extend `deadline`.
-            result.committed = (await send(Deadline(deadline.remaining))).committed
-        return result
+        The sums are resent to a new primary. Those of a closed step are duplicates, and get the same
+        reply. On a solver's table, the call returns once the step's summed gradient is committed.
+
+        Args:
+            sums: Disjoint subtrees; single microbatches if the table averages them. Their values
+                must not be modified until the call returns.
+            step: The step, counted from 0.
+            microbatches: The number of microbatches in the step; the same in all its pushes.
+            into: Receives the weights of ``step + 1`` if they are still retained, otherwise the
+                newest; see `PulledTable.is_at_step`. A solver's table leaves it unchanged.
+            early: True to return once every slice has applied the step, which a failover may undo.
+                False to return once the step is committed.
+
+        Returns:
+            The outcome.
+
+        Raises:
+            StepNotOpen: A primary is at an earlier step, because a failover has undone a step.
+            NonFinite: A sum contains NaN or infinity, or the step overflowed.
+            Evicted: This worker was evicted from the run.
+            RequestFailed: A primary did not respond within the timeout.
+        """
+        push = StepPush(
+            self._pool,
+            self._router,
+            self._me,
+            self.name,
+            sums,
+            step=step,
+            microbatches=microbatches,
+            into=into,
+            early=early,
+            timeout=self._timeout,
+        )
+        return await push.send(bounded=False)
 
     async def send_microbatch(
         self,
-        gradient: object,
+        gradient: Any,
         *,
         step: int,
         microbatch: int,
         examples: int,
-        on_received: Callable[[], None] | None = None,
+        on_received: Callable[[], None],
         into: PulledTable | None = None,
-        deadline: Deadline | None = None,
     ) -> PushResult:
-        """Like `push_microbatch`, but return after one long poll even if the step is incomplete.
-
-        Args:
-            gradient: See `push_microbatch`.
-            step: The step, counted from 0.
-            microbatch: The index of the microbatch within the step.
-            examples: The number of examples in the microbatch.
-            on_received: Called once every primary has received the microbatch.
-            into: Receives the next step's weights with the replies; its ``steps`` show for which
-                slices.
-            deadline: When to give up; defaults to the client's timeout.
-
-        Returns:
-            The outcome; ``committed`` is True if the step has completed.
-        """
-        step, microbatch, examples = (
-            check_integer(number) for number in (step, microbatch, examples)
+        """Push one microbatch with `push_sums`; ``on_received`` is called as it is sent."""
+        on_received()
+        sums = [PartialSum(Span(microbatch, microbatch + 1), examples, gradient)]
+        outcome = await self.push_sums(
+            sums, step=step, microbatches=self._spec.microbatches, into=into, early=False
         )
-        values = flatten(self.name, gradient, self._spec, finite=True)
-        missing = set(range(self._router.route()[0].slices))
-
-        async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> PushReply:
-            def on_interim(_: object) -> None:
-                missing.difference_update(group.indices)
-                if on_received is not None and not missing:
-                    on_received()
-
-            reply = await self._pool.request(
-                group.member.address,
-                PushMicrobatch(
-                    table=self.name,
-                    worker=self._me.name,
-                    incarnation=self._me.incarnation,
-                    step=step,
-                    microbatch=microbatch,
-                    examples=examples,
-                    slices=slice_refs(entry, group),
-                    return_weights=into is not None,
-                ),
-                [values[group.start : group.stop].data.cast("B")],
-                timeout=retry.remaining,
-                on_progress=retry.on_progress,
-                into=None if into is None else [into.buffer_for(group)],
-                attempt=entry.attempt,
-                on_interim=on_interim,
-            )
-            if into is not None and reply.versions:
-                into.record_versions(group.indices, reply.versions)
-            return reply
-
-        deadline = deadline or Deadline(self._timeout)
-        result = PushResult()
-        for reply in await send_to_all(self._router, send_group, deadline):
-            result.add(reply)
-        return result
+        return PushResult(slices=not outcome.duplicate, duplicates=outcome.duplicate)

@@ -11,7 +11,7 @@ from paramserver.cluster.chain import Batch
 from paramserver.errors import ParamserverError
 from paramserver.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.jobs import Job
-from paramserver.shard.slice import Slice, Weights
+from paramserver.shard.slice import RETAINED_STEPS, Slice, Weights
 from paramserver.shard.table import ShardTable, Work
 from paramserver.shard.vectors import Vectors
 from paramserver.wire.messages.replication import (
@@ -56,6 +56,8 @@ class OutgoingBatch(NamedTuple):
             return
         if acked and self.pinned and replica.commit_index == self.batch.last_index:
             self.primary.commit(self.pinned[0])
+        elif acked:
+            self.local.commit()  # a new primary's first batch need not contain weights
         for version in self.pinned:
             self.primary.unpin(version)
         if self.state is not None:
@@ -102,7 +104,7 @@ class BuildBatchesWork(Work):
             pinned: list[Weights] = []
             state: tuple[Floats, ...] | None = None
             if slice_.current is not None and _needs_weights(batch):
-                pinned = slice_.pin_newest(with_previous=_needs_previous(batch))
+                pinned = slice_.pin_newest(previous=_previous_needed(batch))
                 state = slice_.pin_state()
             weights = [version.array for version in pinned]
             body = [*weights[:1], *(state or ()), *weights[1:]]
@@ -137,8 +139,8 @@ def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[Out
             continue
         body = [*backup.arrays] if _needs_weights(batch) else []
         backup.shared |= bool(body)
-        if body and backup.previous is not None and _needs_previous(batch):
-            body.append(backup.previous)
+        if body:
+            body += backup.previous[: _previous_needed(batch)]
         dedup = backup.dedup.entries(0) if batch.prev_index is None else []
         vectors, ranges = _vector_delta(backup.vectors, batch)
         message = _to_message(local, batch, dedup, len(body), backup.n, backup.step, vectors)
@@ -167,9 +169,9 @@ def _needs_weights(batch: Batch[Change]) -> bool:
     return batch.prev_index is None or changed
 
 
-def _needs_previous(batch: Batch[Change]) -> bool:
-    """Return True if the successor may also lack the previous BSP step's weights."""
-    return batch.prev_index is None or batch.changes.count(None) > 1
+def _previous_needed(batch: Batch[Change]) -> int:
+    """Return the number of previous BSP steps whose weights the successor may also lack."""
+    return RETAINED_STEPS if batch.prev_index is None else max(batch.changes.count(None) - 1, 0)
 
 
 def _vector_delta(

@@ -8,7 +8,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import Position, Replica
 from paramserver.shard.dedup import DedupLog
-from paramserver.shard.slice import Slice
+from paramserver.shard.slice import RETAINED_STEPS, Slice
 from paramserver.shard.vectors import Vectors
 from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry, SliceBatch
 
@@ -21,7 +21,7 @@ class BackupState:
 
     Attributes:
         arrays: The weights followed by the optimizer state; empty before initialization.
-        previous: The weights of the previous BSP step.
+        previous: The weights of the previous BSP steps, newest first.
         n: The number of updates applied to the weights.
         step: The BSP step that the weights are for.
         shared: True if the arrays are in another process's memory or may still be in flight to a
@@ -32,7 +32,7 @@ class BackupState:
 
     def __init__(self) -> None:
         self.arrays: tuple[Floats, ...] = ()
-        self.previous: Floats | None = None
+        self.previous: list[Floats] = []
         self.n = self.step = 0
         self.shared = False
         self.dedup = DedupLog()
@@ -61,12 +61,12 @@ class BackupState:
         """
         arrays, vectors = [*body[: batch.arrays]], body[batch.arrays :]
         if arrays:
-            if len(arrays) > 1 + states:
-                self.previous = arrays.pop()
-            elif batch.step > self.step:
-                self.previous = self.arrays[0] if self.arrays else None
-                shared = shared or self.shared
-            self.shared = shared
+            arrays, previous = arrays[: 1 + states], arrays[1 + states :]
+            # The batch leaves out the steps that this replica is known to have.
+            skipped = self.step - (batch.step - 1 - len(previous))
+            own = [*self.arrays[:1], *self.previous] if skipped >= 0 and batch.step else []
+            kept = own[skipped:][: max(RETAINED_STEPS - len(previous), 0)]
+            self.previous, self.shared = previous + kept, shared or (self.shared and bool(kept))
             self.arrays, self.n, self.step = tuple(arrays), batch.n, batch.step
         if batch.prev_index is None:
             self.dedup = DedupLog()

@@ -27,14 +27,14 @@ UPDATE_COST = ((7.0, 0.0009), (9.0, 0.002), (20.0, 0.0045))
 
 @dataclass(slots=True)
 class Sum:
-    """Add (values, example count) microbatches to ``total`` in order; ``first`` overwrites it.
+    """Add (values, weight) terms to ``total`` in order; ``first`` overwrites it.
 
-    If ``total`` is float64, each microbatch is weighted by its example count. These products are
-    exact below 2^29 examples, so only the additions round.
+    If ``total`` is float64, each term is multiplied by its weight: a microbatch's example count, or 1
+    for a sum. These products are exact below 2^29 examples, so only the additions round.
     """
 
     total: Floats | Doubles
-    microbatches: Sequence[tuple[Floats, int]]
+    terms: Sequence[tuple[Floats | Doubles, int]]
     first: bool
 
 
@@ -152,7 +152,7 @@ def _cost(op: Op) -> float:
         return sum([overhead + per_element * update.weights.size for update in op.updates])
     overhead, per_element = ELEMENTWISE_COST
     if isinstance(op, Sum):
-        return (overhead + per_element * op.total.nbytes / 4) * len(op.microbatches)
+        return (overhead + per_element * op.total.nbytes / 4) * len(op.terms)
     if isinstance(op, Combine):
         return (overhead + 2 * per_element * op.out.nbytes / 4) * (len(op.terms) + 1)
     if isinstance(op, Dot):
@@ -162,30 +162,28 @@ def _cost(op: Op) -> float:
 
 
 def _add(op: Sum) -> None:
-    total, microbatches = op.total, op.microbatches
-    weighted = total.dtype == np.float64
-    if op.first:
-        (values, examples), *microbatches = microbatches
-        if values is not total:
-            np.copyto(total, values)
-        if weighted:
-            np.multiply(total, np.float64(examples), out=total)
-    if weighted and microbatches:
-        _add_weighted(total, microbatches)
+    total = op.total
+    if total.dtype == np.float64:
+        _add_weighted(op)
         return
-    for values, _ in microbatches:
-        np.add(total, values, out=total)
+    arrays = [values for values, _ in op.terms]
+    first, *rest = arrays if op.first else [total, *arrays]
+    if not rest:
+        np.copyto(total, first)
+    for values in rest:
+        first = np.add(first, values, out=total)
 
 
-def _add_weighted(total: Floats | Doubles, microbatches: Sequence[tuple[Floats, int]]) -> None:
-    scratch = allocate(2 * min(CHUNK_SIZE, total.size)).view(np.float64)
-    for start in range(0, total.size, CHUNK_SIZE):
-        piece = total[start : start + CHUNK_SIZE]
-        weighted = scratch[: piece.size]
-        for values, examples in microbatches:
+def _add_weighted(op: Sum) -> None:
+    scratch = allocate(2 * min(CHUNK_SIZE, op.total.size)).view(np.float64)
+    for start in range(0, op.total.size, CHUNK_SIZE):
+        piece = op.total[start : start + CHUNK_SIZE]
+        for index, (values, weight) in enumerate(op.terms):
+            weighted = piece if op.first and not index else scratch[: piece.size]
             chunk = values[start : start + CHUNK_SIZE]
-            np.multiply(chunk, np.float64(examples), out=weighted, dtype=np.float64)
-            np.add(piece, weighted, out=piece)
+            np.multiply(chunk, np.float64(weight), out=weighted, dtype=np.float64)
+            if weighted is not piece:
+                np.add(piece, weighted, out=piece)
 
 
 def _combine(terms: Sequence[tuple[float, Floats, Floats | None]], out: Floats) -> None:

@@ -15,11 +15,14 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.errors import BadMessage, NonFinite, NotReady, ParamserverError, WrongAttempt
 from paramserver.shard import snapshots
 from paramserver.shard.applier import Applier
-from paramserver.shard.pushes import MicrobatchPush, PushWork, SequencedPush
+from paramserver.shard.pushes import SequencedPush
 from paramserver.shard.slice import Slice, SliceSnapshot
+from paramserver.shard.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.store import SliceStore
+from paramserver.shard.sums import HeldBodies, HeldBody
 from paramserver.shard.table import ShardTable, TableReplication
 from paramserver.shard.vector_ops import ComputeWork
+from paramserver.transport.receive_budget import size_class
 from paramserver.transport.requests import (
     Handler,
     HandlerResult,
@@ -38,13 +41,13 @@ from paramserver.wire.messages.shard import (
     EvictReply,
     Initialize,
     InitializeReply,
-    MicrobatchAccepted,
     Pull,
     PullReply,
     Push,
     PushedSlice,
-    PushMicrobatch,
     PushReply,
+    PushSums,
+    PushSumsReply,
     Restore,
     SliceRef,
     SliceVersion,
@@ -76,6 +79,8 @@ class Shard:
         self._applier = applier
         self._store = store
         self._wait = wait
+        self._bodies = HeldBodies()
+        applier.published.subscribe(self._apply_unblocked_steps)
 
     def __repr__(self) -> str:
         return f"<Shard {self._me}: {self._store!r}>"
@@ -114,30 +119,45 @@ class Shard:
         return table, self._store.find(table, refs)
 
     async def _wait_for(
-        self, request: AnyRequest, table: ShardTable, ready: Callable[[], bool]
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        ready: Callable[[], bool],
+        wait: float = math.inf,
     ) -> bool:
         """Wait for ``ready()``; the long-poll timeout starts over while replication progresses."""
 
         def transferred() -> int:
             return table.replication.transferred if table.replication is not None else 0
 
-        return await request.wait_until(ready, self._applier.published, self._wait, transferred)
+        timeout = min(wait, self._wait)
+        return await request.wait_until(ready, self._applier.published, timeout, transferred)
 
     def _reply_when(
-        self, request: AnyRequest, table: ShardTable, ready: Callable[[], bool], reply: Responder
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        ready: Callable[[], bool],
+        reply: Responder,
+        wait: float = math.inf,
     ) -> HandlerResult:
         """Reply synchronously if ``ready()`` is True, otherwise after a long poll."""
-        return reply(True) if ready() else self._long_poll(request, table, ready, reply)
+        return reply(True) if ready() else self._long_poll(request, table, ready, reply, wait)
 
     async def _long_poll(
-        self, request: AnyRequest, table: ShardTable, ready: Callable[[], bool], reply: Responder
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        ready: Callable[[], bool],
+        reply: Responder,
+        wait: float = math.inf,
     ) -> Response:
-        """Wait for ``ready()`` up to the long-poll timeout, then reply either way.
+        """Wait for ``ready()`` up to the long-poll timeout or ``wait`` seconds; reply either way.
 
         Raises:
             Rejected: The condition is not met and the table is stopped.
         """
-        await self._wait_for(request, table, lambda: ready() or table.stopped is not None)
+        await self._wait_for(request, table, lambda: ready() or table.stopped is not None, wait)
         is_ready = ready()
         if not is_ready:
             table.raise_if_stopped()
@@ -170,18 +190,15 @@ class Shard:
         if message.step is not None:
             table.require_steps()
         step, replication = message.step or 0, table.replication if message.step is None else None
+        uncommitted = message.uncommitted and table.has_steps and table.spec.combine != "solver"
 
         def reply(ready: bool) -> HandlerResult:
             if not ready or replication is None or replication.has_read_lease(slices):
-                return _pull_reply(slices if ready else (), message.step, ready=ready)
+                return _pull_reply(slices if ready else (), message.step, uncommitted=uncommitted)
             return self._pull_with_lease(request, table, replication, slices)
 
-        return self._reply_when(
-            request,
-            table,
-            lambda: all(s.committed is not None and s.committed.step >= step for s in slices),
-            reply,
-        )
+        reached = partial(_has_reached, table, slices, step, uncommitted=uncommitted)
+        return self._reply_when(request, table, reached, reply)
 
     async def _pull_with_lease(
         self,
@@ -199,12 +216,12 @@ class Shard:
         committed = replication.commit_condition(slices)
         ready = await self._wait_for(request, table, lambda: leased() or committed())
         ready = ready and await self._applier.published.until(leased, self._wait)
-        return _pull_reply(slices if ready else (), None, ready=ready)
+        return _pull_reply(slices if ready else (), None, uncommitted=False)
 
     # Pushes
 
-    def _body(self, request: AnyRequest, slices: Sequence[Slice]) -> Floats:
-        expected = sum([slice_.size for slice_ in slices]) * 4
+    def _body(self, request: AnyRequest, slices: Sequence[Slice], arrays: int = 1) -> Floats:
+        expected = sum([slice_.size for slice_ in slices]) * 4 * arrays
         if len(request.body) != expected:
             raise BadMessage(f"the body has {len(request.body)} bytes, expected {expected}")
         return np.frombuffer(request.body, dtype=np.float32)
@@ -257,55 +274,73 @@ class Shard:
             lambda: _push_reply(push, committed=not push.in_flight_mask),
         )
 
-    @handles(PushMicrobatch)
-    def _push_microbatch(self, request: Request[PushMicrobatch]) -> HandlerResult:
-        _, slices = self._find(request, request.message.table, request.message.slices)
-        microbatch = self._body(request, slices)
-        if microbatch.size > MAX_INLINE_NORM_SIZE:
-            return self._push_large_microbatch(request, microbatch)
-        return self._accept_microbatch(request, microbatch, euclidean_norm(microbatch))
+    @handles(PushSums)
+    def _push_sums(self, request: Request[PushSums]) -> HandlerResult:
+        message, arrived = request.message, asyncio.get_running_loop().time()
+        _, slices = self._find(request, message.table, message.slices)
+        values = self._body(request, slices, len(message.subtrees))
+        if values.size > MAX_INLINE_NORM_SIZE:
+            return self._push_large_sums(request, values, arrived)
+        return self._accept_sums(request, values, euclidean_norm(values), arrived)
 
-    async def _push_large_microbatch(
-        self, request: Request[PushMicrobatch], microbatch: Floats
+    async def _push_large_sums(
+        self, request: Request[PushSums], values: Floats, arrived: float
     ) -> Response:
-        """Compute a microbatch's norm in an executor, then accept the microbatch."""
-        norm = await asyncio.get_running_loop().run_in_executor(None, euclidean_norm, microbatch)
-        return await await_response(self._accept_microbatch(request, microbatch, norm))
+        """Compute the norm of a push in an executor, then accept the push."""
+        norm = await asyncio.get_running_loop().run_in_executor(None, euclidean_norm, values)
+        return await await_response(self._accept_sums(request, values, norm, arrived))
 
-    def _accept_microbatch(
-        self, request: Request[PushMicrobatch], microbatch: Floats, norm: float
+    def _accept_sums(
+        self, request: Request[PushSums], values: Floats, norm: float, arrived: float
     ) -> HandlerResult:
-        """Accept a microbatch, send an interim acknowledgment, and reply when its step commits."""
+        """Accept partial sums, and reply once their step has closed."""
         message = request.message
         table, slices = self._find(request, message.table, message.slices)
         if math.isnan(norm):
             table.rejected += 1
-            raise self._rejection(
-                f"microbatch {message.microbatch} of step {message.step} for table "
-                f"{table.name!r}, pushed by {message.worker}, contains NaN or infinity"
+            first, last = message.subtrees[0].start, message.subtrees[-1].stop - 1
+            what = (
+                f"microbatch {first}" if first == last else f"a microbatch from {first} to {last}"
             )
-        push = MicrobatchPush(table, message, slices, microbatch, norm)
-        release = request.keep().release
+            raise self._rejection(
+                f"{what} of step {message.step} for table {table.name!r}, pushed by "
+                f"{message.worker}, contains NaN or infinity"
+            )
+        body = HeldBody(self._bodies, size_class(values.nbytes), request.keep().release)
         try:
-            request.interim(MicrobatchAccepted(step=message.step, microbatch=message.microbatch))
+            new = accept_sums(table, message, slices, values, norm, body)
         finally:
-            if push.has_job:
-                self._applier.submit(push, release)
-            else:
-                release()  # it was copied; an earlier microbatch may need the receive buffer
-        return self._reply_when(
-            request,
-            table,
-            lambda: all(
-                s.committed is not None and s.committed.step > message.step for s in slices
-            ),
-            lambda closed: _push_reply(
-                push,
-                committed=closed,
-                returned=slices if closed and message.return_weights else (),
-                step=message.step + 1,
-            ),
-        )
+            body.release()
+        self._advance(table, new)
+        has_solver = table.spec.combine == "solver"
+
+        def reply(closed: bool) -> Response:
+            returned = slices if closed and message.return_weights and not has_solver else ()
+            versions, weights, unpin = _pin(returned, message.step + 1, uncommitted=message.early)
+            committed = message.step + 1 if closed and has_solver else _committed_step(slices)
+            held = asyncio.get_running_loop().time() - arrived
+            outcome = PushSumsReply(closed, committed, len(slices) - len(new), held, versions)
+            return Response(outcome, weights, on_sent=unpin)
+
+        if has_solver:
+            closed = _gradient_condition(table, slices, message.step)
+        else:
+            closed = partial(
+                _has_reached, table, slices, message.step + 1, uncommitted=message.early
+            )
+        return self._reply_when(request, table, closed, reply, message.wait)
+
+    def _advance(self, table: ShardTable, slices: Sequence[Slice]) -> None:
+        """Add up the slices' partial sums, and apply the step of those that are ready."""
+        work = StepWork(table, slices, self._bodies)
+        if work.has_job:
+            self._applier.submit(work, work.release)
+
+    def _apply_unblocked_steps(self) -> None:
+        """Apply the steps that waited for a commit, even if their requests are gone."""
+        for table in self._store.tables.values():
+            if table.blocked and (slices := unblocked_slices(table)):
+                self._advance(table, slices)
 
     def _rejection(self, reason: str) -> NonFinite:
         return NonFinite(f"{reason}: {self._me.name} did not apply it")
@@ -341,13 +376,18 @@ class Shard:
         table, slices = self._find(request, message.table, message.slices)
         work = snapshots.SnapshotWork(table, slices, message.step)
         pending = work.snapshots
+
+        def done() -> bool:
+            table.raise_if_moved(slices)
+            return all(snapshot.done for snapshot in pending)
+
         try:
             if work.has_job:
                 self._applier.submit(work)  # not awaited: it may queue behind a stalled step
             return await self._long_poll(
                 request,
                 table,
-                lambda: all(snapshot.done for snapshot in pending),
+                done,
                 lambda ready: self._after_commit(
                     request,
                     table,
@@ -387,17 +427,56 @@ class Shard:
         return self._after_commit(request, table, slices, lambda: Response(EvictReply(highest)))
 
 
-def _pull_reply(slices: Sequence[Slice], step: int | None, *, ready: bool) -> Response:
-    """Build a reply with the committed weights; in BSP, those of ``step`` if still retained."""
-    versions, body, unpin = _pin(slices, step)
-    return Response(PullReply(ready=ready, versions=versions), body, on_sent=unpin)
+def _has_reached(
+    table: ShardTable, slices: Sequence[Slice], step: int, *, uncommitted: bool
+) -> bool:
+    """Return True if the slices can serve the weights of ``step``, or later ones.
+
+    Raises:
+        Moved: This shard has lost a slice, so the client should ask the new primary.
+    """
+    table.raise_if_moved(slices)
+    return all(
+        s.committed is not None and (s.step if uncommitted else s.committed.step) >= step
+        for s in slices
+    )
+
+
+def _gradient_condition(
+    table: ShardTable, slices: Sequence[Slice], step: int
+) -> Callable[[], bool]:
+    """Return a predicate that is True once a solver's gradient of ``step`` is committed."""
+    committed: Callable[[], bool] | None = None
+
+    def condition() -> bool:
+        nonlocal committed
+        table.raise_if_moved(slices)
+        if any(max(s.vectors.closed_steps, s.step) <= step for s in slices):
+            return False
+        if table.replication is None:
+            return True
+        committed = committed or table.replication.commit_condition(slices)
+        return committed()
+
+    return condition
+
+
+def _committed_step(slices: Sequence[Slice]) -> int:
+    """Return the step below which all steps of these slices are known to be committed."""
+    return min([s.committed.step if s.committed is not None else 0 for s in slices], default=0)
+
+
+def _pull_reply(slices: Sequence[Slice], step: int | None, *, uncommitted: bool) -> Response:
+    """Build a reply with the slices' weights (see `Slice.pin`); without slices, "not ready"."""
+    versions, body, unpin = _pin(slices, step, uncommitted=uncommitted)
+    return Response(PullReply(bool(slices), versions, _committed_step(slices)), body, on_sent=unpin)
 
 
 def _pin(
-    slices: Sequence[Slice], step: int | None
+    slices: Sequence[Slice], step: int | None, *, uncommitted: bool
 ) -> tuple[list[SliceVersion], list[memoryview], Callable[[], None]]:
     """Pin the slices' weights; return their versions, their buffers and an unpin callback."""
-    pinned = [(slice_, slice_.pin(step)) for slice_ in slices]
+    pinned = [(slice_, slice_.pin(step, uncommitted=uncommitted)) for slice_ in slices]
 
     def unpin() -> None:
         for slice_, version in pinned:
@@ -407,16 +486,9 @@ def _pin(
     return versions, [version.array.data.cast("B") for _, version in pinned], unpin
 
 
-def _push_reply(
-    push: PushWork, *, committed: bool, returned: Sequence[Slice] = (), step: int | None = None
-) -> Response:
-    """Build a push reply that includes the weights of the ``returned`` slices at ``step``.
-
-    The staleness covers only the slices to which the push was new.
-    """
-    versions, body, unpin = _pin(returned, step)
-    reply = PushReply(committed, push.duplicates, sum(push.staleness), len(push.new), versions)
-    return Response(reply, body, on_sent=unpin)
+def _push_reply(push: SequencedPush, *, committed: bool) -> Response:
+    """Build a push reply. The staleness covers only the slices to which the push was new."""
+    return Response(PushReply(committed, push.duplicates, sum(push.staleness), len(push.new)))
 
 
 def _capture_reply(snapshots: Sequence[SliceSnapshot], *, ready: bool) -> Response:

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-import numpy as np
-
-from paramserver.base.arrays import Doubles, Floats
-from paramserver.shard.jobs import Copy, Sum
-from paramserver.shard.memory import BufferPool, allocate, copy_array
+from paramserver.base.arrays import Floats
+from paramserver.shard.jobs import Copy
+from paramserver.shard.memory import BufferPool, copy_array
+from paramserver.shard.sums import StepSums
 from paramserver.shard.vectors import Vectors
+
+RETAINED_STEPS = 2
+"""The number of previous BSP steps whose weights each replica of a replicated slice keeps.
+
+When a slice has applied step ``t``, every slice has applied ``t - 1`` and so committed ``t - 2``. A
+failover can therefore send the workers back to the start of step ``t - 1``, but no further.
+"""
 
 
 class Weights:
@@ -53,100 +60,6 @@ class SliceSnapshot:
     done: bool = False
 
 
-class MicrobatchSum:
-    """Accumulates one slice's microbatches of a BSP step in index order, for reproducibility.
-
-    Microbatches that arrive out of order are buffered until their predecessors arrive.
-
-    Attributes:
-        size: The number of elements in the slice.
-        count: Microbatches per step; 0 in SSP and ASP.
-        weighted: True to weight microbatches by their example counts, in float64.
-        owns_total: True if each step's sum needs its own buffer, because a solver keeps it.
-        total: The running sum.
-        summed: The number of microbatches in the sum or in a queued job that adds them.
-        examples: The number of examples received in this step.
-        norm: An upper bound on the sum's Euclidean norm.
-    """
-
-    def __init__(self, size: int, count: int, *, weighted: bool, owns_total: bool = False) -> None:
-        self.size = size
-        self.count = count
-        self.weighted = weighted
-        self.owns_total = owns_total
-        self.total: Floats | Doubles | None = None
-        self.summed = 0
-        self.examples = 0
-        self.norm = 0.0
-        self._pending: dict[int, tuple[Floats, int]] = {}
-
-    def __repr__(self) -> str:
-        return f"<MicrobatchSum: {self.summed} of {self.count}, {len(self._pending)} pending>"
-
-    def contains(self, microbatch: int) -> bool:
-        """Return True if this microbatch of the current step has arrived."""
-        return microbatch < self.summed or microbatch in self._pending
-
-    @property
-    def is_complete(self) -> bool:
-        """True if all microbatches of the current step have arrived."""
-        return 0 < self.count == self.summed
-
-    def prepare(self, microbatch: int, values: Floats, examples: int) -> Sum | Floats:
-        """Allocate what `add` needs for a microbatch, without changing any state.
-
-        Returns:
-            The `Sum` operation that the microbatch unblocks or, if it is out of order, a copy of
-            it. The copy frees the receive buffer, which an earlier microbatch may need.
-
-        Raises:
-            OutOfMemory: An allocation failed.
-        """
-        if microbatch != self.summed:
-            copy = allocate(self.size)
-            copy[:] = values
-            return copy
-        microbatches = [(values, examples)]
-        if self._aliases_request:
-            return Sum(values, microbatches, first=True)  # no copy needed
-        while (pending := self._pending.get(microbatch + len(microbatches))) is not None:
-            microbatches.append(pending)
-        total = self.total
-        if total is None and self.weighted:
-            total = allocate(2 * self.size).view(np.float64)
-        elif total is None:
-            total = allocate(self.size)
-        return Sum(total, microbatches, first=microbatch == 0)
-
-    @property
-    def _aliases_request(self) -> bool:
-        """True if a step has one microbatch, whose request buffer serves as the sum."""
-        return self.count == 1 and not self.weighted and not self.owns_total
-
-    def completes(self, prepared: Sum | Floats) -> bool:
-        """Return True if the microbatch that `prepare` returned completes the step."""
-        return isinstance(prepared, Sum) and self.summed + len(prepared.microbatches) == self.count
-
-    def add(self, microbatch: int, prepared: Sum | Floats, examples: int, norm: float) -> None:
-        """Record a microbatch, given the result of `prepare`."""
-        self.examples += examples
-        self.norm += norm
-        if not isinstance(prepared, Sum):
-            self._pending[microbatch] = (prepared, examples)
-            return
-        self.total = prepared.total
-        self.summed += len(prepared.microbatches)
-        for index in range(microbatch + 1, self.summed):
-            del self._pending[index]
-
-    def reset(self) -> None:
-        """Start the next step, reusing the sum's buffer where possible."""
-        if self._aliases_request or self.owns_total:
-            self.total = None  # the buffer belongs to the request or to the solver
-        self.summed = self.examples = 0
-        self.norm = 0.0
-
-
 class Slice:
     """A contiguous range of a table, as stored on its primary.
 
@@ -156,7 +69,8 @@ class Slice:
 
     Attributes:
         chain_version: The version of the slice's chain.
-        microbatches: The microbatches of the current BSP step.
+        has_steps: True in BSP.
+        sums: The partial sums of the current BSP step.
         n: The number of updates applied.
         step: The current BSP step.
         current: The newest weights; None before initialization.
@@ -175,13 +89,16 @@ class Slice:
         size: int,
         chain_version: int,
         buffers: BufferPool,
-        microbatches: MicrobatchSum,
+        sums: StepSums,
+        *,
+        has_steps: bool,
     ) -> None:
         self.name = name
         self.index = index
         self.size = size
         self.chain_version = chain_version
-        self.microbatches = microbatches
+        self.has_steps = has_steps
+        self.sums = sums
         self.n = 0
         self.step = 0
         self.current: Weights | None = None
@@ -191,7 +108,7 @@ class Slice:
         self.vectors = Vectors()
         self.bounded = False
         self._state_pins = 0
-        self._previous: Weights | None = None
+        self._previous: list[Weights] = []  # of the previous BSP steps, newest first
         self._snapshot_request: SliceSnapshot | None = None
         self._buffers = buffers
 
@@ -206,8 +123,13 @@ class Slice:
 
     @property
     def closed_steps(self) -> int:
-        """The number of BSP steps whose microbatches have all arrived, even if not yet applied."""
-        return max(self.step + self.microbatches.is_complete, self.vectors.closed_steps)
+        """The number of BSP steps that are applied, or queued to be."""
+        return max(self.step + self.sums.closing, self.vectors.closed_steps)
+
+    @property
+    def is_committed(self) -> bool:
+        """True if all replicas have the current weights."""
+        return self.committed is self.current
 
     # Versions
 
@@ -218,7 +140,7 @@ class Slice:
         n: int,
         step: int,
         *,
-        previous: Floats | None = None,
+        previous: Sequence[Floats] = (),
         shared: bool = False,
     ) -> None:
         """Initialize the slice from initial weights, a checkpoint or a backup.
@@ -228,16 +150,15 @@ class Slice:
             state: The optimizer state arrays.
             n: The number of updates applied to ``weights``.
             step: The BSP step that starts from ``weights``.
-            previous: The previous BSP step's weights, if available.
+            previous: The weights of the previous BSP steps, newest first.
             shared: True if the arrays must never be written to or reused.
         """
         assert self.current is None
         self.n, self.step, self.state = n, step, state
         self.current = Weights(weights, n, step)
-        if previous is not None:
-            self._previous = Weights(previous, n - 1, step - 1)
+        self._previous = [Weights(old, n - age, step - age) for age, old in enumerate(previous, 1)]
         if shared:
-            self.pin_newest(with_previous=True)
+            self.pin_newest(previous=len(previous))
             self.pin_state()
         if not self.replicated:
             self.committed = self.current
@@ -246,12 +167,13 @@ class Slice:
         """Install ``array`` as the current weights, advancing the update count and the BSP step."""
         old = self.weights
         self.n += 1
-        self.step += self.microbatches.count > 0
+        self.step += self.has_steps
         self.current = Weights(array, self.n, self.step)
         self.bounded = bounded
-        if self.microbatches.count:
-            self.microbatches.reset()
-            self._previous = old
+        if self.has_steps:
+            self.sums.reset()
+            self.free_oldest()
+            self._previous.insert(0, old)
         elif old is not self.committed:
             self._retire(old)
         if not self.replicated:
@@ -261,33 +183,34 @@ class Slice:
         """Make ``version`` the weights that readers see."""
         old, self.committed = self.committed, version
         version.retired = False
-        if old is not None and old is not version and not self.microbatches.count:
+        if old is not None and old is not version and not self.has_steps:
             self._retire(old)
 
-    def free_previous(self) -> None:
-        """Free the previous step's weights, once all microbatches of the current step have arrived.
+    def free_oldest(self) -> None:
+        """Free the weights that the next step's will displace, once all microbatches have arrived.
 
-        Their arrival proves that every slice finished the previous step. Until then, a worker may
+        Their arrival proves that every slice has applied the previous step. Until then, a worker may
         have died after pushing to only some slices, and its replacement needs the same weights.
         """
-        old, self._previous = self._previous, None
-        if old is not None and old is not self.committed:  # readers need it until the next commit
-            self._retire(old)
+        retained = RETAINED_STEPS if self.replicated else 1
+        while len(self._previous) >= retained:
+            self._retire(self._previous.pop())
 
-    def pin(self, step: int | None = None) -> Weights:
-        """Pin and return the committed weights, or the previous version if that is for ``step``."""
-        version, previous = self.committed, self._previous
+    def pin(self, step: int | None = None, *, uncommitted: bool = False) -> Weights:
+        """Pin and return the weights of ``step`` if they are retained, otherwise the newest.
+
+        Only committed weights are considered, unless ``uncommitted`` is True.
+        """
+        version = self.current if uncommitted else self.committed
         assert version is not None
-        if previous is not None and previous.step == step:
-            version = previous
+        if step is not None and step < version.step:
+            version = next((old for old in self._previous if old.step == step), version)
         version.pins += 1
         return version
 
-    def pin_newest(self, *, with_previous: bool) -> list[Weights]:
-        """Pin and return the current weights, committed or not, and optionally the previous step's."""
-        pinned = [self.weights]
-        if with_previous and self._previous is not None:
-            pinned.append(self._previous)
+    def pin_newest(self, *, previous: int) -> list[Weights]:
+        """Pin and return the current weights, committed or not, then up to ``previous`` older ones."""
+        pinned = [self.weights, *self._previous[:previous]]
         for version in pinned:
             version.pins += 1
         return pinned

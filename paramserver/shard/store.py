@@ -41,6 +41,7 @@ class SliceStore:
         table = self.tables.pop(name, None)
         if table is not None:
             table.stopped = UnknownTable(f"table {name!r} is no longer on this shard")
+            table.discard_sums()
 
     def table(self, name: str) -> ShardTable:
         """Return a table by name.

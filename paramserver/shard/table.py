@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar, Protocol
 
 from paramserver.base.histogram import Histogram
-from paramserver.errors import ParamserverError, Rejected
+from paramserver.errors import Moved, ParamserverError, Rejected
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import BufferPool
-from paramserver.shard.slice import MicrobatchSum, Slice
+from paramserver.shard.slice import Slice
+from paramserver.shard.sums import StepSums
 from paramserver.spec.table import TableSpec, optimizer_spec
 from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry
 from paramserver_kernels.optimizer import OptimizerSpec
@@ -46,6 +47,7 @@ class ShardTable:
         has_steps: True for a BSP table.
         bounds: Element offsets of all slices; slice ``i`` is ``bounds[i]:bounds[i + 1]``.
         slices: This shard's slices by index.
+        blocked: The slices whose complete BSP step waits for the commit of the previous one.
         staleness: Histogram of push staleness, in updates.
         applied: The number of pushes applied.
         duplicates: The number of pushes ignored as duplicates.
@@ -64,6 +66,7 @@ class ShardTable:
         if spec.combine == "update":
             self.optimizers = (self.optimizer, SUBTRACT) if spec.state else (self.optimizer,)
         self.slices: dict[int, Slice] = {}
+        self.blocked: dict[int, Slice] = {}
         self.buffers = BufferPool()
         self.dedup = DedupLog()
         self.replication: TableReplication | None = None
@@ -90,19 +93,38 @@ class ShardTable:
             slice_.chain_version = chain_version
             return
         size = self.bounds[index + 1] - self.bounds[index]
-        count = self.spec.microbatches if self.has_steps else 0
-        combine = self.spec.combine
-        microbatches = MicrobatchSum(
-            size, count, weighted=combine == "mean", owns_total=combine == "solver"
-        )
+        name = f"{self.name}/{index}"
+        sums = StepSums(size, self.buffers, weighted=self.spec.combine == "mean")
         self.slices[index] = Slice(
-            f"{self.name}/{index}", index, size, chain_version, self.buffers, microbatches
+            name, index, size, chain_version, self.buffers, sums, has_steps=self.has_steps
         )
 
     def remove_slice(self, index: int) -> None:
-        """Remove a slice and its deduplication records."""
-        del self.slices[index]
+        """Remove a slice, its partial sums and its deduplication records."""
+        self.slices.pop(index).sums.reset()
+        self.blocked.pop(index, None)
         self.dedup.drop(index)
+
+    def discard_sums(self) -> None:
+        """Free the partial sums of a stopped table, and the request bodies that they are in."""
+        self.blocked.clear()
+        for slice_ in self.slices.values():
+            slice_.sums.reset()
+
+    def holds(self, slice_: Slice) -> bool:
+        """Return True if this shard has been the slice's primary ever since it was looked up."""
+        return self.slices.get(slice_.index) is slice_
+
+    def raise_if_moved(self, slices: Iterable[Slice]) -> None:
+        """Raise `Moved` if this shard has lost one of the slices."""
+        for slice_ in slices:
+            if not self.holds(slice_):
+                raise Moved(
+                    f"this peer is no longer the primary of slice {slice_.name}",
+                    table=self.name,
+                    index=slice_.index,
+                    chain_version=-1,
+                )
 
     def trainable_size(self, slice_: Slice) -> int:
         """Return the number of trainable weights in a slice; they precede non-trainable state."""
@@ -119,6 +141,14 @@ class ShardTable:
         """Raise `Rejected` unless this is a BSP table."""
         if not self.has_steps:
             raise Rejected(f"table {self.name!r} is not BSP and has no steps: omit the step")
+
+
+def require_writable(table: ShardTable, slices: Iterable[Slice]) -> None:
+    """Raise `Rejected` if the table is stopped or a slice is uninitialized."""
+    table.raise_if_stopped()
+    for slice_ in slices:
+        if slice_.current is None:
+            raise Rejected(f"slice {slice_.name} is not initialized yet")
 
 
 def record_vectors(table: ShardTable, slice_: Slice) -> None:
@@ -145,10 +175,7 @@ class Work(ABC):
 
     def __init__(self, table: ShardTable, slices: Iterable[Slice]) -> None:
         """Raise `Rejected` if the table is stopped or a slice is uninitialized."""
-        table.raise_if_stopped()
-        for slice_ in slices:
-            if slice_.current is None:
-                raise Rejected(f"slice {slice_.name} is not initialized yet")
+        require_writable(table, slices)
         self.table = table
         self.wakes_waiters = True
 

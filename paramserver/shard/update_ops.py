@@ -38,7 +38,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
     The optimizer state is zeroed first wherever the schedule restarts.
     """
     if table.spec.combine == "mean":
-        return [Average(c.gradient, c.slice.microbatches.examples, c.out) for c in changes]
+        return [Average(c.gradient, c.slice.sums.examples, c.out) for c in changes]
     optimizer = table.spec.optimizer
     has_state = table.spec.state != 0
     ops: list[Op] = []

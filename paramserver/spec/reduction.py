@@ -40,3 +40,22 @@ def children(subtree: Span) -> tuple[Span, Span]:
     """Return the left and right child of a subtree that has at least two microbatches."""
     middle = subtree.start + (1 << (len(subtree) - 1).bit_length() - 1)
     return Span(subtree.start, middle), Span(middle, subtree.stop)
+
+
+def parent(subtree: Span, microbatches: int) -> Span:
+    """Return the smallest subtree that strictly contains ``subtree``, which must not be the root."""
+    size = 1 << (len(subtree) - 1).bit_length()
+    while True:
+        size *= 2
+        start = subtree.start & -size
+        stop = min(start + size, microbatches)
+        if stop - start > len(subtree):
+            return Span(start, stop)
+
+
+def is_subtree(span: Span, microbatches: int) -> bool:
+    """Return True if ``span`` is a subtree of a step with this many microbatches."""
+    if not 0 <= span.start < span.stop <= microbatches:
+        return False
+    size = 1 << (len(span) - 1).bit_length()
+    return span.start % size == 0 and span.stop == min(span.start + size, microbatches)

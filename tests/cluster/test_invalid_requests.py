@@ -38,7 +38,7 @@ from paramserver.wire.messages.shard import (
     Initialize,
     Pull,
     Push,
-    PushMicrobatch,
+    PushSums,
     Restore,
 )
 from paramserver_kernels.optimizer import OptimizerRunner, Update
@@ -187,9 +187,9 @@ async def test_failed_requests_leak_no_memory_and_change_no_weights(rig: Rig) ->
         (rig.push(worker="w" * 1000), ONE),
         (rig.push(), ONE[:-1]),
         (rig.push(), np.inf * ONE),
-        (PushMicrobatch("t", "w", 5, 0, 0, 1, slices), ONE),
-        (PushMicrobatch("t", "w", 5, 0, -1, 1, slices), ONE),
-        (PushMicrobatch("t", "w", 5, 0, 0, -1, slices), ONE),
+        (PushSums("t", "w", 5, 0, 1, [(0, 1, 1)], slices, 1.0), ONE),
+        (PushSums("t", "w", 5, 0, 1, [(-1, 0, 1)], slices, 1.0), ONE),
+        (PushSums("t", "w", 5, 0, 1, [(0, 1, -1)], slices, 1.0), ONE),
         (Initialize("t", [slices[0]] * len(slices)), ONE),
         (Pull("t", [slices[0]] * 2, None), ONE[:0]),
         (Pull("t", slices, 3), ONE[:0]),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -221,6 +221,14 @@ async def train(
         return await running.train(plan, spec, output, progress)
 
 
+def tree_sum(leaves: Sequence[Any]) -> Any:
+    """Add neighbors pairwise until one sum is left: the order of a BSP step's reduction tree."""
+    while len(leaves) > 1:
+        pairs = [leaves[i] + leaves[i + 1] for i in range(0, len(leaves) - 1, 2)]
+        leaves = [*pairs, *leaves[2 * len(pairs) :]]
+    return leaves[0]
+
+
 def train_reference(
     recipe: Recipe, microbatches: int, device: str = "auto", steps: int | None = None
 ) -> Floats:
@@ -266,7 +274,7 @@ def train_reference(
         for start in range(0, examples, stride)
     ]
     for step, (epoch, span) in enumerate(schedule[:steps]):
-        total: Any = 0
+        leaves: list[Any] = []
         for microbatch, piece in enumerate(span.split(microbatches)):
             if spec.local_optimizer is None:
                 share = MicrobatchInfo(step, microbatch, microbatches, len(span))
@@ -275,7 +283,8 @@ def train_reference(
                 pieces = piece.split(train.local_steps)
                 rate, momentum, _ = spec.local_optimizer.hyperparameters_at(step)
                 compute.train_locally(weights, epoch, pieces, rate, pushed, momentum)
-            total = total + (pushed * np.float64(len(piece)) if mode == "average" else pushed)
+            leaves.append(pushed * np.float64(len(piece)) if mode == "average" else pushed.copy())
+        total = tree_sum(leaves)
         if mode == "average":
             weights[:] = total / len(span)
             continue

@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import PeerId
+from paramserver.base.spans import Span
+from paramserver.client.steps import PartialSum
 from paramserver.errors import OutOfMemory, ParamserverError
 from paramserver.shard import snapshots
-from paramserver.shard.pushes import MicrobatchPush, PushWork, SequencedPush
+from paramserver.shard.pushes import SequencedPush
 from paramserver.shard.slice import Slice
+from paramserver.shard.steps import StepWork, accept_sums
 from paramserver.shard.store import SliceStore
+from paramserver.shard.sums import HeldBodies, HeldBody
 from paramserver.shard.table import ShardTable, Work
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import Optimizer, TableSpec
-from paramserver.wire.messages.shard import Push, PushedSlice, PushMicrobatch, SliceRef
+from paramserver.wire.messages.shard import Push, PushedSlice, PushSums, SliceRef, Subtree
 from paramserver_kernels.engine.magnitude import euclidean_norm
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
 from paramserver_kernels.factory import open_optimizer_device
@@ -56,6 +61,12 @@ class LimitedAllocator:
         return [array for one in self._given if (array := one()) is not None]
 
 
+class AcceptedSums(StepWork):
+    """The work that follows a push of partial sums; ``duplicates`` slices already had all of it."""
+
+    duplicates = 0
+
+
 class FakeShard:
     """A store with one table of three slices; `finish` runs the applier's work synchronously."""
 
@@ -68,6 +79,7 @@ class FakeShard:
     ) -> None:
         """Create a BSP table with ``steps`` microbatches per step, or an ASP table if that is 0."""
         self.store = SliceStore()
+        self.bodies = HeldBodies()
         spec = TableSpec(
             size=SIZE,
             optimizer=optimizer,
@@ -117,20 +129,39 @@ class FakeShard:
         gradient: Floats,
         examples: int = 1,
         slices: list[Slice] | None = None,
-    ) -> MicrobatchPush:
-        to = self.slices if slices is None else slices
-        message = PushMicrobatch(
-            table="t",
-            worker=A.name,
-            incarnation=A.incarnation,
-            step=step,
-            microbatch=microbatch,
-            examples=examples,
-            slices=[SliceRef(slice_.index, 7) for slice_ in to],
-        )
-        return MicrobatchPush(self.table, message, to, gradient, euclidean_norm(gradient))
+    ) -> AcceptedSums:
+        leaf = PartialSum(Span(microbatch, microbatch + 1), examples, gradient)
+        return self.push_sums(step, [leaf], slices=slices)
 
-    def finish(self, *pushes: PushWork) -> None:
+    def push_sums(
+        self,
+        step: int,
+        sums: Sequence[PartialSum],
+        microbatches: int | None = None,
+        slices: list[Slice] | None = None,
+    ) -> AcceptedSums:
+        """Push sums in a body that is overwritten with NaN once the shard releases it."""
+        to = self.slices if slices is None else slices
+        message = PushSums(
+            "t",
+            *A,
+            step,
+            microbatches or self.table.spec.microbatches,
+            [Subtree(span.start, span.stop, examples) for span, examples, _ in sums],
+            [SliceRef(slice_.index, 7) for slice_ in to],
+            wait=1.0,
+        )
+        values = np.concatenate([partial.values for partial in sums])
+        body = HeldBody(self.bodies, values.nbytes, lambda: values.fill(np.nan))
+        try:
+            new = accept_sums(self.table, message, to, values, euclidean_norm(values), body)
+        finally:
+            body.release()
+        work = AcceptedSums(self.table, new, self.bodies)
+        work.duplicates = len(to) - len(new)
+        return work
+
+    def finish(self, *pushes: SequencedPush | StepWork) -> None:
         """Run the pushes that have something to compute."""
         self.run(*(push for push in pushes if push.has_job))
 
@@ -144,6 +175,9 @@ class FakeShard:
             job.run(self.runners)
         except (OutOfMemory, HostOutOfMemory, NotFinite) as error:
             return work.fail(error)
+        finally:
+            if isinstance(work, StepWork):
+                work.release()
         work.finish(job)
         return None
 

@@ -55,8 +55,8 @@ class VectorsState(NamedTuple):
 class SliceBatch(NamedTuple):
     """A `paramserver.cluster.chain.Batch` for one slice, in wire format.
 
-    The payload is the weights, each optimizer state array, optionally the previous BSP step's
-    weights, and then the included solver vectors.
+    The payload is the weights, each optimizer state array, the weights of up to two previous BSP
+    steps (newest first), and then the included solver vectors.
 
     Attributes:
         slice: The slice index.

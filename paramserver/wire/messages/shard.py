@@ -6,7 +6,6 @@ slices' float32 data in the order of ``slices``. Out-of-range values are rejecte
 
 from __future__ import annotations
 
-from dataclasses import field
 from typing import Annotated, NamedTuple
 
 from pydantic import Field
@@ -20,6 +19,7 @@ Count = Annotated[int, Field(ge=0, le=1 << 53)]
 """A count of updates, steps or examples, limited to what float64 represents exactly."""
 Name = Annotated[str, Field(max_length=MAX_NAME)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
+Seconds = Annotated[float, Field(allow_inf_nan=False, ge=0)]
 
 
 class SliceRef(NamedTuple):
@@ -43,6 +43,14 @@ class PushedSlice(NamedTuple):
     slice: int
     chain_version: int
     n: Count
+
+
+class Subtree(NamedTuple):
+    """The microbatches ``[start, stop)`` of a partial sum, and their number of examples."""
+
+    start: Count
+    stop: Count
+    examples: Count
 
 
 class CapturedVersion(NamedTuple):
@@ -72,39 +80,42 @@ class PullReply:
     """Reply to `Pull`: the version of each slice. Body: the weights.
 
     If the long poll timed out, ``ready`` is False, the body is empty, and the client should retry.
+    In BSP, all steps below ``committed`` are committed on these slices.
     """
 
     ready: bool
     versions: list[SliceVersion]
+    committed: int = 0
 
 
 @message(66)
 class Pull(RequestMessage[PullReply]):
-    """Request the weights of slices; in BSP, as of the start of ``step``."""
+    """Request the weights of slices; in BSP, as of the start of ``step``.
+
+    With ``uncommitted``, the reply does not wait until the weights of ``step`` are replicated.
+    """
 
     table: str
     slices: list[SliceRef]
     step: Count | None
+    uncommitted: bool = False
 
 
 @message(71)
 class PushReply:
-    """Reply to `Push` and `PushMicrobatch`. Body: the next step's weights, if requested.
+    """Reply to `Push`.
 
     Attributes:
-        committed: True if the push (in BSP, its whole step) is committed. False if the long poll
-            timed out first.
+        committed: True if the push is committed. False if the long poll timed out first.
         duplicates: The number of slices that had already applied the push.
         staleness: Updates applied since the pulled version, summed over slices.
         slices: The number of slices to which the push was new.
-        versions: The versions of the weights in the body.
     """
 
     committed: bool
     duplicates: int
     staleness: int
     slices: int
-    versions: list[SliceVersion] = field(default_factory=list)
 
 
 @message(68)
@@ -130,27 +141,47 @@ class Push(RequestMessage[PushReply]):
 
 
 @message(70)
-class MicrobatchAccepted:
-    """Interim reply to `PushMicrobatch`: the primary has the microbatch; the step is still open."""
+class PushSumsReply:
+    """Reply to `PushSums`. Body: the next step's weights, if requested and the step has closed.
 
-    step: int
-    microbatch: int
+    Attributes:
+        closed: False if the long poll timed out first.
+        committed: All steps below this one are committed on these slices.
+        duplicates: The number of slices that already had all of the push.
+        held: Seconds between the request's arrival and this reply.
+        versions: The versions of the weights in the body.
+    """
+
+    closed: bool
+    committed: int
+    duplicates: int
+    held: Seconds
+    versions: list[SliceVersion]
 
 
-@message(69, interim=(MicrobatchAccepted,))
-class PushMicrobatch(RequestMessage[PushReply]):
-    """Push a BSP microbatch, identified by (step, microbatch). Body: the sum over its examples.
+@message(69)
+class PushSums(RequestMessage[PushSumsReply]):
+    """Push partial sums of a BSP step, and wait for the step. Body: each subtree's sum in turn.
 
-    With ``return_weights``, the reply carries the next step's weights, which saves a pull.
+    Attributes:
+        microbatches: The number of microbatches in the step.
+        subtrees: Disjoint subtrees in ascending order; see `paramserver.spec.reduction`. Empty to
+            keep waiting after a long poll timed out.
+        wait: The longest long poll that the client accepts.
+        early: True to reply once the step is applied, which is no acknowledgment; otherwise, once it
+            is committed.
+        return_weights: True if the reply should carry the next step's weights, which saves a pull.
     """
 
     table: str
     worker: Name
     incarnation: int
     step: Count
-    microbatch: Count
-    examples: Count
+    microbatches: Annotated[int, Field(gt=0, le=1 << 16)]
+    subtrees: list[Subtree]
     slices: list[SliceRef]
+    wait: Seconds
+    early: bool = False
     return_weights: bool = False
 
 

@@ -12,8 +12,9 @@ import pytest
 from paramserver.errors import OutOfMemory
 from paramserver.shard import memory as memories
 from paramserver.shard import snapshots
-from paramserver.shard.pushes import PushWork
+from paramserver.shard.pushes import SequencedPush
 from paramserver.shard.snapshots import SnapshotWork
+from paramserver.shard.steps import StepWork
 from paramserver.spec.table import Optimizer
 from tests.harness.shard import SIZE, A, FakeShard, LimitedAllocator
 
@@ -37,14 +38,14 @@ def state_of(shard: FakeShard) -> Any:
         len(table.buffers),
         (table.applied, table.duplicates, table.stopped),
         [
-            repr((slice_, slice_.microbatches, slice_.closed_steps, slice_._snapshot_request))
+            repr((slice_, slice_.sums, slice_.closed_steps, slice_._snapshot_request))
             for slice_ in shard.slices
         ],
         [slice_.current.array.tobytes() for slice_ in shard.slices if slice_.current is not None],
     )
 
 
-def apply(shard: FakeShard, accept: Callable[[], PushWork]) -> None:
+def apply(shard: FakeShard, accept: Callable[[], SequencedPush | StepWork]) -> None:
     """Accept a push and run its work, raising the work's error."""
     push = accept()
     for error in shard.run(push) if push.has_job else ():

@@ -1,0 +1,156 @@
+"""Pushes the partial sums of a BSP step to every primary, and waits for the step to close."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from paramserver.base.arrays import Floats
+from paramserver.base.identity import PeerId
+from paramserver.base.spans import Span
+from paramserver.base.timing import LONG_POLL_FRACTION
+from paramserver.client.pulled_table import PulledTable
+from paramserver.client.push_result import PushResult
+from paramserver.client.retry import Deadline, RetryState, send_to_all
+from paramserver.client.routing import Router, SliceGroup, slice_refs
+from paramserver.cluster.map import TableEntry
+from paramserver.errors import DeadlineExceeded, Moved
+from paramserver.transport.pool import ConnectionPool
+from paramserver.wire.messages.shard import PushSums, PushSumsReply, Subtree
+
+
+class PartialSum(NamedTuple):
+    """The summed gradients of some microbatches of a BSP step.
+
+    Attributes:
+        microbatches: A subtree; see `paramserver.spec.reduction`.
+        examples: The number of examples in these microbatches.
+        values: Their sum, float32 [table size].
+    """
+
+    microbatches: Span
+    examples: int
+    values: Floats
+
+
+@dataclass
+class StepOutcome:
+    """The outcome of a push whose step has closed.
+
+    Attributes:
+        committed: All steps below this one are committed on every replica of every slice.
+        held: Seconds for which the shard that replied last held the push, waiting for other workers
+            and applying the step. The rest of the round trip went to the network.
+        duplicate: True if every slice already had all of the push.
+    """
+
+    committed: int
+    held: float
+    duplicate: bool
+
+
+class StepPush:
+    """One push of partial sums; see `paramserver.client.table.TableClient.push_sums`.
+
+    Attributes:
+        result: The numbers of slices to which the push was new, and was a duplicate.
+    """
+
+    def __init__(
+        self,
+        pool: ConnectionPool,
+        router: Router,
+        me: PeerId,
+        table: str,
+        sums: Sequence[PartialSum],
+        *,
+        step: int,
+        microbatches: int,
+        into: PulledTable | None,
+        early: bool,
+        timeout: float,
+    ) -> None:
+        self._pool = pool
+        self._router = router
+        self._sums = sorted(sums, key=lambda partial: partial.microbatches.start)
+        self._into = into if router.route()[0].spec.combine != "solver" else None
+        self._message = PushSums(
+            table,
+            *me,
+            step,
+            microbatches,
+            [Subtree(span.start, span.stop, examples) for span, examples, _ in self._sums],
+            slices=[],
+            wait=LONG_POLL_FRACTION * timeout,
+            early=early,
+            return_weights=self._into is not None,
+        )
+        self._timeout = timeout
+        self._bounded = False
+        self._held = 0.0
+        self.result = PushResult()
+
+    async def send(self, *, bounded: bool) -> StepOutcome:
+        """Send the sums, and wait for the step: if ``bounded``, only for the timeout."""
+        self._bounded = bounded
+        if self._into is not None:
+            self._into.steps.fill(-1)  # a failure may leave any slice partly overwritten
+        replies = await send_to_all(
+            self._router, self._send_group, Deadline(self._timeout), arrays=len(self._sums) or 1
+        )
+        committed = min([reply.committed for reply in replies])
+        if self._into is not None:
+            self._into.committed = committed
+        return StepOutcome(committed, self._held, self.result.duplicate)
+
+    async def _send_group(
+        self, entry: TableEntry, group: SliceGroup, retry: RetryState
+    ) -> PushSumsReply:
+        """Send one primary its part of the sums, then poll it until the step has closed."""
+        message = replace(self._message, slices=slice_refs(entry, group))
+        body = [partial.values[group.start : group.stop].data.cast("B") for partial in self._sums]
+        reply = await self._request(entry, group, retry, message, body)
+        duplicates, held = reply.duplicates, reply.held
+        while not reply.closed:
+            if not self._bounded:
+                retry.restart()
+            elif retry.expired:
+                raise DeadlineExceeded(
+                    f"step {message.step} of table {message.table!r} is still missing microbatches "
+                    f"after {self._timeout:g} s: push microbatch {self._message.subtrees[0].start} "
+                    "again"
+                )
+            # A deposed primary may go on replying, and only it has the sums.
+            if slice_refs(self._router.route()[0], group) != message.slices:
+                raise Moved(f"the chains of table {message.table!r} have changed")
+            reply = await self._request(entry, group, retry, replace(message, subtrees=[]), [])
+            held += reply.held
+        if self._into is not None:
+            self._into.record_versions(group.indices, reply.versions)
+        self.result.duplicates += duplicates
+        self.result.slices += len(group.indices) - duplicates
+        self._held = held
+        return reply
+
+    async def _request(
+        self,
+        entry: TableEntry,
+        group: SliceGroup,
+        retry: RetryState,
+        message: PushSums,
+        body: Sequence[memoryview],
+    ) -> PushSumsReply:
+        timeout = self._timeout
+        if self._bounded:
+            timeout = min(timeout, retry.remaining + message.wait)
+            message = replace(message, wait=min(message.wait, retry.remaining))
+        return await self._pool.request(
+            group.member.address,
+            message,
+            body,
+            timeout=timeout,
+            on_progress=retry.on_progress,
+            into=None if self._into is None else [self._into.buffer_for(group)],
+            attempt=entry.attempt,
+        )

@@ -1,0 +1,227 @@
+"""BSP steps: accept the partial sums of a push, add them up, and apply the step. No I/O.
+
+A slice applies its open step once all microbatches have arrived and the previous step is committed.
+So replication overlaps with the workers' next step, but never falls further behind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+from paramserver.base.arrays import Floats
+from paramserver.base.identity import PeerId
+from paramserver.base.spans import Span
+from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
+from paramserver.shard.jobs import Job, Op
+from paramserver.shard.slice import Slice, SliceSnapshot
+from paramserver.shard.sums import HeldBodies, HeldBody, SubtreeSum
+from paramserver.shard.table import ShardTable, Work, record_vectors, require_writable
+from paramserver.shard.update_ops import Change, update_ops
+from paramserver.spec.reduction import is_subtree
+from paramserver.wire.messages.shard import PushSums
+from paramserver_kernels.errors import NotFinite
+
+
+def accept_sums(
+    table: ShardTable,
+    message: PushSums,
+    slices: Sequence[Slice],
+    values: Floats,
+    norm: float,
+    body: HeldBody,
+) -> list[Slice]:
+    """Add a push's subtrees to the slices that lack them. A rejected push changes nothing.
+
+    Args:
+        table: The target table.
+        message: The request.
+        slices: The target slices.
+        values: For each subtree in turn, the slices' concatenated ranges of its sum.
+        norm: The Euclidean norm of ``values``.
+        body: The memory of ``values``; each sum that is kept takes a reference.
+
+    Returns:
+        The slices to which some of the push was new.
+
+    Raises:
+        BadMessage: A subtree is invalid, the number of microbatches differs from that of earlier
+            pushes, or a step to average has no examples.
+        Evicted: The worker was evicted.
+        Rejected: The table is stopped or not BSP, or a slice is uninitialized.
+        StepNotOpen: A slice has not reached the step.
+    """
+    require_writable(table, slices)
+    table.dedup.raise_if_evicted(PeerId(message.worker, message.incarnation))
+    if not table.has_steps:
+        raise Rejected(
+            f"table {table.name!r} uses {table.spec.consistency.upper()}: call push() instead "
+            "of push_microbatch()"
+        )
+    spans = _subtrees(table, message)
+    missing = [_missing(table, slice_, message, spans) for slice_ in slices]
+    start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
+    for slice_, indices in zip(slices, missing, strict=True):
+        for i in indices:
+            part = values[i * stride + start :][: slice_.size]
+            subtree = SubtreeSum(spans[i], message.subtrees[i].examples, norm, part, body.acquire())
+            slice_.sums.add(subtree, message.microbatches)
+        if indices:
+            new.append(slice_)
+        start += slice_.size
+    table.applied += bool(new)
+    table.duplicates += bool(spans) and not new
+    return new
+
+
+def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
+    """Return a push's subtrees; raise `BadMessage` unless they are valid, disjoint and in order."""
+    spans = [Span(start, stop) for start, stop, _ in message.subtrees]
+    end, count = 0, message.microbatches
+    for span in spans:
+        if span.stop > count:
+            raise BadMessage(f"microbatch {span.stop - 1} is out of range: a step has {count}")
+        if span.start < end or not is_subtree(span, count):
+            raise BadMessage(
+                f"microbatches {span.start} to {span.stop} of {count} are not a subtree, or not "
+                "after the previous one"
+            )
+        if table.spec.combine == "mean" and len(span) > 1:
+            raise BadMessage(f"table {table.name!r} averages its microbatches: push them singly")
+        end = span.stop
+    return spans
+
+
+def _missing(table: ShardTable, slice_: Slice, message: PushSums, spans: list[Span]) -> list[int]:
+    """Return the indices of the subtrees that are new to a slice; raise like `accept_sums`."""
+    if message.step > slice_.step:
+        raise StepNotOpen(
+            f"cannot push step {message.step} to slice {slice_.name}, which is at step "
+            f"{slice_.step}",
+            step=slice_.step,
+        )
+    if message.step < slice_.closed_steps:
+        return []
+    sums = slice_.sums
+    if sums.microbatches not in (0, message.microbatches):
+        raise BadMessage(
+            f"step {message.step} of table {table.name!r} has {sums.microbatches} microbatches, "
+            f"not {message.microbatches}"
+        )
+    indices = [i for i, span in enumerate(spans) if not sums.covers(span)]
+    if (
+        table.spec.combine == "mean"
+        and sums.received + len(indices) == message.microbatches
+        and not sums.examples + sum([message.subtrees[i].examples for i in indices])
+    ):
+        raise BadMessage(f"cannot average a step of table {table.name!r}: it has no examples")
+    return indices
+
+
+def unblocked_slices(table: ShardTable) -> list[Slice]:
+    """Return the slices whose complete step had to wait, and can be applied now."""
+    return [slice_ for slice_ in table.blocked.values() if slice_.is_committed]
+
+
+class StepWork(Work):
+    """Adds up the sums that slices hold, and applies the step of those that are ready.
+
+    A worker does not resend accepted sums, so the work is retried if memory runs out. Call `release`
+    once it has ended.
+    """
+
+    retry_on_oom = True
+
+    def __init__(self, table: ShardTable, slices: Sequence[Slice], bodies: HeldBodies) -> None:
+        self.table = table
+        self._bodies = bodies
+        self._open: list[Slice] = []
+        self._closing: list[Slice] = []
+        self._inputs: list[SubtreeSum] = []
+        self._changes: list[Change] = []
+        self._gradients: list[tuple[Slice, Floats]] = []
+        self._snapshots: list[tuple[Slice, SliceSnapshot]] = []
+        for slice_ in slices:
+            sums = slice_.sums
+            if sums.is_complete and slice_.is_committed:
+                sums.closing = True
+                table.blocked.pop(slice_.index, None)
+                self._closing.append(slice_)
+                continue
+            if sums.is_complete:
+                table.blocked[slice_.index] = slice_
+            if bodies.over_limit or (sums.has_additions and not sums.is_complete):
+                self._open.append(slice_)
+        self.wakes_waiters = bool(self._closing)
+
+    def __repr__(self) -> str:
+        return f"<StepWork of {self.table.name}: {len(self._closing)} slices close their step>"
+
+    @property
+    def has_job(self) -> bool:
+        """True if there is something to compute, so the work must be submitted."""
+        return bool(self._open or self._closing)
+
+    def prepare(self) -> Job:
+        """Return the job that adds the sums, updates the weights and takes requested snapshots."""
+        table, combine = self.table, self.table.spec.combine
+        closing = [slice_ for slice_ in self._closing if table.holds(slice_)]
+        still_open = [slice_ for slice_ in self._open if not slice_.sums.closing]
+        for slice_ in still_open if self._bodies.over_limit else ():
+            slice_.sums.leave_requests()
+        for slice_ in closing:
+            if combine != "update":
+                slice_.sums.leave_requests()  # the total is kept, or needs float64
+            slice_.writable_state()
+            slice_.free_oldest()
+        outputs = [slice_.size for slice_ in closing] if combine != "solver" else []
+        adding = [slice_.sums for slice_ in (*still_open, *closing)]
+        sizes = [size for sums in adding for size in sums.buffer_sizes()]
+        buffers = iter(table.buffers.acquire(sizes + outputs))
+        # All allocations succeeded, so nothing below can fail.
+        ops: list[Op] = [op for sums in adding for op in sums.plan(buffers, self._inputs)]
+        for slice_ in closing:
+            total = slice_.sums.take_total()
+            assert total.values is not None
+            if combine == "solver":
+                self._gradients.append((slice_, cast(Floats, total.values)))
+                continue
+            self._inputs.append(total)
+            scale = 1 / max(total.examples, 1)
+            self._changes.append(Change(slice_, total.values, scale, total.norm, next(buffers)))
+        ops += update_ops(table, self._changes)
+        for change in self._changes:
+            snapshot = change.slice.requested_snapshot()
+            if snapshot is not None:
+                self._snapshots.append((change.slice, snapshot))
+                ops += change.slice.snapshot_ops(snapshot, change.out)
+        return Job(ops)
+
+    def release(self) -> None:
+        """Free the sums that the job has read."""
+        while self._inputs:
+            self._inputs.pop().free(self.table.buffers)
+
+    def finish(self, job: Job) -> None:
+        """Publish the new weights or, for a solver's table, store the step's summed gradient."""
+        table = self.table
+        for change in self._changes:
+            change.slice.publish(change.out, bounded=job.bounded)
+        for slice_, snapshot in self._snapshots:
+            snapshot.n, snapshot.done = slice_.n, True
+        if table.replication is not None:
+            table.replication.record([change.slice for change in self._changes], None)
+        for slice_, gradient in self._gradients:
+            slice_.vectors.set_gradient(slice_.step, gradient)
+            record_vectors(table, slice_)
+
+    def fail(self, error: Exception) -> ParamserverError:
+        """Stop the table if the step overflowed, because added sums cannot be rolled back."""
+        table = self.table
+        if isinstance(error, NotFinite):
+            error = table.stopped = NonFinite(
+                f"step {self._closing[0].step} of table {table.name!r} overflowed although each "
+                "microbatch was finite: lower the learning rate"
+            )
+        table.discard_sums()
+        return super().fail(error)
