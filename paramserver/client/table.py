@@ -10,9 +10,6 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
-import numpy as np
-import numpy.typing as npt
-
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.spans import Span
 from paramserver.client.pulled_table import PulledTable
@@ -74,7 +71,7 @@ class TableClient:
         self._sequence = 0
         self._in_flight: set[int] = set()
         self.name = name
-        self._pulled: npt.NDArray[np.int64] | None = None
+        self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
 
@@ -200,7 +197,7 @@ class TableClient:
             raise DeadlineExceeded(f"{error}; or table {self.name!r} {reason}") from error
         if not ready:
             raise DeadlineExceeded(f"after {self._timeout:g} s table {self.name!r} {reason}")
-        self._pulled, self._step = buffer.versions, int(buffer.steps.min())
+        self._pulled, self._step = buffer.versions.tolist(), int(buffer.steps.min())
         return unflatten(spec, buffer.weights)
 
     async def pull_into(
@@ -295,7 +292,7 @@ class TableClient:
         gradient: object,
         *,
         scale: float = 1.0,
-        computed_from: PulledTable | None = None,
+        computed_from: Sequence[int] | None = None,
         finite: bool = False,
         timeout: float | None = None,
     ) -> PushResult:
@@ -307,8 +304,8 @@ class TableClient:
             gradient: Arrays with the table's structure and shapes; cast to float32. Must not be
                 modified until the call returns.
             scale: A multiplier applied to the gradient before the optimizer step.
-            computed_from: The pulled weights that the gradient is based on, for measuring staleness.
-                Defaults to the last `pull`.
+            computed_from: The version of each slice in the weights that the gradient is based on,
+                for measuring staleness. Defaults to those of the last `pull`.
             finite: True if the caller has already checked the gradient for NaN and infinity.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
 
@@ -330,8 +327,7 @@ class TableClient:
         self._sequence += 1
         self._in_flight.add(sequence)
         acknowledged_below = min(self._in_flight)
-        source = computed_from.versions if computed_from is not None else self._pulled
-        versions = source.tolist() if source is not None else [0] * table.slices
+        versions = computed_from or self._pulled or [0] * table.slices
         sent: set[int] = set()
 
         async def send_group(entry: TableEntry, group: SliceGroup, retry: RetryState) -> PushReply:

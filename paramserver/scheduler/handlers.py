@@ -45,6 +45,7 @@ from paramserver.wire.messages.scheduler import (
     SolverStepDone,
     StopRun,
     TakeSnapshot,
+    TrainRange,
 )
 
 
@@ -81,7 +82,9 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
     return instructions
 
 
-def _dispatch(run: Run, event: Event, now: float) -> Ack | CheckpointRequested | SnapshotAt | None:
+def _dispatch(
+    run: Run, event: Event, now: float
+) -> Ack | TrainRange | CheckpointRequested | SnapshotAt | None:
     """Call the handler of an event; return the reply, or None if there is no specific reply.
 
     Raises:
@@ -168,7 +171,7 @@ def _tick(run: Run, now: float) -> None:
 # Workers
 
 
-def _report(run: Run, report: Report, now: float) -> Ack | None:
+def _report(run: Run, report: Report, now: float) -> Ack | TrainRange | None:
     """Record a worker's report and queue its request for work. An unknown worker joins the run.
 
     Raises:
@@ -184,6 +187,10 @@ def _report(run: Run, report: Report, now: float) -> Ack | None:
     if report.number > worker.last_report:
         worker.last_report = report.number
         _record(run, worker, report, now)
+    if report.reserve and run.stopped_because is None:
+        reserved = run.leases.reserve(worker, run.stride, len(workers.active), run.statistics)
+        if reserved is not None:
+            return reserved
     if not report.wants_work:
         return Ack(lease_revoked=bool(report.ranges) and worker.lease is None)
     workers.raise_if_evicted(peer)

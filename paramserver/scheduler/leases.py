@@ -3,10 +3,14 @@
 A lease belongs to one incarnation of a worker. Progress renews it, and only eviction revokes it.
 The unfinished part is reassigned once every primary has fenced off that incarnation, so each
 example is counted exactly once.
+
+A worker computes one minibatch ahead of its pushes. To do so across the end of a lease, it reserves
+the next one.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -128,6 +132,29 @@ class Leases:
         stop = lease.span.stop
         return TrainRange(lease.number, lease.epoch, lease.position, stop, stride, worker.step)
 
+    def reserve(
+        self, worker: Worker, stride: int, workers: int, statistics: Statistics
+    ) -> TrainRange | None:
+        """Return the range that follows a worker's training lease, reserving one if it has none.
+
+        Requeued ranges and the last pushes of an epoch are not reserved: they go to whichever worker
+        is idle first, so that none waits for examples that a slower one has not even started. The
+        arguments are those of `task_for`.
+        """
+        lease, queue = worker.lease, self.queue
+        if lease is None or lease.evaluate:
+            return None
+        if worker.reserved is None:
+            unleased = self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
+            if queue.requeued or unleased <= (workers - 1) * stride:
+                return None
+            if (work := self._next_range(worker, stride, workers, statistics)) is None:
+                return None
+            worker.reserved = self.grant(*work)
+        reserved, step = worker.reserved, worker.step + math.ceil(len(lease.remaining) / stride)
+        span = reserved.span
+        return TrainRange(reserved.number, reserved.epoch, span.start, span.stop, stride, step)
+
     def _next_range(
         self, worker: Worker, stride: int, workers: int, statistics: Statistics
     ) -> tuple[int, Span] | None:
@@ -194,12 +221,25 @@ class Leases:
             finished.append(epochs.pop(min(epochs)).sums)
         return finished
 
+    def finish(self, worker: Worker) -> None:
+        """End a worker's completed lease, and continue with the reserved one if there is one."""
+        if worker.reserved is None:
+            self.release(worker)
+        else:
+            worker.lease, worker.reserved = worker.reserved, None
+
     def release(self, worker: Worker) -> None:
-        """End a worker's lease, if any, and requeue its unfinished training examples."""
+        """End a worker's leases, if any, and requeue their unfinished training examples."""
         lease, worker.lease = worker.lease, None
         if lease is not None and not lease.evaluate:
             self.bound.leave(worker.step)
             self.requeue(lease)
+        self._cancel_reservation(worker)
+
+    def _cancel_reservation(self, worker: Worker) -> None:
+        if worker.reserved is not None:
+            self.requeue(worker.reserved)
+            worker.reserved = None
 
     def requeue(self, lease: Lease) -> None:
         """Make the unfinished part of a training lease available again."""
@@ -208,6 +248,7 @@ class Leases:
 
     def withhold(self, worker: Worker) -> None:
         """Hold back an evicted worker's lease until every primary has fenced off the worker."""
+        self._cancel_reservation(worker)
         lease, worker.lease = worker.lease, None
         if lease is not None:
             self.withheld[worker.id] = (lease, worker.pushes)
@@ -216,7 +257,7 @@ class Leases:
 
     def checkpoint_queue(self, workers: Iterable[Worker]) -> EpochQueue:
         """Return the queue as if all leases ended now. The result shares its epochs with `self`."""
-        leases = [worker.lease for worker in workers if worker.lease is not None]
+        leases = [x for worker in workers for x in (worker.lease, worker.reserved) if x is not None]
         leases += [lease for lease, _ in self.withheld.values()]
         ranges = [(x.epoch, x.remaining) for x in leases if not x.evaluate and x.remaining]
         ranges = sorted([*self.queue.requeued, *ranges], key=lambda pair: (pair[0], pair[1].start))

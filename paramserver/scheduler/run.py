@@ -244,8 +244,10 @@ class Run:
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.revision += 1
         stopping = self.stopped_because is not None
-        if stopping or lease.position >= lease.span.stop:
+        if stopping:
             self.leases.release(worker)
+        elif lease.position >= lease.span.stop:
+            self.leases.finish(worker)
         if stopping or epochs:
             self._after_update(bool(epochs), now)
 

@@ -168,6 +168,7 @@ class Worker:
         pushes: SSP or ASP pushes that it reported, whether applied or abandoned.
         examples: Examples that it has trained on.
         lease: Its current lease.
+        reserved: The training lease that follows `lease`. Nothing has been pushed under it.
         assigned_at: Time at which it last got a task or reported progress; None while it waits for
             a task or for other workers.
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
@@ -191,6 +192,7 @@ class Worker:
     pushes: int = 0
     examples: int = 0
     lease: Lease | None = None
+    reserved: Lease | None = None
     assigned_at: float | None = None
     transferred_at: float | None = None
     task: Microbatches | None = None

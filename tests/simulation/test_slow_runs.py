@@ -7,7 +7,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import pytest
@@ -53,11 +53,12 @@ def simulate_run(
     validation_examples: int = 0,
     bandwidth: float | None = None,
     machines: Sequence[tuple[bool, bool]] = ((True, True),),
+    **settings: Any,
 ) -> T:
     """Train on ``machines``, each a (shard, worker); return the result of ``observe``.
 
     A minibatch takes up to ``work`` seconds. ``bandwidth`` is the bytes that a process can send in a
-    second.
+    second. ``settings`` are further fields of the run's spec.
     """
     loop = SimulatedLoop(1)
     random.seed(1)
@@ -72,6 +73,7 @@ def simulate_run(
         recovery_timeout=RECOVERY_TIMEOUT,
         min_shards=sum(shard for shard, _ in machines),
         min_workers=sum(worker for _, worker in machines),
+        **settings,
     )
     fabric = Fabric(loop, Trace())
     fabric.bandwidth = bandwidth
@@ -364,7 +366,7 @@ def test_hung_worker_is_a_straggler_although_its_peer_replicates(tmp_path: Path)
         busy = [on_host(cluster, keep_replication_busy(cluster, name)) for name in "ab"]
         await asyncio.sleep(2 * TIMEOUT)
         worker = cluster.members[0].peer._role._worker
-        worker._run_compute = lambda *_: asyncio.Event().wait()
+        worker._thread.run = lambda *_: asyncio.Event().wait()
         steps = driver.state["steps"]
         async with asyncio.timeout(10 * RECOVERY_TIMEOUT):  # steps queue behind the other tables
             while driver.state["steps"] < steps + 3:

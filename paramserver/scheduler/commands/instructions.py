@@ -6,13 +6,19 @@ from typing import NamedTuple
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import Evicted, ParamserverError
-from paramserver.wire.messages.scheduler import Ack, CheckpointRequested, SnapshotAt, Work
+from paramserver.wire.messages.scheduler import (
+    Ack,
+    CheckpointRequested,
+    SnapshotAt,
+    TrainRange,
+    Work,
+)
 
 
 class Respond(NamedTuple):
     """Send `message` to the peer that sent the event."""
 
-    message: Ack | CheckpointRequested | SnapshotAt
+    message: Ack | TrainRange | CheckpointRequested | SnapshotAt
 
 
 class Reject(NamedTuple):

@@ -8,11 +8,11 @@ from typing import Generic, TypeVar
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError
-from paramserver.wire.messages.scheduler import Ack, CheckpointRequested, SnapshotAt
+from paramserver.wire.messages.scheduler import Ack, CheckpointRequested, SnapshotAt, TrainRange
 
 A = TypeVar("A")
 
-Reply = Ack | CheckpointRequested | SnapshotAt | ParamserverError
+Reply = Ack | TrainRange | CheckpointRequested | SnapshotAt | ParamserverError
 """The outcome of an event, for the peer that sent it."""
 
 

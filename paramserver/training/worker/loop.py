@@ -4,39 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from concurrent.futures import Executor
-from functools import partial
-from typing import TypeVar
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.spans import Span
 from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.base.waiting import root_cause
-from paramserver.client.push_result import PushResult
 from paramserver.client.table import TableClient
-from paramserver.errors import DeadlineExceeded, Evicted, NonFinite, ParamserverError, TryAgain
+from paramserver.errors import Evicted, NonFinite, ParamserverError, TryAgain
 from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
-from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, StepResult
-from paramserver.training.worker.downpour import Downpour
+from paramserver.training.task import Compute, MicrobatchInfo, StepResult
+from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.leases import LeaseTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
+from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.wire.messages.scheduler import (
-    Ack,
     Evaluate,
     Finished,
     InitWeights,
     MicrobatchDone,
     Microbatches,
-    RangeDone,
     RangeEvaluated,
     TrainRange,
 )
 
 log = logging.getLogger(__name__)
-
-
-T = TypeVar("T")
 
 
 class RunWorker:
@@ -61,26 +55,23 @@ class RunWorker:
         self._spec = spec
         self._table = table
         self._compute = compute
-        self._executor = executor
+        self._thread = ComputeThread(spec, compute, executor, reporter)
         self._reporter = reporter
         wait_for_permit = self._wait_for_permit if spec.table.consistency == "ssp" else None
-        self._prefetcher = WeightPrefetcher(table, spec.table, spec.timeout, wait_for_permit)
-        self._downpour: Downpour | None = None
-        if spec.pull_every is not None:
-            accumulate = partial(self._run_compute, compute.accumulate)
-            self._downpour = Downpour(
-                self._prefetcher,
-                spec.local_steps,
-                spec.pull_every,
-                spec.table.optimizer,
-                accumulate,
-            )
+        self._stopwatch = Stopwatch(
+            asyncio.get_running_loop().time, lambda **spent: reporter.pending.record_time(**spent)
+        )
+        self._prefetcher = WeightPrefetcher(
+            table, spec.table, spec.timeout, wait_for_permit, self._stopwatch
+        )
+        self._leases = LeaseTrainer(
+            spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
+        )
         self._pushes: dict[int, asyncio.Task[bool]] = {}
         self._gradients: dict[int, Floats] = {}
         self._free_buffers: list[Floats] = []
         self._group: asyncio.TaskGroup | None = None
         self._leaving = False
-        self._push_timeout: asyncio.Timeout | None = None
         self._eval_pass = 0
 
     def __repr__(self) -> str:
@@ -96,9 +87,7 @@ class RunWorker:
     def leave(self) -> None:
         """Ask the loop to finish the current step, report it, and leave the run."""
         self._leaving = True
-        if self._push_timeout is not None:
-            now = asyncio.get_running_loop().time()
-            self._push_timeout.reschedule(now + self._spec.timeout)
+        self._leases.leave()
 
     async def run(self) -> Finished:
         """Work until the run finishes or this worker has left it.
@@ -185,41 +174,18 @@ class RunWorker:
             if isinstance(work, Finished):
                 return work
             if isinstance(work, InitWeights):
-                weights = await self._run_compute(self._compute.initial_weights, work.seed)
+                weights = await self._thread.run(self._compute.initial_weights, work.seed)
                 await self._table.initialize(weights)
                 del weights  # or this copy of the model stays in memory for the whole run
                 self._reporter.pending.initialized = True
             elif isinstance(work, Microbatches):
                 await self._train_microbatches(work)
             elif isinstance(work, TrainRange):
-                await self._train_range(work)
+                assert self._group is not None
+                await self._leases.train(work, self._group)
             elif isinstance(work, Evaluate):
+                self._stopwatch.stop()
                 await self._evaluate(work)
-
-    async def _train(
-        self,
-        epoch: int,
-        span: Span,
-        batches: Sequence[Span],
-        update: int,
-        out: Floats,
-        info: MicrobatchInfo = FULL_BATCH,
-    ) -> StepResult:
-        """Compute the push for a span of the epoch: its gradient, or the result of local steps.
-
-        ``batches`` are the minibatches of the local steps. ``update`` is the number of optimizer
-        updates
-        in the current weights, which selects the scheduled learning rate.
-        """
-        weights, optimizer = self._prefetcher.weights(), self._spec.local_optimizer
-        if optimizer is None:
-            gradient = self._compute.gradient
-            where = epoch, span.start, span.stop, out, info
-            return await self._run_compute(gradient, weights, *where)
-        rate, momentum, _ = optimizer.hyperparameters_at(update)
-        return await self._run_compute(
-            self._compute.train_locally, weights, epoch, batches, rate, out, momentum
-        )
 
     # BSP training
 
@@ -252,11 +218,15 @@ class RunWorker:
             info = MicrobatchInfo(
                 work.step, microbatch, self._spec.table.microbatches, work.examples
             )
-            result = await self._train(work.epoch, span, batches, work.step, gradient, info)
+            result = await self._thread.train(
+                prefetcher.weights(), work.epoch, span, batches, work.step, gradient, info
+            )
             if self._spec.uses_solver and not result.finite:
                 gradient[:] = 0  # the line search overshot and will backtrack
                 result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
-            if not self._check_finite(result, f"microbatch {microbatch} of step {work.step}"):
+            if not self._thread.check_finite(
+                result, f"microbatch {microbatch} of step {work.step}"
+            ):
                 return
             last, chain_version = (
                 microbatch == work.microbatches[-1].microbatch,
@@ -347,71 +317,6 @@ class RunWorker:
         if pushes:
             await asyncio.wait(pushes)
 
-    # SSP and ASP training
-
-    async def _train_range(self, work: TrainRange) -> None:
-        size = work.batch_size
-        batch = max(size // self._spec.local_steps, 1)
-        iteration = work.step
-        gradient = self._gradients.setdefault(0, aligned(self._spec.table.size))
-        for start in range(work.start, work.stop, size):
-            stop = min(start + size, work.stop)
-            batches = [Span(at, min(at + batch, stop)) for at in range(start, stop, batch)]
-            if self._downpour is not None:
-                result = await self._downpour.train(work.epoch, batches, gradient)
-            else:
-                await self._prefetcher.next(None, iteration)
-                if self._spec.local_optimizer is None:
-                    assert self._group is not None
-                    # Not with local steps: weights that lack our last push would repeat it.
-                    self._prefetcher.prefetch(self._group, None, iteration + 1)
-                update = int(self._prefetcher.front.versions.min())
-                result = await self._train(work.epoch, Span(start, stop), batches, update, gradient)
-            if not self._check_finite(result, f"positions {start} to {stop} of epoch {work.epoch}"):
-                return
-            try:
-                outcome = await self._push(gradient, stop - start)
-            except NonFinite as error:
-                self._reporter.pending.refused += 1
-                self._reporter.pending.non_finite_error = str(error)
-                return
-            except BaseException:
-                # The push may have reached some primaries.
-                self._reporter.pending.repeated += stop - start
-                raise
-            self._reporter.pending.pushed(outcome)
-            self._reporter.pending.range_done(
-                RangeDone(work.lease, stop, result.examples, dict(result.sums)),
-                self._table.chain_version,
-            )
-            iteration += 1
-            if stop < work.stop:
-                reply = await self._reporter.report(wants_work=False)
-                lease_revoked = isinstance(reply, Ack) and reply.lease_revoked
-                if lease_revoked or self._leaving:
-                    return
-
-    async def _push(self, gradient: Floats, examples: int) -> PushResult:
-        """Push an SSP or ASP update, retrying for ``recovery_timeout`` seconds.
-
-        Giving up while the update is still replicating over a slow link would train its examples
-        twice. A
-        worker that is leaving waits for only one request timeout.
-        """
-        try:
-            async with asyncio.timeout(None) as self._push_timeout:
-                return await self._table.push(
-                    gradient,
-                    scale=1.0 / examples if self._spec.mode == "gradient" else 1.0,
-                    computed_from=self._prefetcher.front,
-                    finite=True,
-                    timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
-                )
-        except TimeoutError:
-            raise DeadlineExceeded("a push timed out while this worker was leaving") from None
-        finally:
-            self._push_timeout = None
-
     # Evaluation
 
     async def _evaluate(self, work: Evaluate) -> None:
@@ -425,28 +330,10 @@ class RunWorker:
         elif self._eval_pass != work.pass_id:
             await self._prefetcher.pull_latest()
         self._eval_pass = work.pass_id
-        result = await self._run_compute(
+        result = await self._thread.run(
             self._compute.evaluate, self._prefetcher.weights(), work.start, work.stop, work.split
         )
         self._reporter.pending.evaluated.append(
             RangeEvaluated(work.lease, result.examples, dict(result.sums))
         )
         self._reporter.pending.measured = result.measured
-
-    # Computing
-
-    def _check_finite(self, result: StepResult, what: str) -> bool:
-        """Return True if a result is finite; otherwise put the error into the next report."""
-        if result.finite:
-            return True
-        made = "gradient of" if self._spec.local_optimizer is None else "local training on"
-        self._reporter.pending.non_finite_error = (
-            f"its {made} {what} contained NaN or infinity on {self._reporter.device}"
-        )
-        log.error("%s", self._reporter.pending.non_finite_error)
-        return False
-
-    async def _run_compute(self, function: Callable[..., T], *arguments: object) -> T:
-        """Run blocking numerical work on the compute thread."""
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._executor, function, *arguments)

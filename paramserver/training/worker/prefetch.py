@@ -12,6 +12,7 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.table import PulledTable, TableClient
 from paramserver.errors import ParamserverError
 from paramserver.spec.table import TableSpec
+from paramserver.training.worker.stopwatch import Stopwatch
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,7 @@ class WeightPrefetcher:
         spec: Its specification.
         timeout: Timeout of each request, in seconds.
         wait_for_permit: In SSP, waits until the weights of an iteration may be pulled.
+        stopwatch: Measures the pulls.
     """
 
     def __init__(
@@ -37,7 +39,9 @@ class WeightPrefetcher:
         spec: TableSpec,
         timeout: float,
         wait_for_permit: Callable[[int], Awaitable[None]] | None,
+        stopwatch: Stopwatch,
     ) -> None:
+        self._stopwatch = stopwatch
         self._table = table
         self._timeout = timeout
         self._wait_for_permit = wait_for_permit
@@ -179,5 +183,6 @@ class WeightPrefetcher:
         await self._pull(step)
 
     async def _pull(self, step: int | None) -> None:
-        while not await self._table.pull_into(self._back, step=step, timeout=self._timeout):
-            pass
+        with self._stopwatch.measure("network"):
+            while not await self._table.pull_into(self._back, step=step, timeout=self._timeout):
+                pass

@@ -155,7 +155,7 @@ class Reporter:
         """
         return self._clock.read(asyncio.get_running_loop().time()) - self._last_reply
 
-    async def report(self, *, wants_work: bool) -> Ack | Work:
+    async def report(self, *, wants_work: bool, reserve: bool = False) -> Ack | Work:
         """Send the pending report, after resending any earlier ones that were not acknowledged.
 
         A report that the scheduler rejects is discarded, so that the next one can explain the
@@ -163,6 +163,7 @@ class Reporter:
 
         Args:
             wants_work: Wait for an assignment.
+            reserve: Ask for the lease that follows the current one, without waiting for it.
 
         Returns:
             An assignment, or `Ack` if none was requested or none became available in time.
@@ -181,6 +182,7 @@ class Reporter:
             device=self.device,
             data=self._fingerprint,
             wants_work=wants_work,
+            reserve=reserve,
             number=self._reports,
             initialized=done.initialized,
             microbatches=done.microbatches,
@@ -202,7 +204,7 @@ class Reporter:
             last = len(self._unacked) == 1
             try:
                 reply = await self._request(
-                    report if last else replace(report, wants_work=False), body
+                    report if last else replace(report, wants_work=False, reserve=False), body
                 )
             except ParamserverError as error:
                 if not isinstance(error, TRANSIENT_ERRORS):

@@ -184,6 +184,8 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
         data: Fingerprint of the worker's dataset.
         wants_work: Whether to reply with the next task.
         number: Sequence number, starting at 1. A report that is sent twice is counted once.
+        reserve: In SSP and ASP, reply with the lease that follows the current one, if there is one
+            now. The worker may compute on it at once, but push only after the current one is done.
         initialized: The worker has uploaded the initial weights.
         seconds: How the worker spent its training time since its previous report.
         repeated: Examples to be recomputed after an abandoned push that some primaries may have
@@ -205,6 +207,7 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
     data: str
     wants_work: bool
     number: int
+    reserve: bool = False
     initialized: bool = False
     microbatches: list[MicrobatchDone] = field(default_factory=list)
     ranges: list[RangeDone] = field(default_factory=list)

@@ -92,7 +92,9 @@ class Ours:
 
     async def _push(self) -> None:
         assert self._table is not None
-        await self._table.push(self._gradient, computed_from=self._pulled, finite=True)
+        await self._table.push(
+            self._gradient, computed_from=self._pulled.versions.tolist(), finite=True
+        )
 
     async def _pull(self) -> None:
         assert self._table is not None

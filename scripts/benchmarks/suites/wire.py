@@ -116,7 +116,9 @@ class Ours:
             if self._kind == "pull":
                 await pull(self._table, self._pulled)
             else:
-                await self._table.push(self._gradient, computed_from=self._pulled, finite=True)
+                await self._table.push(
+                    self._gradient, computed_from=self._pulled.versions.tolist(), finite=True
+                )
         return {"seconds": (time.perf_counter() - start) / count}
 
     async def _step(self) -> float:

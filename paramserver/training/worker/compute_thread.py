@@ -1,0 +1,84 @@
+"""Calls a run's `Compute` on the compute thread, so that it never blocks the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from typing import TypeVar
+
+from paramserver.base.arrays import Floats
+from paramserver.base.spans import Span
+from paramserver.spec.run import RunSpec
+from paramserver.training.task import FULL_BATCH, Compute, MicrobatchInfo, StepResult
+from paramserver.training.worker.reporter import Reporter
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class ComputeThread:
+    """The numerical work of one worker, in every consistency model.
+
+    Args:
+        spec: The run.
+        compute: Does the numerical work.
+        executor: The single thread on which ``compute`` is called.
+        reporter: Receives the error if a result is not finite.
+    """
+
+    def __init__(
+        self, spec: RunSpec, compute: Compute, executor: Executor, reporter: Reporter
+    ) -> None:
+        self._spec = spec
+        self.compute = compute
+        self._executor = executor
+        self._reporter = reporter
+
+    async def run(self, function: Callable[..., T], *arguments: object) -> T:
+        """Run blocking numerical work on the compute thread."""
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._executor, function, *arguments)
+
+    async def train(
+        self,
+        weights: Floats | None,
+        epoch: int,
+        span: Span,
+        batches: Sequence[Span],
+        update: int,
+        out: Floats,
+        info: MicrobatchInfo = FULL_BATCH,
+    ) -> StepResult:
+        """Compute the push for a span of the epoch: its gradient, or the result of local steps.
+
+        Args:
+            weights: float32 [size], or None if they are unchanged since the previous call.
+            epoch: Index of the epoch, from 0.
+            span: Positions in the epoch's order.
+            batches: The minibatches of the local steps.
+            update: Optimizer updates in ``weights``, which select the scheduled learning rate.
+            out: Receives the push, float32 [size].
+            info: The microbatch's position within its BSP step.
+        """
+        optimizer = self._spec.local_optimizer
+        if optimizer is None:
+            where = epoch, span.start, span.stop, out, info
+            return await self.run(self.compute.gradient, weights, *where)
+        rate, momentum, _ = optimizer.hyperparameters_at(update)
+        return await self.run(
+            self.compute.train_locally, weights, epoch, batches, rate, out, momentum
+        )
+
+    def check_finite(self, result: StepResult, what: str) -> bool:
+        """Return True if a result is finite; otherwise put the error into the next report."""
+        if result.finite:
+            return True
+        made = "gradient of" if self._spec.local_optimizer is None else "local training on"
+        self._reporter.pending.non_finite_error = (
+            f"its {made} {what} contained NaN or infinity on {self._reporter.device}"
+        )
+        log.error("%s", self._reporter.pending.non_finite_error)
+        return False

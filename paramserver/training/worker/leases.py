@@ -1,0 +1,230 @@
+"""SSP and ASP training: compute the minibatches of leases, and push each while the next computes.
+
+While minibatch n computes, the worker pushes n - 1, reports it, and pulls the weights for n + 1.
+Two orderings keep the guarantees of a loop without overlap:
+
+- The pull for n + 1 starts after push n - 1 was applied. Weights therefore lack only the last of the
+  worker's own pushes, and the overlap adds no staleness.
+- Push n starts after the scheduler acknowledged the report of n - 1. So at most one push is ever
+  unreported, which `paramserver.scheduler.run.Run.confirm_eviction` relies on, and nothing is pushed
+  under a lease that a report has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from paramserver.base.arrays import Floats, aligned
+from paramserver.base.spans import Span
+from paramserver.base.waiting import cancel_and_wait
+from paramserver.client.push_result import PushResult
+from paramserver.client.table import TableClient
+from paramserver.errors import DeadlineExceeded, NonFinite
+from paramserver.spec.run import RunSpec
+from paramserver.training.task import StepResult
+from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.downpour import Downpour
+from paramserver.training.worker.prefetch import WeightPrefetcher
+from paramserver.training.worker.reporter import Reporter
+from paramserver.training.worker.stopwatch import Stopwatch
+from paramserver.wire.messages.scheduler import Ack, RangeDone, TrainRange
+
+
+class Minibatch(NamedTuple):
+    """The examples of one push: ``span`` of ``work``, computed as the worker's step ``step``."""
+
+    work: TrainRange
+    span: Span
+    step: int
+
+
+class Update(NamedTuple):
+    """A computed push: its values, float32 [size], and the slice versions of their weights."""
+
+    result: StepResult
+    values: Floats
+    versions: list[int]
+
+
+def minibatches(work: TrainRange, first_step: int) -> Iterator[Minibatch]:
+    """Split a leased range into pushes."""
+    for step, start in enumerate(range(work.start, work.stop, work.batch_size), first_step):
+        yield Minibatch(work, Span(start, min(start + work.batch_size, work.stop)), step)
+
+
+class LeaseTrainer:
+    """Trains on the SSP or ASP leases of one incarnation of a worker.
+
+    Args:
+        spec: The run.
+        reporter: This incarnation's client of the scheduler.
+        table: This incarnation's client of the run's weights.
+        prefetcher: Pulls the weights, in SSP within the staleness bound.
+        thread: Does the numerical work.
+        stopwatch: Records how the time is spent.
+    """
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        reporter: Reporter,
+        table: TableClient,
+        prefetcher: WeightPrefetcher,
+        thread: ComputeThread,
+        stopwatch: Stopwatch,
+    ) -> None:
+        self._spec = spec
+        self._reporter = reporter
+        self._table = table
+        self._prefetcher = prefetcher
+        self._thread = thread
+        self._stopwatch = stopwatch
+        self._downpour: Downpour | None = None
+        if spec.pull_every is not None:
+            self._downpour = Downpour(
+                prefetcher,
+                spec.local_steps,
+                spec.pull_every,
+                spec.table.optimizer,
+                self._accumulate,
+            )
+        # Not with local steps: weights that lack our last push would repeat it.
+        self._prefetches = spec.local_optimizer is None and self._downpour is None
+        self._overlaps = self._prefetches and (
+            spec.table.consistency == "asp" or spec.staleness > 0
+        )
+        self._buffers: dict[int, Floats] = {}
+        self._pushing = False
+        self._push_timeout: asyncio.Timeout | None = None
+        self._leaving = False
+
+    def leave(self) -> None:
+        """Make `train` return after the push in progress, or else after the next one."""
+        self._leaving = True
+        if self._push_timeout is not None:
+            now = asyncio.get_running_loop().time()
+            self._push_timeout.reschedule(now + self._spec.timeout)
+
+    async def train(self, work: TrainRange, group: asyncio.TaskGroup) -> None:
+        """Train on a range, and on those that the scheduler reserves for this worker meanwhile.
+
+        The last push, or a non-finite result, is left in the pending report.
+
+        Args:
+            work: The first range.
+            group: Owns the prefetch, which outlives this call.
+
+        Raises:
+            ParamserverError: A pull, push or report failed.
+        """
+        self._stopwatch.start()
+        queue = deque(minibatches(work, work.step))
+        current = queue.popleft()
+        computing = asyncio.create_task(self._compute(current, group))
+        try:
+            if self._overlaps and not queue:
+                await self._report(current, queue)
+            while True:
+                update = await computing
+                span = current.span
+                where = f"positions {span.start} to {span.stop} of epoch {current.work.epoch}"
+                if not self._thread.check_finite(update.result, where):
+                    return
+                if ahead := self._overlaps and bool(queue) and not self._leaving:
+                    computing = asyncio.create_task(self._compute(queue[0], group))
+                if not await self._push(current, update) or not queue:
+                    return
+                current = queue.popleft()
+                if ahead and self._prefetcher.iteration == current.step:
+                    self._prefetcher.prefetch(group, None, current.step + 1)
+                if not await self._report(current, queue) or self._leaving:
+                    return
+                if not ahead:
+                    computing = asyncio.create_task(self._compute(current, group))
+        finally:
+            if not computing.done():  # its examples stay with the lease, and were never pushed
+                await cancel_and_wait(computing)
+                self._prefetcher.stop()
+            if not computing.cancelled():
+                computing.exception()  # the error of a discarded minibatch does not matter
+
+    async def _report(self, current: Minibatch, queue: deque[Minibatch]) -> bool:
+        """Report, and ask for more if ``current`` is the last minibatch; False if the lease ended."""
+        reserve = self._overlaps and not queue and not self._leaving
+        reply = await self._reporter.report(wants_work=False, reserve=reserve)
+        if isinstance(reply, TrainRange):
+            queue.extend(minibatches(reply, current.step + 1))
+        return not (isinstance(reply, Ack) and reply.lease_revoked)
+
+    async def _compute(self, minibatch: Minibatch, group: asyncio.TaskGroup) -> Update:
+        """Wait for a minibatch's weights, and compute its push into the buffer that is free."""
+        (work, span, step), prefetcher = minibatch, self._prefetcher
+        index = step % 2 if self._overlaps else 0
+        if index not in self._buffers:
+            self._buffers[index] = aligned(self._spec.table.size)
+        out = self._buffers[index]
+        size = max(work.batch_size // self._spec.local_steps, 1)
+        batches = [Span(at, min(at + size, span.stop)) for at in range(span.start, span.stop, size)]
+        if self._downpour is not None:
+            result = await self._downpour.train(work.epoch, batches, out)
+        else:
+            await prefetcher.next(None, step)
+            if self._prefetches and not self._pushing:  # otherwise `train` starts it after the push
+                prefetcher.prefetch(group, None, step + 1)
+            updates = int(prefetcher.front.versions.min())
+            with self._stopwatch.measure("compute"):
+                result = await self._thread.train(
+                    prefetcher.weights(), work.epoch, span, batches, updates, out
+                )
+        return Update(result, out, prefetcher.front.versions.tolist())
+
+    async def _accumulate(self, *arguments: object) -> StepResult:
+        with self._stopwatch.measure("compute"):
+            return await self._thread.run(self._thread.compute.accumulate, *arguments)
+
+    async def _push(self, minibatch: Minibatch, update: Update) -> bool:
+        """Push an update and add it to the pending report; return False if it was refused."""
+        reporter, span = self._reporter, minibatch.span
+        self._pushing = True
+        try:
+            with self._stopwatch.measure("network"):
+                outcome = await self._send(update, len(span))
+        except NonFinite as error:
+            reporter.pending.refused += 1
+            reporter.pending.non_finite_error = str(error)
+            return False
+        except BaseException:
+            reporter.pending.repeated += len(span)  # the push may have reached some primaries
+            raise
+        finally:
+            self._pushing = False
+        result = update.result
+        reporter.pending.pushed(outcome)
+        reporter.pending.range_done(
+            RangeDone(minibatch.work.lease, span.stop, result.examples, dict(result.sums)),
+            self._table.chain_version,
+        )
+        return True
+
+    async def _send(self, update: Update, examples: int) -> PushResult:
+        """Send a push, retrying for ``recovery_timeout`` seconds.
+
+        Giving up while the update is still replicating over a slow link would train its examples
+        twice. A worker that is leaving waits for only one request timeout.
+        """
+        try:
+            async with asyncio.timeout(None) as self._push_timeout:
+                return await self._table.push(
+                    update.values,
+                    scale=1.0 / examples if self._spec.mode == "gradient" else 1.0,
+                    computed_from=update.versions,
+                    finite=True,
+                    timeout=self._spec.timeout if self._leaving else self._spec.recovery_timeout,
+                )
+        except TimeoutError:
+            raise DeadlineExceeded("a push timed out while this worker was leaving") from None
+        finally:
+            self._push_timeout = None

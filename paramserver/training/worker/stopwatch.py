@@ -1,0 +1,56 @@
+"""Divides an SSP or ASP worker's time into compute, network and waiting."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Literal
+
+Activity = Literal["compute", "network"]
+
+
+class Stopwatch:
+    """Attributes each moment to one activity, although activities overlap.
+
+    A transfer costs no time while the device computes, so compute takes precedence over network.
+    Time without an activity is waiting.
+
+    Args:
+        clock: Returns monotonic time in seconds.
+        record: Called with each interval, as in ``record(network=0.2)``.
+    """
+
+    def __init__(self, clock: Callable[[], float], record: Callable[..., None]) -> None:
+        self._clock = clock
+        self._record = record
+        self._active = Counter[Activity]()
+        self._since: float | None = None
+
+    def start(self) -> None:
+        """Start recording, or continue."""
+        self._lap()
+        self._since = self._clock()
+
+    def stop(self) -> None:
+        """Record the time until now, and nothing more until `start`."""
+        self._lap()
+        self._since = None
+
+    @contextmanager
+    def measure(self, activity: Activity) -> Iterator[None]:
+        """Mark an activity as in progress for the duration of a ``with`` block."""
+        self._lap()
+        self._active[activity] += 1
+        try:
+            yield
+        finally:
+            self._lap()
+            self._active[activity] -= 1
+
+    def _lap(self) -> None:
+        if self._since is not None:
+            now, active = self._clock(), self._active
+            use = "compute" if active["compute"] else "network" if active["network"] else "waiting"
+            self._record(**{use: now - self._since})
+            self._since = now
