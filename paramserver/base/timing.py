@@ -120,6 +120,8 @@ POLL_INTERVAL = 1.0
 """Seconds between periodic checks that run even if no change was signaled."""
 STORE_POLL_INTERVAL = 5.0
 """Seconds after which a view of the coordination store is reread even if no watch fired."""
+STORE_POLL_PEERS = 64
+"""Peers above which lists of all peers are reread less often, so that the store's load is linear."""
 MAP_REPLY_TIMEOUT = 1.0
 """Seconds that the reply to a long poll for the cluster map may take beyond the poll's duration."""
 HEDGE_DELAY = 0.25

@@ -215,6 +215,7 @@ class FailureDetector:
         try:
             while True:
                 next_at = loop.time() + PROBE_INTERVAL
+                before = self._missed.get(peer)
                 if self._coordinator.election.leads:
                     if probe is None:
                         probe = asyncio.create_task(self._send_probe(peer, address))
@@ -223,7 +224,6 @@ class FailureDetector:
                     if probe.done():
                         probe = None
                     if responded is not None:
-                        before = self._missed.get(peer)
                         self._missed[peer] = 0 if responded else (before or 0) + 1
                         if responded and before != 0:
                             self.changes.notify()
@@ -233,7 +233,8 @@ class FailureDetector:
                         self.wake()
                 else:
                     self._missed.pop(peer, None)
-                self._report_changes()
+                if not before == self._missed.get(peer) == 0:  # the check visits every peer
+                    self._report_changes()
                 await asyncio.sleep(next_at - loop.time())
         finally:
             if probe is not None:

@@ -95,7 +95,9 @@ def is_deeper(value: object, max_depth: int) -> bool:
         tables = [item.values() for item in level if isinstance(item, dict)]
         lists = [item for item in level if isinstance(item, list)]
         level = [inner for item in (*tables, *lists) for inner in item]
-    return bool(level)
+        if not level:
+            return False
+    return True
 
 
 def dotted(key: Key) -> str:

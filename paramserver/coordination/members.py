@@ -250,7 +250,7 @@ class Members:
             watches.disarm(f"{self._layout.members}/{name}", "data")
         # Clear last, so that all reads are repeated if one fails.
         self._dirty.clear()
-        self._nodes = nodes
+        self._nodes, watches.peers = nodes, len(nodes)
         if own_info is not None and not self._view_matches(own_info):
             watches.invalidate()
         self._reader.report(

@@ -12,7 +12,12 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from paramserver.base.clock import PauseAwareClock
-from paramserver.base.timing import STORE_POLL_INTERVAL, STORE_RETRY_DELAY, STORE_RETRY_SESSIONS
+from paramserver.base.timing import (
+    STORE_POLL_INTERVAL,
+    STORE_POLL_PEERS,
+    STORE_RETRY_DELAY,
+    STORE_RETRY_SESSIONS,
+)
 from paramserver.base.waiting import Notifier
 from paramserver.coordination.store.interface import (
     CoordinationStore,
@@ -67,9 +72,14 @@ async def with_retries(
 
 
 class WatchSet:
-    """The watches of one cached view, and a flag that marks the view as stale."""
+    """The watches of one cached view, and a flag that marks the view as stale.
+
+    Attributes:
+        peers: The number of peers that the view lists, if any. Every peer polls such a view.
+    """
 
     def __init__(self, store: CoordinationStore) -> None:
+        self.peers = 0
         self._store = store
         self._stale = True
         self._changes = Notifier()
@@ -109,8 +119,9 @@ class WatchSet:
         self._stale = True
         self._changes.notify()
 
-    async def wait_until_stale(self, seconds: float = STORE_POLL_INTERVAL) -> None:
-        """Wait up to ``seconds`` for the view to become stale, then clear the flag."""
+    async def wait_until_stale(self) -> None:
+        """Wait up to one poll interval for the view to become stale, then clear the flag."""
+        seconds = STORE_POLL_INTERVAL * max(1.0, self.peers / STORE_POLL_PEERS)
         await self._changes.until(lambda: self._stale, seconds)
         self._stale = False
 

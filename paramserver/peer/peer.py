@@ -156,6 +156,7 @@ class Peer:
             self.view,
             self.store,
             self.runs,
+            self._network.traffic,
         )
         self.address = ""
         self.status_address = ""

@@ -13,6 +13,7 @@ from paramserver.coordination.coordinator import Coordinator
 from paramserver.peer.role import Role
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.shard.store import SliceStore
+from paramserver.transport.network import Traffic
 
 VERSION = 2
 
@@ -29,6 +30,7 @@ class PeerStatus:
         view: This peer's view of the cluster map.
         store: This peer's slices.
         runs: The host of the scheduler.
+        traffic: What this peer has sent to others.
 
     Attributes:
         address: The peer's address; set once it listens.
@@ -46,7 +48,9 @@ class PeerStatus:
         view: MapView,
         store: SliceStore,
         runs: SchedulerHost,
+        traffic: Traffic,
     ) -> None:
+        self._traffic = traffic
         self._cluster = cluster
         self._me = me
         self._roles = roles
@@ -93,6 +97,7 @@ class PeerStatus:
                 "device": self._role.device if self._role is not None else None,
                 "uptime": time.monotonic() - self._started,
                 "pid": os.getpid(),
+                "sent": {"frames": self._traffic.frames, "bytes": self._traffic.bytes},
             },
             "coordinator": self._coordinator_document(),
             "members": self.coordinator.members_document() if self.coordinator is not None else {},

@@ -19,7 +19,8 @@ any other key being missing or null.
 - ``version``: 2; incremented when a key is removed or changes its meaning.
 - ``time``: when the document was built, in Unix seconds on the peer's clock.
 - ``cluster``: the cluster's name.
-- ``peer``: ``name incarnation roles address device pid``, and ``uptime`` in seconds.
+- ``peer``: ``name incarnation roles address device pid``, ``uptime`` in seconds, and ``sent``: the
+  ``frames`` and ``bytes`` that it has sent to other processes.
 - ``coordinator``: ``kind state leader`` (a peer's name) ``term is_leader``, and ``faults``, the
   errors of invalid documents in the coordinator, by path.
 - ``members``: by name, ``incarnation roles address device driver``, and ``status``, the host:port

@@ -39,6 +39,8 @@ PEER = (
     MetricSpec("paramserver_uptime_seconds", "peer.uptime", "Seconds since this peer started."),
     MetricSpec("paramserver_is_leader", "coordinator.is_leader", "1 if this peer is the leader."),
     MetricSpec("paramserver_map_revision", "map.revision", "Version of this peer's cluster map."),
+    MetricSpec("paramserver_sent_frames", "peer.sent.frames", "Frames sent to other peers.", True),
+    MetricSpec("paramserver_sent_bytes", "peer.sent.bytes", "Bytes of the frames sent.", True),
 )
 TABLES = (
     MetricSpec("paramserver_table_values", "size", "Float32 values in the whole table."),

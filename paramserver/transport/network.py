@@ -7,14 +7,29 @@ time and fault injection. `paramserver.transport.inprocess` implements a loopbac
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Buffer, Handler
+from paramserver.wire.frames import HEADER_SIZE
 from paramserver.wire.handshake import Identity
 from paramserver.wire.registry import RequestMessage
 
 A = TypeVar("A")
+
+
+@dataclass(slots=True)
+class Traffic:
+    """Counts the frames sent to other processes, and their bytes, including any in shared memory."""
+
+    frames: int = 0
+    bytes: int = 0
+
+    def add(self, payload: int) -> None:
+        """Count one frame with ``payload`` bytes of metadata and body."""
+        self.frames += 1
+        self.bytes += HEADER_SIZE + payload
 
 
 class Channel(Protocol):
@@ -88,6 +103,10 @@ class Listener(Protocol):
 
 class Network(Protocol):
     """Opens channels to other processes, and accepts channels from them."""
+
+    @property
+    def traffic(self) -> Traffic:
+        """What this process has sent on all of its channels."""
 
     async def connect(self, address: str, timeout: float) -> Channel:
         """Open a channel to ``address`` within ``timeout`` seconds.

@@ -12,14 +12,16 @@ import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.base.timing import SUSPECT_AFTER_REFUSED
+from paramserver.base.timing import STORE_POLL_INTERVAL, SUSPECT_AFTER_REFUSED
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.leader import Leader
 from paramserver.config.sections import ClusterConfig, PeerConfig
+from paramserver.coordination import watching
 from paramserver.peer.peer import Peer
 from paramserver.transport.tcp.liveness import idle_timeout_for
 from paramserver.wire.handshake import Identity
@@ -249,3 +251,24 @@ async def test_leader_wakes_when_a_peer_responds_after_a_missed_probe(
     responds = True
     await until(lambda: not detector.unconfirmed)
     assert wakeups
+
+
+@simulated
+async def test_cost_of_an_idle_cluster_is_linear_in_its_peers(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither a successful probe nor a peer's polling may cost more in a larger cluster."""
+    monkeypatch.setattr(watching, "STORE_POLL_PEERS", 2)
+    scans = Mock(wraps=FailureDetector._report_changes)
+    monkeypatch.setattr(FailureDetector, "_report_changes", lambda detector: scans(detector))
+    peers, seconds = 8, 40.0
+    for index in range(1, peers):
+        await cluster.start(f"peer-{index}")
+    await asyncio.sleep(STORE_POLL_INTERVAL)
+    scans.reset_mock()
+    cluster.fabric.traffic.clear()
+    await asyncio.sleep(seconds)
+    assert cluster.fabric.traffic["Probe"].frames > 0
+    assert cluster.leader.me not in {call.args[0]._me for call in scans.call_args_list}
+    lists = cluster.fabric.traffic["ListChildren"].frames / 2
+    assert 0 < lists < peers * seconds / STORE_POLL_INTERVAL, "a poll reads three lists"

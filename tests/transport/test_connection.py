@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,8 @@ from paramserver.transport.requests import Request, Response
 from paramserver.transport.tcp.connection import MAX_IN_FLIGHT
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.transport.tcp.server import Server
-from paramserver.wire.frames import Flags, Limits
+from paramserver.wire.frames import HEADER_SIZE, Flags, Limits
+from paramserver.wire.registry import encode
 from tests.harness.wire import (
     ME,
     SECRET,
@@ -380,6 +382,25 @@ async def test_closing_calls_the_close_callbacks() -> None:
 
 
 # ConnectionPool
+
+
+@pytest.mark.parametrize("size", [10, 5_000_000])
+@both_loops
+async def test_network_counts_the_frames_and_bytes_that_it_sends(size: int) -> None:
+    client, server = TcpNetwork(YOU, SECRET), TcpNetwork(ME, SECRET)
+    address, listener = await server.listen("127.0.0.1", 0, reply_with_size, ReceiveBudget())
+    await listener.announce(address)  # large bodies go through shared memory
+    channel = await client.connect(address, 5)
+    await channel.request(Query("x"), [bytes(size)], timeout=5)
+    expected = [replace(client.traffic), replace(server.traffic)]
+    reply = await channel.request(Query("x"), [bytes(size)], timeout=5)
+    actual = [replace(client.traffic), replace(server.traffic)]
+    await channel.close()
+    await listener.close(1.0)
+    for traffic, message, body in zip(expected, (Query("x"), reply), (size, 0), strict=True):
+        traffic.frames += 1
+        traffic.bytes += HEADER_SIZE + len(encode(message)[1]) + body
+    assert actual == expected
 
 
 @both_loops

@@ -21,6 +21,7 @@ from paramserver.errors import (
     Unreachable,
 )
 from paramserver.transport.incoming import IncomingRequests
+from paramserver.transport.network import Traffic
 from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, ReceiveQuota
 from paramserver.transport.requests import (
     Buffer,
@@ -89,6 +90,7 @@ class Connection(FrameStream):
         handler: Serves incoming requests. Without a handler they are protocol errors.
         budget: Bounds the memory of incoming request bodies; required with ``handler``.
         handshake_timeout: Seconds that the remote end has to authenticate.
+        traffic: Counts the frames that are sent.
     """
 
     def __init__(
@@ -100,8 +102,9 @@ class Connection(FrameStream):
         handler: Handler | None = None,
         budget: ReceiveBudget | None = None,
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
+        traffic: Traffic | None = None,
     ) -> None:
-        super().__init__(limits, checksum)
+        super().__init__(limits, checksum, traffic or Traffic())
         self._handshake = handshake
         self.is_client = isinstance(handshake, ClientHandshake)
         self._handshake_timeout = handshake_timeout

@@ -6,6 +6,7 @@ import asyncio
 
 from paramserver.base.hosts import connect_to
 from paramserver.errors import ConnectionLost, ProtocolError, Unreachable, VersionMismatch
+from paramserver.transport.network import Traffic
 from paramserver.transport.tcp import same_host
 from paramserver.transport.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
 from paramserver.wire.frames import Limits
@@ -21,6 +22,7 @@ async def connect(
     idle_timeout: float = IDLE_TIMEOUT,
     limits: Limits | None = None,
     checksum: bool | None = None,
+    traffic: Traffic | None = None,
 ) -> Connection:
     """Connect to a server and complete the handshake.
 
@@ -32,6 +34,7 @@ async def connect(
         idle_timeout: Seconds without data, while a reply is due, that close the connection.
         limits: Maximum frame sizes.
         checksum: Whether to checksum bodies; by default only between different hosts.
+        traffic: Counts the frames that are sent.
 
     Raises:
         Unreachable: Nothing responded in time, or the server does not speak this protocol.
@@ -46,6 +49,7 @@ async def connect(
             limits if limits is not None else Limits(),
             checksum,
             handshake_timeout=min(idle_timeout, HANDSHAKE_TIMEOUT),
+            traffic=traffic,
         )
 
     connection: Connection | None = None

@@ -26,6 +26,7 @@ from paramserver.errors import (
     Unreachable,
     VersionMismatch,
 )
+from paramserver.transport.network import Traffic
 from paramserver.transport.requests import Buffer, to_failure
 from paramserver.transport.tcp.liveness import TICKS_PER_IDLE_TIMEOUT, Liveness, LivenessAction
 from paramserver.transport.tcp.sender import Sender
@@ -48,6 +49,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
     Args:
         limits: Maximum sizes of outgoing frames.
         checksum: Whether to checksum bodies; if None, only between different hosts.
+        traffic: Counts the frames that are sent.
 
     Attributes:
         changes: Notified when the stream closes.
@@ -56,7 +58,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
     is_client = False
     """True if this end opened the stream; handshake errors are then raised instead of logged."""
 
-    def __init__(self, limits: Limits, checksum: bool | None) -> None:
+    def __init__(self, limits: Limits, checksum: bool | None, traffic: Traffic) -> None:
+        self._traffic = traffic
         self._limits = limits
         self._checksum = checksum
         self._loop = asyncio.get_running_loop()
@@ -123,7 +126,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         tune(self._transport)
         if self._checksum is None:
             self._checksum = not is_local(self.address)
-        self._sender = Sender(self._transport, self._checksum)
+        self._sender = Sender(self._transport, self._checksum, self._traffic)
         self._on_connected()
 
     def get_buffer(self, sizehint: int) -> memoryview:

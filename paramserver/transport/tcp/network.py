@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from paramserver.transport.network import Traffic
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Handler
 from paramserver.transport.tcp.connection import IDLE_TIMEOUT, Connection
@@ -25,11 +26,17 @@ class TcpNetwork:
         self._identity = identity
         self._secret = secret
         self._patience = idle_timeout
+        self.traffic = Traffic()
 
     async def connect(self, address: str, timeout: float) -> Connection:
         """Connect; see `paramserver.transport.tcp.dial.connect`."""
         return await connect(
-            address, self._identity, self._secret, timeout=timeout, idle_timeout=self._patience
+            address,
+            self._identity,
+            self._secret,
+            timeout=timeout,
+            idle_timeout=self._patience,
+            traffic=self.traffic,
         )
 
     async def listen(
@@ -37,6 +44,11 @@ class TcpNetwork:
     ) -> tuple[str, Server]:
         """Listen; see `paramserver.transport.tcp.server.Server.listen`."""
         server = Server(
-            self._identity, self._secret, handler, budget=budget, idle_timeout=self._patience
+            self._identity,
+            self._secret,
+            handler,
+            budget=budget,
+            idle_timeout=self._patience,
+            traffic=self.traffic,
         )
         return await server.listen(host, port), server

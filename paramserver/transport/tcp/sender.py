@@ -15,6 +15,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from paramserver.transport.network import Traffic
 from paramserver.transport.requests import Buffer, byte_view
 from paramserver.transport.tcp.shared_memory import ShmWriter
 from paramserver.wire.frames import Flags, FrameMac, Limits, check_size, compute_checksum, serialize
@@ -32,12 +33,15 @@ _SHARED_BODY = int(Flags.SHARED_BODY)
 class Sender:
     """Writes frames to ``transport``, with checksums of their bodies if ``checksum`` is True.
 
+    Every frame is counted in ``traffic``.
+
     Attributes:
         shm_writer: Once set, large bodies go through this shared memory.
         mac: Once set, every frame is signed with it.
     """
 
-    def __init__(self, transport: asyncio.Transport, checksum: bool) -> None:
+    def __init__(self, transport: asyncio.Transport, checksum: bool, traffic: Traffic) -> None:
+        self._traffic = traffic
         self._transport = transport
         self._checksum = checksum
         self.shm_writer: ShmWriter | None = None
@@ -86,6 +90,7 @@ class Sender:
             size = len(meta)
             if size > limits.meta or length > limits.body:
                 check_size(size, length, limits)
+            self._traffic.add(size + length)
             if length > MAX_INLINE_BODY and self.shm_writer is not None:
                 ref = self.shm_writer.put(pieces, length)
                 if ref is not None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from paramserver.config.address import join_address
 from paramserver.errors import AddressInUse, ConnectionLost, NotReady
+from paramserver.transport.network import Traffic
 from paramserver.transport.receive_budget import BodyProgress, ReceiveBudget, find_stalled
 from paramserver.transport.requests import Handler
 from paramserver.transport.tcp import same_host
@@ -36,6 +37,7 @@ class Server:
         max_connections: Maximum number of open connections.
         handshake_timeout: Seconds that a client has to authenticate.
         idle_timeout: Seconds without expected data that close a connection.
+        traffic: Counts the frames that are sent.
     """
 
     def __init__(
@@ -49,7 +51,9 @@ class Server:
         max_connections: int = MAX_CONNECTIONS,
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
         idle_timeout: float = IDLE_TIMEOUT,
+        traffic: Traffic | None = None,
     ) -> None:
+        self._traffic = traffic
         self._identity = identity
         self._secret = secret
         self._handler = handler
@@ -122,6 +126,7 @@ class Server:
             handler=self._handler,
             budget=self._budget,
             handshake_timeout=self._handshake_timeout,
+            traffic=self._traffic,
         )
         if len(self._connections) >= self._max_connections:
             self._shed_connection(connection)

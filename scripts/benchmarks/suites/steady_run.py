@@ -154,7 +154,7 @@ class SteadyRun:
         except TimeoutError:
             raise NotReady(f"paramserver train {recipe} timed out: {log_tail(log)}") from None
         finally:
-            await _kill_run(process)
+            await kill_run(process)
             shutil.rmtree(scratch, ignore_errors=True)
         return {"seconds": seconds}
 
@@ -162,7 +162,7 @@ class SteadyRun:
         """Do nothing: the command has already exited."""
 
 
-async def _kill_run(launcher: asyncio.subprocess.Process) -> None:
+async def kill_run(launcher: asyncio.subprocess.Process) -> None:
     """Kill a launcher and its peers, which saves the final evaluation and checkpoint."""
     peers: list[psutil.Process] = []
     with contextlib.suppress(psutil.Error, ProcessLookupError):

@@ -31,7 +31,7 @@ from paramserver.transport.tcp.liveness import (
     LivenessAction,
 )
 from paramserver.wire.handshake import Identity
-from paramserver.wire.messages.handshake import Failure, Progress
+from paramserver.wire.messages.handshake import Failure, Ping, Progress
 from paramserver.wire.registry import RequestMessage, decode, encode, reply_kinds
 from tests.harness.simulation.loop import Process
 
@@ -83,6 +83,11 @@ class End:
             self.body_arrives = self._arrives
         self._loop.arrive(self._arrives, self.other.process, self.other.deliver, callback, *args)
 
+    def count(self, request: object, payload: int = 0) -> None:
+        """Count a frame of ``request`` or its reply, with ``payload`` bytes after the header."""
+        self.process.traffic.add(payload)
+        self.link.fabric.traffic[type(request).__name__].add(payload)
+
     def deliver(self, callback: Callable[..., None], *args: Any) -> None:
         """Handle an incoming message, unless this endpoint is closed."""
         if not self.closed:
@@ -132,6 +137,7 @@ class End:
             * (self._idle_ticks if self._idle else 1)
         )
         if step is LivenessAction.PING:
+            self.count(Ping())
             self.send(self.other.pong)
         elif step is LivenessAction.READ_TIMEOUT:
             text = f"{self.other.process.name} did not respond to a ping"
@@ -149,6 +155,7 @@ class End:
 
     def pong(self) -> None:
         """Reply to a ping."""
+        self.count(Ping())
         self.send(_noop)
 
     def on_remote_error(self, error: ParamserverError) -> None:
@@ -278,6 +285,7 @@ class ClientEnd(End):
         )
         kind, meta = encode(message)
         copied = b"".join(map(byte_view, body))
+        self.count(message, len(meta) + len(copied))
         try:
             self.send(self._server.receive, number, kind, meta, copied, attempt)
             pending.arrives = self.body_arrives
@@ -403,7 +411,9 @@ class ServerEnd(End):
         if reply.on_sent is not None:
             reply.on_sent()
         if not self.closed:
-            self.send(self._client.receive, number, *encode(message), body, False)
+            kind, meta = encode(message)
+            self.count(request, len(meta) + len(body))
+            self.send(self._client.receive, number, kind, meta, body, False)
 
     @property
     def _client(self) -> ClientEnd:
@@ -413,7 +423,9 @@ class ServerEnd(End):
     def send_interim(self, message: object, number: int) -> None:
         """Send an interim reply to request ``number``."""
         if not self.closed:
-            self.send(self._client.receive, number, *encode(message), b"", True)
+            kind, meta = encode(message)
+            self.count(self._requests.get(number), len(meta))
+            self.send(self._client.receive, number, kind, meta, b"", True)
 
     def abort_requests(self) -> None:
         """Cancel all running request handlers."""

@@ -16,6 +16,8 @@ from contextvars import Context, ContextVar, copy_context
 from random import Random
 from typing import Any, TypeVar
 
+from paramserver.transport.network import Traffic
+
 T = TypeVar("T")
 
 START_TIME = 1000.0
@@ -37,6 +39,8 @@ class Process:
 
     Attributes:
         work: Maximum seconds per call in an explicit executor.
+        min_work: Minimum seconds per call in an explicit executor.
+        traffic: What the process has sent.
         disk: Maximum seconds per call in the default executor, which writes files.
     """
 
@@ -44,6 +48,8 @@ class Process:
         self.name = name
         self.frozen = False
         self.work = self.disk = MAX_WORK
+        self.min_work = MIN_WORK
+        self.traffic = Traffic()
         self.ready: deque[asyncio.Handle] = deque()
         self.arrived: deque[asyncio.Handle] = deque()
         self.overdue: deque[asyncio.Handle] = deque()
@@ -81,6 +87,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     Attributes:
         random: The only source of randomness.
+        max_callbacks: The livelock limit.
         violations: Invariant violations; the first one aborts the simulation.
     """
 
@@ -91,6 +98,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.random = Random(seed)
         self.default_process = Process("simulator")
         self.callbacks = 0
+        self.max_callbacks = MAX_CALLBACKS
         self.violations: MutableSequence[str] = []
         self._now = START_TIME
         self._busy: list[Process] = []
@@ -160,7 +168,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Future[T]:
         """Run a function on the loop, and deliver its result after a random duration."""
         process = self.running()
-        duration = self.random.uniform(MIN_WORK, process.disk if executor is None else process.work)
+        bounds = (MIN_WORK, process.disk) if executor is None else (process.min_work, process.work)
+        duration = self.random.uniform(*bounds)
         start = self._now
         if executor is not None:
             start = max(start, process.busy_until.get(executor, 0.0))
@@ -235,8 +244,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             while not busy:
                 self._advance_time()
             self.callbacks += 1
-            if self.callbacks > MAX_CALLBACKS:
-                raise RuntimeError(f"livelock: still running after {MAX_CALLBACKS} callbacks")
+            if self.callbacks > self.max_callbacks:
+                raise RuntimeError(f"livelock: still running after {self.max_callbacks} callbacks")
             index = int(draw() * len(busy)) if len(busy) > 1 else 0
             process = busy[index]
             handle = process.ready.popleft()

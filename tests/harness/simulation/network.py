@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from paramserver.errors import AddressInUse, ConnectionLost, Unreachable
+from paramserver.transport.network import Traffic
 from paramserver.transport.receive_budget import ReceiveBudget
 from paramserver.transport.requests import Handler
 from paramserver.wire.handshake import Identity
@@ -31,6 +33,7 @@ class Fabric:
         lossy: Fraction of messages that are lost; each loss breaks its connection.
         bandwidth: Bytes per second that a process can send, or None for no limit.
         silent: Partitioned (sender, receiver) pairs; their messages are held until `heal`.
+        traffic: The frames sent, by the name of their request: a reply counts with its request.
         request_hooks: Called with every request before it is handled.
         on_reply: Called with (client, server, request, reply) when a reply is sent.
     """
@@ -46,6 +49,7 @@ class Fabric:
         self.on_reply: Callable[[Process, Process, object, object], None] = lambda *_: None
         self.listeners: dict[str, SimulatedListener] = {}
         self.links: dict[Link, None] = {}
+        self.traffic: defaultdict[str, Traffic] = defaultdict(Traffic)
         self._port = 5000
         self._sent: dict[str, float] = {}
 
@@ -154,6 +158,7 @@ class SimulatedNetwork:
         self._process = process
         self._identity = identity
         self._idle_timeout = idle_timeout
+        self.traffic = process.traffic
 
     def __repr__(self) -> str:
         return f"<SimulatedNetwork of {self._identity.name}>"

@@ -87,7 +87,13 @@ def document(**other: Any) -> dict[str, Any]:
     return {
         "version": 2,
         "cluster": "local",
-        "peer": {"name": "peer-0", "incarnation": 7, "uptime": 12.5, "device": "pocl"},
+        "peer": {
+            "name": "peer-0",
+            "incarnation": 7,
+            "uptime": 12.5,
+            "sent": {"frames": 3, "bytes": 200},
+            "device": "pocl",
+        },
         "coordinator": {"state": "connected", "leader": "peer-0", "is_leader": True},
         "members": {
             "peer-0": {"roles": ["shard", "worker"]},
@@ -117,6 +123,8 @@ def document(**other: Any) -> dict[str, Any]:
 def test_peer_and_cluster_metrics() -> None:
     values = samples(document())
     assert values["paramserver_uptime_seconds", ()] == 12.5
+    assert values["paramserver_sent_frames_total", ()] == 3
+    assert values["paramserver_sent_bytes_total", ()] == 200
     assert values["paramserver_is_leader", ()] == 1
     assert values["paramserver_coordinator_connected", ()] == 1
     assert values["paramserver_members", ()] == 3
