@@ -182,13 +182,14 @@ class StepWork(Work):
         ops: list[Op] = [op for sums in adding for op in sums.plan(buffers, self._inputs)]
         for slice_ in closing:
             total = slice_.sums.take_total()
-            assert total.values is not None
             if combine == "solver":
                 self._gradients.append((slice_, cast(Floats, total.values)))
                 continue
             self._inputs.append(total)
             scale = 1 / max(total.examples, 1)
-            self._changes.append(Change(slice_, total.values, scale, total.norm, next(buffers)))
+            values, addend = [operand.values for operand in total.operands] or (total.values, None)
+            assert values is not None
+            self._changes.append(Change(slice_, values, scale, total.norm, next(buffers), addend))
         ops += update_ops(table, self._changes)
         for change in self._changes:
             snapshot = change.slice.requested_snapshot()

@@ -6,7 +6,7 @@ on how the microbatches were grouped into pushes, or on the order in which those
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 import numpy as np
@@ -16,6 +16,7 @@ from paramserver.base.spans import Span
 from paramserver.shard.jobs import Sum
 from paramserver.shard.memory import BufferPool
 from paramserver.spec.reduction import parent
+from paramserver.spec.table import Combine
 
 MAX_HELD_BYTES = 256 * 1024 * 1024
 """Bytes of request bodies in which a shard may leave sums while they wait for other pushes.
@@ -108,7 +109,7 @@ class StepSums:
     Args:
         size: The number of elements in the slice.
         buffers: The table's buffer pool.
-        weighted: True to weight microbatches by their example counts, in float64.
+        combine: What the total is for. "mean" weights microbatches by their examples, in float64.
 
     Attributes:
         microbatches: The number of microbatches in the step; 0 until its first push.
@@ -117,7 +118,8 @@ class StepSums:
         closing: True once the work that applies the step is queued.
     """
 
-    def __init__(self, size: int, buffers: BufferPool, *, weighted: bool) -> None:
+    def __init__(self, size: int, buffers: BufferPool, combine: Combine) -> None:
+        weighted, self._fused = combine == "mean", combine == "update"
         self._buffer_size = 2 * size if weighted else size
         self._buffers = buffers
         self._weighted = weighted
@@ -178,9 +180,15 @@ class StepSums:
                     held.span, held.examples, held.norm, operands=(held,)
                 )
 
+    def _roots(self) -> Iterable[SubtreeSum]:
+        """Return the sums that `plan` computes; the optimizer does a step's last addition."""
+        if self.closing and self._fused and len(operands := self._held[0].operands) == 2:
+            return operands
+        return self._held.values()
+
     def buffer_sizes(self) -> list[int]:
         """Return the sizes of the buffers that `plan` needs."""
-        return [self._buffer_size] * sum([held.buffers_needed for held in self._held.values()])
+        return [self._buffer_size] * sum([root.buffers_needed for root in self._roots()])
 
     def plan(self, buffers: Iterator[Floats], inputs: list[SubtreeSum]) -> list[Sum]:
         """Return the pending additions. They must run before any later work on the table.
@@ -190,8 +198,8 @@ class StepSums:
             inputs: Receives the operands, which the caller frees once the additions have run.
         """
         ops: list[Sum] = []
-        for held in self._held.values():
-            self._plan(held, buffers, inputs, ops)
+        for root in self._roots():
+            self._plan(root, buffers, inputs, ops)
         return ops
 
     def _plan(
@@ -219,7 +227,10 @@ class StepSums:
         node.operands = ()
 
     def take_total(self) -> SubtreeSum:
-        """Remove and return the sum of a complete step; the caller frees it."""
+        """Remove and return the sum of a complete step; the caller frees it.
+
+        If the optimizer is to do the last addition, the sum has two ``operands`` and no ``values``.
+        """
         return self._held.pop(0)
 
     def reset(self) -> None:

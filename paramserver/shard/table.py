@@ -94,7 +94,7 @@ class ShardTable:
             return
         size = self.bounds[index + 1] - self.bounds[index]
         name = f"{self.name}/{index}"
-        sums = StepSums(size, self.buffers, weighted=self.spec.combine == "mean")
+        sums = StepSums(size, self.buffers, self.spec.combine)
         self.slices[index] = Slice(
             name, index, size, chain_version, self.buffers, sums, has_steps=self.has_steps
         )

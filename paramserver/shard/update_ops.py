@@ -23,6 +23,7 @@ class Change:
         scale: Multiplier for the gradient.
         norm: An upper bound on the gradient's Euclidean norm, or None if unknown.
         out: The buffer for the new weights.
+        addend: Added to ``gradient`` by the optimizer; ``norm`` bounds both and their sum.
     """
 
     slice: Slice
@@ -30,6 +31,7 @@ class Change:
     scale: float
     norm: float | None
     out: Floats
+    addend: Floats | Doubles | None = None
 
 
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
@@ -67,6 +69,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             step=step,
             bounded=slice_.bounded and (norm is None or norm < BOUND),
             momentum=momentum,
+            addend=change.addend,
         )
         weights = table.trainable_size(slice_) if has_state else slice_.size
         if weights < slice_.size:
@@ -99,4 +102,5 @@ def _subrange(update: Update, start: int, stop: int) -> Update:
         out=update.out[start:stop],
         state=tuple(array[start:stop] for array in update.state),
         gradient=update.gradient[start:stop],
+        addend=None if update.addend is None else update.addend[start:stop],
     )
