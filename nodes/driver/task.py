@@ -104,6 +104,7 @@ class RecipeTask:
             ),
             staleness=recipe.staleness,
             batch_size=batch_size,
+            elastic_microbatches=train.microbatches is None and self._is_split_invariant,
             local_steps=train.local_steps if not solves else 1,
             local_optimizer=local,
             pull_every=pull_every if recipe.mode == "downpour" else None,
@@ -118,6 +119,16 @@ class RecipeTask:
             timeout=recipe.cluster.timeout,
             recovery_timeout=recipe.cluster.recovery_timeout,
             recipe=recipe.dump(),
+        )
+
+    @property
+    def _is_split_invariant(self) -> bool:
+        """True if the number of microbatches changes a BSP step's result only by rounding."""
+        recipe = self.recipe
+        return (
+            (recipe.consistency, recipe.mode, recipe.train.solver) == ("bsp", "gradient", None)
+            and not any(isinstance(layer, BatchNorm) for layer in self.model.layers)
+            and not any(stage.chains for stage in self.pretraining.stages)
         )
 
     def _check_microbatches(self, microbatches: int) -> None:

@@ -39,6 +39,17 @@ STRAGGLER_FACTOR = 3.0
 at least `cluster.timeout`.
 """
 
+# BSP reports
+
+MIN_REPORT_INTERVAL, MAX_REPORTS_PER_SECOND = 0.2, 250
+"""Seconds between a BSP worker's reports, and the rate from all workers that lengthens them."""
+
+
+def report_interval(workers: int) -> float:
+    """Return the seconds between two reports of each worker in a BSP run of this many workers."""
+    return max(MIN_REPORT_INTERVAL, workers / MAX_REPORTS_PER_SECOND)
+
+
 # Connections
 
 IDLE_TIMEOUT_FRACTION = 0.5

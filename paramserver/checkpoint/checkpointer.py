@@ -142,9 +142,7 @@ class Checkpointer:
     async def _snapshot_at(self, step: int) -> Snapshot:
         """Take the snapshot at the start of ``step``, however long the run takes to get there.
 
-        The scheduler starts a step once the shards have received all microbatches of the previous
-        one. If a shard dies then, and no worker is left to resend them, the shards never reach the
-        step.
+        The scheduler reaches the step after the shards, so from then on their wait is bounded.
         """
         now, timeout = asyncio.get_running_loop().time, self._spec.recovery_timeout
         deadline = math.inf  # for the shards to reach the step; it does not limit the transfer
@@ -164,8 +162,8 @@ class Checkpointer:
     async def _snapshot_now(self, now: SnapshotAt) -> Snapshot | None:
         """Take a snapshot of a run that is not advancing; return None if its slices' steps differ.
 
-        In BSP, the shards may have completed a step that its last worker never reported. The
-        scheduler is then told to count that step.
+        In BSP, the shards may have committed steps that the last worker never reported. The
+        scheduler is then told to count those steps.
         """
         assert now.state is not None
         # A deposed primary would lack pushes that the scheduler's state counts.
@@ -174,10 +172,10 @@ class Checkpointer:
         steps = {int(step) for step in table.versions[:, 1]}
         if now.step is None or steps == {now.step}:
             return Snapshot(now.state, table)
-        if steps != {now.step + 1}:
+        if len(steps) > 1 or min(steps) < now.step:
             return None
         updated = await self._request(
-            TakeSnapshot(run=self._spec.name, ahead=self._ahead, closed=now.step)
+            TakeSnapshot(run=self._spec.name, ahead=self._ahead, committed=min(steps))
         )
         return Snapshot(updated.state, table) if updated.state and {updated.step} == steps else None
 

@@ -4,7 +4,8 @@ A worker can send heartbeats yet make no progress, for example because a shard i
 it or its device hangs. If another worker is idle meanwhile, the first worker is reported as a
 straggler and its task is reassigned. In BSP and in evaluation both workers may run the task, and
 the first result wins. In SSP and ASP the straggler is evicted, because its minibatches may be
-pushed again only after the shards have fenced it off.
+pushed again only after the shards have fenced it off. A BSP worker without microbatches is
+calibrated now and then, so that it gets work once it is fast enough.
 
 A slow device or a large task is not a fault. The task timeout is `STRAGGLER_FACTOR` times the
 longest recent task of any worker, and at least the run's timeout. A worker that keeps no other
@@ -23,33 +24,23 @@ from paramserver.scheduler.run import Run
 from paramserver.scheduler.state import Worker
 from paramserver.spec.run import Phase
 from paramserver.wire.messages.run_document import WorkerEventKind
-from paramserver.wire.messages.scheduler import Finished, InitWeights, Microbatches, Work
+from paramserver.wire.messages.scheduler import Calibrate, Finished, InitWeights, StepProgress, Work
+
+MIN_CALIBRATION_INTERVAL, MAX_CALIBRATION_INTERVAL = 1.0, 60.0
+"""Seconds between the calibrations of a worker that is left out; the interval doubles."""
 
 
 def assign_tasks(run: Run, idle: Iterable[PeerId], now: float) -> None:
     """Assign a task to each of the `idle` workers for which one is available."""
-    unassigned = []
     for peer in idle:
         worker = run.workers.active[peer]
-        if (task := _next_task(run, worker)) is not None:
-            _assign(run, worker, task, now)
-        else:
-            unassigned.append(worker)
-    training = run.phase is Phase.TRAIN and run.in_bsp
-    for worker in unassigned:
-        backup = run.step.backup_task_for(worker, run.workers, now) if training else None
-        if backup is not None:
-            _assign(run, worker, backup, now)
-        else:
-            worker.assigned_at = worker.task = None
-
-
-def _assign(run: Run, worker: Worker, task: Work, now: float) -> None:
-    del run.idle[worker.id]
-    if worker.assigned_at is None:
-        worker.assigned_at = now
-    worker.task = task if isinstance(task, Microbatches) else None
-    run.instructions.append(Assign(worker.id, task))
+        if (task := _next_task(run, worker, now)) is None:
+            worker.assigned_at = None
+            continue
+        del run.idle[peer]
+        if worker.assigned_at is None:
+            worker.assigned_at = worker.stepped_at = now
+        run.instructions.append(Assign(peer, task))
 
 
 def permit_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
@@ -76,11 +67,40 @@ def record_completion(run: Run, worker: Worker, pushes: int, now: float) -> None
             worker.push_seconds = elapsed / pushes
 
 
+def record_progress(
+    run: Run, worker: Worker, progress: StepProgress, now: float, *, computed: bool
+) -> None:
+    """Record a BSP worker's position, and reassign its microbatches if it holds up the step.
+
+    Args:
+        run: The run.
+        worker: The worker.
+        progress: Its position.
+        now: Current time in seconds.
+        computed: Whether it has finished a microbatch since its last report.
+    """
+    failing = worker.transient_error is not None
+    if computed and not failing:
+        record_completion(run, worker, 0, now)
+    if progress.step > worker.step and not failing:
+        worker.stepped_at, worker.calibrations, worker.calibrate_at = now, 0, now
+    worker.step, worker.plan_done = progress.step, progress.plan
+    if failing:
+        worker.assigned_at = worker.stepped_at
+    elif progress.remaining is None:
+        worker.assigned_at = None  # it waits for other workers, or its request will time out
+    else:
+        if worker.assigned_at is None:
+            worker.assigned_at = now
+        if run.step.should_take_over(worker, progress.remaining, run.workers):
+            run.step.reclaim(worker, run.workers)
+            run.needs_scheduling = True
+
+
 def reassign(run: Run, now: float) -> dict[PeerId, str]:
     """Reassign overdue tasks if any worker is waiting; return the new stragglers with reasons."""
     if run.in_bsp and run.idle:
-        run.step.invalidate_estimates()
-        run.needs_scheduling = True  # a backup task may have become worthwhile
+        run.needs_scheduling = True  # a calibration may be due
     workers = [worker for worker in run.workers.active.values() if worker.straggling is None]
     if run.finished or all(worker.assigned_at is not None for worker in workers):
         return {}
@@ -126,13 +146,11 @@ def record_stragglers(run: Run, now: float) -> None:
             run.revision += 1
 
 
-def _next_task(run: Run, worker: Worker) -> Work | None:
+def _next_task(run: Run, worker: Worker, now: float) -> Work | None:
     workers = run.workers
-    if run.in_bsp and not run.finished and (replay := run.step.replay_task_for(worker, workers)):
-        return replay
     if run.phase is Phase.TRAIN:
         if run.in_bsp:
-            return run.step.task_for(worker, workers)
+            return _next_bsp_task(run, worker, now)
         worker.straggling = None  # no other worker duplicates its task now, so start afresh
         count, stopping = len(workers.active), run.stopped_because is not None
         return run.leases.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
@@ -149,6 +167,18 @@ def _next_task(run: Run, worker: Worker) -> Work | None:
     return InitWeights(run.spec.seed)
 
 
+def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
+    """Return a worker's plan if it has not completed it, or a calibration if it is left out."""
+    if run.step.has_work(worker.id):
+        return run.step.plan_for(worker, run.workers) if worker.plan_done != worker.plan else None
+    if now < worker.calibrate_at or not run.step.assignments:
+        return None
+    interval = MIN_CALIBRATION_INTERVAL * 2 ** min(worker.calibrations, 30)
+    worker.calibrations += 1
+    worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
+    return Calibrate(run.step.assignments[-1].window)
+
+
 def _task_timeout(run: Run) -> float:
     """Return the seconds that a task may take before its worker counts as a straggler."""
     seconds = run.workers.task_seconds
@@ -163,7 +193,7 @@ def _mark_straggler(run: Run, worker: Worker, reason: str, now: float) -> None:
     worker.straggling = reason
     if run.initializer == worker.id:
         run.initializer = None
-    run.step.reclaim(worker.id, run.workers)
+    run.step.reclaim(worker, run.workers)
     if worker.lease is not None and worker.lease.evaluate:
         run.evaluations.requeue(worker.lease)
     run.reschedule()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import assert_never
 
 from paramserver.base.identity import PeerId
@@ -12,7 +13,6 @@ from paramserver.scheduler.commands.events import (
     EvalStatsReceived,
     Event,
     EvictionConfirmed,
-    PrimaryLost,
     RequestExpired,
     Stalled,
     Suspected,
@@ -43,6 +43,8 @@ from paramserver.wire.messages.scheduler import (
     SetBatchSize,
     SnapshotAt,
     SolverStepDone,
+    StepPlan,
+    StepProgress,
     StopRun,
     TakeSnapshot,
     TrainRange,
@@ -84,7 +86,7 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
 
 def _dispatch(
     run: Run, event: Event, now: float
-) -> Ack | TrainRange | CheckpointRequested | SnapshotAt | None:
+) -> Ack | StepPlan | TrainRange | CheckpointRequested | SnapshotAt | None:
     """Call the handler of an event; return the reply, or None if there is no specific reply.
 
     Raises:
@@ -119,9 +121,6 @@ def _dispatch(
             run.confirm_eviction(PeerId(event.worker, event.incarnation), event.highest)
         case EvalStatsReceived():
             run.evaluations.incoming_stats = event.lease, event.stats
-        case PrimaryLost():
-            run.step.primary_lost(event.chain_version)
-            run.reschedule()
         case BestModelSaved(in_progress=True):
             run.evaluations.pending_since = now
         case BestModelSaved():
@@ -171,7 +170,7 @@ def _tick(run: Run, now: float) -> None:
 # Workers
 
 
-def _report(run: Run, report: Report, now: float) -> Ack | TrainRange | None:
+def _report(run: Run, report: Report, now: float) -> Ack | StepPlan | TrainRange | None:
     """Record a worker's report and queue its request for work. An unknown worker joins the run.
 
     Raises:
@@ -192,9 +191,16 @@ def _report(run: Run, report: Report, now: float) -> Ack | TrainRange | None:
         if reserved is not None:
             return reserved
     if not report.wants_work:
+        if report.progress is not None and run.finished:  # its push may wait for a banned worker
+            return replace(run.step.plan_for(worker, workers), windows=[])
+        if report.progress is not None and report.progress.plan != worker.plan:
+            return run.step.plan_for(worker, workers)
         return Ack(lease_revoked=bool(report.ranges) and worker.lease is None)
     workers.raise_if_evicted(peer)
     run.idle[peer] = None
+    if run.in_bsp and run.phase is Phase.TRAIN and not any(a.ranges for a in run.step.assignments):
+        run.step.cover(workers)  # the open steps had no worker left
+        run.needs_scheduling = True
     if not run.needs_scheduling:  # otherwise `handle` schedules all idle workers
         assignment.assign_tasks(run, (peer,), now)
     return None
@@ -226,18 +232,19 @@ def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
 
 def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     """Apply the results and errors in a report that is not a duplicate."""
-    if report.initialized or report.microbatches or report.ranges or report.evaluated:
+    calibrated = report.speed is not None and report.progress is None
+    if report.initialized or calibrated or report.ranges or report.evaluated:
         range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
-        assignment.record_completion(run, worker, len(report.microbatches) or range_pushes, now)
+        assignment.record_completion(run, worker, range_pushes, now)
     worker.transient_error = report.transient_error
     run.statistics.count_report(report.pushes, report.versions, report.repeated)
     run.statistics.time_usage.add(worker.id.name, report.seconds, run.workers.by_name)
     worker.pushes += report.repeated > 0  # an abandoned push also used a sequence number
     if report.initialized:
         run.start_training(now)
-    for step, microbatch, examples, sums in report.microbatches:
-        if report.chain_version >= run.step.failover_version:
-            run.microbatch_done(worker, step, microbatch, MetricSums(examples, sums), now)
+    worker.speed = report.speed or worker.speed
+    if report.progress is not None and run.in_bsp:
+        _record_steps(run, worker, report, report.progress, now)
     if report.ranges:
         run.leases.bound.chain_version = max(run.leases.bound.chain_version, report.chain_version)
     for lease, position, examples, sums in report.ranges:
@@ -251,6 +258,17 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
             run.fail(error, ParamserverError.exit_code, now)
     if report.fatal_error is not None:
         _evict_failed(run, worker.id, report.fatal_error, now)
+
+
+def _record_steps(
+    run: Run, worker: Worker, report: Report, progress: StepProgress, now: float
+) -> None:
+    """Apply a BSP worker's metrics and position."""
+    for step, microbatch, examples, sums in report.microbatches:
+        run.step.record(worker, step, microbatch, MetricSums(examples, sums))
+    run.step.record_committed(progress.committed)
+    assignment.record_progress(run, worker, progress, now, computed=bool(report.microbatches))
+    run.advance_steps(now, worker)
 
 
 def _evict_failed(run: Run, peer: PeerId, reason: str, now: float) -> None:
@@ -289,7 +307,7 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
         raise NotReady(f"run {run.spec.name} has not started training")
     if run.phase is Phase.TRAIN and run.final_step is not None and run.workers.active:
         return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
-    if request.closed is not None and request.closed == run.final_step:
+    while run.step.assignments and run.step.number < (request.committed or 0):
         run.close_step(now)
     state = run.progress(now)
     return SnapshotAt(
@@ -298,7 +316,7 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
 
 
 def _set_batch_size(run: Run, size: int, now: float) -> None:
-    """Change the batch size, starting with the next step (BSP) or lease (SSP, ASP).
+    """Change the batch size, starting with the next window (BSP) or lease (SSP, ASP).
 
     Raises:
         NotReady: The run is not training the whole model now.
@@ -310,7 +328,7 @@ def _set_batch_size(run: Run, size: int, now: float) -> None:
         raise NotReady("the batch size cannot be changed during pretraining")
     if run.spec.uses_solver:
         raise Rejected("the batch size cannot be changed in a run with train.solver")
-    low, high = run.spec.table.microbatches, run.spec.examples
+    low, high = run.step.microbatches, run.spec.examples
     if not low <= size <= high:
         raise Rejected(
             f"batch size {size}: must be {low} (train.microbatches) to {high} (training examples)"

@@ -123,7 +123,6 @@ class SchedulerHost:
                 replica.reconfigure(position)
             if hosted.service is not None:
                 hosted.service.suspect(removed)
-                hosted.service.update_map(cluster_map)
         for name, run in cluster_map.runs.items():
             if name not in self._hosted and self._position(name) is not None:
                 hosted = self._hosted[name] = _HostedRun(run.attempt)

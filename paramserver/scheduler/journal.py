@@ -102,6 +102,12 @@ class Journal:
             {**self.stamp(now), "kind": "batch_size", "message": message, "batch_size": size}
         )
 
+    def record_microbatches(self, count: int, message: str, now: float) -> None:
+        """Record a change of, or advice on, the `count` of microbatches per step."""
+        self.notices.append(
+            {**self.stamp(now), "kind": "microbatches", "message": message, "microbatches": count}
+        )
+
     def dump(self) -> list[JournalEvent]:
         """Return the retained events, ordered by sequence number."""
         events: list[JournalEvent] = [

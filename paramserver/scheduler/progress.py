@@ -24,7 +24,7 @@ from paramserver.scheduler.state import MetricSums
 from paramserver.scheduler.statistics import Totals
 from paramserver.spec.run import MAX_EXAMPLES, RunSpec
 
-FORMAT = 5
+FORMAT = 6
 """Format version of `Progress`. Increase it when a field changes its name or meaning."""
 
 Examples = Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
@@ -53,6 +53,7 @@ class Progress(Totals):
         examples_per_epoch: Size of the training set.
         total_epochs: Number of epochs that the run was configured for.
         batch_size: Current minibatch size.
+        microbatches: Current number of microbatches per step (BSP).
         step: Next step (BSP).
         epoch: Epoch of the next step (BSP).
         position: Examples of that epoch that are done (BSP).
@@ -69,6 +70,7 @@ class Progress(Totals):
     examples_per_epoch: Examples
     total_epochs: Count
     batch_size: Examples
+    microbatches: Examples
     step: Count
     epoch: Count
     position: Count

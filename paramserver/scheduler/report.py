@@ -108,6 +108,7 @@ def describe(run: Run, now: float) -> RunDocument:
         },
         "events": run.journal.dump(),
         "batch_size": run.batch_size,
+        "microbatches": run.step.microbatches,
         "checkpoint": cast(CheckpointDocument, asdict(run.checkpoints)),
         "workers": {
             peer.name: {

@@ -28,9 +28,10 @@ from paramserver.scheduler.serialization import Peer, Spec
 from paramserver.scheduler.staleness import StalenessBound
 from paramserver.scheduler.state import Checkpoints, MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics, Totals
-from paramserver.scheduler.step import BspStep
+from paramserver.scheduler.step import BspSteps
 from paramserver.scheduler.workers import Workers
 from paramserver.spec.run import Phase, RunSpec
+from paramserver.spec.table import MAX_TABLE_MICROBATCHES
 from paramserver.wire.messages.scheduler import SnapshotAt
 
 _CONFIG = ConfigDict(
@@ -78,7 +79,7 @@ class Run:
     kinds: set[str]
     workers: Workers
     statistics: Statistics
-    step: BspStep
+    step: BspSteps
     leases: Leases
     evaluations: Evaluations
     early_stopping: EarlyStopping
@@ -106,7 +107,7 @@ class Run:
         self.kinds, self.idle, self.instructions = set(), {}, []
         self.workers = Workers(spec, Journal(now), now)
         self.statistics = Statistics(spec=spec, last_step_at=now)
-        self.step = BspStep(spec)
+        self.step = BspSteps(spec, spec.table.microbatches)
         self.leases = Leases(spec, StalenessBound(spec.staleness))
         self.evaluations = Evaluations()
         self.early_stopping = EarlyStopping(spec)
@@ -180,21 +181,15 @@ class Run:
             self.statistics.start(now)
             self._continue_training(now)
 
-    def microbatch_done(
-        self, worker: Worker, step: int, microbatch: int, sums: MetricSums, now: float
-    ) -> None:
-        """Record the result of a BSP microbatch, and close the step if it is complete."""
-        if self.phase is not Phase.TRAIN:
-            self.step.record_replayed(step, microbatch, sums)
-        elif self.step.record(worker, step, microbatch, sums, self.statistics):
+    def advance_steps(self, now: float, pace: Worker | None = None) -> None:
+        """Close the BSP steps that are complete, and assign more; see `BspSteps.extend`."""
+        while self.phase is Phase.TRAIN and self.step.can_close(self.workers):
             self.close_step(now)
+        if self.phase is Phase.TRAIN and (self.stopped_because is None or self.spec.uses_solver):
+            self.needs_scheduling |= self.step.extend(self.stride, self.workers, now, pace)
 
     def close_step(self, now: float) -> None:
-        """Close the BSP step that the shards have applied, and continue unless the run has ended.
-
-        If a worker pushed the last microbatch but was evicted before reporting it, the metrics of
-        that microbatch are not counted.
-        """
+        """Close the next BSP step, which the shards have committed, and continue the run."""
         epochs = self.statistics.epochs_done
         self.step.close(self.statistics, self.journal, now)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
@@ -228,7 +223,7 @@ class Run:
             self._end_training(now)
         else:
             self.phase = Phase.TRAIN
-            self.step.open(self.stride, self.workers)
+            self.step.extend(self.stride, self.workers, now)
             self.reschedule()
 
     def range_done(
@@ -260,10 +255,10 @@ class Run:
             if self.stop_reason is None and self._should_validate:
                 self._evaluate("validation", now)
                 return
-        if self.in_bsp:
-            self._continue_training(now)
-        else:
+        if not self.in_bsp:
             self._end_if_drained(now)
+        elif not self.step.assignments:
+            self._continue_training(now)
 
     def _fail_if_diverged(self, now: float, *, final: bool) -> bool:
         """Fail the run and return True if it has diverged; see `divergence`."""
@@ -281,7 +276,7 @@ class Run:
         if complete or self.solver_ended or self.stopped_because is not None:
             self._end_training(now)
         elif self.in_bsp:
-            self.step.open(self.stride, self.workers)
+            self.step.extend(self.stride, self.workers, now)
         self.reschedule()
 
     def _end_if_drained(self, now: float) -> None:
@@ -415,6 +410,7 @@ class Run:
             examples_per_epoch=self.spec.examples,
             total_epochs=self.spec.epochs,
             batch_size=self.batch_size,
+            microbatches=self.step.microbatches,
             step=self.step.number,
             epoch=self.step.epoch,
             position=self.step.position,
@@ -442,7 +438,10 @@ class Run:
         saved = Progress.from_dict(state, self.spec)
         statistics, step, stopping = self.statistics, self.step, self.early_stopping
         vars(statistics).update(_totals(saved))
-        step.number, step.epoch, step.position = saved.step, saved.epoch, saved.position
+        step.number = step.committed = step.first = saved.step
+        step.epoch, step.position = saved.epoch, saved.position
+        if self.spec.elastic_microbatches:
+            step.microbatches = min(saved.microbatches, MAX_TABLE_MICROBATCHES)
         step.epoch_sums, self.leases.queue = saved.epoch_sums, saved.queue
         self.batch_size = saved.batch_size
         self.kinds.update(saved.kinds)
@@ -465,8 +464,11 @@ class Run:
             self._continue_training(now)
 
     def request_snapshot(self, ahead: int) -> int:
-        """Schedule a BSP snapshot `ahead` steps from now, and return that step."""
-        self.snapshot, self.snapshot_step = None, self.step.number + ahead
+        """Schedule a BSP snapshot at least `ahead` steps from now, and return that step.
+
+        It is not inside a window that is already assigned, where the shards may be by now.
+        """
+        self.snapshot, self.snapshot_step = None, max(self.step.number + ahead, self.step.horizon)
         return self.snapshot_step
 
     def snapshot_at(self, step: int) -> SnapshotAt | None:
@@ -492,11 +494,13 @@ class Run:
         self.idle.pop(peer, None)
         self.leases.bound.waiting.pop(peer, None)
         self.leases.withhold(worker)
-        self.step.reclaim(peer, self.workers)
+        self.step.reclaim(worker, self.workers)
         if self.initializer == peer:
             self.initializer = None
         if self.stop_reason is not None and not self.workers.active:
             self._finish("stopped", now)
+        elif self.in_bsp:
+            self.advance_steps(now)  # steps may have been waiting for its metrics
         elif self.stopped_because is not None:
             self._end_if_drained(now)
 

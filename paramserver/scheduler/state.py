@@ -13,7 +13,7 @@ from paramserver.base.spans import Span
 from paramserver.scheduler.serialization import Peer
 from paramserver.spec.run import MAX_METRICS, MetricName
 from paramserver.wire.messages.run_document import CurveDocument, Metrics
-from paramserver.wire.messages.scheduler import Microbatches
+from paramserver.wire.messages.scheduler import Speed
 
 
 def _finite(metrics: Metrics) -> Metrics:
@@ -172,8 +172,13 @@ class Worker:
         assigned_at: Time at which it last got a task or reported progress; None while it waits for
             a task or for other workers.
         transferred_at: Time at which its heartbeat last reported progress of a slow transfer.
-        task: The BSP microbatches that it is computing.
-        push_seconds: Time per push in its last task.
+        push_seconds: Time per push in its last SSP or ASP task.
+        speed: Its speed in BSP; None until it is measured.
+        plan: Revision of its part of the open BSP steps.
+        plan_done: The revision that it last reported to be following or to have completed.
+        stepped_at: Time at which it last advanced to another BSP step, or got work after idling.
+        calibrate_at: Earliest time at which it is measured again if it has no BSP work.
+        calibrations: Calibrations since it last advanced to another BSP step.
         transient_error: Why its last attempt at a task failed.
         straggling: Why it counts as a straggler; None if it does not.
         reported_straggling: Whether the journal last reported it as a straggler.
@@ -195,11 +200,21 @@ class Worker:
     reserved: Lease | None = None
     assigned_at: float | None = None
     transferred_at: float | None = None
-    task: Microbatches | None = None
     push_seconds: float | None = None
+    speed: Speed | None = None
+    plan: int = 0
+    plan_done: int | None = None
+    stepped_at: float = 0.0
+    calibrate_at: float = 0.0
+    calibrations: int = 0
     transient_error: str | None = None
     straggling: str | None = None
     reported_straggling: bool = False
+
+    @property
+    def is_doubtful(self) -> bool:
+        """True if the worker has probably died but is not evicted yet."""
+        return self.suspected or self.disconnected_at is not None
 
     def mark_alive(self, now: float) -> None:
         """Record a message from the worker, which clears any suspicion."""

@@ -1,254 +1,318 @@
-"""BSP training: splits each step's minibatch into microbatches and assigns them to workers."""
+"""BSP training: assigns windows of steps ahead of the workers, and closes committed steps.
+
+The scheduler is not on the path of a step. Workers train through their windows by exchanging
+gradients and weights with the shards, and report in the background. The shards ignore duplicates,
+so reassigning microbatches can waste work but never changes the result. Nor does the scheduler
+track shard failovers: a worker resends its push until the step is committed. See
+`docs/concepts/scaling.md`.
+"""
 
 from __future__ import annotations
 
-from bisect import insort
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from heapq import heapify, heapreplace
+from statistics import median_low
 
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
+from paramserver.base.timing import report_interval
 from paramserver.errors import BadMessage
+from paramserver.scheduler.balancing import Shares, balance
 from paramserver.scheduler.journal import Journal
 from paramserver.scheduler.serialization import Peer, Spec
-from paramserver.scheduler.speculation import estimate_finish_times, should_duplicate
 from paramserver.scheduler.state import MetricSums, Worker
 from paramserver.scheduler.statistics import Statistics
 from paramserver.scheduler.workers import Workers
-from paramserver.wire.messages.scheduler import Microbatches, MicrobatchSpan
+from paramserver.spec.window import Window
+from paramserver.wire.messages.scheduler import AssignedWindow, Speed, StepPlan
+
+LOOKAHEAD_REPORTS = 3
+"""Steps are assigned this many report intervals ahead, so that one late report stalls nobody."""
+MAX_LOOKAHEAD = 512
+"""Maximum number of steps that are assigned ahead."""
+MIN_TAKEOVER_SECONDS, MIN_TAKEOVER_SPEEDUP = 0.5, 1.5
+"""Waiting workers take over microbatches that need this long, if they are this much faster."""
+MIN_HINT_SECONDS, MIN_HINT_GAIN, HINT_AFTER_STEPS = 0.02, 0.2, 8
+"""More microbatches are suggested if one takes this long, and a step would be this much shorter,
+once an attempt has trained this many steps. Smaller microbatches are dominated by overhead.
+"""
+HINT_MICROBATCHES_PER_WORKER = 8
+
+
+@dataclass(slots=True)
+class Assignment:
+    """A window, and the ranges of microbatches that each worker computes in all its steps."""
+
+    window: Window
+    ranges: dict[Peer, list[Span]] = field(default_factory=dict)
+
+    def uncovered(self) -> list[Span]:
+        """Return the ranges of microbatches that no worker has."""
+        gaps, covered, count = [], 0, self.window.microbatches
+        spans = sorted((span.start, span.stop) for own in self.ranges.values() for span in own)
+        for start, stop in [*spans, (count, count)]:
+            if covered < start:
+                gaps.append(Span(covered, start))
+            covered = stop
+        return gaps
+
+    def distribute(self, gaps: list[Span], workers: Sequence[Worker], counts: list[int]) -> None:
+        """Give each worker its count of the microbatches in `gaps`, which this consumes."""
+        for worker, count in zip(workers, counts, strict=True):
+            if count:
+                worker.plan += 1
+                worker.step = min(worker.step, self.window.step)  # it has yet to report these
+            while count:
+                start, stop = gaps[0].start, min(gaps[0].start + count, gaps[0].stop)
+                self.ranges.setdefault(worker.id, []).append(Span(start, stop))
+                gaps[:1] = [Span(stop, gaps[0].stop)] if stop < gaps[0].stop else []
+                count -= stop - start
 
 
 @dataclass
-class Minibatch:
-    """The minibatch of one BSP step, split into microbatches that are assigned to workers.
-
-    Assignment is deterministic, so each worker gets the same microbatch indices at every step as
-    long as the set of workers is unchanged.
-
-    Attributes:
-        step: Step number.
-        epoch: Epoch that the minibatch belongs to.
-        span: Positions of the minibatch in the epoch's permutation.
-        local_steps: Local optimizer steps per microbatch.
-        edges: Boundaries of the microbatches within `span`.
-        results: Result of each microbatch; None until it is reported.
-        missing: Number of microbatches without a result.
-        unassigned: Sorted indices of the microbatches that have no worker.
-        assigned: Sorted microbatch indices by worker.
-        finish_times: Cached result of `estimate_finish_times`; None if stale.
-    """
-
-    step: int
-    epoch: int
-    span: Span
-    local_steps: int
-    edges: list[int]
-    results: list[MetricSums | None] = field(default_factory=list)
-    missing: int = 0
-    unassigned: list[int] = field(default_factory=list)
-    assigned: dict[Peer, list[int]] = field(default_factory=dict)
-    finish_times: list[tuple[float, int]] | None = None
-
-    def reset(self) -> None:
-        """Mark every microbatch as unfinished; existing assignments are kept."""
-        count = self.missing = len(self.edges) - 1
-        self.results = [None] * count
-        self.unassigned = sorted({*range(count)}.difference(*self.assigned.values()))
-
-    def assign(self, workers: Workers) -> None:
-        """Distribute the unassigned microbatches evenly over the eligible workers.
-
-        If there are fewer microbatches than workers, the workers that joined first get them.
-        """
-        if not self.unassigned or not (peers := workers.eligible()):
-            return
-        indices, self.unassigned = self._pending(self.unassigned), []
-        if len(indices) == len(self.results):
-            count = len(peers)
-            slots = max(len(indices), count)
-            for index in indices:
-                self.assigned.setdefault(peers[index * count // slots], []).append(index)
-            return
-        loads = [(len(self._pending(self.assigned.get(peer, ()))), peer) for peer in peers]
-        heapify(loads)
-        for index in indices:
-            load, peer = loads[0]
-            heapreplace(loads, (load + 1, peer))
-            insort(self.assigned.setdefault(peer, []), index)
-
-    def reclaim(self, peer: PeerId) -> None:
-        """Unassign a worker's unfinished microbatches."""
-        self.unassigned = sorted(self.unassigned + self._pending(self.assigned.pop(peer, ())))
-
-    def _pending(self, indices: Iterable[int]) -> list[int]:
-        return [index for index in indices if self.results[index] is None]
-
-    def task_for(self, peer: PeerId) -> Microbatches | None:
-        """Return a worker's unfinished microbatches, or None if it has none."""
-        indices = self._pending(self.assigned.get(peer, ()))
-        return self._task(indices) if indices else None
-
-    def backup_task_for(self, worker: Worker, workers: Workers, now: float) -> Microbatches | None:
-        """Return a microbatch for an idle worker to duplicate, or None if that would not help.
-
-        Each microbatch is handed out at most once until the finish times are estimated again.
-        """
-        ends = self.finish_times
-        if ends is None:
-            pending = {i: peer for peer, own in self.assigned.items() for i in self._pending(own)}
-            ends = estimate_finish_times(pending, self.step, workers.active.values(), now)
-            self.finish_times = ends
-        while ends and self.results[ends[-1][1]] is not None:
-            ends.pop()
-        if ends and should_duplicate(ends[-1][0] - now, worker):
-            return self._task([ends.pop()[1]])
-        return None
-
-    def _task(self, indices: list[int]) -> Microbatches:
-        spans = [MicrobatchSpan(i, self.edges[i], self.edges[i + 1]) for i in indices]
-        return Microbatches(self.step, self.epoch, spans, len(self.span), self.local_steps)
-
-    def record(self, index: int, sums: MetricSums) -> bool:
-        """Record the result of a microbatch; return False if it is a duplicate.
-
-        Raises:
-            BadMessage: This step has no microbatch with that index and size.
-        """
-        exists = 0 <= index < len(self.results)
-        if exists and self.results[index] is not None:
-            return False
-        if not exists or sums.examples != self.edges[index + 1] - self.edges[index]:
-            raise BadMessage(
-                f"step {self.step} has no microbatch {index} with {sums.examples} examples"
-            )
-        self.results[index] = sums
-        self.missing -= 1
-        return True
-
-
-@dataclass
-class BspStep:
-    """Progress of a BSP run: the current step and its position in the epoch.
-
-    Until a step has all its microbatches, they exist only on each slice's primary, so they are
-    recomputed after a failover. The previous step is replayed as well, unless a report for the open
-    step has proved that every slice finished it.
+class BspSteps:
+    """Progress of a BSP run: the closed steps, and the windows that are assigned beyond them.
 
     Attributes:
         spec: The run's spec.
-        number: The open step, or the next step if none is open.
-        failover_version: Chain version after the last failover. Microbatches that were pushed under
-            an older version may be lost, so late reports of them are ignored.
-        epoch: Current epoch.
+        microbatches: Microbatches per step in new windows.
+        number: The first step that is not closed.
+        committed: All steps before this one are committed on every slice.
+        first: The first step of this attempt.
+        epoch: Epoch of step `number`.
         position: Examples of this epoch that closed steps have covered.
         epoch_sums: Metrics of those examples.
         last_sums: Metrics of the last closed step.
-        current: Minibatch of the open step.
-        previous: Minibatch of the last closed step, while it may still need a replay.
-        replaying: Workers whose last task was a replay of the previous step.
+        last_stop: End position of the last closed step's minibatch.
+        assignments: The windows that have open steps, in order.
+        results: Metrics of the open steps' microbatches, by step and microbatch.
+        hinted: Whether the journal has suggested more microbatches.
     """
 
     spec: Spec = field(repr=False)
+    microbatches: int
     number: int = 0
-    failover_version: int = 0
+    committed: int = 0
+    first: int = 0
     epoch: int = 0
     position: int = 0
     epoch_sums: MetricSums = field(default_factory=MetricSums)
     last_sums: MetricSums = field(default_factory=MetricSums)
-    current: Minibatch | None = None
-    previous: Minibatch | None = None
-    replaying: set[Peer] = field(default_factory=set)
+    last_stop: int = 0
+    assignments: list[Assignment] = field(default_factory=list)
+    results: dict[int, dict[int, MetricSums]] = field(default_factory=dict)
+    hinted: bool = False
 
-    def open(self, stride: int, workers: Workers) -> None:
-        """Open the next step, which covers `stride` examples or the rest of the epoch."""
-        span = Span(self.position, min(self.position + stride, self.spec.examples))
-        local_steps = -(-len(span) * self.spec.local_steps // stride)
-        edges = span.edges(self.spec.table.microbatches)
-        self.current = Minibatch(self.number, self.epoch, span, local_steps, edges)
-        self.current.reset()
-        self.current.assign(workers)
+    @property
+    def horizon(self) -> int:
+        """The first step that is not assigned. No slice can be past it."""
+        return self.assignments[-1].window.end if self.assignments else self.number
 
-    def task_for(self, worker: Worker, workers: Workers) -> Microbatches | None:
-        """Return a worker's unfinished microbatches of the open step, or None if it has none."""
-        assert self.current is not None
-        self.current.assign(workers)
-        return self.current.task_for(worker.id)
+    # Assigning
 
-    def backup_task_for(self, worker: Worker, workers: Workers, now: float) -> Microbatches | None:
-        """Return another worker's microbatch for an idle worker to duplicate, or None.
+    def extend(self, stride: int, workers: Workers, now: float, pace: Worker | None = None) -> bool:
+        """Assign more steps if few are left; return True if any were assigned.
 
-        Backup tasks are used in solver runs, whose steps are long, and for stragglers in any run.
+        Windows end where the workers must wait for the scheduler: at a validation, after the last
+        epoch, and after every step of a solver.
+
+        Args:
+            stride: Examples per step.
+            workers: The run's workers.
+            now: Current time in seconds.
+            pace: A worker whose progress and speed show how many steps are needed.
         """
-        if self.current is None or (worker.straggling is None and not self.spec.uses_solver):
-            return None
-        return self.current.backup_task_for(worker, workers, now)
+        current, ahead = self.committed, 0
+        if pace is not None:
+            current = max(current, min(pace.step, self.committed + 1))
+            seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
+            # Doubling from the start limits the steps that are assigned before speeds are known.
+            ahead = min(current - self.first, MAX_LOOKAHEAD)
+            if pace.speed is not None and pace.speed.step * ahead > seconds:
+                ahead = int(seconds / pace.speed.step)
+        needed = self.number + 1 if self.spec.uses_solver else current + 2
+        if self.horizon >= needed + 2 * ahead // 3 or (self.spec.uses_solver and self.assignments):
+            return False
+        target, before = needed + (0 if self.spec.uses_solver else ahead), self.horizon
+        while self.horizon < target and (following := self._next_position()) is not None:
+            epoch, start = following
+            self._adapt_microbatches(stride, workers, now)
+            stop = min(start + (target - self.horizon) * stride, self.spec.examples)
+            window = Window(self.horizon, epoch, start, stop, stride, self.microbatches)
+            assignment = Assignment(window)
+            self._cover(assignment, self._candidates(workers))
+            self.assignments.append(assignment)
+        return self.horizon > before
 
-    def invalidate_estimates(self) -> None:
-        """Discard the estimated finish times of the microbatches, because time has passed."""
-        if self.current is not None:
-            self.current.finish_times = None
+    def _next_position(self) -> tuple[int, int] | None:
+        """Return the (epoch, position) at the horizon, or None if no step may be assigned there."""
+        if not self.assignments:
+            return self.epoch, self.position
+        spec, last = self.spec, self.assignments[-1].window
+        if last.stop < spec.examples:
+            return last.epoch, last.stop
+        validates = spec.validation_examples > 0 and last.epoch >= spec.pretraining_epochs
+        return None if validates or last.epoch + 1 >= spec.epochs else (last.epoch + 1, 0)
 
-    def replay_task_for(self, worker: Worker, workers: Workers) -> Microbatches | None:
-        """Return the microbatches of the previous step that a worker must recompute, or None.
+    def _candidates(self, workers: Workers) -> list[Worker]:
+        """Return the workers that may get microbatches; a late one must be measured first."""
+        eligible = [workers.active[peer] for peer in workers.eligible()]
+        return [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
 
-        Replays alternate with regular tasks: if no slice lost the previous step, its weights are
-        no longer available and the replay can never succeed.
+    def _cover(self, assignment: Assignment, candidates: Sequence[Worker]) -> None:
+        """Assign a window's uncovered microbatches by speed, if there are any candidates."""
+        if candidates and (gaps := assignment.uncovered()):
+            window = assignment.window
+            shares = _shares(candidates, sum(map(len, gaps)), window.stride / window.microbatches)
+            assignment.distribute(gaps, candidates, shares.counts)
+
+    def _adapt_microbatches(self, stride: int, workers: Workers, now: float) -> None:
+        """Add microbatches for workers that joined, or suggest more of them for unequal workers."""
+        live = [w for w in self._candidates(workers) if w.speed is not None and not w.is_doubtful]
+        count, limit = self.microbatches, stride // self.spec.local_steps
+        grows = self.spec.elastic_microbatches and count < min(len(live), limit)
+        hints = not self.hinted and 1 < len(live) <= count < limit
+        if not grows and not (hints and self.number - self.first >= HINT_AFTER_STEPS):
+            return
+        current = _shares(live, count, stride / count)
+        if grows:
+            more = min(len(live), limit)
+            grown = _shares(live, more, stride / more)
+            if grown.seconds <= current.seconds and _used(grown) > _used(current):
+                self.microbatches = more
+                message = (
+                    f"{len(live)} workers: a step has {more} microbatches from step {self.horizon} "
+                    "on; set train.microbatches for bit-identical results"
+                )
+                workers.journal.record_microbatches(more, message, now)
+            return
+        more = min(1 << (HINT_MICROBATCHES_PER_WORKER * len(live) - 1).bit_length(), limit)
+        finer = _shares(live, more, stride / more).seconds
+        fastest = min(w.speed.example for w in live if w.speed is not None) * stride / count
+        if fastest >= MIN_HINT_SECONDS and finer <= (1 - MIN_HINT_GAIN) * current.seconds:
+            self.hinted = True
+            message = (
+                f"the workers' speeds differ: train.microbatches = {more} would shorten a step by "
+                f"up to {100 * (1 - finer / current.seconds):.0f} %"
+            )
+            workers.journal.record_microbatches(count, message, now)
+
+    def has_work(self, peer: PeerId) -> bool:
+        """Return True if a worker has microbatches in an open step."""
+        return any(peer in assignment.ranges for assignment in self.assignments)
+
+    def plan_for(self, worker: Worker, workers: Workers) -> StepPlan:
+        """Return a worker's part of the open steps."""
+        windows = [
+            AssignedWindow(item.window, [(span.start, span.stop) for span in own])
+            for item in self.assignments
+            if (own := item.ranges.get(worker.id))
+        ]
+        return StepPlan(worker.plan, self.number, windows, report_interval(len(workers.active)))
+
+    # Reassigning
+
+    def reclaim(self, worker: Worker, workers: Workers) -> None:
+        """Reassign a worker's microbatches; it gets new ones only after it is measured again."""
+        worker.plan += 1
+        worker.speed = None
+        for assignment in self.assignments:
+            assignment.ranges.pop(worker.id, None)
+        self.cover(workers)
+
+    def cover(self, workers: Workers) -> None:
+        """Assign all microbatches of open steps that have no worker."""
+        candidates = self._candidates(workers)
+        for assignment in self.assignments:
+            self._cover(assignment, candidates)
+
+    def should_take_over(self, worker: Worker, remaining: float, workers: Workers) -> bool:
+        """Return True if the others would finish a worker's microbatches much sooner than it.
+
+        This is a backup task (Dean and Ghemawat 2004; Dean et al. 2012, Sandblaster).
+
+        Args:
+            worker: A worker that is computing.
+            remaining: The seconds that it expects to need until its push.
+            workers: The run's workers.
         """
-        if self.previous is None or worker.id in self.replaying:
-            self.replaying.discard(worker.id)
+        if remaining < MIN_TAKEOVER_SECONDS or (item := self._assignment(worker.step)) is None:
+            return False
+        count = sum(map(len, item.ranges.get(worker.id, ())))
+        waiting = [
+            other
+            for other in workers.active.values()
+            if other.assigned_at is None and other.speed is not None and other.straggling is None
+            if other.step >= worker.step or other.id not in item.ranges
+        ]
+        if not count or not waiting:
+            return False
+        shares = _shares(waiting, count, item.window.stride / item.window.microbatches)
+        return remaining > MIN_TAKEOVER_SPEEDUP * shares.seconds
+
+    # Closing
+
+    def _assignment(self, step: int) -> Assignment | None:
+        """Return the assignment that contains `step`, or None if that step is not open."""
+        if step < self.number:
             return None
-        self.previous.assign(workers)
-        task = self.previous.task_for(worker.id)
-        if task is not None:
-            self.replaying.add(worker.id)
-        return task
+        return next((item for item in self.assignments if step < item.window.end), None)
 
-    def primary_lost(self, chain_version: int) -> None:
-        """Recompute the microbatches that the failover to `chain_version` may have lost."""
-        self.failover_version = chain_version
-        for minibatch in filter(None, (self.previous, self.current)):
-            minibatch.reset()
-
-    def record(
-        self, worker: Worker, step: int, index: int, sums: MetricSums, statistics: Statistics
-    ) -> bool:
-        """Record the result of a microbatch; return True if it completes the open step.
-
-        Duplicates and results for closed steps are not counted.
+    def record(self, worker: Worker, step: int, index: int, sums: MetricSums) -> None:
+        """Record the metrics of a microbatch. Duplicates and closed steps are ignored.
 
         Raises:
-            BadMessage: The open step has no microbatch with that index and size.
+            BadMessage: The step has no microbatch with that index and size.
         """
-        self.record_replayed(step, index, sums)
-        if step != self.number:
-            return False
-        assert self.current is not None
-        self.previous = None
-        if not self.current.record(index, sums):
-            return False
-        statistics.pushes[0] += 1  # counted here: the shards' acks may arrive after the run ends
-        worker.examples += sums.examples
-        worker.step = step + 1
-        return not self.current.missing
+        if step < self.number:
+            return
+        item = self._assignment(step)
+        exists = item is not None and 0 <= index < item.window.microbatches
+        if item is None or not exists or sums.examples != len(item.window.microbatch(step, index)):
+            raise BadMessage(f"step {step} has no microbatch {index} with {sums.examples} examples")
+        if self.results.setdefault(step, {}).setdefault(index, sums) is sums:
+            worker.examples += sums.examples
 
-    def record_replayed(self, step: int, index: int, sums: MetricSums) -> None:
-        """Record a recomputed microbatch of the previous step; other steps are ignored."""
-        if self.previous is not None and step == self.previous.step:
-            self.previous.record(index, sums)
+    def record_committed(self, committed: int) -> None:
+        """Record that the shards have committed all steps before `committed`.
+
+        Raises:
+            BadMessage: That step was never assigned.
+        """
+        if committed > self.horizon:
+            raise BadMessage(f"step {committed - 1} was reported as committed, but is not assigned")
+        self.committed = max(self.committed, committed)
+
+    def can_close(self, workers: Workers) -> bool:
+        """Return True if step `number` is committed and no more of its metrics will arrive.
+
+        Metrics that a dead worker had not reported are lost, because the weights have moved on. A
+        solver needs them all, and keeps the weights until they are recomputed.
+        """
+        if self.number >= self.committed:
+            return False
+        item = self.assignments[0]
+        if len(self.results.get(self.number, ())) == item.window.microbatches:
+            return True
+        return not self.spec.uses_solver and all(
+            workers.active[peer].step > self.number for peer in item.ranges
+        )
 
     def close(self, statistics: Statistics, journal: Journal, now: float) -> None:
-        """Count the open step, which the shards have applied, and advance the step number."""
-        minibatch = self.current
-        assert minibatch is not None
-        results = [sums for sums in minibatch.results if sums is not None]
-        self.last_sums = MetricSums()
+        """Count step `number`, which the shards have committed, and advance to the next."""
+        window, by_index = self.assignments[0].window, self.results.pop(self.number, {})
+        minibatch = window.minibatch(self.number)
+        results = [by_index[index] for index in sorted(by_index)]
+        self.last_sums, self.last_stop = MetricSums(), minibatch.stop
         self.last_sums.add(*results)
         self.epoch_sums.add(*results)
-        statistics.count_step(self.last_sums, len(minibatch.span), now)
+        statistics.count_step(self.last_sums, len(minibatch), now)
+        statistics.pushes[0] += window.microbatches
         statistics.staleness.add(0)
         self.number += 1
-        self.previous, self.current = minibatch, None
+        self.committed = max(self.committed, self.number)
+        if self.number == window.end:
+            del self.assignments[0]
         if self.spec.uses_solver:
             # A solver reuses minibatches, whose sizes may differ by one, so count steps instead.
             epoch_done = statistics.steps % -(-self.spec.examples // self.spec.batch_size) == 0
@@ -261,19 +325,22 @@ class BspStep:
 
     def advance_minibatch(self) -> None:
         """Move past the last closed step's minibatch, wrapping around to the next epoch."""
-        if self.previous is not None:
-            self.position = self.previous.span.stop
-            if self.position >= self.spec.examples:
-                self.position = 0
-                self.epoch += 1
+        self.position = self.last_stop
+        if self.position >= self.spec.examples:
+            self.position = 0
+            self.epoch += 1
 
     def loss_of(self, step: int) -> tuple[int, float] | None:
         """Return (examples, loss sum) of `step` if it is the last closed step, else None."""
         return (self.last_sums.examples, self.last_sums.loss) if step == self.number - 1 else None
 
-    def reclaim(self, peer: PeerId, workers: Workers) -> None:
-        """Reassign a worker's unfinished microbatches to the other workers."""
-        for minibatch in filter(None, (self.previous, self.current)):
-            minibatch.reclaim(peer)
-        if self.current is not None:
-            self.current.assign(workers)
+
+def _shares(workers: Iterable[Worker], microbatches: int, examples: float) -> Shares:
+    """Balance microbatches over workers; one that is not measured yet counts as the median."""
+    speeds = [worker.speed for worker in workers]
+    typical = median_low([speed for speed in speeds if speed is not None] or [Speed()])
+    return balance([speed or typical for speed in speeds], microbatches, examples)
+
+
+def _used(shares: Shares) -> int:
+    return sum(map(bool, shares.counts))

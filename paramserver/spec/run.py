@@ -108,6 +108,8 @@ class RunSpec(FrozenModel):
         table: The table that holds the weights.
         staleness: In SSP, the number of steps that a worker may be ahead of the slowest worker.
         batch_size: Examples per global minibatch in BSP, and per worker minibatch in SSP and ASP.
+        elastic_microbatches: True if a BSP step may get more microbatches than the table specifies
+            when workers join. Only for models whose gradient does not depend on the split.
         local_steps: The number of minibatches that one step or push covers.
         local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
         pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
@@ -137,6 +139,7 @@ class RunSpec(FrozenModel):
     table: TableSpec
     staleness: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 4
     batch_size: Count = 128
+    elastic_microbatches: bool = False
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     local_optimizer: Optimizer | None = None
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None

@@ -32,6 +32,7 @@ Fraction = Annotated[float, Field(ge=0, lt=1)]
 
 MAX_PHASES = 100
 """The maximum number of phases of an optimizer, which is stored in every cluster map."""
+MAX_TABLE_MICROBATCHES = 65536
 RUN_TABLE_SUFFIX = "/model"
 """Appended to a run's name to form the name of its table."""
 MOMENTUM_OPTIMIZERS: tuple[OptimizerName, ...] = ("momentum", "nesterov")
@@ -212,7 +213,7 @@ class TableSpec(FrozenModel):
     size: Annotated[int, Field(gt=0, le=1 << 40)]
     optimizer: Optimizer = Optimizer()
     consistency: Consistency = "asp"
-    microbatches: Annotated[int, Field(gt=0, le=65536)] = 1
+    microbatches: Annotated[int, Field(gt=0, le=MAX_TABLE_MICROBATCHES)] = 1
     combine: Combine = "update"
     state: Annotated[int, Field(ge=0)] = 0
     shapes: Any = None

@@ -39,12 +39,15 @@ class MicrobatchInfo(NamedTuple):
         microbatch: Index of the microbatch within the step, from 0.
         microbatches: Number of microbatches in the step.
         examples: Number of examples in the whole step.
+        discarded: True if the microbatch only measures the worker's speed. Its weights may be from
+            another step, and it must have no side effects.
     """
 
     step: int = 0
     microbatch: int = 0
     microbatches: int = 1
     examples: int = 0
+    discarded: bool = False
 
 
 FULL_BATCH = MicrobatchInfo()

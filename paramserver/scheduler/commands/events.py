@@ -81,13 +81,6 @@ class EvalStatsReceived:
     stats: bytes
 
 
-@message(182)
-class PrimaryLost:
-    """Some slices failed over to new primaries, as of `chain_version`."""
-
-    chain_version: int
-
-
 Event = (
     Report
     | Heartbeat
@@ -100,7 +93,6 @@ Event = (
     | RequestExpired
     | EvictionConfirmed
     | EvalStatsReceived
-    | PrimaryLost
     | BestModelSaved
     | StopRun
     | TakeSnapshot

@@ -10,6 +10,7 @@ from paramserver.wire.messages.scheduler import (
     Ack,
     CheckpointRequested,
     SnapshotAt,
+    StepPlan,
     TrainRange,
     Work,
 )
@@ -18,7 +19,7 @@ from paramserver.wire.messages.scheduler import (
 class Respond(NamedTuple):
     """Send `message` to the peer that sent the event."""
 
-    message: Ack | TrainRange | CheckpointRequested | SnapshotAt
+    message: Ack | StepPlan | TrainRange | CheckpointRequested | SnapshotAt
 
 
 class Reject(NamedTuple):

@@ -8,11 +8,17 @@ from typing import Generic, TypeVar
 
 from paramserver.base.identity import PeerId
 from paramserver.errors import ParamserverError
-from paramserver.wire.messages.scheduler import Ack, CheckpointRequested, SnapshotAt, TrainRange
+from paramserver.wire.messages.scheduler import (
+    Ack,
+    CheckpointRequested,
+    SnapshotAt,
+    StepPlan,
+    TrainRange,
+)
 
 A = TypeVar("A")
 
-Reply = Ack | TrainRange | CheckpointRequested | SnapshotAt | ParamserverError
+Reply = Ack | StepPlan | TrainRange | CheckpointRequested | SnapshotAt | ParamserverError
 """The outcome of an event, for the peer that sent it."""
 
 

@@ -19,14 +19,13 @@ from paramserver.base.timing import (
     PROBE_INTERVAL,
 )
 from paramserver.base.waiting import Notifier
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster.map import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.errors import NotReady, ParamserverError, UnknownTable, WrongAttempt
 from paramserver.scheduler.commands.events import (
     Disconnected,
     EvalStatsReceived,
     Event,
-    PrimaryLost,
     RequestExpired,
     Stalled,
     Suspected,
@@ -141,10 +140,8 @@ class SchedulerService:
         self._snapshots = Notifier()
         self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
         self._pool = pool
-        self._view = view
         self._max_wait = LONG_POLL_FRACTION * spec.timeout
         self._watched: set[tuple[Requester, PeerId]] = set()
-        self._primaries = self._primaries_in(view.map)
         self._driver_deadline = self._active_clock.read(clock()) + spec.recovery_timeout
 
     def __repr__(self) -> str:
@@ -274,12 +271,6 @@ class SchedulerService:
             raise self._commit_timeout()
         return result
 
-    def update_map(self, cluster_map: ClusterMap) -> None:
-        """Notify the run if a slice has a different primary in the new cluster map."""
-        before, self._primaries = self._primaries, self._primaries_in(cluster_map)
-        if before and self._primaries and before != self._primaries:
-            self._primary_lost(cluster_map)
-
     def suspect(self, peers: Iterable[Member]) -> None:
         """Mark workers as suspected because their peers were removed from the chains."""
         for peer in peers:
@@ -294,7 +285,6 @@ class SchedulerService:
                 Workers among them are probed, because a dead worker has no connection to this peer
                 whose closing would reveal its death.
         """
-        self._primary_lost(self._view.map)
         suspects = [peer for peer in removed if peer.id in self.run.workers.active]
         self.suspect(suspects)
         await asyncio.gather(*map(self._probe, suspects))
@@ -309,16 +299,6 @@ class SchedulerService:
             if PeerId(result.name, result.incarnation) == peer.id:
                 return
         self.handle(Disconnected(*peer.id))
-
-    def _primary_lost(self, cluster_map: ClusterMap) -> None:
-        """Tell the run to recompute the work that a failover of its slices may have lost."""
-        if (entry := cluster_map.tables.get(self.spec.table_name)) is not None:
-            self.handle(PrimaryLost(entry.chain_version))
-
-    def _primaries_in(self, cluster_map: ClusterMap) -> list[PeerId]:
-        """Return the primary of each slice of the run's table; empty if there is no table."""
-        entry = cluster_map.tables.get(self.spec.table_name)
-        return [cluster_map.members[chain[0]].id for chain in entry.chains] if entry else []
 
     async def monitor_workers(self) -> None:
         """Check timeouts periodically and fence off evicted workers, until cancelled."""

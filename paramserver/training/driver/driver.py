@@ -381,8 +381,9 @@ class Driver:
                 "that of an uninterrupted run"
             )
             self._device_kinds = frozenset()
-        workers, microbatches = len(state["workers"]), self._spec.table.microbatches
-        if state["consistency"] == "bsp" and workers > microbatches and not self._warned_idle:
+        workers, microbatches = len(state["workers"]), state["microbatches"]
+        fixed = state["consistency"] == "bsp" and not self._spec.elastic_microbatches
+        if fixed and workers > microbatches and not self._warned_idle:
             self._warned_idle = True
             echo(
                 f"{pluralize(workers, 'worker')} but train.microbatches = {microbatches}, so some "

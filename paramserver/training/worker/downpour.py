@@ -55,7 +55,7 @@ class Downpour:
             prefetcher = self._prefetcher
             if not self._steps_until_pull or prefetcher.iteration != self._pulls:
                 self._pulls += 1
-                await prefetcher.next(None, self._pulls)
+                await prefetcher.next(self._pulls)
                 self._steps_until_pull, self._pushes_since_pull = self._pull_every, 0
             now, batches = batches[: self._steps_until_pull], batches[self._steps_until_pull :]
             self._steps_until_pull -= len(now)

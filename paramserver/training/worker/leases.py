@@ -139,7 +139,7 @@ class LeaseTrainer:
                     return
                 current = queue.popleft()
                 if ahead and self._prefetcher.iteration == current.step:
-                    self._prefetcher.prefetch(group, None, current.step + 1)
+                    self._prefetcher.prefetch(group, current.step + 1)
                 if not await self._report(current, queue) or self._leaving:
                     return
                 if not ahead:
@@ -171,9 +171,9 @@ class LeaseTrainer:
         if self._downpour is not None:
             result = await self._downpour.train(work.epoch, batches, out)
         else:
-            await prefetcher.next(None, step)
+            await prefetcher.next(step)
             if self._prefetches and not self._pushing:  # otherwise `train` starts it after the push
-                prefetcher.prefetch(group, None, step + 1)
+                prefetcher.prefetch(group, step + 1)
             updates = int(prefetcher.front.versions.min())
             with self._stopwatch.measure("compute"):
                 result = await self._thread.train(

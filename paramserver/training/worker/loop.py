@@ -4,29 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
 from concurrent.futures import Executor
 
-from paramserver.base.arrays import Floats, aligned
-from paramserver.base.spans import Span
 from paramserver.base.timing import LEAVE_TIMEOUT, MAX_RETRY_DELAY, MIN_RETRY_DELAY
 from paramserver.base.waiting import root_cause
 from paramserver.client.table import TableClient
 from paramserver.errors import Evicted, NonFinite, ParamserverError, TryAgain
-from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
-from paramserver.training.task import Compute, MicrobatchInfo, StepResult
+from paramserver.spec.run import RunSpec
+from paramserver.training.task import Compute
+from paramserver.training.worker.bsp import BspTrainer
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.leases import LeaseTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.stopwatch import Stopwatch
 from paramserver.wire.messages.scheduler import (
+    Calibrate,
     Evaluate,
     Finished,
     InitWeights,
-    MicrobatchDone,
-    Microbatches,
     RangeEvaluated,
+    StepPlan,
     TrainRange,
 )
 
@@ -67,9 +65,7 @@ class RunWorker:
         self._leases = LeaseTrainer(
             spec, reporter, table, self._prefetcher, self._thread, self._stopwatch
         )
-        self._pushes: dict[int, asyncio.Task[bool]] = {}
-        self._gradients: dict[int, Floats] = {}
-        self._free_buffers: list[Floats] = []
+        self._bsp = BspTrainer(spec, reporter, table, self._prefetcher, self._thread)
         self._group: asyncio.TaskGroup | None = None
         self._leaving = False
         self._eval_pass = 0
@@ -88,6 +84,7 @@ class RunWorker:
         """Ask the loop to finish the current step, report it, and leave the run."""
         self._leaving = True
         self._leases.leave()
+        self._bsp.leave()
 
     async def run(self) -> Finished:
         """Work until the run finishes or this worker has left it.
@@ -115,7 +112,8 @@ class RunWorker:
                 if str(error) != last_error:
                     last_error = str(error)
                     log.debug("requesting work again after: %s", last_error)
-                self._reporter.pending.transient_error = last_error[:MAX_ERROR_CHARS]
+                self._bsp.error = last_error[:MAX_ERROR_CHARS]
+                self._reporter.pending.transient_error = self._bsp.error
                 if self._reporter.seconds_since_reply > self._spec.recovery_timeout:
                     raise TryAgain(
                         f"run {self._spec.name} was unreachable for "
@@ -156,9 +154,6 @@ class RunWorker:
                 finally:
                     heartbeats.cancel()
                     self._prefetcher.stop()
-                    for push in self._pushes.values():
-                        push.cancel()
-                    self._pushes.clear()
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
         finally:
@@ -167,7 +162,6 @@ class RunWorker:
     async def _loop(self) -> Finished:
         while True:
             if self._leaving:
-                await self._drain_pushes()
                 await self._reporter.leave()
                 return Finished("left", None)
             work = await self._reporter.report(wants_work=True)
@@ -178,8 +172,11 @@ class RunWorker:
                 await self._table.initialize(weights)
                 del weights  # or this copy of the model stays in memory for the whole run
                 self._reporter.pending.initialized = True
-            elif isinstance(work, Microbatches):
-                await self._train_microbatches(work)
+            elif isinstance(work, StepPlan):
+                assert self._group is not None
+                await self._bsp.train(work, self._group)
+            elif isinstance(work, Calibrate):
+                await self._bsp.calibrate(work)
             elif isinstance(work, TrainRange):
                 assert self._group is not None
                 await self._leases.train(work, self._group)
@@ -187,146 +184,17 @@ class RunWorker:
                 self._stopwatch.stop()
                 await self._evaluate(work)
 
-    # BSP training
-
-    async def _train_microbatches(self, work: Microbatches) -> None:
-        prefetcher = self._prefetcher
-        if prefetcher.iteration != work.step:
-            assert self._group is not None
-            if prefetcher.iteration > work.step:
-                await self._abandon_pushes([*self._pushes])
-            if not await prefetcher.wait_for_step(self._group, work.step):
-                return
-            await self._drain_pushes()
-            if not prefetcher.front.is_at_step(work.step):
-                prefetcher.invalidate()
-                # Other workers finished this step, and the scheduler does not know yet.
-                await asyncio.sleep(MIN_RETRY_DELAY)
-                return
-        for microbatch, start, stop in work.microbatches:
-            gradient = self._gradients.get(microbatch)
-            if gradient is None:
-                gradient = (
-                    self._free_buffers.pop()
-                    if self._free_buffers
-                    else aligned(self._spec.table.size)
-                )
-                self._gradients[microbatch] = gradient
-            await self._abandon_pushes([microbatch])
-            span = Span(start, stop)
-            batches = span.split(work.local_steps)
-            info = MicrobatchInfo(
-                work.step, microbatch, self._spec.table.microbatches, work.examples
-            )
-            result = await self._thread.train(
-                prefetcher.weights(), work.epoch, span, batches, work.step, gradient, info
-            )
-            if self._spec.uses_solver and not result.finite:
-                gradient[:] = 0  # the line search overshot and will backtrack
-                result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
-            if not self._thread.check_finite(
-                result, f"microbatch {microbatch} of step {work.step}"
-            ):
-                return
-            last, chain_version = (
-                microbatch == work.microbatches[-1].microbatch,
-                self._table.chain_version,
-            )
-            closed = await self._push_microbatch(work.step, microbatch, result, gradient, last=last)
-            if self._reporter.pending.non_finite_error is not None:
-                return
-            self._reporter.pending.microbatch_done(
-                MicrobatchDone(work.step, microbatch, result.examples, dict(result.sums)),
-                chain_version,
-            )
-            if closed:  # other workers computed the remaining microbatches
-                return
-
-    async def _push_microbatch(
-        self, step: int, microbatch: int, result: StepResult, gradient: Floats, *, last: bool
-    ) -> bool:
-        """Push a microbatch and wait until every primary has received it.
-
-        The commit is awaited in the background. The commit of the ``last`` microbatch also returns
-        the
-        next step's weights.
-
-        Returns:
-            True if the step has already been committed.
-        """
-        assert self._group is not None
-        received: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        into = self._prefetcher.back_buffer() if last else None
-
-        def on_received(_: object = None) -> None:
-            if not received.done():
-                received.set_result(None)
-
-        async def push() -> bool:
-            try:
-                outcome = await self._table.send_microbatch(
-                    gradient,
-                    step=step,
-                    microbatch=microbatch,
-                    examples=result.examples,
-                    on_received=on_received,
-                    into=into,
-                )
-            except NonFinite as error:
-                self._reporter.pending.refused += 1
-                self._reporter.pending.non_finite_error = str(error)
-                return False
-            self._reporter.pending.duplicate += outcome.duplicate
-            return outcome.committed
-
-        self._pushes[microbatch] = task = self._group.create_task(push())
-        if last:
-            self._prefetcher.expect_from(task)
-        task.add_done_callback(on_received)
-        await received
-        return task.done() and task.result()
-
     async def _wait_for_permit(self, iteration: int) -> None:
         """Wait until the SSP staleness bound allows a pull, and until the cluster map is new enough."""
         await self._table.wait_for_chain_version(
             await self._reporter.wait_for_pull_permit(iteration)
         )
 
-    async def _drain_pushes(self) -> None:
-        """Wait for the previous step's pushes to commit, and recycle their buffers."""
-        for microbatch, push in list(self._pushes.items()):
-            await push
-            self._pushes.pop(microbatch, None)
-        self._free_buffers += self._gradients.values()
-        self._gradients.clear()
-
-    async def _abandon_pushes(self, microbatches: Iterable[int]) -> None:
-        """Stop waiting for the pushes of these microbatches to commit.
-
-        After a failover, microbatches that were already pushed may be assigned again. Their pushes
-        commit
-        only when the step closes, which may depend on the work that this worker is about to do.
-        """
-        pushes = [
-            self._pushes.pop(microbatch)
-            for microbatch in microbatches
-            if microbatch in self._pushes
-        ]
-        for push in pushes:
-            push.cancel()
-        if pushes:
-            await asyncio.wait(pushes)
-
-    # Evaluation
-
     async def _evaluate(self, work: Evaluate) -> None:
         """Evaluate a range: in BSP with the weights of the given step, otherwise with the latest."""
         if work.step is not None:
-            if self._prefetcher.iteration != work.step:
-                assert self._group is not None
-                if not await self._prefetcher.wait_for_step(self._group, work.step):
-                    return
-                await self._drain_pushes()
+            if not await self._prefetcher.pull_committed(work.step):
+                return
         elif self._eval_pass != work.pass_id:
             await self._prefetcher.pull_latest()
         self._eval_pass = work.pass_id

@@ -33,6 +33,8 @@ from paramserver.wire.messages.scheduler import (
     RangeEvaluated,
     Report,
     RequestPull,
+    Speed,
+    StepProgress,
     TimeBreakdown,
     VersionStaleness,
     Work,
@@ -55,6 +57,8 @@ class PendingReport:
 
     initialized: bool = False
     microbatches: list[MicrobatchDone] = field(default_factory=list)
+    progress: StepProgress | None = None
+    speed: Speed | None = None
     chain_version: int = 0
     ranges: list[RangeDone] = field(default_factory=list)
     evaluated: list[RangeEvaluated] = field(default_factory=list)
@@ -69,12 +73,6 @@ class PendingReport:
     non_finite_error: str | None = None
     transient_error: str | None = None
     fatal_error: str | None = None
-
-    def microbatch_done(self, microbatch: MicrobatchDone, chain_version: int) -> None:
-        """Add a pushed microbatch; ``chain_version`` is the table's from before the push."""
-        if not self.microbatches:
-            self.chain_version = chain_version
-        self.microbatches.append(microbatch)
 
     def range_done(self, done: RangeDone, chain_version: int) -> None:
         """Add progress within a lease; ``chain_version`` is the table's from after the push."""
@@ -166,7 +164,7 @@ class Reporter:
             reserve: Ask for the lease that follows the current one, without waiting for it.
 
         Returns:
-            An assignment, or `Ack` if none was requested or none became available in time.
+            An assignment, a changed `StepPlan`, or `Ack` if there is neither.
 
         Raises:
             RequestFailed: The scheduler did not reply.
@@ -186,6 +184,8 @@ class Reporter:
             number=self._reports,
             initialized=done.initialized,
             microbatches=done.microbatches,
+            progress=done.progress,
+            speed=done.speed,
             ranges=done.ranges,
             evaluated=done.evaluated,
             pushes=PushCounts(done.applied, done.duplicate, done.refused),

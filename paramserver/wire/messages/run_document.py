@@ -99,7 +99,15 @@ class BatchSizeEvent(JournalEntry):
     batch_size: int
 
 
-Notice = WorkerEvent | PhaseEvent | BatchSizeEvent
+class MicrobatchesEvent(JournalEntry):
+    """A step now has `microbatches` microbatches, or more than that would be faster."""
+
+    kind: Literal["microbatches"]
+    message: str
+    microbatches: int
+
+
+Notice = WorkerEvent | PhaseEvent | BatchSizeEvent | MicrobatchesEvent
 """The events that are not periodic; the status page lists their messages."""
 JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | Notice
 
@@ -242,6 +250,7 @@ class RunDocument(TypedDict):
     curves: dict[str, CurveDocument]
     events: list[JournalEvent]
     batch_size: int
+    microbatches: int
     checkpoint: CheckpointDocument
     workers: dict[str, WorkerDocument]
     stragglers: dict[str, str]

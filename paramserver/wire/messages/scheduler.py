@@ -12,6 +12,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field, SkipValidation
 
 from paramserver.spec.run import Sums
+from paramserver.spec.window import Window
 from paramserver.wire.messages.run_document import RunDocument, Validation
 from paramserver.wire.registry import RequestMessage, message
 
@@ -39,29 +40,35 @@ class InitWeights:
     seed: int
 
 
-class MicrobatchSpan(NamedTuple):
-    """A microbatch: its index in the step, and positions `[start, stop)` in the epoch."""
+class AssignedWindow(NamedTuple):
+    """A window, and the ranges `[start, stop)` of microbatches to compute in each of its steps."""
 
-    microbatch: int
-    start: int
-    stop: int
+    window: Window
+    ranges: list[tuple[int, int]]
 
 
 @message(100)
-class Microbatches:
-    """BSP task: compute and push some microbatches of a step, using that step's weights.
+class StepPlan:
+    """BSP task: a worker's part of all open steps. It replaces the worker's previous plan.
 
     Attributes:
-        examples: Number of examples in all microbatches of the step.
-        local_steps: Local optimizer steps per microbatch. The last step of an epoch has fewer local
-            steps rather than smaller ones.
+        revision: Increases whenever this worker's part changes.
+        first: The first step that the scheduler has not closed.
+        windows: The windows in which the worker has microbatches, in order.
+        report_interval: Seconds between the worker's reports while it trains.
     """
 
-    step: int
-    epoch: int
-    microbatches: list[MicrobatchSpan]
-    examples: int
-    local_steps: int = 1
+    revision: int
+    first: int
+    windows: list[AssignedWindow]
+    report_interval: float
+
+
+@message(126)
+class Calibrate:
+    """BSP task: compute and discard the first microbatch of `window`, and report the speed."""
+
+    window: Window
 
 
 @message(101)
@@ -108,7 +115,7 @@ class Finished:
     error: str | None
 
 
-Work = InitWeights | Microbatches | TrainRange | Evaluate | Finished
+Work = InitWeights | StepPlan | Calibrate | TrainRange | Evaluate | Finished
 
 
 class MicrobatchDone(NamedTuple):
@@ -118,6 +125,36 @@ class MicrobatchDone(NamedTuple):
     microbatch: int
     examples: int
     sums: Sums
+
+
+class StepProgress(NamedTuple):
+    """A BSP worker's position.
+
+    Attributes:
+        step: The step that it is working on or waiting for. Metrics of earlier steps are reported.
+        committed: All steps before this one are committed on every slice.
+        plan: Revision of the plan that it is following or has completed; None if it gave up.
+        remaining: Estimated seconds until it pushes `step`; None if it is not computing.
+    """
+
+    step: Increment
+    committed: Increment
+    plan: int | None
+    remaining: Duration | None = None
+
+
+class Speed(NamedTuple):
+    """A BSP worker's speed, as medians in seconds.
+
+    Attributes:
+        example: Compute time per example.
+        transfer: Network time per table-sized array.
+        step: Duration of a whole step, including the wait for other workers; 0 if unknown.
+    """
+
+    example: Duration = 0.0
+    transfer: Duration = 0.0
+    step: Duration = 0.0
 
 
 class RangeDone(NamedTuple):
@@ -173,7 +210,7 @@ class TimeBreakdown(NamedTuple):
 
 
 @message(96)
-class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Evaluate | Finished]):
+class Report(RequestMessage[Ack | Work]):
     """A worker's results since its previous report, optionally with a request for work.
 
     The body may contain evaluation statistics for the test examples in `evaluated`, which then has
@@ -182,7 +219,10 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
     Attributes:
         device: Name of the worker's compute device.
         data: Fingerprint of the worker's dataset.
-        wants_work: Whether to reply with the next task.
+        wants_work: Whether to wait for the next task. Otherwise the reply is immediate: the
+            worker's `StepPlan` if it has changed since `progress`, or `Ack`.
+        progress: The worker's position in BSP training.
+        speed: Its speed, if it has computed a microbatch since its previous report.
         number: Sequence number, starting at 1. A report that is sent twice is counted once.
         reserve: In SSP and ASP, reply with the lease that follows the current one, if there is one
             now. The worker may compute on it at once, but push only after the current one is done.
@@ -194,8 +234,8 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
         fatal_error: Why the worker cannot work on this run at all.
         transient_error: Why its last attempt at a task failed, such as an unreachable shard.
         kind: Device kind. Devices of the same kind produce bit-identical results.
-        chain_version: Newest chain version of the table that the worker knew before pushing the
-            first of `microbatches`, or after the last of `ranges` was applied.
+        chain_version: Newest chain version of the table that the worker knew after the last of
+            `ranges` was applied.
     """
 
     control = True  # reports must not queue behind pushes and pulls
@@ -210,6 +250,8 @@ class Report(RequestMessage[Ack | InitWeights | Microbatches | TrainRange | Eval
     reserve: bool = False
     initialized: bool = False
     microbatches: list[MicrobatchDone] = field(default_factory=list)
+    progress: StepProgress | None = None
+    speed: Speed | None = None
     ranges: list[RangeDone] = field(default_factory=list)
     evaluated: list[RangeEvaluated] = field(default_factory=list)
     pushes: PushCounts = PushCounts()
@@ -403,12 +445,12 @@ class TakeSnapshot(RequestMessage[SnapshotAt]):
     Attributes:
         ahead: In BSP with active workers, capture the state this many steps from now. Otherwise the
             state is captured immediately.
-        closed: A step that all shards have closed, although no worker reported its completion.
+        committed: The step that all slices are at, if no worker lived to report it.
     """
 
     run: str
     ahead: int
-    closed: int | None = None
+    committed: int | None = None
 
 
 @message(111)
@@ -454,7 +496,7 @@ class CheckpointDone(RequestMessage[Ack]):
 
 @message(116)
 class SetBatchSize(RequestMessage[Ack]):
-    """Change a run's batch size, starting with the next step (BSP) or lease (SSP, ASP)."""
+    """Change a run's batch size, starting with the next window (BSP) or lease (SSP, ASP)."""
 
     run: str
     batch_size: int

@@ -1,14 +1,14 @@
 """Benchmarks the scheduler's CPU time per worker report, for different numbers of workers.
 
-In the ``step`` cases (BSP), a report completes one microbatch; the time includes the worker's share
-of closing the step, opening the next one and assigning its microbatches. In the ``lease`` cases
+In the ``step`` cases (BSP), a report covers one step, as it does when steps are slow; the time
+includes the worker's share of closing the step and assigning another. In the ``lease`` cases
 (ASP), a report completes a lease of one minibatch, and the worker is assigned the next lease.
 """
 
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.commands.instructions import Assign
@@ -19,10 +19,12 @@ from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import (
     InitWeights,
     MicrobatchDone,
-    Microbatches,
     PushCounts,
     RangeDone,
     Report,
+    Speed,
+    StepPlan,
+    StepProgress,
     TrainRange,
     VersionStaleness,
     Work,
@@ -88,29 +90,30 @@ class SchedulerWorkload:
 
 def record_reports(spec: RunSpec, workers: int, count: int) -> list[Report]:
     """Simulate workers that join, initialize the weights and complete ``count`` work items."""
-    run, reports = Run(spec, 0.0), list[Report]()
+    run, reports, steps = Run(spec, 0.0), list[Report](), Counter[PeerId]()
     busy = deque[tuple[PeerId, Work | None]](
         (PeerId(f"worker-{n}", 1), None) for n in range(workers)
     )
     while len(reports) < workers + 1 + count:
         peer, work = busy.popleft()
-        reports.append(_report(peer, len(reports) + 1, work))
+        reports.append(_report(peer, len(reports) + 1, work, steps[peer]))
+        steps[peer] += isinstance(work, StepPlan)
         for instruction in handle(run, reports[-1], 0.0):
             if isinstance(instruction, Assign):
                 busy.append((instruction.worker, instruction.work))
     return reports
 
 
-def _report(peer: PeerId, number: int, work: Work | None) -> Report:
-    """Return a report that completes a worker's assignment and requests the next one."""
+def _report(peer: PeerId, number: int, work: Work | None, step: int) -> Report:
+    """Return a report that completes a lease or BSP ``step``, and requests more work."""
     microbatches: list[MicrobatchDone] = []
     ranges: list[RangeDone] = []
     pushes, versions = PushCounts(), VersionStaleness()
-    if isinstance(work, Microbatches):
-        microbatches = [
-            MicrobatchDone(work.step, microbatch, b - a, {"loss": 1.0, "accuracy": 1.0})
-            for microbatch, a, b in work.microbatches
-        ]
+    progress = None
+    if isinstance(work, StepPlan):
+        index = work.windows[0].ranges[0][0]
+        microbatches = [MicrobatchDone(step, index, BATCH, {"loss": 1.0, "accuracy": 1.0})]
+        progress = StepProgress(step + 1, step + 1, None)
     elif isinstance(work, TrainRange):
         ranges = [
             RangeDone(work.lease, work.stop, work.stop - work.start, {"loss": 1.0, "accuracy": 1.0})
@@ -126,6 +129,8 @@ def _report(peer: PeerId, number: int, work: Work | None) -> Report:
         number=number,
         initialized=isinstance(work, InitWeights),
         microbatches=microbatches,
+        progress=progress,
+        speed=Speed(0.01, 0.01, 1.0) if progress else None,
         ranges=ranges,
         pushes=pushes,
         versions=versions,

@@ -68,7 +68,7 @@ class Arithmetic:
         spec = self._spec
         if weights is not None:
             self._weights = weights.copy()
-        if spec.table.consistency == "bsp":
+        if spec.table.consistency == "bsp" and not info.discarded:
             steps = spec.examples // spec.batch_size
             self._check(epoch, (info.step % steps) * spec.batch_size)
         marked = out.reshape(-1, spec.examples)

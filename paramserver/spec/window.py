@@ -1,0 +1,43 @@
+"""A window: consecutive BSP steps of one epoch, which the scheduler assigns at once."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from paramserver.base.spans import Span
+
+
+class Window(NamedTuple):
+    """Consecutive steps with the same minibatch size and number of microbatches.
+
+    Attributes:
+        step: The first step.
+        epoch: The epoch, from 0.
+        start: Position of the first example in the epoch's permutation.
+        stop: End position, exclusive. Only the last step of an epoch may be short.
+        stride: Examples per step.
+        microbatches: Microbatches per step.
+    """
+
+    step: int
+    epoch: int
+    start: int
+    stop: int
+    stride: int
+    microbatches: int
+
+    @property
+    def end(self) -> int:
+        """The first step after the window."""
+        return self.step - (self.start - self.stop) // self.stride
+
+    def minibatch(self, step: int) -> Span:
+        """Return the positions of the examples of ``step``."""
+        start = self.start + (step - self.step) * self.stride
+        return Span(start, min(start + self.stride, self.stop))
+
+    def microbatch(self, step: int, index: int) -> Span:
+        """Return the positions of one microbatch of ``step``; sizes differ by at most 1."""
+        minibatch, count = self.minibatch(step), self.microbatches
+        start, size = minibatch.start, len(minibatch)
+        return Span(start + size * index // count, start + size * (index + 1) // count)

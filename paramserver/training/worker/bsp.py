@@ -1,0 +1,359 @@
+"""A worker's BSP loop: one request and one reply per shard and step, and reports in the background.
+
+The worker also repairs shard failovers. Its push is resent until the step closes. If a new primary
+turns out to be at an earlier step, the worker recomputes from the last step that it knows to be
+committed; the shards retain the weights for that. See `docs/concepts/scaling.md`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Coroutine, Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+
+from paramserver.base.arrays import Floats, aligned
+from paramserver.base.spans import Span
+from paramserver.base.timing import MIN_RETRY_DELAY
+from paramserver.client.table import PartialSum, TableClient
+from paramserver.errors import NonFinite, StepNotOpen
+from paramserver.spec.reduction import children, subtrees
+from paramserver.spec.run import OVERFLOW_LOSS, RunSpec
+from paramserver.spec.window import Window
+from paramserver.training.task import MicrobatchInfo, StepResult
+from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.training.worker.prefetch import WeightPrefetcher
+from paramserver.training.worker.reporter import TRANSIENT_ERRORS, Reporter
+from paramserver.training.worker.speed import MIN_SAMPLES, SpeedMeter
+from paramserver.wire.messages.scheduler import (
+    AssignedWindow,
+    Calibrate,
+    MicrobatchDone,
+    StepPlan,
+    StepProgress,
+)
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+MAX_INLINE_ADD = 1 << 19
+"""Largest table, in elements, whose gradients are added on the event loop (about 0.2 ms)."""
+MAX_CALIBRATION_SECONDS = 1.5
+"""A calibration does not repeat its microbatch after this long."""
+
+
+class _Interrupted(Exception):
+    """The plan has changed, or the worker is leaving."""
+
+
+class _NotFinite(Exception):
+    """A result was not finite; the next report says so."""
+
+
+class BspTrainer:
+    """Trains the steps of a `StepPlan`.
+
+    Args:
+        spec: The run.
+        reporter: The client of the scheduler.
+        table: The client of the run's weights.
+        prefetcher: Holds the weights.
+        thread: Does the numerical work.
+
+    Attributes:
+        error: Why the last attempt failed; None once a push has succeeded.
+    """
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        reporter: Reporter,
+        table: TableClient,
+        prefetcher: WeightPrefetcher,
+        thread: ComputeThread,
+    ) -> None:
+        self._spec = spec
+        self._reporter = reporter
+        self._table = table
+        self._prefetcher = prefetcher
+        self._thread = thread
+        self._now = asyncio.get_running_loop().time
+        self._meter = SpeedMeter()
+        self._plan = StepPlan(0, 0, [], 0.0)
+        self._step = self._committed = 0
+        self._sums: dict[Span, PartialSum] = {}  # of step `_sums_step`
+        self._sums_step = -1
+        self._to_compute = 0
+        self._free_buffers: list[Floats] = []
+        self._buffers_in_flight = False
+        self._waiting: asyncio.Timeout | None = None
+        self._pushing = self._leaving = False
+        self.error: str | None = None
+
+    def leave(self) -> None:
+        """Stop after the current step."""
+        self._leaving = True
+        if not self._pushing:
+            self._interrupt()
+
+    async def train(self, plan: StepPlan, group: asyncio.TaskGroup) -> None:
+        """Train until the plan, which reports keep extending, has no more steps for this worker.
+
+        Also returns when the worker is leaving, or has put a non-finite result into its report.
+
+        Args:
+            plan: The first plan.
+            group: Owns the task that reports in the background.
+
+        Raises:
+            ParamserverError: A request to a shard failed.
+        """
+        self._plan, self._step = plan, self._floor(plan)
+        reporting, completed = group.create_task(self._report_periodically()), False
+        try:
+            while not self._leaving and (assigned := self._next_window()) is not None:
+                try:
+                    await self._train_step(assigned)
+                except StepNotOpen as error:
+                    log.debug("recomputing from step %s: %s", self._floor(self._plan), error)
+                    self._step = self._floor(self._plan)
+                except _Interrupted:
+                    pass
+            completed = True
+        except _NotFinite:
+            pass
+        finally:
+            reporting.cancel()
+            # Without a revision, the scheduler sends the plan again.
+            self._record_progress(self._plan.revision if completed else None)
+
+    async def calibrate(self, work: Calibrate) -> None:
+        """Measure this worker's speed on a microbatch whose result is discarded."""
+        self._meter, self._to_compute = SpeedMeter(), 0
+        started = self._now()
+        await self._prefetcher.pull_latest()
+        self._meter.record_transfer(self._now() - started, self._now())
+        out, started = self._acquire(), self._now()
+        for _ in range(MIN_SAMPLES):  # the first run may include compilation
+            await self._compute_microbatch(work.window, work.window.step, 0, out, discarded=True)
+            if self._now() - started > MAX_CALIBRATION_SECONDS:
+                break
+        self._free_buffers.append(out)
+        self.error = None
+        self._reporter.pending.speed = self._meter.pop_speed()
+
+    # The plan
+
+    def _floor(self, plan: StepPlan) -> int:
+        """Return the first step that may need work. A solver also needs the loss of a done step."""
+        return plan.first if self._spec.uses_solver else max(plan.first, self._committed)
+
+    def _next_window(self) -> AssignedWindow | None:
+        """Advance to the next step that has work for this worker, and return its window."""
+        self._step = max(self._step, self._floor(self._plan))
+        for assigned in self._plan.windows:
+            if self._step < assigned.window.end:
+                self._step = max(self._step, assigned.window.step)
+                return assigned
+        return None
+
+    def _ranges(self, step: int) -> Sequence[tuple[int, int]]:
+        """Return this worker's ranges of microbatches in ``step``."""
+        own = (ranges for window, ranges in self._plan.windows if window.step <= step < window.end)
+        return next(own, ())
+
+    def _update_plan(self, plan: StepPlan) -> None:
+        """Adopt a newer plan, and stop waiting if it changes what this worker should do now."""
+        before, known = self._ranges(self._step), {item.window for item in self._plan.windows}
+        self._plan = plan
+        if self._waiting is None:
+            return
+        earlier = any(w.step < self._step and w not in known for w, _ in plan.windows)
+        if self._ranges(self._step) != before or (earlier and not self._pushing):
+            self._interrupt()
+            if not self._pushing:  # the step that it waits for may now need its work first
+                self._step = self._floor(plan)
+
+    def _interrupt(self) -> None:
+        if self._waiting is not None and not self._waiting.expired():
+            self._waiting.reschedule(self._now())
+
+    async def _unless_interrupted(self, request: Coroutine[Any, Any, T]) -> T:
+        """Await a request to the shards, which may wait for other workers."""
+        try:
+            async with asyncio.timeout(None) as self._waiting:
+                return await request
+        except TimeoutError:
+            raise _Interrupted from None
+        finally:
+            self._waiting = None
+
+    # Reports
+
+    def _record_progress(self, revision: int | None, *, remaining: float | None = None) -> None:
+        pending = self._reporter.pending
+        pending.progress = StepProgress(self._step, self._committed, revision, remaining)
+        pending.speed = self._meter.pop_speed() or pending.speed
+
+    async def _report_periodically(self) -> None:
+        """Report until cancelled. Training continues while the scheduler fails over."""
+        while True:
+            await asyncio.sleep(self._plan.report_interval)
+            self._record_progress(self._plan.revision, remaining=self._meter.remaining(self._now()))
+            self._reporter.pending.transient_error = self.error
+            try:
+                reply = await self._reporter.report(wants_work=False)
+            except TRANSIENT_ERRORS as error:
+                if self._reporter.seconds_since_reply > self._spec.recovery_timeout:
+                    raise
+                log.debug("a report failed and will be sent again: %s", error)
+            else:
+                if isinstance(reply, StepPlan):
+                    self._update_plan(reply)
+
+    # One step
+
+    async def _train_step(self, assigned: AssignedWindow) -> None:
+        """Make progress on the current step: get its weights, or compute and push."""
+        step, (window, ranges), started = self._step, assigned, self._now()
+        if self._prefetcher.iteration != step:
+            await self._pull(step)
+            return
+        if self._sums_step != step:
+            await self._recycle_sums()
+            self._sums_step = step
+        needed = self._subtrees(ranges, window.microbatches)
+        missing = [subtree for subtree in needed if subtree not in self._sums]
+        self._to_compute = sum(map(len, missing))
+        for subtree in missing:
+            self._sums[subtree] = await self._sum(window, step, subtree)
+        if self._ranges(step) != ranges:
+            return
+        await self._push(window, step, [self._sums[subtree] for subtree in needed])
+        self._meter.record_step(self._now() - started, self._now())
+        if self._ranges(step) in (ranges, ()):
+            self._step = step + 1
+
+    def _subtrees(self, ranges: Sequence[tuple[int, int]], microbatches: int) -> list[Span]:
+        if self._spec.table.combine == "mean":  # the shards weight each microbatch, in float64
+            return [Span(i, i + 1) for start, stop in ranges for i in range(start, stop)]
+        return [
+            tree for start, stop in ranges for tree in subtrees(Span(start, stop), microbatches)
+        ]
+
+    async def _pull(self, step: int) -> None:
+        """Pull the weights of a step, or learn that the step is already committed."""
+        buffer, started = self._prefetcher.back_buffer(), self._now()
+        pull = self._table.pull_into(
+            buffer, step=step, timeout=self._spec.timeout, uncommitted=True
+        )
+        try:
+            if not await self._unless_interrupted(pull):
+                return
+        finally:
+            network = min(self._meter.transfer, seconds := self._now() - started)
+            self._reporter.pending.record_time(network=network, waiting=seconds - network)
+        self._committed = max(self._committed, buffer.committed)
+        if buffer.is_at_step(step):
+            self._prefetcher.swap(step)
+        elif self._floor(self._plan) <= step:  # the shards moved on; the next reply will say so
+            await asyncio.sleep(MIN_RETRY_DELAY)
+
+    async def _sum(self, window: Window, step: int, subtree: Span) -> PartialSum:
+        """Compute the microbatches of a subtree, and add them in the reduction tree's order."""
+        if len(subtree) > 1:
+            left, right = [await self._sum(window, step, child) for child in children(subtree)]
+            if left.values.size > MAX_INLINE_ADD:
+                started = self._now()
+                await self._thread.run(_add, left.values, right.values)
+                self._reporter.pending.record_time(compute=self._now() - started)
+            else:
+                _add(left.values, right.values)
+            self._free_buffers.append(right.values)
+            return PartialSum(subtree, left.examples + right.examples, left.values)
+        if not self._ranges(step):  # other workers have taken over
+            await self._release_buffers()
+            raise _Interrupted
+        out, index = self._acquire(), subtree.start
+        self._to_compute -= 1
+        result, seconds = await self._compute_microbatch(window, step, index, out)
+        self._reporter.pending.record_time(compute=seconds)
+        if self._spec.uses_solver and not result.finite:
+            out[:] = 0  # the line search overshot and will backtrack
+            result = StepResult(result.examples, {"loss": OVERFLOW_LOSS})
+        if not self._thread.check_finite(result, f"microbatch {index} of step {step}"):
+            raise _NotFinite
+        done = MicrobatchDone(step, index, result.examples, dict(result.sums))
+        self._reporter.pending.microbatches.append(done)
+        return PartialSum(subtree, result.examples, out)
+
+    async def _compute_microbatch(
+        self, window: Window, step: int, index: int, out: Floats, *, discarded: bool = False
+    ) -> tuple[StepResult, float]:
+        """Compute a microbatch into ``out``; return its result and the seconds that it took."""
+        span, examples = window.microbatch(step, index), len(window.minibatch(step))
+        info = MicrobatchInfo(step, index, window.microbatches, examples, discarded)
+        # The last step of an epoch has fewer local steps rather than smaller ones.
+        batches = span.split(-(-examples * self._spec.local_steps // window.stride))
+        self._meter.start_microbatch(len(span), self._to_compute, self._now())
+        weights = self._prefetcher.weights()
+        result = await self._thread.train(weights, window.epoch, span, batches, step, out, info)
+        return result, self._meter.end_microbatch(self._now(), typical=examples == window.stride)
+
+    async def _push(self, window: Window, step: int, sums: list[PartialSum]) -> None:
+        """Push a step's sums, and wait for the next step's weights.
+
+        The reply may precede the commit only if another push follows, which would reveal a loss.
+        """
+        early = bool(self._ranges(step + 1)) and not self._leaving
+        into = None if self._spec.uses_solver else self._prefetcher.back_buffer()
+        push = self._table.push_sums(
+            sums, step=step, microbatches=window.microbatches, into=into, early=early
+        )
+        started = self._now()
+        tainted, self._buffers_in_flight, self._pushing = self._buffers_in_flight, True, True
+        try:
+            outcome = await self._unless_interrupted(push)
+        except BaseException as error:
+            pending = self._reporter.pending
+            pending.refused += isinstance(error, NonFinite)
+            pending.record_time(waiting=self._now() - started)
+            raise
+        finally:
+            self._pushing = False
+        self._buffers_in_flight, self.error = tainted, None
+        self._committed = max(self._committed, outcome.committed)
+        pending, now = self._reporter.pending, self._now()
+        pending.duplicate += outcome.duplicate
+        network = max(now - started - outcome.held, 0.0)
+        pending.record_time(network=network, waiting=now - started - network)
+        self._meter.record_transfer(network / (len(sums) + (into is not None)), now)
+        if into is not None and into.is_at_step(step + 1):
+            self._prefetcher.swap(step + 1)
+
+    # Buffers
+
+    def _acquire(self) -> Floats:
+        return self._free_buffers.pop() if self._free_buffers else aligned(self._spec.table.size)
+
+    async def _recycle_sums(self) -> None:
+        """Reuse the buffers of an earlier step, unless an abandoned push may still read them."""
+        if self._buffers_in_flight:
+            await self._release_buffers()
+        self._free_buffers += [item.values for item in self._sums.values()]
+        self._sums.clear()
+
+    async def _release_buffers(self) -> None:
+        """Drop the sums in progress, and let the device unmap their buffers."""
+        self._sums.clear()
+        self._buffers_in_flight = False
+        self._prefetcher.upload_again()
+        await self._thread.run(self._thread.compute.release_buffers)
+
+
+def _add(total: Floats, addend: Floats) -> None:
+    with np.errstate(all="ignore"):  # the shards reject an overflow
+        np.add(total, addend, out=total)

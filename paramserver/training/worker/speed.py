@@ -1,0 +1,85 @@
+"""A BSP worker's estimate of its own speed, by which the scheduler divides the work. No I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median_low
+
+from paramserver.wire.messages.scheduler import Speed
+
+MIN_SAMPLES, MAX_SAMPLES, SAMPLE_SECONDS = 3, 31, 2.0
+"""An estimate is the median of the samples of the last seconds, within these numbers of samples."""
+
+
+class _Median:
+    """The median of recent samples, which ignores one-time delays such as compilation."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque(maxlen=MAX_SAMPLES)
+
+    def add(self, value: float, now: float) -> None:
+        samples = self._samples
+        samples.append((max(value, 0.0), now))
+        while len(samples) > MIN_SAMPLES and samples[0][1] < now - SAMPLE_SECONDS:
+            samples.popleft()
+
+    @property
+    def value(self) -> float:
+        return median_low([value for value, _ in self._samples] or [0.0])
+
+
+class SpeedMeter:
+    """Measures the fields of `Speed`, and how long the current step's compute will still take.
+
+    Times are in seconds of a monotonic clock.
+    """
+
+    def __init__(self) -> None:
+        self._example, self._transfer, self._step = _Median(), _Median(), _Median()
+        self._changed = self._measured = False
+        self._computing: tuple[float, int, int] | None = None
+
+    def start_microbatch(self, examples: int, following: int, now: float) -> None:
+        """Record the start of a microbatch, after which ``following`` more precede the push."""
+        self._computing = now, examples, following
+
+    def end_microbatch(self, now: float, *, typical: bool) -> float:
+        """Record the end of a microbatch and return its duration.
+
+        The short step at the end of an epoch is not ``typical``: overhead dominates it.
+        """
+        assert self._computing is not None
+        (started, examples, _), self._computing = self._computing, None
+        if examples and (typical or not self._measured):
+            self._example.add((now - started) / examples, now)
+            self._changed = self._measured = True
+        return now - started
+
+    def record_transfer(self, seconds: float, now: float) -> None:
+        """Record the network time of one table-sized array."""
+        self._transfer.add(seconds, now)
+
+    def record_step(self, seconds: float, now: float) -> None:
+        """Record the duration of a whole step, including the wait for other workers."""
+        self._step.add(seconds, now)
+
+    @property
+    def transfer(self) -> float:
+        """The estimated network time of one table-sized array."""
+        return self._transfer.value
+
+    def remaining(self, now: float) -> float | None:
+        """Return the estimated seconds until the push, or None if no microbatch is in progress.
+
+        A microbatch that is overdue by t seconds is assumed to need t more.
+        """
+        if self._computing is None:
+            return None
+        started, examples, following = self._computing
+        expected, elapsed = self._example.value * examples, now - started
+        return abs(expected - elapsed) + following * max(expected, elapsed)
+
+    def pop_speed(self) -> Speed | None:
+        """Return the estimate if a microbatch has ended since the last call, else None."""
+        changed, self._changed = self._changed, False
+        return Speed(self._example.value, self.transfer, self._step.value) if changed else None
