@@ -19,11 +19,15 @@ from paramserver.scheduler.run import Run
 from paramserver.spec.run import Phase, RunSpec
 from paramserver.spec.table import TableSpec
 from paramserver.wire.messages.scheduler import (
+    Calibrate,
     Evaluate,
     InitWeights,
-    Microbatches,
+    MicrobatchDone,
     Report,
     RequestPull,
+    Speed,
+    StepPlan,
+    StepProgress,
     TrainRange,
     Work,
 )
@@ -31,6 +35,7 @@ from paramserver.wire.messages.scheduler import (
 A, B = PeerId("a", 1), PeerId("b", 1)
 NUMBERS = itertools.count(1)
 SUMS = {"loss": 1.0, "accuracy": 1.0}
+SPEED = Speed(example=0.001)
 
 
 def spec(consistency: str = "bsp", **other: Any) -> RunSpec:
@@ -91,16 +96,43 @@ def tick(run: Run, now: float) -> list[PeerId]:
     return [one.worker for one in apply_event(run, Tick(), now) if isinstance(one, EvictWorker)]
 
 
+def microbatches_in(plan: StepPlan, step: int) -> list[int]:
+    """Return the indices of the microbatches that a plan assigns in `step`."""
+    return [
+        index
+        for window, ranges in plan.windows
+        if window.step <= step < window.end
+        for start, stop in ranges
+        for index in range(start, stop)
+    ]
+
+
+def metrics_of(plan: StepPlan, step: int, sums: dict[str, float] = SUMS) -> list[MicrobatchDone]:
+    """Return a result with `sums` for each microbatch that a plan assigns in `step`."""
+    return [
+        MicrobatchDone(step, index, len(window.microbatch(step, index)), sums)
+        for window, _ in plan.windows
+        if window.step <= step < window.end
+        for index in microbatches_in(plan, step)
+    ]
+
+
 def results_for(work: Work | None, loss: float = 1.0, accuracy: float = 1) -> dict[str, Any]:
-    """Return the report fields for completing a task, or one minibatch of a `TrainRange`."""
+    """Return the report fields for completing a task, or one step or minibatch of it.
+
+    Of a `StepPlan`, the first open step is reported as committed, and the plan is requested again.
+    """
     sums = {"loss": loss, "accuracy": accuracy}
     if isinstance(work, InitWeights):
         return {"initialized": True}
-    if isinstance(work, Microbatches):
+    if isinstance(work, Calibrate):
+        return {"speed": SPEED}
+    if isinstance(work, StepPlan):
+        step = max(work.first, work.windows[0].window.step)
         return {
-            "microbatches": [
-                (work.step, microbatch, b - a, sums) for microbatch, a, b in work.microbatches
-            ]
+            "microbatches": metrics_of(work, step, sums),
+            "progress": StepProgress(step + 1, step + 1, None),
+            "speed": SPEED,
         }
     if isinstance(work, TrainRange):
         stop = min(work.start + work.batch_size, work.stop)
