@@ -29,7 +29,7 @@ CORRELATION, MAX_CORRELATED_GAP = 0.4, 0.05
 CATCH_UP_TIME = 8.0
 """Seconds from a member's restart until every slice is fully replicated again."""
 RUN_VARIANTS = 4
-"""One in this many seeds uses a solver (BSP), and one uses local steps (ASP)."""
+"""One in this many seeds each uses a solver, elastic or many microbatches, or local steps (ASP)."""
 SERIAL_CRASH_RATE = 0.2
 """Fraction of scenarios in which shards crash one after another."""
 MAX_WORK = 0.3
@@ -116,6 +116,10 @@ def generate_scenario(seed: int) -> Scenario:
     consistency = scenario.spec.table.consistency
     if kind == 0 and consistency == "bsp":
         return _with_solver(scenario)
+    if kind == 1 and consistency == "bsp":
+        return _with_microbatches(scenario, 1, elastic=True)
+    if kind == 2 and consistency == "bsp":
+        return _with_microbatches(scenario, 4 + rest % 4, elastic=False)
     if kind == 1 and consistency == "asp":
         return _with_local_steps(scenario, 1 + rest % 2, 1 + rest % 5)
     return scenario
@@ -125,6 +129,13 @@ def _with_solver(scenario: Scenario) -> Scenario:
     """Switch a BSP run to a solver."""
     table = scenario.spec.table.model_copy(update={"combine": "solver"})
     return replace(scenario, spec=scenario.spec.model_copy(update={"table": table}))
+
+
+def _with_microbatches(scenario: Scenario, count: int, *, elastic: bool) -> Scenario:
+    """Start a BSP run with ``count`` microbatches, which grow with the workers if ``elastic``."""
+    table = scenario.spec.table.model_copy(update={"microbatches": count})
+    update = {"table": table, "elastic_microbatches": elastic}
+    return replace(scenario, spec=scenario.spec.model_copy(update=update))
 
 
 def _with_local_steps(scenario: Scenario, local_steps: int, pull_every: int) -> Scenario:

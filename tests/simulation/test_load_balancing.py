@@ -1,0 +1,184 @@
+"""BSP workers get work in proportion to their speed, in virtual time, with the real protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.spec.table import Optimizer, TableSpec
+from paramserver.training.worker.compute_thread import ComputeThread
+from paramserver.wire.messages.run_document import RunDocument
+from tests.harness.simulation.cluster import Cluster, Member
+from tests.harness.simulation.invariants import check_final_state
+from tests.harness.simulation.training import RunOutcome, SimulatedRun
+from tests.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
+
+BATCH_SIZE = 32
+FAST = 0.04
+"""Seconds per example on a fast worker."""
+
+
+class Experiment:
+    """A run whose workers' speeds can be changed, and whose throughput can be measured."""
+
+    def __init__(self, cluster: Cluster, driver: SimulatedRun, seconds: dict[str, float]) -> None:
+        self.cluster, self.driver, self.seconds = cluster, driver, seconds
+
+    @property
+    def state(self) -> RunDocument:
+        assert self.driver.state is not None
+        return self.driver.state
+
+    async def after_steps(self, count: int) -> float:
+        """Wait for ``count`` more steps, and return the time."""
+        while self.driver.state is None:
+            await asyncio.sleep(0.05)
+        target = self.state["steps"] + count
+        async with asyncio.timeout(20 * count):
+            while self.state["steps"] < target:
+                await asyncio.sleep(0.05)
+        return asyncio.get_running_loop().time()
+
+    async def speedup(self) -> float:
+        """Return the steady throughput, in multiples of one fast worker's."""
+        started, first = await self.after_steps(6), self.state["steps"]
+        seconds = await self.after_steps(20) - started
+        return (self.state["steps"] - first) * BATCH_SIZE * FAST / seconds
+
+    def add_worker(self, seconds: float) -> Member:
+        member = Member(self.cluster, f"peer-{len(self.cluster.members)}", shard=False, worker=True)
+        self.seconds[member.name] = seconds
+        self.cluster.members.append(member)
+        member.start()
+        return member
+
+    def notices(self) -> list[str]:
+        return [e["message"] for e in self.state["events"] if e["kind"] == "microbatches"]
+
+
+Observe = Callable[[Experiment], Awaitable[None]]
+Train = Callable[..., None]
+
+
+@pytest.fixture
+def train(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> Train:
+    """Train on workers with the given slowdowns, then check that every example counted once."""
+    caplog.set_level(logging.CRITICAL)
+
+    def run(observe: Observe, *slowdowns: float, microbatches: int, **spec: Any) -> None:
+        seconds = {f"peer-{i + 1}": FAST * factor for i, factor in enumerate(slowdowns)}
+
+        async def take_time(_: object, function: Callable[..., Any], *args: Any) -> Any:
+            result, loop = function(*args), asyncio.get_running_loop()
+            await asyncio.sleep(getattr(result, "examples", 0) * seconds[loop.running().name])
+            return result
+
+        async def watch(
+            cluster: Cluster, driver: SimulatedRun, training: asyncio.Task[RunOutcome]
+        ) -> RunOutcome:
+            await observe(Experiment(cluster, driver, seconds))
+            seconds.update(dict.fromkeys(seconds, 0.0))  # virtual time costs heartbeats
+            return await training
+
+        monkeypatch.setattr(ComputeThread, "run", take_time)
+        optimizer = Optimizer(learning_rate=1.0)
+        table = TableSpec(
+            size=SIZE, consistency="bsp", microbatches=microbatches, optimizer=optimizer
+        )
+        machines = [SHARD] + [WORKER] * len(slowdowns)
+        outcome = simulate_run(
+            tmp_path, watch, table, epochs=45, batch_size=BATCH_SIZE, machines=machines, **spec
+        )
+        check_final_state(outcome, fault_free=True)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("slowdowns", "microbatches", "expected"),
+    [((1,) * 8, 8, 8.0), ((1, 1, 5), 32, 32 / 15), ((1, 5), 2, 1.0), ((5, 1, 1), 2, 2.0)],
+    ids=["equal", "proportional", "slow worker is left out", "the fastest are chosen"],
+)
+def test_throughput_is_the_best_that_the_microbatches_allow(
+    train: Train, slowdowns: tuple[float, ...], microbatches: int, expected: float
+) -> None:
+    async def observe(run: Experiment) -> None:
+        assert await run.speedup() == pytest.approx(expected, rel=0.05)
+
+    train(observe, *slowdowns, microbatches=microbatches)
+
+
+def test_worker_that_slows_down_is_left_out_until_it_recovers(train: Train) -> None:
+    async def observe(run: Experiment) -> None:
+        await run.after_steps(3)
+        run.seconds["peer-2"] = 10 * FAST
+        assert await run.speedup() == pytest.approx(1.0, rel=0.05)
+        run.seconds["peer-2"] = FAST
+        await run.after_steps(25)
+        assert await run.speedup() == pytest.approx(2.0, rel=0.05)
+
+    train(observe, 1, 1, microbatches=2)
+
+
+def test_hung_device_delays_one_step_by_less_than_two(train: Train) -> None:
+    async def observe(run: Experiment) -> None:
+        await run.after_steps(5)
+        run.seconds["peer-2"] = 1e6
+        await run.after_steps(5)
+        assert run.state["longest_pause"] < 3 * BATCH_SIZE * FAST
+
+    train(observe, 1, 1, microbatches=2)
+
+
+def test_late_worker_gets_work_within_seconds(train: Train) -> None:
+    async def observe(run: Experiment) -> None:
+        await run.after_steps(5)
+        late = run.add_worker(FAST)
+        await late.running()
+        async with asyncio.timeout(5):
+            while not run.state["workers"].get(late.name, {}).get("examples"):
+                await asyncio.sleep(0.05)
+        assert await run.speedup() == pytest.approx(32 / 11, rel=0.05)
+        assert run.state["microbatches"] == 3
+        assert ["a step has 3 microbatches" in notice for notice in run.notices()] == [True]
+
+    train(observe, 1, 1, microbatches=2, elastic_microbatches=True)
+
+
+@pytest.mark.parametrize(("slowdown", "elastic"), [(5, True), (1, False)])
+def test_microbatches_stay_unless_they_may_grow_and_it_helps(
+    train: Train, slowdown: float, elastic: bool
+) -> None:
+    async def observe(run: Experiment) -> None:
+        await run.after_steps(5)
+        run.add_worker(slowdown * FAST)
+        assert await run.speedup() == pytest.approx(2.0, rel=0.05)
+        assert run.state["microbatches"] == 2
+
+    train(observe, 1, 1, microbatches=2, elastic_microbatches=elastic)
+
+
+def test_replacement_of_a_dead_worker_adds_no_microbatch(train: Train) -> None:
+    async def observe(run: Experiment) -> None:
+        await run.after_steps(5)
+        run.cluster.member("peer-2").crash(silently=True)
+        run.add_worker(FAST)
+        assert await run.speedup() == pytest.approx(2.0, rel=0.05)
+        assert run.state["microbatches"] == 2
+
+    train(observe, 1, 1, microbatches=2, elastic_microbatches=True)
+
+
+def test_run_names_the_setting_that_would_help_unequal_workers(train: Train) -> None:
+    async def observe(run: Experiment) -> None:
+        await run.after_steps(20)
+        assert ["train.microbatches = 16" in notice for notice in run.notices()] == [True]
+
+    train(observe, 1, 2, microbatches=2)
