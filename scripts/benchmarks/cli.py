@@ -82,6 +82,9 @@ def bench(
     rounds: Annotated[
         int | None, typer.Option(min=1, help="Timed rounds per case. Default: set by the suite.")
     ] = None,
+    no_compile: Annotated[
+        bool, typer.Option("--no-compile", help="Skip torch.compile, which can take many minutes.")
+    ] = False,
     device: Annotated[
         str, typer.Option(help="Device for our code: cpu, gpu, numpy, an index or a name.")
     ] = "cpu",
@@ -95,7 +98,7 @@ def bench(
         if name not in SUITES:
             raise UserError(f"unknown suite {name!r}: use {', '.join(SUITES)} or {ALL}")
     cores = tuple(sorted(os.sched_getaffinity(0)))
-    settings = Settings(device=device, cores=cores, quick=quick, requested_rounds=rounds)
+    settings = Settings(device, cores, quick, requested_rounds=rounds, torch_compile=not no_compile)
     reporter = Reporter(sys.stdout, as_json=json, patterns=case or ())
     run_loop(run_suites([SUITES[name] for name in selected], settings, reporter)).reraise()
 
@@ -118,6 +121,8 @@ async def run_suites(suites: list[Suite], settings: Settings, reporter: Reporter
                 reporter.note(f"processor: {cpu_name()}, cores {cores}")
                 for line in suite.notes:
                     reporter.note(line)
+                if not settings.torch_compile:
+                    reporter.note("torch.compile is skipped (--no-compile); it may be faster")
                 if load > MAX_CPU_LOAD:
                     reporter.note(
                         f"NOT IDLE: other processes use {load:.0%} CPU; results are unreliable"

@@ -16,6 +16,7 @@ class Settings:
     cores: tuple[int, ...]
     quick: bool = False
     requested_rounds: int | None = None
+    torch_compile: bool = True
 
     @property
     def rounds(self) -> int:

@@ -38,7 +38,8 @@ def cases(quick: bool) -> list[Case]:
 
 async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure every training step case."""
-    async with start_contenders("step", BASELINES, settings, reporter) as (ours, baselines):
+    names = [name for name in BASELINES if settings.torch_compile or name != "torch.compile"]
+    async with start_contenders("step", names, settings, reporter) as (ours, baselines):
         steps = cases(settings.quick)
         if FALLBACK in baselines:
             digits = tuple("0123456789")
