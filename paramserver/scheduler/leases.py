@@ -127,10 +127,14 @@ class Leases:
             if work is None:
                 return None
             lease = worker.lease = self.grant(*work)
-            worker.step = max(worker.step, self.bound.min_step or 0)
-            self.bound.enter(worker.step)
+            self._enter(worker)
         stop = lease.span.stop
         return TrainRange(lease.number, lease.epoch, lease.position, stop, stride, worker.step)
+
+    def _enter(self, worker: Worker) -> None:
+        """Start a lease no earlier than the slowest other worker, so that lag does not accumulate."""
+        worker.step = max(worker.step, self.bound.min_step or 0)
+        self.bound.enter(worker.step)
 
     def reserve(
         self, worker: Worker, stride: int, workers: int, statistics: Statistics
@@ -138,21 +142,24 @@ class Leases:
         """Return the range that follows a worker's training lease, reserving one if it has none.
 
         Requeued ranges and the last pushes of an epoch are not reserved: they go to whichever worker
-        is idle first, so that none waits for examples that a slower one has not even started. The
-        arguments are those of `task_for`.
+        is idle first, so that none waits for examples that a slower one has not even started. Nor
+        does an SSP worker that holds back all others reserve: its next lease starts at their step,
+        with new weights. The arguments are those of `task_for`.
         """
         lease, queue = worker.lease, self.queue
         if lease is None or lease.evaluate:
             return None
+        step = worker.step + math.ceil(len(lease.remaining) / stride)
         if worker.reserved is None:
+            if self.spec.table.consistency == "ssp" and self.bound.only_one_before(step):
+                return None
             unleased = self.spec.examples - queue.epochs.get(queue.next_epoch, Epoch()).assigned
             if queue.requeued or unleased <= (workers - 1) * stride:
                 return None
             if (work := self._next_range(worker, stride, workers, statistics)) is None:
                 return None
             worker.reserved = self.grant(*work)
-        reserved, step = worker.reserved, worker.step + math.ceil(len(lease.remaining) / stride)
-        span = reserved.span
+        reserved, span = worker.reserved, worker.reserved.span
         return TrainRange(reserved.number, reserved.epoch, span.start, span.stop, stride, step)
 
     def _next_range(
@@ -225,8 +232,11 @@ class Leases:
         """End a worker's completed lease, and continue with the reserved one if there is one."""
         if worker.reserved is None:
             self.release(worker)
-        else:
-            worker.lease, worker.reserved = worker.reserved, None
+            return
+        worker.lease, worker.reserved = worker.reserved, None
+        if self.spec.table.consistency == "asp":  # in SSP, it has already pulled for its next step
+            self.bound.leave(worker.step)
+            self._enter(worker)
 
     def release(self, worker: Worker) -> None:
         """End a worker's leases, if any, and requeue their unfinished training examples."""

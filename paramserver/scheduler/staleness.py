@@ -56,6 +56,10 @@ class StalenessBound:
         self.steps[bisect_right(self.steps, step) - 1] += 1
         self.floor = self.steps[0]
 
+    def only_one_before(self, step: int) -> bool:
+        """Return True if there are several lease holders, and all but one have reached `step`."""
+        return len(self.steps) > 1 and self.steps[0] < step <= self.steps[1]
+
     def admits(self, step: int) -> bool:
         """Return True if a pull for `step` is within the staleness bound."""
         return not self.steps or self.steps[0] >= step - self.staleness

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.commands.instructions import Respond
 from paramserver.scheduler.progress import Progress
@@ -65,3 +67,18 @@ def test_last_push_of_an_epoch_is_left_for_an_idle_worker() -> None:
     work = request_work(run, B, 0.0)
     assert isinstance(work, TrainRange)
     assert (work.epoch, work.start) == (0, 32)
+
+
+@pytest.mark.parametrize("consistency", ["ssp", "asp"])
+def test_slowest_worker_catches_up_with_the_others_at_the_end_of_a_lease(consistency: str) -> None:
+    """Otherwise SSP would allow the others only one push for each of its pushes."""
+    run = Run(spec(consistency, microbatches=1), 0.0)
+    start_run(run, A, B)
+    slow = request_work(run, A, 0.0)
+    for _ in range(3):
+        apply_event(run, report(B, **results_for(request_work(run, B, 0.0))), 0.0)
+    request_work(run, B, 0.0)
+    assert isinstance(reserve(run, A), TrainRange) == (consistency == "asp")
+    apply_event(run, report(A, **results_for(slow)), 0.0)
+    request_work(run, A, 0.0)
+    assert run.leases.bound.steps == [3, 3]
