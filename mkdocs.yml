@@ -23,6 +23,7 @@ nav:
       - how-to/devices.md
       - how-to/checkpoints.md
       - how-to/operations.md
+      - how-to/bottlenecks.md
       - how-to/library.md
       - how-to/custom-task.md
       - how-to/from-deeplearning4j.md

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from nodes.reports.bottleneck import format_shares
 from paramserver.base.loop import run_loop
 from paramserver.base.wording import format_columns, pluralize
 from paramserver.cli.operate import connect_operator, resolve_cluster
@@ -86,7 +87,12 @@ def _lines(document: dict[str, Any]) -> list[str]:
         if driver is not None:
             return [*lines, f"a run is waiting to start: see {_page(driver, multi_host)}"]
         return [*lines, "no run in progress"]
-    return [*lines, f"run {state['run']}: {_progress(state)}", *_worker_problems(state)]
+    return [
+        *lines,
+        f"run {state['run']}: {_progress(state)}",
+        *_worker_times(state),
+        *_worker_problems(state),
+    ]
 
 
 def _duties(peer: dict[str, Any]) -> str:
@@ -117,6 +123,13 @@ def _progress(state: RunDocument) -> str:
     return ", ".join(
         [*parts, f"{state['samples_per_second']:,.0f} examples/s", format_workers(state)]
     )
+
+
+def _worker_times(state: RunDocument) -> list[str]:
+    """Return one line per active worker, with how it has spent its time."""
+    times = state["time_breakdown"]["workers"]
+    active = sorted(times.keys() & state["workers"].keys())
+    return format_columns([(f"  {name}", *format_shares(times[name])) for name in active], "<>>>")
 
 
 def _worker_problems(state: RunDocument) -> list[str]:

@@ -208,3 +208,5 @@ def _print_result(result: Result) -> None:
             print(f"no model; output: {result.output}")
         if result.resume is not None:
             print(f"resume with: {result.resume}")
+    if result.bottleneck is not None:
+        print(result.bottleneck)

@@ -20,6 +20,7 @@ from nodes.driver.task import RecipeTask
 from nodes.models.warm_start import warm_start
 from nodes.recipe.config import Recipe
 from nodes.recipe.loading import RECIPE_FILE
+from nodes.reports.bottleneck import explain_speed
 from paramserver.base.files import write_atomic
 from paramserver.base.line_writer import nonblocking_echo
 from paramserver.base.wording import echo, pluralize
@@ -277,6 +278,13 @@ class TrainingSession:
                 if result.status != "done":
                     result.resume = plan.resume_command(self.directory, *remedy)
                 result.history = history.columns()
+                if result.time_breakdown is not None and result.status != "failed":
+                    result.bottleneck = explain_speed(
+                        result.time_breakdown,
+                        plan.task.recipe,
+                        parameters=plan.task.model.size,
+                        local=self._peers is not None,
+                    )
                 stream.end(result)
 
     def stop(self, reason: str) -> None:

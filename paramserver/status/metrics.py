@@ -258,6 +258,21 @@ def _run(run: dict[str, object]) -> Iterator[Metric]:
         yield gauge
     rows = [([name, worker], document) for worker, document in workers.items()]
     yield from _families(WORKERS, ["run", "worker"], rows)
+    yield from _time_breakdown(attempt, _as_dict(_lookup(run, "time_breakdown.workers")))
+
+
+def _time_breakdown(attempt: Sequence[str], workers: dict[str, object]) -> Iterator[Metric]:
+    family = CounterMetricFamily(
+        "paramserver_run_worker_seconds",
+        "Training time of the worker, by kind: compute, network or waiting.",
+        labels=["run", "attempt", "worker", "kind"],
+    )
+    for worker, kinds in workers.items():
+        for kind, seconds in _as_dict(kinds).items():
+            if (number := _as_float(seconds)) is not None:
+                family.add_metric([*attempt, _as_label(worker), _as_label(kind)], number)
+    if family.samples:
+        yield family
 
 
 def _staleness(attempt: Sequence[str], staleness: dict[str, object]) -> Iterator[Metric]:

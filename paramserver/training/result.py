@@ -9,7 +9,7 @@ from typing import Any
 from paramserver.base.files import write_atomic
 from paramserver.errors import TryAgain
 from paramserver.status.document import encode_json
-from paramserver.wire.messages.run_document import RunDocument, Validations
+from paramserver.wire.messages.run_document import RunDocument, TimeBreakdownDocument, Validations
 
 RESULT_FILE = "result.json"
 
@@ -31,6 +31,9 @@ class Result:
         total_seconds: Wall-clock time of the whole command.
         longest_pause: Longest time between two steps, in seconds.
         samples_per_second: Mean training throughput.
+        time_breakdown: Seconds of ``compute``, ``network`` and ``waiting`` in the last attempt, in
+            ``total`` and for each of the ``workers``; None if the run never started.
+        bottleneck: One line on where most of that time went and what may help, or None.
         loss: Training loss of the last epoch.
         objective: Final objective value of a full-batch solver, or None.
         test_loss: Loss on the test data, or None without test data.
@@ -67,6 +70,8 @@ class Result:
     total_seconds: float = 0.0
     longest_pause: float = 0.0
     samples_per_second: float = 0.0
+    time_breakdown: TimeBreakdownDocument | None = None
+    bottleneck: str | None = None
     loss: float | None = None
     objective: float | None = None
     test_loss: float | None = None
@@ -99,6 +104,7 @@ class Result:
             *("repeated_examples", "seconds", "longest_pause", "samples_per_second", "pushes"),
         ):
             setattr(self, key, run[key])
+        self.time_breakdown = run["time_breakdown"]
         self.metrics = dict(run["test_metrics"])
         self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
         validation = run["validation"]

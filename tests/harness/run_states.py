@@ -28,6 +28,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "validation": {"last": None, "best": None},
         "events": [{"seq": seq, "elapsed": 0.0, **event} for seq, event in enumerate(events, 1)],
         "workers": {"worker-0": {}, "worker-1": {}},
+        "time_breakdown": {"total": {"compute": 0, "network": 0, "waiting": 0}, "workers": {}},
         "stragglers": {},
         "evicted": {},
         **changes,

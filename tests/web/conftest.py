@@ -149,6 +149,13 @@ def document() -> dict[str, Any]:
                     "seconds_since_contact": 2.21,
                 },
             },
+            "time_breakdown": {
+                "total": {"compute": 12.0, "network": 3.0, "waiting": 5.0},
+                "workers": {
+                    "peer-0": {"compute": 3.0, "network": 2.0, "waiting": 5.0},
+                    "peer-1": {"compute": 9.0, "network": 1.0, "waiting": 0.0},
+                },
+            },
             "stragglers": {"peer-1": "no progress for 10.1 s"},
             "evicted": {"peer-10": "no heartbeat for 7.1 s", "peer-3": "told to leave"},
             "left": ["peer-3"],

@@ -278,6 +278,21 @@ def with_payload(value: Any) -> Any:
     return XSS_PAYLOAD if isinstance(value, str) else value
 
 
+async def test_time_is_a_stacked_bar_per_worker(tab: Tab) -> None:
+    await tab.open()
+    assert await tab.numbers("time") == {
+        "All workers": ["", "60 % compute", "15 % network", "25 % waiting"],
+        "peer-0": ["", "30 % compute", "20 % network", "50 % waiting"],
+        "peer-1": ["", "90 % compute", "10 % network", "0 % waiting"],
+    }
+    segments = tab.page.locator("#time .bar").nth(1).locator("span")
+    widths = await segments.evaluate_all("all => all.map((one) => one.offsetWidth)")
+    assert [width / sum(widths) for width in widths] == pytest.approx([0.3, 0.2, 0.5], abs=0.01)
+    assert tab.errors == []
+    tab.document["run"] = None
+    await expect(tab.page.locator("#time-section")).to_be_hidden(timeout=15_000)
+
+
 async def test_html_in_values_is_escaped(tab: Tab) -> None:
     hostile = with_payload(tab.document)
     hostile["members"]["j"] = {"status": "javascript:alert(1)//:80", "address": "x"}

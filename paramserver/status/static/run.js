@@ -4,6 +4,7 @@
 import { draw } from "/static/curves.js";
 import { child, descriptionList, byId, show, table, trim, write } from "/static/dom.js";
 import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean, statusUrl, percent, short, text } from "/static/text.js";
+import { renderTime } from "/static/time.js";
 
 const UNRESPONSIVE_AFTER = 3; // seconds without contact before a worker is shown as unresponsive
 
@@ -47,6 +48,7 @@ export function renderRun(status) {
   byId("run-phase").dataset.kind = kind;
   renderNote(status, run, active, known);
   renderEvents(run);
+  renderTime(run);
   if (!known) return;
 
   const done = run.status === "done"; // early stopping may have ended it long before its last epoch

@@ -39,6 +39,19 @@ def test_peers_and_progress_are_formatted() -> None:
     ]
 
 
+def test_time_of_each_active_worker_is_shown() -> None:
+    times = {
+        "worker-1": {"compute": 1.0, "network": 1.0, "waiting": 18.0},
+        "worker-0": {"compute": 7.0, "network": 2.5, "waiting": 0.5},
+        "gone": {"compute": 1.0, "network": 0.0, "waiting": 0.0},
+    }
+    run = state(run="r", time_breakdown={"workers": times})
+    assert _lines({"cluster": "lab", "peers": [peer("a")], "run": run})[3:] == [
+        "  worker-0  70 % compute  25 % network   5 % waiting",
+        "  worker-1   5 % compute   5 % network  90 % waiting",
+    ]
+
+
 def test_loopback_status_page_is_marked_as_local() -> None:
     driver = peer("a-driver", driver=True, address="127.0.0.1:7002", status="127.0.0.1:41000")
     found = {"cluster": "lab", "peers": [driver, peer("b", address="b:7001")], "run": None}

@@ -182,6 +182,15 @@ def test_run_metrics() -> None:
     assert not any(("split", "test") in labels for _, labels in values)
 
 
+def test_time_is_a_counter_by_worker_and_kind() -> None:
+    status, seconds = run_document(), {"compute": 3.0, "network": 2.0, "waiting": 0.5}
+    status["time_breakdown"]["workers"]["peer-1"] = seconds
+    values = samples(document(run=status))
+    for kind, expected in seconds.items():
+        label = labeled(run="mnist", attempt="1", worker="peer-1", kind=kind)
+        assert values["paramserver_run_worker_seconds_total", label] == expected
+
+
 def test_staleness_is_a_histogram() -> None:
     staleness = Histogram()
     for value in (0, 0, 1, 3, 63, 64, 100, 127, 128, 500):

@@ -1,0 +1,131 @@
+"""Explains a run's speed in one line: where the workers' time went, and which settings may help."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from paramserver.wire.messages.run_document import TimeBreakdownDocument, TimeDocument
+
+if TYPE_CHECKING:  # slow to import, and `paramserver status` imports this module
+    from nodes.recipe.config import Recipe
+
+COMPUTE_BOUND = 0.7
+"""The share of compute above which tuning the communication gains less than more workers do."""
+UNEQUAL = 0.2
+"""The difference between two workers' shares of compute at which they count as unequal."""
+MIN_PRESENCE = 0.25
+"""A worker is compared only if it trained this fraction of the time of the longest-serving one."""
+LARGE_MODEL = 2_000_000
+"""Parameters from which a table has enough slices to spread over more shards."""
+LOCAL_STEPS = 10
+
+
+def explain_speed(
+    time: TimeBreakdownDocument, recipe: Recipe, *, parameters: int, local: bool
+) -> str | None:
+    """Name the main use of a run's time, with advice that is valid for its recipe.
+
+    Args:
+        time: How the workers spent their time.
+        recipe: The run's settings.
+        parameters: The size of the model.
+        local: True if all peers share this machine, where more shards add no capacity.
+
+    Returns:
+        A line such as "62 % of the time went to the network: try a larger --batch-size", or None if
+        no time was reported.
+    """
+    total = time["total"]
+    if not _seconds(total):
+        return None
+    share = shares(total)
+    longest = max(map(_seconds, time["workers"].values()), default=0.0)
+    busy = [
+        shares(worker)["compute"]
+        for worker in time["workers"].values()
+        if _seconds(worker) >= MIN_PRESENCE * longest
+    ]
+    if share["compute"] >= COMPUTE_BOUND:
+        fixed = recipe.train.microbatches if recipe.consistency == "bsp" else None
+        also = ", with more train.microbatches" if fixed is not None and fixed <= len(busy) else ""
+        advice = f"workers on more machines or GPUs should help{also}"
+        return f"{_percent(share['compute'])} of the time went to compute: {advice}"
+    shards = ["more shards"] if parameters >= LARGE_MODEL and not local else []
+    if share["network"] >= share["waiting"]:
+        use = f"{_percent(share['network'])} of the time went to the network"
+        options = [*_larger_batch(recipe), *_local_steps(recipe), *shards]
+    elif busy and max(busy) - min(busy) >= UNEQUAL:
+        use = f"{_percent(share['waiting'])} of the time went to waiting for slower workers"
+        options = _for_unequal_workers(recipe)
+    else:
+        use = f"{_percent(share['waiting'])} of the time went to waiting"
+        options = [*_larger_batch(recipe), *_looser_consistency(recipe), *shards]
+    return f"{use}: try {', or '.join(options)}" if options else use
+
+
+def shares(time: TimeDocument) -> TimeDocument:
+    """Return each use as a fraction of the whole; all are 0 if no time has passed."""
+    seconds = _seconds(time) or 1.0
+    return {
+        "compute": time["compute"] / seconds,
+        "network": time["network"] / seconds,
+        "waiting": time["waiting"] / seconds,
+    }
+
+
+def format_shares(time: TimeDocument) -> tuple[str, str, str]:
+    """Return the shares as text, such as ("70 % compute", "25 % network", "5 % waiting")."""
+    share = shares(time)
+    return (
+        f"{_percent(share['compute'])} compute",
+        f"{_percent(share['network'])} network",
+        f"{_percent(share['waiting'])} waiting",
+    )
+
+
+def _seconds(time: TimeDocument) -> float:
+    return time["compute"] + time["network"] + time["waiting"]
+
+
+def _percent(fraction: float) -> str:
+    return f"{100 * fraction:.0f} %"
+
+
+def _needs_exact_steps(recipe: Recipe) -> bool:
+    """Return True if the recipe is valid only with BSP and the mode "gradient"."""
+    return recipe.train.solver is not None or bool(recipe.pretrain.persistent)
+
+
+def _larger_batch(recipe: Recipe) -> list[str]:
+    """Suggest more examples per transfer. A solver's batch is already the whole training set."""
+    return ["a larger --batch-size"] if recipe.train.solver is None else []
+
+
+def _local_steps(recipe: Recipe) -> list[str]:
+    """Suggest fewer transfers."""
+    train = recipe.train
+    if recipe.mode != "gradient":
+        return [f"--set train.local_steps={max(2 * train.local_steps, LOCAL_STEPS)}"]
+    if _needs_exact_steps(recipe) or train.gradient_accumulation_steps > 1 or train.reset_every:
+        return []
+    mode = "average" if recipe.consistency == "bsp" else "delta"
+    return [f"--set mode={mode} --set train.local_steps={LOCAL_STEPS}"]
+
+
+def _may_leave_bsp(recipe: Recipe) -> bool:
+    return not _needs_exact_steps(recipe) and recipe.mode != "average"
+
+
+def _looser_consistency(recipe: Recipe) -> list[str]:
+    """Suggest letting workers run ahead, which hides the shards' update and variations in speed."""
+    if recipe.consistency == "ssp":
+        return ["a larger --staleness"]
+    return ["--consistency ssp"] if recipe.consistency == "bsp" and _may_leave_bsp(recipe) else []
+
+
+def _for_unequal_workers(recipe: Recipe) -> list[str]:
+    """Suggest smaller units of work, or no barrier: SSP still follows a worker that is always slow."""
+    if recipe.consistency == "asp":  # waits only for the last minibatches before a validation
+        return ["removing the slowest worker"]
+    finer = ["more train.microbatches"] if recipe.consistency == "bsp" else ["a larger --staleness"]
+    return [*finer, "--consistency asp"] if _may_leave_bsp(recipe) else finer

@@ -1,0 +1,85 @@
+"""The line that explains a run's speed."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+
+from nodes.recipe.loading import load_recipe
+from nodes.reports.bottleneck import explain_speed
+
+USES = ("compute", "network", "waiting")
+COMPUTE, NETWORK, WAITING = [(8, 1, 1)] * 2, [(30, 62, 8)] * 2, [(4, 1, 5)] * 2
+UNEQUAL = [(9, 1, 0), (1, 1, 8)]
+AVERAGE, SOLVER = "mode=average train.local_steps=10", "train.solver=lbfgs"
+
+
+def explain(workers: list[tuple[int, int, int]], sets: str = "", *, local: bool = True) -> Any:
+    time: Any = {
+        "total": {use: sum(worker[at] for worker in workers) for at, use in enumerate(USES)},
+        "workers": {str(at): dict(zip(USES, one, strict=True)) for at, one in enumerate(workers)},
+    }
+    recipe = load_recipe("digits", sets=sets.split(), environ={}).config
+    return explain_speed(time, recipe, parameters=10**7, local=local)
+
+
+def test_main_use_of_the_time_is_named() -> None:
+    assert explain([]) is None
+    assert explain(COMPUTE) == (
+        "80 % of the time went to compute: workers on more machines or GPUs should help"
+    )
+    assert explain(NETWORK) == (
+        "62 % of the time went to the network: try a larger --batch-size, "
+        "or --set mode=average --set train.local_steps=10"
+    )
+    assert explain(WAITING) == (
+        "50 % of the time went to waiting: try a larger --batch-size, or --consistency ssp"
+    )
+    assert explain(UNEQUAL) == (
+        "40 % of the time went to waiting for slower workers: try more train.microbatches, "
+        "or --consistency asp"
+    )
+
+
+@pytest.mark.parametrize(
+    ("workers", "sets", "ending"),
+    [
+        (COMPUTE, "train.microbatches=2", "should help, with more train.microbatches"),
+        (COMPUTE, "train.microbatches=8", "should help"),
+        (NETWORK, "consistency=asp", "or --set mode=delta --set train.local_steps=10"),
+        (NETWORK, AVERAGE, "--batch-size, or --set train.local_steps=20"),
+        (NETWORK, SOLVER, "went to the network"),
+        (WAITING, "consistency=ssp", "or a larger --staleness"),
+        (WAITING, "consistency=asp", "try a larger --batch-size"),
+        (UNEQUAL, "consistency=ssp", "try a larger --staleness, or --consistency asp"),
+        (UNEQUAL, "consistency=asp", "try removing the slowest worker"),
+        (UNEQUAL, SOLVER, "try more train.microbatches"),
+    ],
+)
+def test_advice_fits_the_run(workers: list[tuple[int, int, int]], sets: str, ending: str) -> None:
+    assert explain(workers, sets).endswith(ending)
+
+
+def test_more_shards_are_suggested_only_across_machines() -> None:
+    assert explain(NETWORK, local=False) == f"{explain(NETWORK)}, or more shards"
+
+
+def test_worker_that_barely_took_part_is_not_compared() -> None:
+    assert "slower workers" not in explain([(40, 10, 50), (1, 0, 0)])
+
+
+@pytest.mark.parametrize(
+    "sets",
+    [
+        *("", "consistency=ssp", "consistency=asp", AVERAGE, SOLVER, "mode=delta", "mode=downpour"),
+        *("train.gradient_accumulation_steps=2", "train.reset_every=100"),
+    ],
+)
+def test_suggested_settings_are_accepted(sets: str) -> None:
+    for workers in (NETWORK, WAITING, UNEQUAL):
+        for option in explain(workers, sets).split(", or "):
+            suggested = re.findall(r"--set (\S+)", option)
+            suggested += [f"consistency={x}" for x in re.findall(r"--consistency (\w+)", option)]
+            load_recipe("digits", sets=[*sets.split(), *suggested], environ={})
