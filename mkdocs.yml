@@ -30,6 +30,7 @@ nav:
   - Concepts:
       - concepts/architecture.md
       - concepts/consistency.md
+      - concepts/scaling.md
       - concepts/failures.md
       - concepts/replication.md
       - concepts/performance.md

@@ -15,6 +15,7 @@ from paramserver.cli.console import run_app
 from tests.harness.simulation.mutations import run_mutations
 from tests.harness.simulation.runner import SeedResult
 from tests.harness.simulation.seeds import run_seeds
+from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
 DEFAULT_SEEDS = 150
 SEEDS_PER_MUTATION = 1000
@@ -35,12 +36,17 @@ def simulate(
     mutations: Annotated[
         bool, typer.Option("--mutations", help="Check that each seeded bug is detected.")
     ] = False,
+    traffic: Annotated[
+        bool, typer.Option("--traffic", help="Compare frames and bytes with the cost model.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
 ) -> None:
-    """Run seeds or mutation tests; exit with 1 if a seed fails or a mutation is not detected."""
+    """Run seeds, mutation tests or the comparison with the cost model; exit with 1 on a failure."""
     jobs = jobs or len(os.sched_getaffinity(0))
+    if traffic:
+        _report_traffic(as_json)
     if mutations:
         _report_mutations(seed or 0, seeds or SEEDS_PER_MUTATION, jobs, as_json)
         return
@@ -73,6 +79,21 @@ def _print(result: SeedResult, as_json: bool, *, verbose: bool) -> None:
     elif verbose:
         print(f"seed {result.seed} passed: {result.callbacks} callbacks, trace {result.digest}")
         print(result.scenario)
+
+
+def _report_traffic(as_json: bool) -> None:
+    """Print the measured and predicted cost of each setup, and exit."""
+    worst = 0.0
+    for setup in (*SMALL_SETUPS, *LARGE_SETUPS):
+        result = compare(setup)
+        worst = max(worst, result.error)
+        if as_json:
+            print(
+                json.dumps({**asdict(setup), **asdict(result), "error": result.error}), flush=True
+            )
+        else:
+            print(f"{setup}: within {result.error:.1%} of the model\n{result}\n", flush=True)
+    sys.exit(1 if worst > TOLERANCE else 0)
 
 
 def _report_mutations(first_seed: int, seeds: int, jobs: int, as_json: bool) -> None:

@@ -117,6 +117,8 @@ class Arithmetic:
 
     def _check(self, epoch: int, position: int) -> None:
         """Verify that the weights include exactly the examples before ``position`` in ``epoch``."""
+        if self._spec.table.optimizer.name != "sgd":
+            return  # only plain SGD counts
         actual = counts(self._spec, self._weights)
         expected = np.full(self._spec.examples, epoch, np.float32)
         expected[:position] += 1

@@ -1,0 +1,153 @@
+"""Counts the frames and bytes of fault-free BSP steps, to compare them with the cost model."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from paramserver.base.waiting import cancel_and_wait
+from paramserver.base.wording import suppress_echo
+from paramserver.spec.run import RunSpec
+from paramserver.wire.messages.shard import PushSums
+from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.cost_model import Cost, Setup, predict, total
+from tests.harness.simulation.loop import MAX_CALLBACKS, InvariantViolation, SimulatedLoop
+from tests.harness.simulation.network import Fabric
+from tests.harness.simulation.runner import unwind
+from tests.harness.simulation.trace import Trace
+from tests.harness.simulation.training import SimulatedRun
+
+TOLERANCE = 0.1
+SMALL_SETUPS = (
+    Setup(workers=2, shards=1, replicas=1, microbatches=2),
+    Setup(workers=3, shards=2, replicas=2, microbatches=9, optimizer="adam"),
+    Setup(workers=4, shards=4, replicas=3, microbatches=16),
+    Setup(workers=16, shards=3, replicas=2, microbatches=16, min_slice_bytes=None),
+)
+LARGE_SETUPS = (
+    Setup(workers=32, shards=16, replicas=2, microbatches=96, optimizer="adam"),
+    Setup(workers=128, shards=4, replicas=3, microbatches=128),
+    Setup(workers=512, shards=2, replicas=2, microbatches=512),
+)
+WARMUP_STEPS, STEPS = 8, 20
+STEP_SECONDS = 0.25
+"""The compute time of a step, to which the simulated network adds a few milliseconds."""
+TIMEOUT = 120.0
+"""Virtual seconds for starting the cluster and training."""
+TERMS = {
+    "PushSums": "Gradients and weights",
+    "ReplicateSlices": "Slice replication",
+    "Report": "Reports",
+    "Heartbeat": "Heartbeats",
+    "ReplicateCommands": "Scheduler replication",
+    "AwaitDirective": "Driver",
+}
+"""The model's term of each request. All other requests count as `OTHER`."""
+OTHER = "Membership"
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The measured and the predicted cost per step, by term."""
+
+    measured: dict[str, Cost]
+    predicted: dict[str, Cost]
+
+    @property
+    def error(self) -> float:
+        """The larger relative error of the total frames and the total bytes."""
+        pairs = zip(total(self.measured), total(self.predicted), strict=True)
+        return max(abs(measured / predicted - 1) for measured, predicted in pairs)
+
+    def __str__(self) -> str:
+        rows = [(t, self.measured.get(t, Cost(0, 0)), cost) for t, cost in self.predicted.items()]
+        lines = [f"{'per step':22}{'frames':>10}{'model':>10}{'bytes':>14}{'model':>14}"]
+        for term, ours, model in [*rows, ("Total", total(self.measured), total(self.predicted))]:
+            lines.append(
+                f"{term:22}{ours.frames:10,.1f}{model.frames:10,.1f}"
+                f"{ours.bytes:14,.0f}{model.bytes:14,.0f}"
+            )
+        return "\n".join(lines)
+
+
+def compare(setup: Setup) -> Comparison:
+    """Train with real peers in the simulator, and compare their traffic with the model.
+
+    Raises:
+        InvariantViolation: The run ended or stalled.
+    """
+    loop = SimulatedLoop(0)
+    loop.max_callbacks = MAX_CALLBACKS + 100 * setup.workers**2  # each peer reads every member
+    random.seed(0)
+    with tempfile.TemporaryDirectory() as directory, suppress_echo():
+        try:
+            measured, seconds = loop.run_until_complete(_measure(setup, loop, Path(directory)))
+        finally:
+            logging.disable()  # canceled handlers log errors
+            unwind(loop)
+            logging.disable(logging.NOTSET)
+            loop.close()
+    return Comparison(measured, predict(setup, seconds))
+
+
+async def _measure(
+    setup: Setup, loop: SimulatedLoop, directory: Path
+) -> tuple[dict[str, Cost], float]:
+    """Return the mean cost of a step by term, and its mean duration in seconds."""
+    batch_size = 1 << (setup.microbatches - 1).bit_length()
+    while batch_size % setup.microbatches and batch_size < 64 * setup.microbatches:
+        batch_size *= 2  # the arithmetic needs a power of two, and the model equal microbatches
+    spec = RunSpec(
+        name="run",
+        table=setup.table,
+        batch_size=min(batch_size, setup.size),
+        examples=setup.size,
+        epochs=1000,
+        min_workers=setup.workers,
+        min_shards=setup.shards,
+    )
+    fabric = Fabric(loop, Trace())
+    cluster = Cluster(
+        fabric,
+        [(True, False)] * setup.shards + [(False, True)] * setup.workers,
+        timeout=spec.timeout,
+        recovery_timeout=spec.recovery_timeout,
+        work=0.001,
+        replicas=setup.replicas,
+    )
+    cluster.host.start()
+    host = await cluster.host.running()
+    for member in cluster.members:
+        member.start()
+        if member.worker:
+            seconds = STEP_SECONDS * setup.workers / setup.microbatches
+            member.process.min_work = member.process.work = seconds
+    steps: asyncio.Queue[int] = asyncio.Queue()
+    fabric.request_hooks.append(
+        lambda r: steps.put_nowait(r.step) if isinstance(r, PushSums) else None
+    )
+
+    async def first_push_of(step: int) -> float:
+        while await steps.get() < step:
+            pass
+        return loop.time()
+
+    run = SimulatedRun(host, spec, directory, interval=TIMEOUT)
+    training = loop.create_task(run.run(), context=cluster.host.process.context.copy())
+    try:
+        async with asyncio.timeout(TIMEOUT):
+            start = await first_push_of(WARMUP_STEPS)
+            fabric.traffic.clear()
+            end = await first_push_of(WARMUP_STEPS + STEPS)
+    except TimeoutError:
+        raise InvariantViolation(f"the run stalled: {training}, {run.state}") from None
+    costs: dict[str, Cost] = {}
+    for request, traffic in fabric.traffic.items():
+        frames, size = costs.get(term := TERMS.get(request, OTHER), (0, 0))
+        costs[term] = Cost(frames + traffic.frames / STEPS, size + traffic.bytes / STEPS)
+    await cancel_and_wait(training)
+    return costs, (end - start) / STEPS
