@@ -78,7 +78,8 @@ def train(
     device: Annotated[
         str | None,
         typer.Option(
-            help="auto, cpu, gpu, numpy, or a device index or name.", rich_help_panel=LOCAL_PANEL
+            help="auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or name.",
+            rich_help_panel=LOCAL_PANEL,
         ),
     ] = None,
     join: Join = None,

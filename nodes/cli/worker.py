@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import signal
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from paramserver.base.identity import new_identity
+from paramserver.base.identity import name_on_host, new_identity
+from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
+from paramserver.base.wording import echo
 from paramserver.cli.console import start_logging
 from paramserver.cli.options import (
     ConfigFile,
@@ -24,11 +28,17 @@ from paramserver.cli.options import (
     listener_flags,
     load_peer,
 )
+from paramserver.cli.signals import exit_by_signal
 from paramserver.config.address import check_join
 from paramserver.config.secrets import read_secret
+from paramserver.config.sections import PeerConfig
 from paramserver.errors import UserError
 from paramserver.launch.children import report_startup_progress
+from paramserver.launch.foreground import run_together
 from paramserver.launch.lifeline import die_with_launcher
+
+if TYPE_CHECKING:
+    from paramserver_kernels.engine.device_info import DeviceInfo
 
 
 def worker(
@@ -40,7 +50,10 @@ def worker(
     name: Name = None,
     listen: Listen = None,
     device: Annotated[
-        str | None, typer.Option(help="auto, cpu, gpu, numpy, or a device index or name.")
+        str | None,
+        typer.Option(
+            help="auto, all (a worker per GPU), cpu, gpu, numpy, or a device index or name."
+        ),
     ] = None,
     secret_file: Secret = None,
     insecure: Insecure = None,
@@ -52,10 +65,12 @@ def worker(
     set_: Sets = None,
     verbose: Verbose = False,
     lifeline: Lifeline = None,
+    launcher: Lifeline = None,
 ) -> None:
     """Start a worker, which computes gradients for a cluster until Ctrl-C or SIGTERM."""
-    if lifeline is not None:
-        die_with_launcher(lifeline)
+    for pipe in (lifeline, launcher):
+        if pipe is not None:
+            die_with_launcher(pipe)
     role_set = set(roles.split(","))
     if not role_set <= {"shard", "worker"} or "worker" not in role_set:
         raise UserError(
@@ -76,6 +91,23 @@ def worker(
     if device_config.cores is not None:
         # PoCL reads this once, when devices are first enumerated.
         os.environ["POCL_MAX_PTHREAD_COUNT"] = str(device_config.cores)
+    from paramserver_kernels.device.selection import select_all, selects_all
+
+    kind = "peer" if "shard" in role_set else "worker"
+    if selects_all(device_config.select):
+        options = {
+            "join": join,
+            "zookeeper": zookeeper,
+            "roles": roles,
+            "secret-file": secret_file,
+            "data-root": data_root,
+            "config": config,
+        }
+        common = [f"--{key}={value}" for key, value in options.items() if value is not None]
+        common += [f"--set={text}" for text in set_ or ()]
+        common += ["--insecure"] * bool(insecure) + ["--verbose"] * verbose
+        found = select_all(device_config.target_cpu, echo)
+        _run_workers(worker_commands(found, name or name_on_host(kind), loaded.config, common))
     from nodes.worker.backend import RecipeBackend
     from paramserver.cli.run_peer import run_peer
     from paramserver.training.worker.role import WorkerRole
@@ -83,10 +115,44 @@ def worker(
     run_peer(
         loaded.config,
         secret,
-        me=new_identity(name, "peer" if "shard" in role_set else "worker"),
+        me=new_identity(name, kind),
         shard="shard" in role_set,
         role=WorkerRole(RecipeBackend(device_config, data_root, report_startup_progress)),
         join=join,
         listen=listen,
         lifeline=lifeline,
     )
+
+
+def worker_commands(
+    devices: Sequence[DeviceInfo], prefix: str, config: PeerConfig, common: Sequence[str]
+) -> dict[str, list[str]]:
+    """Return the arguments of one worker per device, by the worker's name.
+
+    Args:
+        devices: The devices, in a stable order.
+        prefix: Starts each name; the device's type and position follow, as in ``box-worker-gpu0``.
+        config: The shared configuration. Its fixed ports are the first of consecutive ones.
+        common: The options that all workers share.
+    """
+    commands = {}
+    for i, info in enumerate(devices):
+        name = f"{prefix}-{info.type}{i}"
+        ports = {"cluster.port": config.cluster.port, "status.port": config.status.port}
+        commands[name] = [
+            "worker",
+            *common,
+            *("--name", name),
+            f"--device={'numpy' if info.type == 'numpy' else info.index}",
+            f"--set=cluster.host={config.cluster.host}",
+            *(f"--set={key}={port + i}" for key, port in ports.items() if port),
+        ]
+    return commands
+
+
+def _run_workers(commands: Mapping[str, Sequence[str]]) -> NoReturn:
+    """Run workers as child processes, and exit as the first one that fails does."""
+    code = run_loop(run_together("nodes", commands))
+    if -code in TERMINATION_SIGNALS:
+        exit_by_signal(signal.Signals(-code))
+    raise typer.Exit(code if code >= 0 else 1)

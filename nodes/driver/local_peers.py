@@ -12,7 +12,7 @@ from paramserver.config.address import is_loopback
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import UserError
 from paramserver.launch.children import Children, partition_cores
-from paramserver_kernels.device.selection import select_gpus
+from paramserver_kernels.device.selection import select_all, select_gpus, selects_all
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 LOOPBACK = "127.0.0.1"
@@ -66,6 +66,24 @@ class LocalPeers:
         return frozenset(others) or self.workers
 
 
+def with_peer_per_gpu(recipe: Recipe) -> Recipe:
+    """Return the recipe with one local peer per GPU, if it selects "all" and sets no peer count.
+
+    With a single device that is not a GPU, the default count stays.
+
+    Raises:
+        DeviceError: No device works.
+    """
+    if not selects_all(recipe.device.select):
+        return recipe
+    found = select_all(recipe.device.target_cpu, echo)
+    counted = recipe.cluster.dedicated or "peers" in recipe.cluster.model_fields_set
+    if counted or (len(found) == 1 and found[0].type != "gpu"):
+        return recipe
+    cluster = recipe.cluster.model_copy(update={"peers": len(found)})
+    return recipe.model_copy(update={"cluster": cluster})
+
+
 def start_peers(children: Children, recipe: Recipe) -> frozenset[str]:
     """Start the recipe's local peers, assigning GPUs round-robin, and return the workers' names.
 
@@ -75,8 +93,13 @@ def start_peers(children: Children, recipe: Recipe) -> frozenset[str]:
     """
     cluster, select = recipe.cluster, recipe.device.select
     _check_count(cluster)
-    found = select_gpus(select, recipe.device.target_cpu, echo) if cluster.worker_count > 1 else []
-    selects = cycle([str(info.index) for info in found] or [select])
+    found = []
+    if cluster.worker_count > 1:
+        target = recipe.device.target_cpu
+        found = select_all(target) if selects_all(select) else select_gpus(select, target, echo)
+    if selects_all(select):
+        select = "auto"  # or each child would start workers of its own
+    selects = cycle([str(info.index) for info in found if info.type != "numpy"] or [select])
     common = [
         f"--set=cluster.name={cluster.name}",
         f"--set=cluster.host={loopback_host(cluster)}",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from nodes.data import load_dataset
 from nodes.data.schema import Schema
-from nodes.driver.local_peers import LocalPeers, peer_config, start_peers
+from nodes.driver.local_peers import LocalPeers, peer_config, start_peers, with_peer_per_gpu
 from nodes.driver.resume import changes, resume_plan
 from nodes.driver.sanity_checks import check_data, suggest_learning_rate
 from nodes.driver.solving.checks import check_solver
@@ -128,6 +128,7 @@ class TrainingSession:
         if self._join is not None or recipe.cluster.zookeeper.address is not None:
             read_secret(peer_config(recipe))  # fail early on a bad secret
         else:  # start them first: their imports take longer than loading the data
+            recipe = with_peer_per_gpu(recipe)
             children = Children(self.directory)
             self._exit_stack.callback(self._kill_children, children)
             self._peers = LocalPeers(children, start_peers(children, recipe))

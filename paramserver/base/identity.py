@@ -38,8 +38,13 @@ def new_identity(name: str | None, role: str = "client") -> PeerId:
         role: The role to put in a generated name.
     """
     if name is None:
-        name = f"{_sanitize_host(socket.gethostname())}-{role}-{secrets.token_hex(3)}"
+        name = f"{name_on_host(role)}-{secrets.token_hex(3)}"
     return PeerId(name, time.time_ns())
+
+
+def name_on_host(role: str) -> str:
+    """Return a peer name made of this machine's name and a role, such as ``gpubox-worker``."""
+    return f"{_sanitize_host(socket.gethostname())}-{role}"
 
 
 def stable_name(name: str) -> str:

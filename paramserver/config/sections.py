@@ -233,6 +233,7 @@ class DeviceConfig(Section):
 
     Attributes:
         select: "auto", a device index, a substring of a device name, a type ("cpu", "gpu"), or "numpy".
+            "all" starts one worker per GPU.
         cores: The number of CPU cores per worker. Defaults to an equal share of the machine.
         memory: The limit for one worker's arrays on an OpenCL device: in bytes, or as a fraction of
             the device's memory if at most 1.

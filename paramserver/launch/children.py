@@ -20,6 +20,8 @@ MAX_READ_BYTES = 4000
 """Maximum bytes read from a child's log at a time."""
 PROGRESS_PREFIX = "first start: "
 """Marks the log lines in which a child explains a slow startup to the user."""
+POLL_INTERVAL = 0.1
+"""Seconds between checks of the children."""
 KILL_TIMEOUT = 1.0
 """Seconds to wait for a killed process, which may be stuck in uninterruptible I/O."""
 
@@ -64,8 +66,7 @@ class Child:
     @property
     def exit_description(self) -> str:
         """How the process exited, as a phrase to follow its name: "exited with code 1"."""
-        code = self.process.returncode
-        return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+        return describe_exit(self.process.returncode)
 
     def read_progress(self) -> list[str]:
         """Return the `report_startup_progress` messages logged since the last call."""
@@ -88,6 +89,11 @@ class Child:
             file.seek(max(self.log.stat().st_size - MAX_READ_BYTES, self.log_offset))
             return file.read().decode(errors="replace").strip()
         return ""
+
+
+def describe_exit(code: int) -> str:
+    """Describe a process's return code, as a phrase to follow its name."""
+    return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
 
 def report_startup_progress(text: str) -> None:

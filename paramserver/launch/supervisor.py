@@ -11,10 +11,8 @@ from collections.abc import Callable
 from paramserver.base.loop import TERMINATION_SIGNALS
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import echo
-from paramserver.launch.children import Child, Children
+from paramserver.launch.children import POLL_INTERVAL, Child, Children
 
-POLL_INTERVAL = 0.1
-"""Seconds between checks of the children."""
 MIN_UPTIME = 12.0
 """Seconds a child must run for its count of consecutive crashes to reset."""
 MAX_CRASHES = 5

@@ -18,6 +18,8 @@ from paramserver_kernels.errors import DeviceError
 
 DEVICE_TYPES = ("gpu", "cpu", "accelerator")
 """Device types in the order of preference of "auto"."""
+ALL = "all"
+"""The selector that asks for one worker per GPU. A single process treats it like "auto"."""
 
 
 def select_device(
@@ -49,7 +51,7 @@ def select_device(
         choices = "; ".join(str(info) for info in available)
         raise DeviceError(
             f"device.select = {select!r} matches no device: use one of {choices}; "
-            'or "auto", "cpu", "gpu", "numpy"'
+            'or "auto", "all", "cpu", "gpu", "numpy"'
         )
     start_time = time.time()
     working, failed = _probe_all(matches, lambda info: probe_device(info, on_progress))
@@ -62,7 +64,7 @@ def select_device(
             on_progress(f"skipping device {info}, which failed its self-test: {result.reason}")
         best, result = working[0]
         return replace(best, width=result.width)
-    if not available and selector == "auto" and pocl_wheel_unavailable():
+    if not available and selector in ("auto", ALL) and pocl_wheel_unavailable():
         return numpy_device()
     raise DeviceError(_no_device_message(select, failed))
 
@@ -90,8 +92,42 @@ def select_gpus(
     return [info for info, _ in working if info.type == "gpu" and info.kind == working[0][0].kind]
 
 
+def selects_all(select: str) -> bool:
+    """Return True if a `device.select` value asks for one worker per GPU."""
+    return select.strip().lower() == ALL
+
+
+def select_all(
+    target: str | None = None, on_progress: ProgressCallback = lambda _: None
+) -> list[DeviceInfo]:
+    """Return the devices that "all" starts a worker on, in the order of their indices.
+
+    These are the working GPUs, each through one driver only, and without integrated ones if there
+    is a discrete one. Without a GPU, they are the devices like the one that "auto" selects: normally
+    one. Takes the same arguments as `select_device`, and tells `on_progress` if there is no GPU.
+
+    Raises:
+        DeviceError: No device works.
+    """
+    best = select_device("auto", target, on_progress)
+    working, _ = _probe_all(devices(target), lambda info: probe_device(info, on_progress))
+    ranked = [replace(info, width=result.width) for info, result in working] or [best]
+    if best.type == "gpu":
+        platforms = {info.name: info.platform for info in reversed(ranked)}
+        chosen = [
+            info
+            for info in ranked
+            if info.dedicated_memory == best.dedicated_memory
+            and info.platform == platforms[info.name]
+        ]
+    else:
+        chosen = [info for info in ranked if info.label == best.label]
+        on_progress(f"no GPU found: using {best.name} instead")
+    return sorted(chosen, key=lambda info: info.index)
+
+
 def _matching(available: Sequence[DeviceInfo], selector: str) -> list[DeviceInfo]:
-    if selector == "auto":
+    if selector in ("auto", ALL):
         return list(available)
     if selector.isdecimal():
         return [info for info in available if info.index == int(selector)]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodes.driver import local_peers
-from nodes.driver.local_peers import max_local_peers, start_peers
+from nodes.driver.local_peers import max_local_peers, start_peers, with_peer_per_gpu
 from nodes.recipe.loading import load_recipe
 from paramserver.errors import UserError
 from paramserver.launch.children import Children, partition_cores
@@ -45,6 +45,28 @@ def test_gpus_are_assigned_round_robin(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(children, "start", start)
     start_peers(children, load_recipe("digits", sets=["cluster.peers=3"], environ={}).config)
     assert assigned == ["1", "2", "1"]
+
+
+@pytest.mark.parametrize(
+    ("types", "sets", "workers"),
+    [
+        (["gpu"] * 3, [], 3),
+        (["gpu"], [], 1),
+        (["cpu"], [], 2),
+        (["gpu"] * 3, ["cluster.peers=2"], 2),
+        (["gpu"] * 3, ["cluster.workers=6"], 6),
+        (["gpu"] * 3, ["device.select=auto"], 2),
+    ],
+)
+def test_all_means_one_peer_per_gpu_unless_the_count_is_set(
+    types: list[str], sets: list[str], workers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = [
+        DeviceInfo(i, "A", "A platform", kind, 4, 8 << 30, "1") for i, kind in enumerate(types)
+    ]
+    monkeypatch.setattr(local_peers, "select_all", lambda *_: found)
+    recipe = load_recipe("digits", sets=["device.select=all", *sets], environ={}).config
+    assert with_peer_per_gpu(recipe).cluster.worker_count == workers
 
 
 def test_cores_are_partitioned_if_there_are_enough(

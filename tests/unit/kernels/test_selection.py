@@ -185,3 +185,23 @@ def test_numpy_can_be_selected() -> None:
 
 def test_devices_are_described_in_one_short_line() -> None:
     assert str(GPU) == "1: Big GPU (gpu, A platform 1.0, 4 units, 8.0 GiB)"
+
+
+def test_select_all_returns_each_discrete_gpu_once(machine: Machine) -> None:
+    first, other, second, broken = (
+        replace(info(index, name, "gpu"), dedicated_memory=True)
+        for index, name in enumerate("ABAA")
+    )
+    again = replace(other, index=4, platform="Another driver")
+    integrated = replace(info(5, "UHD", "gpu"), dedicated_memory=False)
+    machine.devices = [first, other, second, broken, again, integrated, replace(CPU, index=6)]
+    machine.probes = {broken: BAD}
+    assert [gpu.index for gpu in selection.select_all(None, machine.messages.append)] == [0, 1, 2]
+    assert not any("no GPU" in message for message in machine.messages)
+    assert select_device("all") == select_device("auto")
+
+
+def test_select_all_says_that_there_is_no_gpu(machine: Machine) -> None:
+    machine.devices = [CPU, info(1, "Some CPU", "cpu", "0.9", "Another driver")]
+    assert [cpu.index for cpu in selection.select_all(None, machine.messages.append)] == [0]
+    assert machine.messages == ["no GPU found: using Some CPU instead"]
