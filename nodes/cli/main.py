@@ -72,6 +72,11 @@ COMMANDS = {
             "List or drop parameter tables.",
             "{0} tables --join 127.0.0.1:7000",
         ),
+        "drain": LazyCommand(
+            "paramserver.cli.drain:drain",
+            "Empty a peer, so that it can be stopped.",
+            "{0} drain NAME --join 127.0.0.1:7000",
+        ),
     },
     "Control the active run": {
         "checkpoint": LazyCommand("paramserver.cli.operate:checkpoint", "Save a checkpoint now."),

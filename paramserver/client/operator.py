@@ -1,20 +1,25 @@
-"""Administrative requests to the run in progress, through any peer of its cluster."""
+"""Administrative requests to a cluster and its run in progress."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from paramserver.base.identity import new_identity
+from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
+from paramserver.base.wording import pluralize
 from paramserver.client.connect import Client
 from paramserver.client.retry import SCHEDULER_UNAVAILABLE, retry_until
 from paramserver.config.sections import ClusterConfig
 from paramserver.coordination.connecting import connect_observer
 from paramserver.coordination.coordinator import MemberInfo
-from paramserver.errors import NotReady
+from paramserver.errors import NotReady, ParamserverError
 from paramserver.transport.tcp.network import TcpNetwork
 from paramserver.wire.handshake import Identity
+from paramserver.wire.messages.cluster import DrainPeer, DrainStatus
+from paramserver.wire.messages.replication import CountSlices
 from paramserver.wire.messages.run_document import RunDocument
 from paramserver.wire.messages.scheduler import RequestCheckpoint, SetBatchSize, WatchRun
 from paramserver.wire.registry import RequestMessage
@@ -23,6 +28,8 @@ A = TypeVar("A")
 
 PROGRESS_INTERVAL = 10.0
 """Seconds between progress reports while waiting for a checkpoint."""
+DRAIN_POLL_INTERVAL = 0.2
+"""Seconds between status requests to a draining peer."""
 
 
 class Operator(Client):
@@ -104,6 +111,60 @@ class Operator(Client):
         run = self.run
         await self._request_scheduler(run, SetBatchSize(run=run, batch_size=size))
 
+    async def drain(
+        self, peer: MemberInfo, patience: float, report: Callable[[str], None] = lambda _: None
+    ) -> tuple[DrainStatus, DrainStatus]:
+        """Ask a peer to give up its slices and its work, and wait until it has none.
+
+        The peer goes on draining if this call ends early.
+
+        Args:
+            peer: The peer to drain.
+            patience: Seconds to wait without progress; a slice that is copied counts as progress.
+            report: Called with a line of progress, at most every `POLL_INTERVAL` seconds.
+
+        Returns:
+            What the peer had at the start, and at the end.
+
+        Raises:
+            NotReady: No other shard can take the slices, or there was no progress.
+            RequestFailed: The peer was unreachable for the client's timeout.
+        """
+
+        async def attempt(remaining: float) -> DrainStatus:
+            return await self._pool.request(peer.address, DrainPeer(*peer.id), timeout=remaining)
+
+        now = asyncio.get_running_loop().time
+        first = status = await retry_until(self._maps, self._deadline(), attempt)
+        least, progressed, next_report = _items_left(first), now(), now()
+        received: dict[str, int] = {}
+        while _items_left(status):
+            if await self._have_received(status.receivers, received) or _items_left(status) < least:
+                least, progressed = min(least, _items_left(status)), now()
+            if now() - progressed > patience:
+                raise NotReady(
+                    f"draining {peer.name} made no progress for {patience:g} s, with "
+                    f"{_describe(status)} left: check the other shards' logs; the drain continues"
+                )
+            if now() >= next_report:
+                next_report = now() + max(now() - progressed, POLL_INTERVAL)
+                report(f"draining {peer.name}: {_describe(status)} left")
+            await asyncio.sleep(DRAIN_POLL_INTERVAL)
+            status = await retry_until(self._maps, self._deadline(), attempt)
+        return first, status
+
+    async def _have_received(self, addresses: Sequence[str], most: dict[str, int]) -> bool:
+        """Return True if one of the shards has more slices than ``most``, which is updated."""
+        before = dict(most)
+
+        async def count(address: str) -> None:
+            with contextlib.suppress(ParamserverError):
+                reply = await self._pool.request(address, CountSlices(), timeout=PROBE_TIMEOUT)
+                most[address] = max(most.get(address, 0), reply.slices)
+
+        await asyncio.gather(*map(count, addresses))
+        return most != before
+
     async def _request_scheduler(self, run: str, message: RequestMessage[A]) -> A:
         """Send a request to the run's scheduler, following it through failovers."""
 
@@ -117,6 +178,20 @@ class Operator(Client):
         if reply is None:
             raise _run_ended_error(run)
         return reply
+
+
+def _items_left(status: DrainStatus) -> int:
+    return status.slices + status.schedulers + status.working
+
+
+def _describe(status: DrainStatus) -> str:
+    """List what a draining peer still has."""
+    parts = {
+        pluralize(status.slices, "slice"): status.slices,
+        pluralize(status.schedulers, "scheduler replica"): status.schedulers,
+        "its worker": status.working,
+    }
+    return ", ".join(text for text, count in parts.items() if count)
 
 
 def _run_ended_error(run: str) -> NotReady:

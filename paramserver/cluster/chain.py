@@ -42,6 +42,8 @@ class Position(NamedTuple):
         successor: The next replica, or None at the tail.
         successor_joining: True if the successor is a joining replica that is still catching up.
         depth: The number of replicas upstream of this one.
+        handoff: True if the members were reordered, so a backup may have uncommitted changes that
+            the primary lacks. A snapshot from the primary then replaces the state of every backup.
     """
 
     chain_version: int
@@ -49,19 +51,25 @@ class Position(NamedTuple):
     successor: PeerId | None = None
     successor_joining: bool = False
     depth: int = 0
+    handoff: bool = False
+
+    @property
+    def awaits_handoff(self) -> bool:
+        """True for a backup whose state the new primary's snapshot must replace."""
+        return self.handoff and self.role is ReplicaRole.BACKUP
 
 
 class CatchUpStatus(NamedTuple):
-    """The progress of a joining replica, as seen by the tail that sends it the data.
+    """The progress of a replica that needed a snapshot, as seen by its predecessor.
 
     Attributes:
-        joining: The joining replica.
+        successor: The joining replica, or the first backup after a handoff.
         chain_version: The chain version under which it catches up.
         owner: The table or run being replicated.
         caught_up: True if it has all committed changes.
     """
 
-    joining: PeerId
+    successor: PeerId
     chain_version: int
     owner: ChainOwner
     caught_up: bool
@@ -97,6 +105,7 @@ class Replica(Generic[C]):
 
     Attributes:
         position: This replica's position in the chain.
+        has_state: False for a joining replica until its snapshot arrives.
         last_index: Index of the last change stored here.
         commit_index: Index of the last change that all downstream replicas have.
     """
@@ -105,7 +114,8 @@ class Replica(Generic[C]):
         self.position = position
         self.last_index = 0
         self.commit_index = 0
-        self._has_state = position.role is not ReplicaRole.JOINING
+        self.has_state = position.role is not ReplicaRole.JOINING
+        self._diverged = False  # True during a handoff, until the predecessor's snapshot arrives
         self._log: deque[C] = deque()  # recent changes that the successor may lack
         self._match_index: int | None = None  # successor's last index; None: needs a snapshot
         self._needs_acks = False  # True if commits wait for the successor
@@ -130,11 +140,12 @@ class Replica(Generic[C]):
         if position.chain_version <= self.position.chain_version:
             return
         if position.role is ReplicaRole.JOINING:
-            self._has_state = False
+            self.has_state = False
             self.last_index = self.commit_index = 0
             self._log.clear()
-        elif not self._has_state:
+        elif not self.has_state:
             raise Rejected(f"{self!r} has no snapshot and cannot become a {position.role.value}")
+        self._diverged = position.awaits_handoff
         self._set_position(position)
 
     def _set_position(self, position: Position) -> None:
@@ -142,7 +153,11 @@ class Replica(Generic[C]):
         self.position = position
         self._in_flight = None
         self._needs_acks = position.successor is not None and not position.successor_joining
-        if self._needs_acks:
+        self._needs_acks |= self._diverged  # which commits nothing, even at the tail
+        if self._needs_acks and position.handoff:
+            self._match_index = None
+            self._truncate_log(0)
+        elif self._needs_acks:
             self._match_index = self.commit_index
             self._truncate_log(self.last_index - self.commit_index)
         else:
@@ -160,10 +175,13 @@ class Replica(Generic[C]):
     def append(self, change: C) -> int:
         """Append a change on the primary and return its index.
 
+        A former primary may still append the changes that it had begun. They stay uncommitted, and
+        the new primary's snapshot discards them.
+
         Raises:
             Moved: This replica is not the primary.
         """
-        if self.position.role is not ReplicaRole.PRIMARY:
+        if self.position.role is not ReplicaRole.PRIMARY and not self._diverged:
             raise Moved(f"{self!r} is not the primary", chain_version=self.position.chain_version)
         self._extend(self.last_index + 1, (change,))
         return self.last_index
@@ -190,17 +208,27 @@ class Replica(Generic[C]):
             raise NotReady(f"{self!r} has not seen chain version {batch.chain_version} yet")
         if self.position.role is ReplicaRole.PRIMARY:
             raise Rejected(f"{self!r} is the primary and does not accept batches")
-        if self._has_state and batch.last_index <= self.last_index:
+        follows = self.has_state and not self._diverged
+        if follows and batch.last_index <= self.last_index:
             return None
         if batch.prev_index is None:
-            self._has_state = True
-            self.last_index = self.commit_index = batch.last_index
+            self._load_snapshot(batch.last_index)
             return ()
-        if not self._has_state or batch.prev_index > self.last_index:
+        if not follows or batch.prev_index > self.last_index:
             raise Rejected(f"{self!r} is missing changes up to index {batch.prev_index}")
         new = batch.changes[self.last_index - batch.prev_index :]
         self._extend(batch.last_index, new)
         return new
+
+    def _load_snapshot(self, last_index: int) -> None:
+        """Replace the log. The successor, if any, then needs a snapshot too."""
+        if self._diverged:
+            self._diverged = False
+            self._set_position(self.position)
+        self.has_state = True
+        self._match_index = self._in_flight = None
+        self._truncate_log(0)
+        self._extend(last_index, ())
 
     def _extend(self, last_index: int, changes: tuple[C, ...]) -> None:
         self.last_index = last_index
@@ -214,7 +242,7 @@ class Replica(Generic[C]):
     def next_batch(self, now: float) -> Batch[C] | None:
         """Return the next batch to send, or None if nothing is pending or a batch is in flight."""
         successor, match_index = self.position.successor, self._match_index
-        if successor is None or self._in_flight is not None:
+        if successor is None or self._in_flight is not None or self._diverged:
             return None
         if match_index == self.last_index and self._requested_seq <= self._acked_seq:
             return None
@@ -255,15 +283,23 @@ class Replica(Generic[C]):
 
     @property
     def needs_snapshot(self) -> bool:
-        """True if the successor needs a snapshot before it can accept incremental changes."""
-        return self._match_index is None
+        """True if a joining successor needs its first snapshot, for which commits do not wait."""
+        return self._match_index is None and not self._needs_acks
+
+    @property
+    def is_catching_up_successor(self) -> bool:
+        """True if the leader waits for this replica to report that its successor has caught up."""
+        position = self.position
+        return position.successor_joining or (
+            position.handoff and position.role is ReplicaRole.PRIMARY
+        )
 
     @property
     def successor_caught_up(self) -> bool:
-        """True if the joining successor has all committed changes and can be promoted."""
+        """True if the successor that is catching up has all committed changes."""
         match_index = self._match_index
         return (
-            self.position.successor_joining
+            self.is_catching_up_successor
             and self._needs_acks
             and match_index is not None
             and match_index >= self.commit_index

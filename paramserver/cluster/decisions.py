@@ -8,6 +8,7 @@ from functools import reduce
 
 from paramserver.cluster.failover import lost_chains, repair_chains
 from paramserver.cluster.map import ClusterMap, RunEntry
+from paramserver.cluster.moves import rebalance
 from paramserver.cluster.view import LeaderView, available_shards, is_registered, workers_of
 from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
 from paramserver.spec.table import TableSpec
@@ -45,6 +46,8 @@ def decide(view: LeaderView) -> Decision:
         decision = _end_or_start_run(view)
         if decision.map is None and (repaired := repair_chains(view)) is not view.map:
             decision.map = repaired
+        if decision.map is None and (rebalanced := rebalance(view)) is not view.map:
+            decision.map = rebalanced
     decision.expired_outcomes = sorted(
         view.outcomes - set(view.runs) - set(view.invalid_runs) | view.stale_outcomes
     )

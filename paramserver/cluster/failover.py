@@ -23,6 +23,7 @@ def repair_chains(view: LeaderView) -> ClusterMap:
       data.
     - A draining replica stays until the chain has as many other replicas as the cluster allows.
     - A chain that could span more hosts gains a joining replica, and later loses a colocated one.
+    - A move is canceled if one of its replicas fails or drains.
 
     Returns ``view.map`` itself if nothing changes.
     """
@@ -38,15 +39,17 @@ def repair_chains(view: LeaderView) -> ClusterMap:
         if joining is not None and (joining in leaving or _is_unavailable(view, joining)):
             joining = None
         staying = tuple(peer for peer in members if peer not in leaving)
+        if chain.target and (staying, joining) == (chain.members, chain.joining):
+            return chain
         target = min(chain.replicas, len(shards))
         enough = len(staying) >= target > 0
-        if enough:
+        if enough and not all(peer.id in view.unconfirmed for peer in staying):
             members = _trim_members(staying, chain.replicas)
         spread = len({peer.host for peer in staying}) >= min(target, len(hosts))
-        if not (enough and spread) and joining is None and chain.replicas > 1:
+        if not (enough and spread) and joining is None:
             joining = _pick_joining(staying, shards, load)
             load.update({joining: chain.slices} if joining is not None else {})
-        return chain._replace(members=members, joining=joining)
+        return chain.repaired(members, joining)
 
     return view.map.with_chains(repair)
 
@@ -85,6 +88,8 @@ def remove_unreachable(
         if (sender, successor) not in pairwise(order):
             return chain
         is_joining = joining is not None and joining.id == successor
+        if chain.target and is_joining:  # nothing is missing, so no other shard needs to join
+            return chain if rejected is not None else chain.repaired(chain.members, None)
         if rejected is not None:
             eligible = [peer for peer in shards if (peer.id, chain.owner) not in rejected]
             if len(chain.members) >= chain.replicas:  # only host diversity is missing
@@ -93,39 +98,44 @@ def remove_unreachable(
             other = _pick_joining(chain.members, eligible, load) if is_joining else None
             return chain._replace(joining=other or joining)
         members = tuple(peer for peer in chain.members if peer.id != successor)
-        if joining is None or is_joining:
+        if is_joining or (joining is None and len(members) < chain.replicas):
             joining = _pick_joining(members, shards, load)
-        return chain._replace(members=members, joining=joining)
+        return chain.repaired(members, joining)
 
     return view.map.with_chains(remove) if sender not in view.unreachable else view.map
 
 
-def promote_joining(
+def finish_catch_up(
     cluster_map: ClusterMap,
-    tail: PeerId,
+    sender: PeerId,
     replica: PeerId,
     chain_version: int,
     owners: Collection[ChainOwner],
 ) -> ClusterMap:
-    """Return the cluster map with a caught-up joining replica promoted to the tail of its chains.
+    """Return the cluster map after a replica has caught up with its predecessor.
+
+    A joining replica becomes the tail of its chains, and the successor of a new primary ends the
+    handoff. Either way, a move advances to its next stage.
 
     Args:
         cluster_map: The current map.
-        tail: The replica that reported the catch-up.
-        replica: The joining replica.
+        sender: The replica that reported the catch-up.
+        replica: Its successor.
         chain_version: The version under which it caught up; other chains are left alone.
         owners: The tables and runs that it caught up on.
     """
 
-    def promote(chain: Chain) -> Chain:
-        joining = chain.joining
-        if joining is None or chain.chain_version != chain_version or chain.owner not in owners:
+    def finish(chain: Chain) -> Chain:
+        if chain.chain_version != chain_version or chain.owner not in owners:
             return chain
-        if (chain.members[-1].id, joining.id) != (tail, replica):
-            return chain
-        return chain._replace(members=chain.all_members, joining=None)
+        order = [peer.id for peer in chain.all_members]
+        if chain.joining is not None and order[-2:] == [sender, replica]:
+            return chain._replace(members=chain.all_members, joining=None).toward_target()
+        if chain.handoff and order[:2] == [sender, replica]:
+            return chain._replace(handoff=False).toward_target()
+        return chain
 
-    return cluster_map.with_chains(promote)
+    return cluster_map.with_chains(finish)
 
 
 def lost_chains(view: LeaderView, run: str) -> dict[tuple[Member, ...], int]:

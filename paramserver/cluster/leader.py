@@ -20,10 +20,11 @@ from paramserver.base.identity import ChainOwner, PeerId
 from paramserver.base.timing import POLL_INTERVAL, PROBE_TIMEOUT
 from paramserver.base.waiting import Notifier
 from paramserver.cluster.decisions import add_table, decide, drop_table
-from paramserver.cluster.failover import promote_joining, remove_unreachable, unreachable_replicas
+from paramserver.cluster.failover import finish_catch_up, remove_unreachable, unreachable_replicas
 from paramserver.cluster.failure_detector import FailureDetector
 from paramserver.cluster.map import ClusterMap, Member, initial_map, parse_map
 from paramserver.cluster.map_view import MapView
+from paramserver.cluster.moves import BrokenLinks
 from paramserver.cluster.recovery_timer import RecoveryTimer
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
@@ -83,6 +84,7 @@ class Leader:
     ) -> None:
         self._queried: set[PeerId] = set()
         self._snapshot_rejects: set[tuple[PeerId, ChainOwner]] = set()
+        self._broken_links = BrokenLinks()
         self._view = view
         self._replicas = replicas
         self._clock = clock
@@ -225,16 +227,16 @@ class Leader:
         """
         return await self._update_map(lambda view: drop_table(view, name, attempt))
 
-    async def promote_joining(
-        self, tail: PeerId, joining: PeerId, chain_version: int, owners: Collection[ChainOwner]
+    async def finish_catch_up(
+        self, sender: PeerId, successor: PeerId, chain_version: int, owners: Collection[ChainOwner]
     ) -> None:
-        """Promote a caught-up replica; see `paramserver.cluster.failover.promote_joining`.
+        """Record that a replica has caught up; see `paramserver.cluster.failover.finish_catch_up`.
 
         Raises:
             NotReady: This peer is not the leader.
         """
         await self._update_map(
-            lambda view: promote_joining(view.map, tail, joining, chain_version, owners)
+            lambda view: finish_catch_up(view.map, sender, successor, chain_version, owners)
         )
 
     async def remove_unreachable(
@@ -258,6 +260,8 @@ class Leader:
             current = self._members_by_id()
             self._snapshot_rejects = {e for e in self._snapshot_rejects if e[0] in current}
             self._snapshot_rejects |= {(successor, owner) for owner in owners}
+        else:
+            self._broken_links.record(sender, successor, self._clock())
         await self._update_map(
             lambda view: remove_unreachable(
                 view,
@@ -325,6 +329,7 @@ class Leader:
             suspects=self._coordinator.removals.suspects,
             unreachable=self._detector.unreachable,
             unconfirmed=self._detector.unconfirmed,
+            broken_links=self._broken_links.current(self._members_by_id(), self._clock()),
         )
         now = self._clock()
         awaited = self._timer.awaited_peers(view, now)

@@ -12,12 +12,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
-from itertools import groupby, islice
+from itertools import groupby
 from typing import Annotated, NamedTuple
 
 from pydantic import Field, field_serializer, model_validator
 
 from paramserver.base.identity import ChainOwner, PeerId
+from paramserver.cluster.balance import balanced
 from paramserver.cluster.placement import place
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch
@@ -60,6 +61,8 @@ class Chain(NamedTuple):
         slices: The number of slices in the range; 0 for a scheduler's chain.
         replicas: The target number of members.
         owner: The table of the slices, or the run of the scheduler.
+        target: The members once the move in progress is complete; empty if there is none.
+        handoff: True from a change of the members' order until all have the new primary's state.
     """
 
     members: tuple[Member, ...]
@@ -68,11 +71,35 @@ class Chain(NamedTuple):
     slices: int
     replicas: int
     owner: ChainOwner
+    target: tuple[Member, ...] = ()
+    handoff: bool = False
 
     @property
     def all_members(self) -> tuple[Member, ...]:
         """The members followed by the joining replica, if any."""
         return self.members if self.joining is None else (*self.members, self.joining)
+
+    @property
+    def in_transition(self) -> bool:
+        """True while a replica is catching up, for a repair or for a move."""
+        return self.joining is not None or self.handoff
+
+    def toward_target(self) -> Chain:
+        """Return the next stage of the move, given that all members are up to date.
+
+        A member that is being replaced stays until the new primary has proved that it works.
+        """
+        if not self.target:
+            return self
+        if self.members[0] == self.target[0]:
+            return self._replace(members=self.target, target=())
+        replaced = (member for member in self.members if member not in self.target)
+        return self._replace(members=(*self.target, *replaced), handoff=True)
+
+    def repaired(self, members: tuple[Member, ...], joining: Member | None) -> Chain:
+        """Return the chain with other replicas, which cancels its move."""
+        handoff = self.handoff and len(members) > 1
+        return self._replace(members=members, joining=joining, target=(), handoff=handoff)
 
 
 class Block(NamedTuple):
@@ -83,12 +110,16 @@ class Block(NamedTuple):
         chain: Indices into `ClusterMap.members`, primary first.
         chain_version: Revision of the map in which the chain last changed.
         joining: Member index of the joining replica, if any.
+        target: Member indices of `Chain.target`.
+        handoff: See `Chain.handoff`.
     """
 
     slices: Annotated[int, Field(gt=0)]
     chain: tuple[int, ...]
     chain_version: NonNegativeInt64
     joining: int | None = None
+    target: tuple[int, ...] = ()
+    handoff: bool = False
 
 
 class TableEntry(FrozenModel):
@@ -111,8 +142,8 @@ class TableEntry(FrozenModel):
 
     @field_serializer("blocks")
     def _write_blocks(self, blocks: tuple[Block, ...]) -> list[tuple[object, ...]]:
-        """Omit ``joining`` where it is None, to keep the map small."""
-        return [block if block.joining is not None else block[:3] for block in blocks]
+        """Omit the optional fields of settled blocks, to keep the map small."""
+        return [block[:3] if block == Block(*block[:3]) else block for block in blocks]
 
     @field_serializer("spec")
     def _write_spec(self, spec: TableSpec) -> dict[str, object]:
@@ -183,6 +214,8 @@ class ClusterMap(FrozenModel):
                 )
             for chain, joining in {(block.chain, block.joining) for block in entry.blocks}:
                 self._check_chain(chain, joining, f"table {name!r:.100}")
+            if not all(map(_is_valid_move, entry.blocks)):
+                raise ValueError(f"table {name!r:.100} has a move that does not match its chain")
         owned = [table for run in self.runs.values() for table in run.tables]
         if len(set(owned)) < len(owned):
             raise ValueError("runs list a table twice")
@@ -268,7 +301,8 @@ class ClusterMap(FrozenModel):
         revision = self.revision + 1
         if spec.slices < len(shards):
             shards = self._least_loaded_first(shards)
-        chains = place(spec.slices, [shard.host for shard in shards], replicas)
+        hosts = [shard.host for shard in shards]
+        chains = balanced(place(spec.slices, hosts, replicas), hosts)
         entry = TableEntry(
             spec=spec,
             attempt=attempt if attempt is not None else revision % (1 << 32),
@@ -330,51 +364,67 @@ class ClusterMap(FrozenModel):
     def scheduler_chain(self, run: str) -> Chain:
         """Return the chain of an active run's scheduler."""
         entry = self.runs[run]
-        return self._chain(entry, 0, self.tables[entry.tables[0]].replicas, ChainOwner("run", run))
+        block = Block(0, entry.chain, entry.chain_version, entry.joining)
+        return self._chain(block, self.tables[entry.tables[0]].replicas, ChainOwner("run", run))
 
     def chains_of(self, table: str) -> list[Chain]:
         """Return a table's chains in slice order."""
         entry, owner = self.tables[table], ChainOwner("table", table)
-        return [self._chain(block, block.slices, entry.replicas, owner) for block in entry.blocks]
+        return [self._chain(block, entry.replicas, owner) for block in entry.blocks]
 
-    def _chain(
-        self, entry: Block | RunEntry, slices: int, replicas: int, owner: ChainOwner
-    ) -> Chain:
-        joining = self.members[entry.joining] if entry.joining is not None else None
-        members = tuple(self.members[i] for i in entry.chain)
-        return Chain(members, joining, entry.chain_version, slices, replicas, owner)
+    def _chain(self, block: Block, replicas: int, owner: ChainOwner) -> Chain:
+        joining = self.members[block.joining] if block.joining is not None else None
+        members = tuple(self.members[i] for i in block.chain)
+        move = tuple(self.members[i] for i in block.target), block.handoff
+        return Chain(members, joining, block.chain_version, block.slices, replicas, owner, *move)
 
     def with_chains(self, change: Callable[[Chain], Chain]) -> ClusterMap:
         """Return the next map, with ``change`` applied to every chain; ``self`` if none changes."""
         before = self.chains
-        after = [change(chain) for chain in before]
-        if after == before:
-            return self
-        revision = self.revision + 1
-        members = self._members_with([*dict.fromkeys(m for c in after for m in c.all_members)])
+        after = [
+            old if (new := change(old)) == old else new._replace(chain_version=self.revision + 1)
+            for old in before
+        ]
+        return self._with_all_chains(after) if after != before else self
 
-        def block(old: Chain, new: Chain) -> Block:
-            joining = members.index(new.joining) if new.joining is not None else None
-            chain = tuple(members.index(member) for member in new.members)
-            return Block(new.slices, chain, old.chain_version if new == old else revision, joining)
+    def with_table_chains(self, table: str, chains: Sequence[Chain]) -> ClusterMap:
+        """Return the next map, with a table's chains replaced; changed ones must have its revision."""
+        others = [chain for chain in self.chains if chain.owner != ("table", table)]
+        return self._with_all_chains([*others, *chains])
 
-        blocks, runs = map(block, before, after), {}
+    def _with_all_chains(self, chains: Sequence[Chain]) -> ClusterMap:
+        members = self._members_with([*dict.fromkeys(m for c in chains for m in c.all_members)])
+        index = {member: i for i, member in enumerate(members)}
+        blocks: dict[ChainOwner, list[Block]] = {}
+        for chain in chains:
+            block = Block(
+                chain.slices,
+                tuple(index[member] for member in chain.members),
+                chain.chain_version,
+                index[chain.joining] if chain.joining is not None else None,
+                tuple(index[member] for member in chain.target),
+                chain.handoff,
+            )
+            blocks.setdefault(chain.owner, []).append(block)
+        runs = {}
         for name, run in self.runs.items():
-            _, chain, chain_version, joining = next(blocks)
+            _, indices, chain_version, joining, *_ = blocks[ChainOwner("run", name)][0]
             runs[name] = run.model_copy(
-                update={"chain": chain, "chain_version": chain_version, "joining": joining}
+                update={"chain": indices, "chain_version": chain_version, "joining": joining}
             )
         tables = {
             name: TableEntry(
                 spec=entry.spec,
                 attempt=entry.attempt,
-                blocks=_merge_blocks(islice(blocks, len(entry.blocks))),
+                blocks=_merge_blocks(blocks[ChainOwner("table", name)]),
                 creation=entry.creation,
                 replicas=entry.replicas,
             )
             for name, entry in self.tables.items()
         }
-        return ClusterMap(revision=revision, members=tuple(members), tables=tables, runs=runs)
+        return ClusterMap(
+            revision=self.revision + 1, members=tuple(members), tables=tables, runs=runs
+        )
 
     def _least_loaded_first(self, shards: Sequence[Member]) -> list[Member]:
         """Sort shards by the elements that they hold, then by those that they are the primary of."""
@@ -399,6 +449,16 @@ class ClusterMap(FrozenModel):
                 else:
                     members.append(shard)
         return members
+
+
+def _is_valid_move(block: Block) -> bool:
+    """Return True if a block's move, if any, is under way and involves only the block's replicas."""
+    if block.handoff and len(block.chain) < 2:
+        return False
+    return not block.target or (
+        (block.handoff or block.joining is not None)
+        and len({*block.target} & {*block.chain, block.joining}) == len(block.target)
+    )
 
 
 def _merge_blocks(blocks: Iterable[Block]) -> tuple[Block, ...]:

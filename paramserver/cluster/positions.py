@@ -18,7 +18,7 @@ def position_in(chain: Chain, me: PeerId) -> Position | None:
         return Position(chain.chain_version, ReplicaRole.JOINING, depth=depth)
     role = ReplicaRole.BACKUP if depth else ReplicaRole.PRIMARY
     successor_joining = successor is not None and depth + 1 == len(chain.members)
-    return Position(chain.chain_version, role, successor, successor_joining, depth)
+    return Position(chain.chain_version, role, successor, successor_joining, depth, chain.handoff)
 
 
 def positions_of(cluster_map: ClusterMap, table: str, me: PeerId) -> dict[int, Position]:

@@ -42,6 +42,7 @@ class LeaderView:
         unreachable: Peers that the leader's failure detector cannot reach.
         unconfirmed: Peers that have not responded to this leader's latest probe, or were not probed
             yet.
+        broken_links: Pairs of live peers between which replication has failed recently.
     """
 
     present: Mapping[str, Registration]
@@ -60,6 +61,7 @@ class LeaderView:
     awaited: frozenset[tuple[str, int]] = frozenset()
     unreachable: frozenset[PeerId] = frozenset()
     unconfirmed: frozenset[PeerId] = frozenset()
+    broken_links: frozenset[tuple[PeerId, PeerId]] = frozenset()
 
     @property
     def lost_runs(self) -> list[str]:
@@ -82,8 +84,8 @@ def available_shards(view: LeaderView) -> list[Member]:
 
 
 def workers_of(view: LeaderView) -> list[Member]:
-    """Return the registered workers, sorted by name."""
-    members = [peer.member for peer in view.present.values() if "worker" in peer.roles]
+    """Return the registered, non-draining workers, sorted by name."""
+    members = [p.member for p in view.present.values() if "worker" in p.roles and not p.leaving]
     return sorted(members, key=lambda member: member.name)
 
 

@@ -1,4 +1,4 @@
-"""Graceful shutdown: hands off a peer's slices, or checkpoints the run, before the peer exits."""
+"""Draining: hands off a peer's slices and work, on an operator's request or before the peer exits."""
 
 from __future__ import annotations
 
@@ -10,21 +10,23 @@ from dataclasses import replace
 
 from paramserver.base.identity import PeerId
 from paramserver.base.timing import LEAVE_TIMEOUT, POLL_INTERVAL
+from paramserver.base.wording import pluralize
 from paramserver.cluster.map import Chain, RunEntry
 from paramserver.cluster.map_view import MapView
 from paramserver.coordination.coordinator import Coordinator, MemberInfo
-from paramserver.errors import ParamserverError
+from paramserver.errors import NotReady, ParamserverError
 from paramserver.peer.role import Role
 from paramserver.scheduler.host import SchedulerHost
 from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.cluster import Probe
+from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
+from paramserver.wire.messages.cluster import DrainPeer, DrainStatus, Probe
 from paramserver.wire.messages.scheduler import StopRun
 
 log = logging.getLogger(__name__)
 
 
 class Drain:
-    """Prepares one peer for a graceful shutdown.
+    """Empties one peer. `serve` must be running for `DrainPeer` requests to complete.
 
     Args:
         me: This peer.
@@ -35,6 +37,7 @@ class Drain:
         coordinator: The cluster's membership.
         recovery_timeout: Seconds allowed for the handoff, and for the run to stop and be saved. If
             a required peer is unreachable, the wait ends after `LEAVE_TIMEOUT` instead.
+        hosts_coordinator: True if this peer hosts the embedded coordinator.
     """
 
     def __init__(
@@ -47,6 +50,7 @@ class Drain:
         coordinator: Coordinator,
         *,
         recovery_timeout: float,
+        hosts_coordinator: bool,
     ) -> None:
         self._me = me
         self._role = role
@@ -55,9 +59,48 @@ class Drain:
         self._pool = pool
         self._coordinator = coordinator
         self._recovery_timeout = recovery_timeout
+        self._hosts_coordinator = hosts_coordinator
+        self._requested = asyncio.Event()
+        self._working = role is not None
+
+    @property
+    def handlers(self) -> dict[type, Handler]:
+        """This service's request handlers by message type."""
+        return collect_handlers(self)
+
+    async def serve(self) -> None:
+        """Wait for an operator's request, then let this peer's role finish its work."""
+        await self._requested.wait()
+        log.info("draining on request: this peer gets no slices or work until it is restarted")
+        if self._role is not None:
+            await self._role.leave(self._recovery_timeout)
+        self._working = False
+
+    @handles(DrainPeer)
+    async def _drain(self, request: Request[DrainPeer]) -> Response:
+        """Mark this peer as leaving, so that the leader replaces it, and report what is left."""
+        name, mine = self._me.name, self._coordinator.members.own_info
+        if mine is None or (request.message.name, request.message.incarnation) != self._me:
+            raise NotReady(f"{request.message.name} has restarted or is starting: drain it again")
+        chains = self._own_chains()
+        slices = sum(chain.slices for chain in chains)
+        if chains and not self._can_hand_off():
+            raise NotReady(
+                f"cannot drain {name}: no other shard can take its {pluralize(slices, 'slice')}; "
+                "start one with `paramserver serve`"
+            )
+        if not self._requested.is_set():
+            if (reason := await self._mark_leaving(mine, LEAVE_TIMEOUT)) is not None:
+                raise NotReady(f"cannot drain {name}: {reason}")
+            self._requested.set()
+        receivers = sorted({c.joining.address for c in chains if c.joining is not None})
+        schedulers = sum(chain.owner.kind == "run" for chain in chains)
+        return Response(
+            DrainStatus(slices, schedulers, self._working, receivers, self._hosts_coordinator)
+        )
 
     async def run(self) -> None:
-        """Hand this peer's slices off to other shards, and let its role finish its work.
+        """Before a shutdown, hand this peer's slices off, and let its role finish its work.
 
         If this peer still holds a last replica of a run, stop the run and wait for the driver to
         save it.
@@ -79,23 +122,27 @@ class Drain:
 
         The leader assigns a leaving peer nothing new, even if no handoff is possible.
         """
-        members = self._coordinator.members
-        mine, can_hand_off = members.own_info, self._can_hand_off()
+        mine, can_hand_off = self._coordinator.members.own_info, self._can_hand_off()
         if mine is None or "shard" not in mine.roles:
             return
         if can_hand_off:
             log.info("handing off this peer's slices to other shards")
         elif self._coordinator.state != "connected":
             return
-        try:
-            async with asyncio.timeout(LEAVE_TIMEOUT if can_hand_off else POLL_INTERVAL):
-                await members.register(replace(mine, leaving=True))
-        except (ParamserverError, TimeoutError) as error:
-            reason: str | None = str(error) or "the coordinator is unreachable"
-        else:
+        reason = await self._mark_leaving(mine, LEAVE_TIMEOUT if can_hand_off else POLL_INTERVAL)
+        if reason is None:
             reason = await self._wait_for(lambda: not self._can_hand_off(), self._handoff_blocker)
         if reason is not None:
             log.warning("failed to hand off slices: %s", reason)
+
+    async def _mark_leaving(self, mine: MemberInfo, timeout: float) -> str | None:
+        """Register this peer as leaving; return None on success, otherwise the reason."""
+        try:
+            async with asyncio.timeout(timeout):
+                await self._coordinator.members.register(replace(mine, leaving=True))
+        except (ParamserverError, TimeoutError) as error:
+            return str(error) or "the coordinator is unreachable"
+        return None
 
     async def _wait_for(
         self, condition: Callable[[], bool], unreachable: Callable[[], Awaitable[str | None]]
@@ -115,20 +162,16 @@ class Drain:
                 return f"{blocker} is unreachable" if blocker else timed_out
         return None
 
-    def _can_hand_off(self) -> bool:
-        """Return True if this peer is in a chain and another shard can replace it.
+    def _own_chains(self) -> list[Chain]:
+        return [c for c in self._view.map.chains if any(m.id == self._me for m in c.all_members)]
 
-        Chains with a replication factor of 1 are never moved.
-        """
-        has_replicas = any(
-            chain.replicas > 1 and any(member.id == self._me for member in chain.members)
-            for chain in self._view.map.chains
-        )
+    def _can_hand_off(self) -> bool:
+        """Return True if this peer is in a chain and another shard can replace it."""
         others = any(
             "shard" in peer.roles and not peer.leaving and peer.name != self._me.name
             for peer in self._coordinator.members.current.values()
         )
-        return others and has_replicas
+        return others and bool(self._own_chains())
 
     async def _stop(self, run: RunEntry) -> None:
         """Request that the scheduler stop a run, and wait until the driver has saved it."""

@@ -105,6 +105,7 @@ class Peer:
         self._hosts_coordinator = join is None and config.cluster.zookeeper.address is None
         self._coordinator: Coordinator | None = None
         self._listener: Listener | None = None
+        self._drain: Drain | None = None
         self.roles = (*(("shard",) if shard else ()), *((role.name,) if role is not None else ()))
         """The names of this peer's roles; empty for a standby peer."""
         self._network = network or TcpNetwork(
@@ -194,15 +195,8 @@ class Peer:
 
     async def drain(self) -> None:
         """Prepare for a graceful shutdown; see `Drain`."""
-        await Drain(
-            self.me,
-            self._role,
-            self.view,
-            self.runs,
-            self.pool,
-            self.coordinator,
-            recovery_timeout=self.config.cluster.recovery_timeout,
-        ).run()
+        assert self._drain is not None
+        await self._drain.run()
 
     async def _prepare(self, stack: contextlib.AsyncExitStack) -> None:
         """Open the device, listen, then join, so that the peer can serve as soon as it is visible."""
@@ -303,6 +297,18 @@ class Peer:
             coordinator.changes.subscribe(detector.wake)
             tasks.append(group.create_task(detector.run()))
         self.requests.attach(coordinator, leader)
+        self._drain = Drain(
+            self.me,
+            self._role,
+            self.view,
+            self.runs,
+            self.pool,
+            coordinator,
+            recovery_timeout=self.config.cluster.recovery_timeout,
+            hosts_coordinator=self._hosts_coordinator,
+        )
+        self.requests.add(self._drain.handlers)
+        tasks.append(group.create_task(self._drain.serve()))
         if self._applier is not None:
             tasks.append(group.create_task(self._applier.run()))
         if self._replicator is not None:

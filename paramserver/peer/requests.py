@@ -110,9 +110,9 @@ class RequestRouter:
         message = request.message
         if self._leader is None:
             raise NotReady(f"peer {self._me.name} is not the cluster leader")
-        tail = PeerId(message.tail, message.tail_incarnation)
-        joining = PeerId(message.joining, message.joining_incarnation)
-        await self._leader.promote_joining(tail, joining, message.chain_version, message.owners)
+        sender = PeerId(message.sender, message.sender_incarnation)
+        successor = PeerId(message.successor, message.successor_incarnation)
+        await self._leader.finish_catch_up(sender, successor, message.chain_version, message.owners)
         return Response(ReportCaughtUpReply())
 
     @handles(ReportUnreachable)

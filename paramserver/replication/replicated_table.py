@@ -13,7 +13,7 @@ from paramserver.cluster.map import TableEntry
 from paramserver.errors import BadMessage, Moved
 from paramserver.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.memory import copy_array
-from paramserver.shard.slice import Slice
+from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, Slice
 from paramserver.shard.table import ShardTable
 from paramserver.wire.messages.replication import SliceBatch
 from paramserver_kernels.optimizer import state_count
@@ -36,11 +36,13 @@ class ReplicatedTable:
         self.name = name
         self.attempt = entry.attempt
         self.slices: dict[int, SliceReplica] = {}
+        self.has_backups = entry.replicas > 1
         self.transferred = 0
         self.failed_transfers: Counter[PeerId] = Counter()
         """Consecutive transfers that failed midway, by successor."""
         self._states = state_count(entry.spec.optimizer.name)
         self._bounds = entry.spec.bounds
+        self._table: ShardTable | None = None
         self._on_change = on_change
         self._clock = clock
 
@@ -54,6 +56,7 @@ class ReplicatedTable:
             positions: This peer's chain position by slice index.
             table: The shard's table with the primary slices; None if there are none.
         """
+        self._table = table
         for index in set(self.slices) - set(positions):
             del self.slices[index]
         for index, position in positions.items():
@@ -66,7 +69,9 @@ class ReplicatedTable:
                     local.reset()
             if position.role is ReplicaRole.PRIMARY and local.primary is None:
                 assert table is not None
-                local.promote(table.slices[index], table.dedup)
+                local.promote(
+                    table.slices[index], table.dedup, RETAINED_STEPS if self.has_backups else 1
+                )
             local.commit()
             self._notify(local)
 
@@ -103,7 +108,7 @@ class ReplicatedTable:
 
     def _primary(self, slice_: Slice) -> SliceReplica:
         local = self.slices.get(slice_.index)
-        if local is None or local.primary is not slice_:
+        if local is None or local.primary is not slice_ or slice_.chain_version == DEMOTED:
             raise Moved(
                 f"this peer is no longer the primary of slice {slice_.name}",
                 table=self.name,
@@ -171,6 +176,10 @@ class ReplicatedTable:
         new = replica.receive(
             Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
         )
+        if new is not None and batch.prev_index is None:
+            if local.primary is not None and self._table is not None:
+                self._table.remove_slice(batch.slice)  # the handoff no longer needs it
+            local.reset()
         if new is not None:
             local.backup.apply(batch, new, owned, self._states, shared=shared)
         batch_seq = replica.request_ack()

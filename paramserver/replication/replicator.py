@@ -39,6 +39,8 @@ from paramserver.shard.store import SliceStore
 from paramserver.transport.pool import ConnectionPool
 from paramserver.transport.requests import Handler, Request, Response, collect_handlers, handles
 from paramserver.wire.messages.replication import (
+    CountSlices,
+    CountSlicesReply,
     ReplicateSlices,
     ReplicateSlicesReply,
     ReportCaughtUp,
@@ -46,6 +48,9 @@ from paramserver.wire.messages.replication import (
 )
 
 log = logging.getLogger(__name__)
+
+CATCH_UP_POLL_INTERVAL = 0.2
+"""Seconds between checks whether a successor has caught up, which also paces a series of moves."""
 
 
 class ReplicationStream(NamedTuple):
@@ -120,8 +125,6 @@ class Replicator:
     def apply_map(self, cluster_map: ClusterMap) -> None:
         """Adopt this peer's chain positions from a new map. Call `Shard.apply_map` first."""
         for name, entry in cluster_map.tables.items():
-            if entry.replicas == 1:
-                continue
             replicated = self._tables.get(name)
             if replicated is None or replicated.attempt != entry.attempt:
                 replicated = self._tables[name] = ReplicatedTable(
@@ -235,15 +238,18 @@ class Replicator:
         Without the second report, a chain with a broken link would stall forever.
         """
         while True:
-            await asyncio.sleep(POLL_INTERVAL)
+            if await self._view.changes.until(
+                lambda: any(self._catch_up_statuses()), POLL_INTERVAL
+            ):
+                await asyncio.sleep(CATCH_UP_POLL_INTERVAL)
             groups: dict[tuple[PeerId, int], list[ChainOwner]] = {}
             for status in self._catch_up_statuses():
                 if status.caught_up:
-                    groups.setdefault((status.joining, status.chain_version), []).append(
+                    groups.setdefault((status.successor, status.chain_version), []).append(
                         status.owner
                     )
-            for (joining, version), owners in groups.items():
-                await self._notify_leader(ReportCaughtUp(*self._me, *joining, version, owners))
+            for (successor, version), owners in groups.items():
+                await self._notify_leader(ReportCaughtUp(*self._me, *successor, version, owners))
             await self._report_unreachable()
 
     async def _report_unreachable(self) -> None:
@@ -272,22 +278,27 @@ class Replicator:
         return True
 
     def _catch_up_statuses(self) -> list[CatchUpStatus]:
-        """Return the status of each joining successor, aggregated over the slices of each table."""
+        """Return the status of each successor that is catching up, aggregated by table."""
         statuses = self._run_catch_up()
         for name, replicated in self._tables.items():
             groups: dict[tuple[PeerId, int], list[Replica[Change]]] = {}
             for replica in (local.replica for local in replicated.slices.values()):
-                chain_version, _, successor, successor_joining, _ = replica.position
-                if successor is not None and successor_joining:
+                chain_version, _, successor, *_ = replica.position
+                if successor is not None and replica.is_catching_up_successor:
                     groups.setdefault((successor, chain_version), []).append(replica)
-            for (joining, version), replicas in groups.items():
+            for (successor, version), replicas in groups.items():
                 caught_up = all(replica.successor_caught_up for replica in replicas)
                 statuses.append(
-                    CatchUpStatus(joining, version, ChainOwner("table", name), caught_up)
+                    CatchUpStatus(successor, version, ChainOwner("table", name), caught_up)
                 )
         return statuses
 
     # Receiving
+
+    @handles(CountSlices)
+    def _count_slices(self, request: Request[CountSlices]) -> Response:
+        replicas = (local.replica for t in self._tables.values() for local in t.slices.values())
+        return Response(CountSlicesReply(sum(replica.has_state for replica in replicas)))
 
     @handles(ReplicateSlices)
     async def _receive(self, request: Request[ReplicateSlices]) -> Response:

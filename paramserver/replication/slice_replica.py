@@ -94,10 +94,11 @@ class SliceReplica:
         position = self.replica.position
         return position.successor == successor and position.depth == depth
 
-    def promote(self, slice_: Slice, dedup: DedupLog) -> None:
+    def promote(self, slice_: Slice, dedup: DedupLog, retained_steps: int) -> None:
         """Become the primary: move the backup's state into ``slice_`` and the table's ``dedup`` log."""
         backup, self.backup, self.primary = self.backup, BackupState(), slice_
         slice_.replicated, slice_.vectors = True, backup.vectors
+        slice_.retained_steps = retained_steps
         if backup.arrays:
             weights, *state = backup.arrays
             n, step, previous = backup.n, backup.step, backup.previous
@@ -106,7 +107,7 @@ class SliceReplica:
             dedup.apply_entry(entry, self.index)
 
     def reset(self) -> None:
-        """Discard all data, before catching up again as a joining replica."""
+        """Discard all data, which a snapshot replaces."""
         self.primary, self.backup = None, BackupState()
 
     def commit(self) -> None:

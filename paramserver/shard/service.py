@@ -12,11 +12,12 @@ import numpy as np
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.positions import positions_of
 from paramserver.errors import BadMessage, NonFinite, NotReady, ParamserverError, WrongAttempt
 from paramserver.shard import snapshots
 from paramserver.shard.applier import Applier
 from paramserver.shard.pushes import SequencedPush
-from paramserver.shard.slice import Slice, SliceSnapshot
+from paramserver.shard.slice import DEMOTED, Slice, SliceSnapshot
 from paramserver.shard.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.store import SliceStore
 from paramserver.shard.sums import HeldBodies, HeldBody
@@ -91,15 +92,27 @@ class Shard:
         return collect_handlers(self)
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
-        """Hold exactly the slices whose primary is this peer in ``cluster_map``."""
+        """Serve exactly the slices whose primary is this peer in ``cluster_map``.
+
+        A slice that is being handed off is kept until the new primary's snapshot replaces it, so
+        that this peer can serve it again if the new primary fails first.
+        """
         assigned = cluster_map.primary_slices(*self._me)
-        for name, entry in cluster_map.tables.items():
-            indices = assigned.get(name, [])
-            if indices:
-                refs = [SliceRef(i, entry.chain_versions[i]) for i in indices]
-                self._store.assign(name, entry.spec, entry.attempt, refs)
-        for name in set(self._store.tables) - set(assigned):
+        for name in set(self._store.tables) - set(cluster_map.tables):
             self._store.drop(name)
+        for name, entry in cluster_map.tables.items():
+            refs = [SliceRef(i, entry.chain_versions[i]) for i in assigned.get(name, [])]
+            table = self._store.tables.get(name)
+            if table is not None and table.attempt == entry.attempt:
+                refs += [
+                    SliceRef(i, DEMOTED)
+                    for i, position in positions_of(cluster_map, name, self._me).items()
+                    if position.awaits_handoff and i in table.slices
+                ]
+            if refs:
+                self._store.assign(name, entry.spec, entry.attempt, refs)
+            else:
+                self._store.drop(name)
         self._applier.published.notify()
 
     def _table(self, request: AnyRequest, name: str) -> ShardTable:
@@ -190,7 +203,9 @@ class Shard:
         if message.step is not None:
             table.require_steps()
         step, replication = message.step or 0, table.replication if message.step is None else None
-        uncommitted = message.uncommitted and table.has_steps and table.spec.combine != "solver"
+        uncommitted = (
+            message.uncommitted and table.serves_uncommitted and table.spec.combine != "solver"
+        )
 
         def reply(ready: bool) -> HandlerResult:
             if not ready or replication is None or replication.has_read_lease(slices):
@@ -313,10 +328,11 @@ class Shard:
             body.release()
         self._advance(table, new)
         has_solver = table.spec.combine == "solver"
+        early = message.early and table.serves_uncommitted
 
         def reply(closed: bool) -> Response:
             returned = slices if closed and message.return_weights and not has_solver else ()
-            versions, weights, unpin = _pin(returned, message.step + 1, uncommitted=message.early)
+            versions, weights, unpin = _pin(returned, message.step + 1, uncommitted=early)
             committed = message.step + 1 if closed and has_solver else _committed_step(slices)
             held = asyncio.get_running_loop().time() - arrived
             outcome = PushSumsReply(closed, committed, len(slices) - len(new), held, versions)
@@ -325,9 +341,7 @@ class Shard:
         if has_solver:
             closed = _gradient_condition(table, slices, message.step)
         else:
-            closed = partial(
-                _has_reached, table, slices, message.step + 1, uncommitted=message.early
-            )
+            closed = partial(_has_reached, table, slices, message.step + 1, uncommitted=early)
         return self._reply_when(request, table, closed, reply, message.wait)
 
     def _advance(self, table: ShardTable, slices: Sequence[Slice]) -> None:
@@ -417,11 +431,9 @@ class Shard:
     @handles(Evict)
     def _evict(self, request: Request[Evict]) -> HandlerResult:
         message = request.message
-        table = self._table(request, message.table)
-        worker, slices = PeerId(message.worker, message.incarnation), [*table.slices.values()]
-        is_new = not table.dedup.is_evicted(worker)
-        highest = table.dedup.evict(worker)
-        if table.replication is not None and is_new:
+        table, slices = self._find(request, message.table, message.slices)
+        highest = table.dedup.evict(PeerId(message.worker, message.incarnation))
+        if table.replication is not None:
             entry = DedupEntry(message.worker, message.incarnation, EVICTED, 0)
             table.replication.record(slices, entry)
         return self._after_commit(request, table, slices, lambda: Response(EvictReply(highest)))

@@ -17,6 +17,8 @@ RETAINED_STEPS = 2
 When a slice has applied step ``t``, every slice has applied ``t - 1`` and so committed ``t - 2``. A
 failover can therefore send the workers back to the start of step ``t - 1``, but no further.
 """
+DEMOTED = -1
+"""The chain version of a slice that its former primary keeps, without serving it, in a handoff."""
 
 
 class Weights:
@@ -76,6 +78,7 @@ class Slice:
         current: The newest weights; None before initialization.
         committed: The weights that readers see. They lag ``current`` until replicated.
         replicated: True if the replication layer calls `commit`; otherwise `publish` does.
+        retained_steps: The number of previous BSP steps whose weights are kept.
         state: The optimizer state arrays.
         vectors: The solver vectors.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
@@ -104,6 +107,7 @@ class Slice:
         self.current: Weights | None = None
         self.committed: Weights | None = None
         self.replicated = False
+        self.retained_steps = 1
         self.state: tuple[Floats, ...] = ()
         self.vectors = Vectors()
         self.bounded = False
@@ -192,8 +196,7 @@ class Slice:
         Their arrival proves that every slice has applied the previous step. Until then, a worker may
         have died after pushing to only some slices, and its replacement needs the same weights.
         """
-        retained = RETAINED_STEPS if self.replicated else 1
-        while len(self._previous) >= retained:
+        while len(self._previous) >= self.retained_steps:
             self._retire(self._previous.pop())
 
     def pin(self, step: int | None = None, *, uncommitted: bool = False) -> Weights:

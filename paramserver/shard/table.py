@@ -11,7 +11,7 @@ from paramserver.errors import Moved, ParamserverError, Rejected
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.jobs import Job
 from paramserver.shard.memory import BufferPool
-from paramserver.shard.slice import Slice
+from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.sums import StepSums
 from paramserver.spec.table import TableSpec, optimizer_spec
 from paramserver.wire.messages.replication import VECTORS_CHANGED, DedupEntry
@@ -26,6 +26,8 @@ class TableReplication(Protocol):
 
     transferred: int
     """Running count of the bytes that slow replication transfers have moved."""
+    has_backups: bool
+    """False for a table with one replica, which is replicated only to move its slices."""
 
     def record(self, slices: Iterable[Slice], entry: DedupEntry | None) -> None:
         """Append a change to the slices' replication logs; ``entry`` is None for a BSP step."""
@@ -70,7 +72,7 @@ class ShardTable:
         self.buffers = BufferPool()
         self.dedup = DedupLog()
         self.replication: TableReplication | None = None
-        """Replicates the slices to backups; None if the table is not replicated."""
+        """Replicates the slices to backups and joining replicas; None without a replicator."""
         self.staleness = Histogram()
         self.applied = 0
         self.duplicates = 0
@@ -85,6 +87,11 @@ class ShardTable:
     def step(self) -> int:
         """The lowest BSP step among this shard's slices."""
         return min((slice_.step for slice_ in self.slices.values()), default=0)
+
+    @property
+    def serves_uncommitted(self) -> bool:
+        """True if BSP workers may get weights before their commit, which needs a second old version."""
+        return self.has_steps and (self.replication is None or self.replication.has_backups)
 
     def add_slice(self, index: int, chain_version: int) -> None:
         """Add an uninitialized slice, or update the chain version of an existing one."""
@@ -118,7 +125,7 @@ class ShardTable:
     def raise_if_moved(self, slices: Iterable[Slice]) -> None:
         """Raise `Moved` if this shard has lost one of the slices."""
         for slice_ in slices:
-            if not self.holds(slice_):
+            if not self.holds(slice_) or slice_.chain_version == DEMOTED:
                 raise Moved(
                     f"this peer is no longer the primary of slice {slice_.name}",
                     table=self.name,

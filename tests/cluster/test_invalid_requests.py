@@ -232,9 +232,9 @@ async def test_push_is_retried_after_transient_shard_oom(
 async def test_eviction_from_an_earlier_attempt_is_rejected(rig: Rig) -> None:
     await rig.table()
     with pytest.raises(WrongAttempt):
-        await rig.send(Evict("t", "w", 5), attempt_offset=-1)
+        await rig.send(Evict("t", "w", 5, rig.slices()), attempt_offset=-1)
     await rig.send(rig.push(), ONE)
-    assert (await rig.send(Evict("t", "w", 5))).highest == 0
+    assert (await rig.send(Evict("t", "w", 5, rig.slices()))).highest == 0
     with pytest.raises(Evicted):
         await rig.send(rig.push(sequence=1), ONE)
 

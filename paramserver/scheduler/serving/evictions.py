@@ -14,7 +14,7 @@ from paramserver.errors import ParamserverError
 from paramserver.scheduler.commands.events import EvictionConfirmed
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.shard import Evict
+from paramserver.wire.messages.shard import Evict, SliceRef
 
 log = logging.getLogger(__name__)
 
@@ -68,14 +68,16 @@ class Evictions:
         entry = cluster_map.tables.get(spec.table_name)
         if entry is None:
             return
-        primaries = {cluster_map.members[chain[0]].address for chain in entry.chains}
-        message = Evict(table=spec.table_name, worker=peer.name, incarnation=peer.incarnation)
+        primaries: dict[str, list[SliceRef]] = {}
+        for index, chain in enumerate(entry.chains):
+            ref = SliceRef(index, entry.chain_versions[index])
+            primaries.setdefault(cluster_map.members[chain[0]].address, []).append(ref)
         highest = -1
         try:
-            for address in sorted(primaries):
+            for address, slices in sorted(primaries.items()):
                 reply = await self._pool.request(
                     address,
-                    message,
+                    Evict(spec.table_name, *peer, slices),
                     timeout=EVICTION_TIMEOUT_FRACTION * spec.timeout,
                     attempt=spec.attempt,
                 )

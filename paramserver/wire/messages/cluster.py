@@ -1,4 +1,4 @@
-"""Messages that any peer serves: cluster map, table management and probes. Kinds 128 to 159."""
+"""Messages that any peer serves: cluster map, table management, probes, draining. Kinds 128 to 159."""
 
 from __future__ import annotations
 
@@ -70,3 +70,33 @@ class DropTable(RequestMessage[TablesChanged]):
 
     name: str
     attempt: int
+
+
+@message(137)
+class DrainStatus:
+    """Reply to `DrainPeer`: what the peer still has.
+
+    Attributes:
+        slices: The number of slices of which it is a replica.
+        schedulers: The number of schedulers of which it is a replica.
+        working: True until its worker has left the run.
+        receivers: The addresses of the shards that are catching up to replace it.
+        hosts_coordinator: True if the cluster needs the peer even once it is empty.
+    """
+
+    slices: int
+    schedulers: int
+    working: bool
+    receivers: list[str]
+    hosts_coordinator: bool
+
+
+@message(136)
+class DrainPeer(RequestMessage[DrainStatus]):
+    """Ask the receiving peer, which must be this incarnation, to give up its slices and its work.
+
+    Idempotent: the sender repeats it to follow the progress.
+    """
+
+    name: str
+    incarnation: int

@@ -146,21 +146,33 @@ class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
 
 @message(195)
 class ReportCaughtUpReply:
-    """Reply to `ReportCaughtUp`: the replica was promoted, or its chains have changed since."""
+    """Reply to `ReportCaughtUp`: the leader has processed the report."""
 
 
 @message(194)
 class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
-    """Report to the leader that the ``joining`` replica has caught up with ``tail``.
+    """Report to the leader that ``successor`` has caught up with ``sender``, after a snapshot.
 
     Attributes:
         chain_version: The version of the chains in which it caught up.
         owners: The tables and runs that it caught up on.
     """
 
-    tail: Name
-    tail_incarnation: int
-    joining: Name
-    joining_incarnation: int
+    sender: Name
+    sender_incarnation: int
+    successor: Name
+    successor_incarnation: int
     chain_version: int
     owners: list[ChainOwner]
+
+
+@message(207)
+class CountSlicesReply:
+    """Reply to `CountSlices`: the number of slices, in all tables, whose data the shard has."""
+
+    slices: Count
+
+
+@message(206)
+class CountSlices(RequestMessage[CountSlicesReply]):
+    """Ask a shard how many slices it has, to follow its catch-up."""

@@ -194,11 +194,15 @@ class EvictReply:
 
 @message(72)
 class Evict(RequestMessage[EvictReply]):
-    """Permanently reject a worker incarnation's pushes to one table. Sent by the scheduler."""
+    """Permanently reject a worker incarnation's pushes to one table. Sent by the scheduler.
+
+    The request is rejected unless the shard serves ``slices``, so none can escape it by moving.
+    """
 
     table: str
     worker: Name
     incarnation: int
+    slices: list[SliceRef]
 
 
 @message(75)

@@ -96,7 +96,7 @@ async def _suspend(cluster: Cluster, members: list[Member], seconds: float) -> N
 async def _crash(cluster: Cluster, fault: Fault) -> None:
     """Crash and restart a peer. The host is exempt, because its coordinator cannot recover."""
     member = cluster.member(fault.target)
-    if member is cluster.host or member.down:
+    if member is cluster.host or member.down or not member.starts:
         return
     member.crash(silently=fault.other == "host")
     try:

@@ -22,6 +22,7 @@ from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.faults import inject
 from tests.harness.simulation.invariants import InvariantChecker, check_final_state
 from tests.harness.simulation.loop import START_TIME, InvariantViolation, SimulatedLoop
+from tests.harness.simulation.moves import Library
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
 from tests.harness.simulation.trace import Trace
@@ -140,13 +141,23 @@ async def _run_scenario(
     cluster.host.start()
     peer = await cluster.host.running()
     cluster.first_map = cluster.tree.get(f"{cluster.base}/map")[0]
+    late = {name: at for at, name in scenario.joins}
     for member in cluster.members:
-        member.start()
+        if member.name in late:
+            loop.call_later(late[member.name], member.start)
+        else:
+            member.start()
     fabric.lossy = scenario.lossy
     driver = SimulatedRun(peer, spec, directory, scenario.checkpoint_interval)
     training = loop.create_task(driver.run(), context=cluster.host.process.context.copy())
     started = loop.time()
     chaos = [asyncio.create_task(inject(cluster, fault)) for fault in scenario.faults]
+    library, using = None, None
+    if scenario.resizes:
+        crashes = any(fault.kind == "crash" for fault in scenario.faults)
+        library = Library(cluster, keeps_a_replica=scenario.keeps_a_replica or not crashes)
+        context = cluster.host.process.context.copy()
+        using = loop.create_task(library.run([*scenario.drains]), context=context)
     done, _ = await asyncio.wait({training}, timeout=RUN_TIMEOUT)
     if not done:
         raise InvariantViolation(
@@ -166,6 +177,9 @@ async def _run_scenario(
     for fault in chaos:
         fault.cancel()
     await asyncio.gather(*chaos, return_exceptions=True)
+    if library is not None and using is not None:
+        library.finish()
+        await using
     await _wait_for_cleanup(cluster)
     listeners = list(fabric.listeners.values())
     for member in cluster.members:

@@ -32,6 +32,10 @@ RUN_VARIANTS = 4
 """One in this many seeds each uses a solver, elastic or many microbatches, or local steps (ASP)."""
 SERIAL_CRASH_RATE = 0.2
 """Fraction of scenarios in which shards crash one after another."""
+RESIZE_EVERY = 5
+"""One in this many seeds has late shards, drains, and a client's table."""
+MOVES_DURATION = 1.5
+"""Seconds after a shard joins or starts to drain in which faults are likely to hit a move."""
 MAX_WORK = 0.3
 """Maximum seconds per minibatch; long enough that a run outlasts a long fault."""
 
@@ -49,6 +53,8 @@ class Scenario:
         saves: Seconds between checkpoints.
         faults: The fault schedule, in order of time.
         replicas: Target number of replicas per slice.
+        joins: The (seconds into the run, name) of the members that start late.
+        drains: The (seconds into the run, name) of the members that an operator drains.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -59,11 +65,18 @@ class Scenario:
     checkpoint_interval: float
     faults: tuple[Fault, ...]
     replicas: int
+    joins: tuple[tuple[float, str], ...] = ()
+    drains: tuple[tuple[float, str], ...] = ()
 
     @property
     def is_fault_free(self) -> bool:
-        """True if there are no faults and no message loss."""
-        return not self.faults and not self.lossy
+        """True if there are no faults, no message loss and no moves."""
+        return not self.faults and not self.lossy and not self.resizes
+
+    @property
+    def resizes(self) -> bool:
+        """True if shards join late or are drained."""
+        return bool(self.joins or self.drains)
 
     @property
     def shards(self) -> int:
@@ -74,11 +87,13 @@ class Scenario:
     def keeps_a_replica(self) -> bool:
         """True if a replica of every slice and of the scheduler survives all faults."""
         until = 0.0
+        if self.resizes and not self.faults:
+            return True
         for fault in self.faults:
             if fault.kind != "crash" or fault.target == "host" or fault.at < until:
                 return False
             until = fault.at + fault.seconds + CATCH_UP_TIME
-        return min(self.replicas, self.shards) > 1
+        return min(self.replicas, self.shards - len(self.joins) - len(self.drains)) > 1
 
     @property
     def max_duration(self) -> float:
@@ -103,6 +118,8 @@ class Scenario:
             f"{spec.table.size} elements, timeout {spec.timeout}, work {self.work:.3f}, "
             f"{self.replicas} replicas, slow {self.slow:.3f}, lossy {self.lossy:.4f}: "
             + ("; ".join(map(str, self.faults)) or "no faults")
+            + "".join(f"; {name} joins at {at:.2f}" for at, name in self.joins)
+            + "".join(f"; {name} drains at {at:.2f}" for at, name in self.drains)
         )
 
 
@@ -112,6 +129,8 @@ def generate_scenario(seed: int) -> Scenario:
     scenario = _draw_scenario(rng)
     if rng.random() < SERIAL_CRASH_RATE:
         scenario = _with_serial_crashes(rng, scenario)
+    if seed % RESIZE_EVERY == RESIZE_EVERY - 1:
+        scenario = _with_resizing(rng, scenario)
     kind, rest = seed % RUN_VARIANTS, seed // RUN_VARIANTS
     consistency = scenario.spec.table.consistency
     if kind == 0 and consistency == "bsp":
@@ -167,6 +186,37 @@ def _with_serial_crashes(rng: Random, scenario: Scenario) -> Scenario:
         lossy=0.0,
         faults=tuple(faults),
         replicas=rng.choice((2, 3)),
+    )
+
+
+def _with_resizing(rng: Random, scenario: Scenario) -> Scenario:
+    """Add late shards and perhaps a drain, with faults that start while slices move."""
+    first, late = rng.choice((1, 2, 2, 3)), rng.choice((1, 1, 2))
+    members = [(True, True)] * (first + 1) + [(True, rng.random() < 0.5)] * (late - 1)
+    names = [f"peer-{index}" for index in range(len(members))]
+    joins = tuple((rng.uniform(1.0, 3.0), name) for name in names[first:])
+    drains = ((rng.uniform(2.0, 5.0), rng.choice(names)),) * (rng.random() < 0.5)
+    kinds = rng.choice(([], ["crash"], ["crash"], rng.choices(WEIGHTED_KINDS, k=2)))
+    faults = [
+        Fault(
+            kind,
+            rng.choice((*joins, *drains))[0] + rng.uniform(0.0, MOVES_DURATION),
+            rng.choice((0.1, 0.5, 2.0)) * scenario.spec.timeout * rng.uniform(0.5, 1.0),
+            *rng.sample(["host", *names], 2),
+        )
+        for kind in kinds
+        if kind != "old map"  # it could leave the driver as the only peer with the newest map
+    ]
+    table = scenario.spec.table.model_copy(update={"size": scenario.spec.examples * 64})
+    more = {"table": table, "min_workers": 1, "min_shards": first, "epochs": 3}
+    return replace(
+        scenario,
+        members=tuple(members),
+        spec=scenario.spec.model_copy(update=more),
+        work=MAX_WORK,
+        faults=tuple(sorted(faults, key=lambda fault: fault.at)),
+        joins=joins,
+        drains=drains,
     )
 
 

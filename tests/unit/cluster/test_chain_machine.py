@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from itertools import pairwise
+from dataclasses import dataclass, field, replace
+from itertools import pairwise, permutations
 from random import Random
 
 from hypothesis import Phase, settings
@@ -25,6 +25,7 @@ class Map:
     chain_version: int
     chain: tuple[PeerId, ...]
     joining: PeerId | None = None
+    handoff: bool = False
 
     @property
     def members(self) -> tuple[PeerId, ...]:
@@ -38,7 +39,7 @@ class Map:
             return Position(self.chain_version, ReplicaRole.JOINING)
         role = ReplicaRole.BACKUP if at else ReplicaRole.PRIMARY
         successor_joining = successor is not None and successor == self.joining
-        return Position(self.chain_version, role, successor, successor_joining)
+        return Position(self.chain_version, role, successor, successor_joining, at, self.handoff)
 
 
 @dataclass(eq=False)
@@ -132,7 +133,7 @@ class Chains(RuleBasedStateMachine):
         member = self.members.get(to)
         if member is None:
             return
-        before = member.replica.last_index
+        before = member.replica.last_index if not member.replica.position.handoff else 0
         try:
             new = member.replica.receive(batch)
         except (Moved, NotReady):
@@ -172,7 +173,16 @@ class Chains(RuleBasedStateMachine):
     # The leader
 
     def write(self, chain: tuple[PeerId, ...], joining: PeerId | None) -> None:
-        self.maps.append(Map(self.map.chain_version + 1, chain, joining))
+        handoff = self.map.handoff and len(chain) > 1
+        self.maps.append(Map(self.map.chain_version + 1, chain, joining, handoff))
+
+    @rule(pick=PICK, fault=FAULT)
+    def reorder(self, pick: int, fault: bool) -> None:
+        """Start a handoff to any order of the members."""
+        if len(self.map.chain) > 1:
+            orders = [*permutations(self.map.chain)]
+            self.write(orders[pick % len(orders)], self.map.joining)
+            self.maps[-1] = replace(self.map, handoff=True)
 
     @rule(pick=PICK, fault=FAULT)
     def remove(self, pick: int, fault: bool) -> None:
@@ -200,11 +210,14 @@ class Chains(RuleBasedStateMachine):
 
     @rule(pick=PICK, fault=FAULT)
     def promote(self, pick: int, fault: bool) -> None:
-        """Promote the joining replica if its predecessor reports that it has caught up."""
+        """Promote the joining replica or end the handoff, if a successor has caught up."""
         replica, joining = self.pick_member(pick).replica, self.map.joining
         if replica.successor_caught_up and replica.position.chain_version == self.map.chain_version:
-            assert joining == replica.position.successor is not None
-            self.write((*self.map.chain, joining), None)
+            if replica.position.successor_joining:
+                assert joining == replica.position.successor is not None
+                self.write((*self.map.chain, joining), None)
+            else:
+                self.maps.append(Map(self.map.chain_version + 1, self.map.chain, joining))
 
     @rule(pick=PICK, fault=FAULT)
     def learn(self, pick: int, fault: bool) -> None:
@@ -249,7 +262,7 @@ class Chains(RuleBasedStateMachine):
         for log in logs:
             assert self.promised.keys() <= {*log}
             assert len({*log}) == len(log), "a change was applied twice"
-        for earlier, later in pairwise(logs):
+        for earlier, later in pairwise(logs) if not self.map.handoff else ():
             assert earlier[: len(later)] == later
 
     def teardown(self) -> None:
@@ -258,13 +271,14 @@ class Chains(RuleBasedStateMachine):
             return
         alive = tuple(who for who in self.map.chain if who in self.members)
         self.write(alive, self.map.joining)
-        for _ in range(2):
+        for _ in range(3):
             pushed = self.changes
             for _ in range(12):
                 self.exchange()
             for pick in range(len(self.members)):
                 self.promote(pick, fault=False)
         assert self.map.joining is None, "the joining replica was not promoted"
+        assert not self.map.handoff, "the handoff did not end"
         first = self.members[self.map.chain[0]]
         assert first.log[first.replica.commit_index - 1] >= pushed, "new changes were not committed"
 
@@ -292,6 +306,7 @@ EVENTS: list[Callable[[Chains, int, bool], None]] = [
     *[Chains.send, Chains.deliver, Chains.acknowledge] * 6,
     *[Chains.push, Chains.learn, Chains.promote] * 3,
     *[Chains.read, Chains.wait, Chains.time_out, Chains.remove, Chains.add_joining],
+    Chains.reorder,
 ]
 """The possible events, repeated in proportion to their probability."""
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.cluster.decisions import decide
-from paramserver.cluster.failover import promote_joining, remove_unreachable
+from paramserver.cluster.failover import finish_catch_up, remove_unreachable
 from paramserver.cluster.map import Chain, ClusterMap, Member
 from paramserver.cluster.view import LeaderView, Registration
 from paramserver.spec.run import RunSpec
@@ -104,13 +104,16 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
             one, successor = here[name].member.id, here[other].member.id
             tables = {chain.owner for chain in view.map.chains}
             cluster_map = remove_unreachable(view, one, successor, view.map.revision, tables)
-            return replace(view, map=cluster_map)
+            return replace(view, map=cluster_map, broken_links=frozenset({(one, successor)}))
+        case ["the", "links", "may", "work", "again"]:
+            return replace(view, broken_links=frozenset())
         case [joining, "catches", "up", "with", last]:
             cluster_map = view.map
             for chain in view.map.chains:
-                if chain.joining is not None and chain.joining.name == joining:
-                    who = here[last].member.id, chain.joining.id
-                    cluster_map = promote_joining(
+                ids = {one.name: one.id for one in chain.all_members}
+                if {last, joining} <= ids.keys():
+                    who = ids[last], ids[joining]
+                    cluster_map = finish_catch_up(
                         cluster_map, *who, chain.chain_version, {chain.owner}
                     )
             return replace(view, map=cluster_map)
@@ -136,7 +139,11 @@ def describe(cluster_map: ClusterMap) -> Iterator[str]:
 
 def _members(chain: Chain) -> str:
     names = " ".join(one.name for one in chain.members)
-    return f"{names}, joining {chain.joining.name}" if chain.joining is not None else names
+    names += f", joining {chain.joining.name}" if chain.joining is not None else ""
+    names += ", handoff" if chain.handoff else ""
+    return names + (
+        f", moving to {' '.join(one.name for one in chain.target)}" if chain.target else ""
+    )
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)

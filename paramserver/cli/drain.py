@@ -1,0 +1,79 @@
+"""The ``paramserver drain`` command: empty a peer, so that it can be stopped."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from paramserver.base.loop import run_loop
+from paramserver.base.wording import did_you_mean, echo, pluralize
+from paramserver.cli.operate import connect_operator, resolve_cluster
+from paramserver.cli.options import ConfigFile, Join, LocalRun, Secret, Sets, ZooKeeper
+from paramserver.errors import UserError
+
+if TYPE_CHECKING:
+    from paramserver.coordination.members import MemberInfo
+
+
+def drain(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The peer, as `status` lists it.")],
+    json_: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
+    local: LocalRun = None,
+    join: Join = None,
+    zookeeper: ZooKeeper = None,
+    secret_file: Secret = None,
+    config: ConfigFile = None,
+    set_: Sets = None,
+) -> None:
+    """Move a peer's slices and work to other peers, and wait until it is empty.
+
+    The peer keeps running, and gets no slices or work until it is restarted.
+    """
+    from paramserver.client.operator import list_members
+
+    target = resolve_cluster(local, join, zookeeper, secret_file, config, set_)
+
+    async def run() -> None:
+        started = time.monotonic()
+        members = await list_members(target.cluster, target.join, target.secret)
+        peer = _find(name, members)
+        async with connect_operator(target, [member.address for member in members]) as client:
+            before, after = await client.drain(peer, target.cluster.recovery_timeout, echo)
+            cluster_map = await client.cluster_map()
+        short = sorted(
+            {c.owner.name for c in cluster_map.chains if c.slices and len(c.members) < c.replicas}
+        )
+        if short:
+            echo(f"warning: fewer replicas than configured for {', '.join(short):.200}")
+        if json_:
+            document = {
+                "peer": name,
+                "slices": before.slices,
+                "schedulers": before.schedulers,
+                "safe_to_stop": not after.hosts_coordinator,
+                "under_replicated": short,
+                "seconds": time.monotonic() - started,
+            }
+            print(json.dumps(document))
+            return
+        advice = (
+            "keep it running, because it hosts the coordinator"
+            if after.hosts_coordinator
+            else "it is safe to stop"
+        )
+        print(f"drained {name}, which held {pluralize(before.slices, 'slice')}: {advice}")
+
+    run_loop(run())
+
+
+def _find(name: str, members: Sequence[MemberInfo]) -> MemberInfo:
+    """Return the member with this name; raise `UserError` if there is none that can be drained."""
+    peers = {member.name: member for member in members if not member.driver}
+    if name not in peers:
+        hint = did_you_mean(name, [*peers]) or ": `paramserver status` lists them"
+        raise UserError(f"the cluster has no shard or worker named {name!r:.100}{hint}")
+    return peers[name]

@@ -1,0 +1,174 @@
+"""Changes of a simulated cluster's size, and a client's table that must survive the moves."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+
+import numpy as np
+
+from paramserver.base.identity import PeerId
+from paramserver.client.operator import Operator
+from paramserver.client.table import TableClient
+from paramserver.cluster.map import Chain
+from paramserver.cluster.map_view import RemoteMap
+from paramserver.errors import ParamserverError, UnknownTable
+from paramserver.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
+from paramserver.spec.table import Optimizer
+from paramserver.transport.pool import ConnectionPool
+from paramserver.transport.tcp.liveness import idle_timeout_for
+from paramserver.wire.handshake import Identity
+from tests.harness.simulation.cluster import FIRST_INCARNATION, Cluster
+from tests.harness.simulation.loop import InvariantViolation
+from tests.harness.simulation.network import SimulatedNetwork
+
+TABLE = "library"
+SLICES = 8
+SIZE = SLICES * MIN_SLICE_BYTES // ITEMSIZE
+PUSHERS = 2
+PUSH_INTERVAL = 0.1
+"""Maximum seconds between the pushes of one client."""
+CLIENT_TIMEOUT = 30.0
+"""Seconds for which clients retry; longer than any fault."""
+SETTLE_TIMEOUT = 60.0
+"""Seconds after the last fault within which the table must be balanced."""
+
+
+class Library:
+    """Clients on the host that drain peers, and push ones to a table while its slices move.
+
+    Args:
+        cluster: The simulated cluster, whose host is running.
+        keeps_a_replica: True if no fault can destroy all replicas of a slice.
+    """
+
+    def __init__(self, cluster: Cluster, *, keeps_a_replica: bool) -> None:
+        assert cluster.host.peer is not None
+        self._cluster, self._host = cluster, cluster.host.peer
+        self._keeps_a_replica = keeps_a_replica
+        config, me = cluster.config.cluster, PeerId("client", FIRST_INCARNATION)
+        identity, idle = Identity(config.name, *me, "client"), idle_timeout_for(config.timeout)
+        self._pool = ConnectionPool(
+            SimulatedNetwork(cluster.fabric, cluster.host.process, identity, idle)
+        )
+        self._maps = RemoteMap(self._pool, [cluster.address])
+        self._client = Operator(config.name, self._pool, self._maps, me, CLIENT_TIMEOUT)
+        self._acknowledged = 0
+        self._finishing = False
+        self._drained: list[PeerId] = []
+
+    def __repr__(self) -> str:
+        return f"<Library: {self._acknowledged} pushes acknowledged>"
+
+    def finish(self) -> None:
+        """Make `run` end once the table is balanced."""
+        self._finishing = True
+
+    async def run(self, drains: list[tuple[float, str]]) -> None:
+        """Push, and drain each (time, member), until `finish`; then check and drop the table.
+
+        Raises:
+            InvariantViolation: A push was lost or doubled, or the table did not become balanced.
+        """
+        try:
+            async with asyncio.TaskGroup() as group:
+                for at, name in drains:
+                    group.create_task(self._drain(at, name))
+                await self._use_table()
+        except* InvariantViolation as violations:
+            raise violations.exceptions[0] from None
+        finally:
+            await self._maps.close()
+            await self._pool.close()
+
+    async def _use_table(self) -> None:
+        try:
+            await self._client.create_table(
+                TABLE,
+                np.zeros(SIZE),
+                optimizer=Optimizer(name="sgd", learning_rate=1.0),
+                min_slice_bytes=MIN_SLICE_BYTES,
+            )
+            settled = asyncio.ensure_future(self._settle())
+            try:
+                pushers = (self._push(index, settled) for index in range(PUSHERS))
+                for error in await asyncio.gather(*pushers, return_exceptions=True):
+                    if error is not None:
+                        raise error
+                await settled
+            finally:
+                settled.cancel()
+            await self._check_sums()
+        except ParamserverError as error:
+            if self._keeps_a_replica:
+                raise InvariantViolation(f"the client's table failed: {error}") from error
+        with contextlib.suppress(UnknownTable):
+            await self._client.drop_table(TABLE)
+
+    def _open(self, index: int) -> TableClient:
+        me = PeerId(f"client-{index}", FIRST_INCARNATION)
+        attempt = self._maps.view.map.tables[TABLE].attempt
+        return TableClient(self._pool, self._maps, TABLE, attempt, me, timeout=CLIENT_TIMEOUT)
+
+    async def _push(self, index: int, settled: asyncio.Future[None]) -> None:
+        table, loop = self._open(index), self._cluster.fabric.loop
+        while not settled.done():
+            await table.push(np.ones(SIZE, np.float32))
+            self._acknowledged += 1
+            await asyncio.sleep(loop.random.uniform(0.0, PUSH_INTERVAL))
+
+    async def _check_sums(self) -> None:
+        applied, pushes = -np.asarray(await self._open(PUSHERS).pull()), self._acknowledged
+        if (applied != pushes).any():
+            raise InvariantViolation(
+                f"{pushes} pushes were acknowledged, but {applied.min():g} to {applied.max():g} "
+                "were applied"
+            )
+
+    async def _drain(self, at: float, name: str) -> None:
+        """Drain a member like an operator, who gives up if it fails or nothing can replace it."""
+        await asyncio.sleep(at)
+        member = self._host.coordinator.members.current.get(name)
+        if member is not None:
+            with contextlib.suppress(ParamserverError):
+                await self._client.drain(member, CLIENT_TIMEOUT)
+                self._drained.append(member.id)
+
+    async def _settle(self) -> None:
+        """Wait for `finish`, and then until the table is balanced."""
+        loop = self._cluster.fabric.loop
+        deadline = loop.time() + SETTLE_TIMEOUT
+        while (problem := self._imbalance() if self._finishing else "") is not None:
+            if not self._finishing:
+                deadline = loop.time() + SETTLE_TIMEOUT
+            elif loop.time() > deadline:
+                raise InvariantViolation(f"the cluster did not become balanced: {problem}")
+            await asyncio.sleep(0.25)
+
+    def _imbalance(self) -> str | None:
+        """Describe how the table differs from an even spread over the shards, if it does."""
+        registered = self._host.coordinator.members.current
+        names = [member.name for member in self._cluster.members if member.shard]
+        if not registered.keys() >= {*names}:
+            return "a shard has not joined"
+        shards = [registered[name].id for name in names if not registered[name].leaving]
+        chains = self._host.view.map.chains_of(TABLE)
+        primaries, held = Counter(dict.fromkeys(shards, 0)), Counter(dict.fromkeys(shards, 0))
+        for chain in chains:
+            primaries[chain.members[0].id] += chain.slices
+            held.update({member.id: chain.slices for member in chain.members})
+        if (
+            any(c.in_transition or len(c.members) != min(c.replicas, len(shards)) for c in chains)
+            or len(held) > len(shards)
+            or not held.keys().isdisjoint(self._drained)
+            or max(primaries.values()) - min(primaries.values()) > 1
+            or max(held.values()) - min(held.values()) > 2
+        ):
+            return "; ".join(map(_describe, chains))
+        return None
+
+
+def _describe(chain: Chain) -> str:
+    names = " ".join(member.name for member in chain.all_members)
+    return f"{chain.slices} at {names}{' (in transition)' if chain.in_transition else ''}"
