@@ -87,6 +87,10 @@ class RecipeTask:
         self._check_microbatches(microbatches)
         updates = -(-examples // (train.batch_size * train.local_steps))
         optimizer = self.pretraining.schedule(train.build_optimizer(), updates)
+        if recipe.consistency == "bsp" and recipe.mode == "gradient":
+            # Only the shards see a whole step. Otherwise a worker has a whole minibatch, and clips it.
+            limits = {"clip_value": train.clip_value, "clip_norm": train.clip_norm}
+            optimizer = optimizer.model_copy(update=limits)
         local = optimizer if recipe.mode in ("delta", "average") else None
         combine: Combine = "mean" if recipe.mode == "average" else "update"
         pull_every = train.pull_every or train.local_steps

@@ -19,7 +19,6 @@ from paramserver.config.sections import (
     MAX_MICROBATCHES,
     ClusterConfig,
     DeviceConfig,
-    Limit,
     PositiveInt,
     Seconds,
     Section,
@@ -28,7 +27,7 @@ from paramserver.config.sections import (
 )
 from paramserver.spec.rates import MAX_SAFE_INTEGER
 from paramserver.spec.run import MAX_EPOCHS, MAX_LOCAL_STEPS, MetricName, Mode, check_metric_mode
-from paramserver.spec.table import Hyperparameters, Optimizer
+from paramserver.spec.table import Hyperparameters, Limit, Optimizer
 from paramserver_kernels.optimizer import OptimizerName
 
 MAX_BATCH_SIZE = 1 << 20
@@ -110,8 +109,8 @@ class TrainConfig(Section, Hyperparameters):
         pull_every: In the mode `"downpour"`, the number of local steps between pulls. Defaults to
             `local_steps`.
         gradient_accumulation_steps: Computes each gradient in this many sequential chunks to save
-            device memory. It does not change the batch size. Clipping applies to each chunk.
-            Requires the mode `"gradient"`.
+            device memory. It does not change the batch size. In SSP and ASP, clipping applies to
+            each chunk. Requires the mode `"gradient"`.
         optimizer: `"sgd"`, `"momentum"`, `"nesterov"`, `"adagrad"` (Duchi et al. 2011), `"rmsprop"`
             (Tieleman and Hinton 2012), `"adam"` (Kingma and Ba 2015) or `"adamw"` (Loshchilov and
             Hutter 2019). It runs on the shards, except in the modes `"delta"` and `"average"`.
@@ -138,10 +137,9 @@ class TrainConfig(Section, Hyperparameters):
         l2: With a `solver`, adds `l2 / 2` times the squared norm of the weights, excluding biases,
             to the objective.
         clip_value: Clips each element of the mean gradient to this magnitude, before `clip_norm`.
-        clip_norm: Clips the L2 norm of the mean gradient. Workers clip before they push: each
-            microbatch in BSP, and each local step in the modes with local steps. No process sees
-            the full gradient of a BSP step, so clipping its global norm requires `microbatches =
-            1`.
+        clip_norm: Clips the L2 norm of the mean gradient over all trainable weights. In BSP the
+            shards clip the whole step, whatever its number of microbatches. In SSP, ASP and the
+            modes with local steps, a worker clips each of its minibatches.
         max_restarts: The number of automatic restarts from the latest checkpoint after all replicas
             of a slice are lost. Defaults to 3 if the run starts its own peers, and to 0 in an
             existing cluster.

@@ -92,7 +92,9 @@ class RecipeBackend:
             seed=spec.seed,
             max_batch=min(-(-microbatch // spec.local_steps), spec.examples),
             accumulation_steps=train.gradient_accumulation_steps,
-            clip=GradientClip(train.clip_value, train.clip_norm),
+            clip=None
+            if spec.table.optimizer.clips
+            else GradientClip(train.clip_value, train.clip_norm),
             local=_local_training(spec),
             pretraining=pretraining,
         )

@@ -1,4 +1,8 @@
-"""Pushes the partial sums of a BSP step to every primary, and waits for the step to close."""
+"""Pushes the partial sums of a BSP step to every primary, and waits for the step to close.
+
+Shards do not talk to each other about a step. With global-norm clipping, each client therefore
+collects the slices' sums of squares, and sends the norm back in a second request without a body.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,9 @@ from paramserver.client.retry import Deadline, RetryState, send_to_all
 from paramserver.client.routing import Router, SliceGroup, slice_refs
 from paramserver.cluster.map import TableEntry
 from paramserver.errors import DeadlineExceeded, Moved
+from paramserver.spec.clipping import global_norm
 from paramserver.transport.pool import ConnectionPool
-from paramserver.wire.messages.shard import PushSums, PushSumsReply, Subtree
+from paramserver.wire.messages.shard import PushSums, PushSumsReply, SliceRef, Subtree
 
 
 class PartialSum(NamedTuple):
@@ -51,11 +56,7 @@ class StepOutcome:
 
 
 class StepPush:
-    """One push of partial sums; see `paramserver.client.table.TableClient.push_sums`.
-
-    Attributes:
-        result: The numbers of slices to which the push was new, and was a duplicate.
-    """
+    """One push of partial sums; see `paramserver.client.table.TableClient.push_sums`."""
 
     def __init__(
         self,
@@ -74,7 +75,8 @@ class StepPush:
         self._pool = pool
         self._router = router
         self._sums = sorted(sums, key=lambda partial: partial.microbatches.start)
-        self._into = into if router.route()[0].spec.combine != "solver" else None
+        spec = router.route()[0].spec
+        self._into = into if spec.combine != "solver" else None
         self._message = PushSums(
             table,
             *me,
@@ -85,67 +87,83 @@ class StepPush:
             wait=LONG_POLL_FRACTION * timeout,
             early=early,
             return_weights=self._into is not None,
+            measure=spec.optimizer.clip_norm is not None,
         )
         self._timeout = timeout
         self._bounded = False
+        self._open = set(range(spec.slices))
+        self._delivered: set[SliceRef] = set()  # the slices whose primaries have the sums
+        self._squares: list[float | None] = [None] * spec.slices
+        self._committed: list[int] = []
         self._held = 0.0
         self.result = PushResult()
+        """The numbers of slices to which the push was new, and was a duplicate."""
 
     async def send(self, *, bounded: bool) -> StepOutcome:
         """Send the sums, and wait for the step: if ``bounded``, only for the timeout."""
         self._bounded = bounded
         if self._into is not None:
             self._into.steps.fill(-1)  # a failure may leave any slice partly overwritten
-        replies = await send_to_all(
-            self._router, self._send_group, Deadline(self._timeout), arrays=len(self._sums) or 1
-        )
-        committed = min([reply.committed for reply in replies])
+        held = await self._round()
+        if self._open:
+            self._message = replace(self._message, measure=False, norm=global_norm(self._squares))
+            held += await self._round()
+        committed = min(self._committed)
         if self._into is not None:
             self._into.committed = committed
-        return StepOutcome(committed, self._held, self.result.duplicate)
+        return StepOutcome(committed, held, self.result.duplicate)
 
-    async def _send_group(
-        self, entry: TableEntry, group: SliceGroup, retry: RetryState
-    ) -> PushSumsReply:
-        """Send one primary its part of the sums, then poll it until the step has closed."""
-        message = replace(self._message, slices=slice_refs(entry, group))
-        body = [partial.values[group.start : group.stop].data.cast("B") for partial in self._sums]
-        reply = await self._request(entry, group, retry, message, body)
-        duplicates, held = reply.duplicates, reply.held
-        while not reply.closed:
+    async def _round(self) -> float:
+        """Get a reply for every slice whose step is open; return how long the last one was held."""
+        await send_to_all(
+            self._router,
+            self._send_group,
+            Deadline(self._timeout),
+            lambda group: not self._open.isdisjoint(group.indices),
+            arrays=len(self._sums) or 1,
+        )
+        return self._held
+
+    async def _send_group(self, entry: TableEntry, group: SliceGroup, retry: RetryState) -> None:
+        """Send one primary its part of the sums, then poll it until the step closes or is measured."""
+        refs, held = slice_refs(entry, group), 0.0
+        while True:
+            reply = await self._request(entry, group, retry, refs)
+            held += reply.held
+            if reply.closed or reply.squares:
+                break
             if not self._bounded:
                 retry.restart()
             elif retry.expired:
+                message = self._message
                 raise DeadlineExceeded(
                     f"step {message.step} of table {message.table!r} is still missing microbatches "
-                    f"after {self._timeout:g} s: push microbatch {self._message.subtrees[0].start} "
-                    "again"
+                    f"after {self._timeout:g} s: push microbatch {message.subtrees[0].start} again"
                 )
-            # A deposed primary may go on replying, and only it has the sums.
-            if slice_refs(self._router.route()[0], group) != message.slices:
-                raise Moved(f"the chains of table {message.table!r} have changed")
-            reply = await self._request(entry, group, retry, replace(message, subtrees=[]), [])
-            held += reply.held
-        if self._into is not None:
-            self._into.record_versions(group.indices, reply.versions)
-        self.result.duplicates += duplicates
-        self.result.slices += len(group.indices) - duplicates
+            # A deposed primary may go on replying, but only it has the sums.
+            if slice_refs(self._router.route()[0], group) != refs:
+                raise Moved(f"the chains of table {self._message.table!r} have changed")
         self._held = held
-        return reply
+        for index, square in zip(group.indices, reply.squares, strict=False):
+            self._squares[index] = square
+        if reply.closed:
+            self._open.difference_update(group.indices)
+            self._committed.append(reply.committed)
+            if self._into is not None:
+                self._into.record_versions(group.indices, reply.versions)
 
     async def _request(
-        self,
-        entry: TableEntry,
-        group: SliceGroup,
-        retry: RetryState,
-        message: PushSums,
-        body: Sequence[memoryview],
+        self, entry: TableEntry, group: SliceGroup, retry: RetryState, refs: list[SliceRef]
     ) -> PushSumsReply:
-        timeout = self._timeout
+        """Send one request, with the sums unless this primary is known to have them."""
+        message, timeout = replace(self._message, slices=refs), self._timeout
+        body = [partial.values[group.start : group.stop].data.cast("B") for partial in self._sums]
+        if self._delivered.issuperset(refs):
+            message, body = replace(message, subtrees=[]), []
         if self._bounded:
             timeout = min(timeout, retry.remaining + message.wait)
             message = replace(message, wait=min(message.wait, retry.remaining))
-        return await self._pool.request(
+        reply = await self._pool.request(
             group.member.address,
             message,
             body,
@@ -154,3 +172,8 @@ class StepPush:
             into=None if self._into is None else [self._into.buffer_for(group)],
             attempt=entry.attempt,
         )
+        if body:
+            self._delivered.update(refs)
+            self.result.duplicates += reply.duplicates
+            self.result.slices += len(refs) - reply.duplicates
+        return reply

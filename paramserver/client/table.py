@@ -5,9 +5,8 @@ Each push has a unique ID that `paramserver.client.retry` reuses, so the shards 
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from paramserver.base.identity import PeerId, new_identity
@@ -21,7 +20,7 @@ from paramserver.client.values import check_integer, check_scale, flatten, unfla
 from paramserver.client.vectors import TableVectors
 from paramserver.cluster.map import TableEntry
 from paramserver.cluster.map_view import MapSource
-from paramserver.errors import DeadlineExceeded, NotReady, StaleSequence, UnknownTable, UserError
+from paramserver.errors import DeadlineExceeded, NotReady, StaleSequence, UserError
 from paramserver.spec.table import TableSpec
 from paramserver.transport.pool import ConnectionPool
 from paramserver.wire.messages.shard import (
@@ -91,17 +90,6 @@ class TableClient:
             UnknownTable: The table was dropped.
         """
         return self._router.route()[0].chain_version
-
-    async def wait_for_new_chains(self, since: int, seconds: float) -> None:
-        """Wait up to ``seconds`` for a chain version above ``since``, or until the table is gone.
-
-        A new chain version means that some slices may have a new primary.
-        """
-        loop, source = asyncio.get_running_loop(), self._router.source
-        deadline = loop.time() + seconds
-        with contextlib.suppress(UnknownTable):
-            while self.chain_version <= since and (remaining := deadline - loop.time()) > 0:
-                await source.wait_for_newer(source.view.map.revision, remaining)
 
     async def wait_for_chain_version(self, chain_version: int) -> None:
         """Wait until this client knows the table's chains at ``chain_version`` or newer.
@@ -466,21 +454,3 @@ class TableClient:
             timeout=self._timeout,
         )
         return await push.send(bounded=False)
-
-    async def send_microbatch(
-        self,
-        gradient: Any,
-        *,
-        step: int,
-        microbatch: int,
-        examples: int,
-        on_received: Callable[[], None],
-        into: PulledTable | None = None,
-    ) -> PushResult:
-        """Push one microbatch with `push_sums`; ``on_received`` is called as it is sent."""
-        on_received()
-        sums = [PartialSum(Span(microbatch, microbatch + 1), examples, gradient)]
-        outcome = await self.push_sums(
-            sums, step=step, microbatches=self._spec.microbatches, into=into, early=False
-        )
-        return PushResult(slices=not outcome.duplicate, duplicates=outcome.duplicate)

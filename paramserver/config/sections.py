@@ -34,7 +34,6 @@ Seconds = Annotated[float, Field(gt=0)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Port = Annotated[int, Field(ge=0, le=65535)]
 Text = Annotated[str, Field(min_length=1)]
-Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 
 MAX_MICROBATCHES = 65536
 DEFAULT_TIMEOUT = 10.0

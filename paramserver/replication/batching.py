@@ -9,7 +9,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.clock import Clock
 from paramserver.cluster.chain import Batch
 from paramserver.errors import ParamserverError
-from paramserver.replication.slice_replica import Change, SliceReplica
+from paramserver.replication.slice_replica import BackupState, Change, SliceReplica
 from paramserver.shard.jobs import Job
 from paramserver.shard.slice import RETAINED_STEPS, Slice, Weights
 from paramserver.shard.table import ShardTable, Work
@@ -110,7 +110,7 @@ class BuildBatchesWork(Work):
             body = [*weights[:1], *(state or ()), *weights[1:]]
             dedup = self.table.dedup.entries(local.index) if batch.prev_index is None else []
             vectors, ranges = _vector_delta(slice_.vectors, batch)
-            message = _to_message(local, batch, dedup, len(body), slice_.n, slice_.step, vectors)
+            message = _to_message(local, batch, dedup, len(body), slice_, vectors)
             body += ranges
             self.batches.append(OutgoingBatch(local, batch, message, body, slice_, pinned, state))
             budget.consume(message, body)
@@ -143,7 +143,7 @@ def build_backup_batches(slices: Iterable[SliceReplica], now: float) -> list[Out
             body += backup.previous[: _previous_needed(batch)]
         dedup = backup.dedup.entries(0) if batch.prev_index is None else []
         vectors, ranges = _vector_delta(backup.vectors, batch)
-        message = _to_message(local, batch, dedup, len(body), backup.n, backup.step, vectors)
+        message = _to_message(local, batch, dedup, len(body), backup, vectors)
         body += ranges
         batches.append(OutgoingBatch(local, batch, message, body))
         budget.consume(message, body)
@@ -157,7 +157,7 @@ def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[Outgoin
     because the error that stopped the table may have left the optimizer state partially updated.
     """
     return [
-        OutgoingBatch(local, batch, _to_message(local, batch, [], 0, 0, 0, None), ())
+        OutgoingBatch(local, batch, _to_message(local, batch, [], 0, local.backup, None), ())
         for local in slices
         if (batch := local.replica.next_heartbeat(now)) is not None
     ]
@@ -191,9 +191,10 @@ def _to_message(
     batch: Batch[Change],
     dedup: list[DedupEntry],
     arrays: int,
-    n: int,
-    step: int,
+    source: Slice | BackupState,
     vectors: VectorsState | None,
 ) -> SliceBatch:
     header = local.index, batch.chain_version, batch.prev_index, batch.last_index
-    return SliceBatch(*header, [*batch.changes], dedup, arrays, n, step, vectors)
+    return SliceBatch(
+        *header, [*batch.changes], dedup, arrays, source.n, source.step, vectors, source.squares
+    )

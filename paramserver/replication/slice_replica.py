@@ -24,6 +24,7 @@ class BackupState:
         previous: The weights of the previous BSP steps, newest first.
         n: The number of updates applied to the weights.
         step: The BSP step that the weights are for.
+        squares: See `paramserver.shard.slice.Slice`.
         shared: True if the arrays are in another process's memory or may still be in flight to a
             successor, so they must not be reused after a promotion.
         dedup: The pushes that the slice has applied.
@@ -34,6 +35,7 @@ class BackupState:
         self.arrays: tuple[Floats, ...] = ()
         self.previous: list[Floats] = []
         self.n = self.step = 0
+        self.squares: tuple[float, ...] = ()
         self.shared = False
         self.dedup = DedupLog()
         self.vectors = Vectors()
@@ -68,6 +70,7 @@ class BackupState:
             kept = own[skipped:][: max(RETAINED_STEPS - len(previous), 0)]
             self.previous, self.shared = previous + kept, shared or (self.shared and bool(kept))
             self.arrays, self.n, self.step = tuple(arrays), batch.n, batch.step
+            self.squares = batch.squares
         if batch.prev_index is None:
             self.dedup = DedupLog()
         for entry in (*batch.dedup, *new_changes):
@@ -97,7 +100,7 @@ class SliceReplica:
     def promote(self, slice_: Slice, dedup: DedupLog, retained_steps: int) -> None:
         """Become the primary: move the backup's state into ``slice_`` and the table's ``dedup`` log."""
         backup, self.backup, self.primary = self.backup, BackupState(), slice_
-        slice_.replicated, slice_.vectors = True, backup.vectors
+        slice_.replicated, slice_.vectors, slice_.squares = True, backup.vectors, backup.squares
         slice_.retained_steps = retained_steps
         if backup.arrays:
             weights, *state = backup.arrays

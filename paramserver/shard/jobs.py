@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -98,7 +99,23 @@ class Dot:
     results: list[float]
 
 
-Op = Sum | Average | Updates | Copy | Combine | Dot
+@dataclass(slots=True)
+class Clamp:
+    """Clip ``values`` in place to a magnitude of ``limit``."""
+
+    values: Floats
+    limit: float
+
+
+@dataclass(slots=True)
+class SumSquares:
+    """Append the sum of squares of ``values`` to ``results``, accumulated like `Dot`."""
+
+    values: Floats
+    results: list[float]
+
+
+Op = Sum | Average | Updates | Copy | Combine | Dot | Clamp | SumSquares
 
 
 class Job:
@@ -143,6 +160,10 @@ class Job:
                     self.bounded = False
                 case Dot(left, right, results):
                     results.append(_dot(left, right))
+                case Clamp(values, limit):
+                    _clamp(values, limit)
+                case SumSquares(values, results):
+                    results.append(_sum_squares(values))
             del self._remaining[-1]
 
 
@@ -157,6 +178,8 @@ def _cost(op: Op) -> float:
         return (overhead + 2 * per_element * op.out.nbytes / 4) * (len(op.terms) + 1)
     if isinstance(op, Dot):
         return overhead + 2 * per_element * op.left.nbytes / 4
+    if isinstance(op, Clamp | SumSquares):
+        return overhead + 2 * per_element * op.values.size
     array = op.total if isinstance(op, Average) else op.source
     return overhead + per_element * array.nbytes / 4
 
@@ -212,6 +235,25 @@ def _dot(left: Floats, right: Floats) -> float:
     for start in range(0, left.size, CHUNK_SIZE):
         chunk = slice(start, start + CHUNK_SIZE)
         total += float(np.multiply(left[chunk], right[chunk], dtype=np.float64).sum())
+    return total
+
+
+def _clamp(values: Floats, limit: float) -> None:
+    """Clip values in place; raise `NotFinite` rather than hide an infinity."""
+    if not is_finite(values):
+        raise NotFinite("the gradient contains NaN or infinity")
+    bound = np.float32(min(limit, float(np.finfo(np.float32).max)))
+    np.clip(values, -bound, bound, out=values)
+
+
+def _sum_squares(values: Floats) -> float:
+    """Return a reproducible sum of squares; raise `NotFinite` unless the values are finite."""
+    total = 0.0
+    for start in range(0, values.size, CHUNK_SIZE):
+        chunk = values[start : start + CHUNK_SIZE].astype(np.float64)
+        total += float(np.square(chunk, out=chunk).sum())
+    if not math.isfinite(total):
+        raise NotFinite("the gradient contains NaN or infinity")
     return total
 
 

@@ -327,22 +327,39 @@ class Shard:
         finally:
             body.release()
         self._advance(table, new)
-        has_solver = table.spec.combine == "solver"
+        if message.norm is not None:
+            self._apply_unblocked_steps()
+        step, has_solver = message.step, table.spec.combine == "solver"
         early = message.early and table.serves_uncommitted
+        if has_solver:
+            is_closed = _gradient_condition(table, slices, step)
+        else:
+            is_closed = partial(_has_reached, table, slices, step + 1, uncommitted=early)
 
-        def reply(closed: bool) -> Response:
+        def is_measured() -> bool:
+            return message.measure and all(
+                s.step > step or s.sums.square is not None for s in slices
+            )
+
+        def ready() -> bool:
+            # The client must hear of every part of the table, to notice one that has lost its sums.
+            return is_closed() or (len(slices) < table.spec.slices and is_measured())
+
+        def reply(is_ready: bool) -> Response:
+            closed = is_ready and is_closed()
             returned = slices if closed and message.return_weights and not has_solver else ()
-            versions, weights, unpin = _pin(returned, message.step + 1, uncommitted=early)
-            committed = message.step + 1 if closed and has_solver else _committed_step(slices)
-            held = asyncio.get_running_loop().time() - arrived
-            outcome = PushSumsReply(closed, committed, len(slices) - len(new), held, versions)
+            versions, weights, unpin = _pin(returned, step + 1, uncommitted=early)
+            outcome = PushSumsReply(
+                closed,
+                committed=step + 1 if closed and has_solver else _committed_step(slices),
+                duplicates=len(slices) - len(new),
+                held=asyncio.get_running_loop().time() - arrived,
+                versions=versions,
+                squares=[s.square_of(step) for s in slices] if is_ready and is_measured() else [],
+            )
             return Response(outcome, weights, on_sent=unpin)
 
-        if has_solver:
-            closed = _gradient_condition(table, slices, message.step)
-        else:
-            closed = partial(_has_reached, table, slices, message.step + 1, uncommitted=early)
-        return self._reply_when(request, table, closed, reply, message.wait)
+        return self._reply_when(request, table, ready, reply, message.wait)
 
     def _advance(self, table: ShardTable, slices: Sequence[Slice]) -> None:
         """Add up the slices' partial sums, and apply the step of those that are ready."""
@@ -351,7 +368,7 @@ class Shard:
             self._applier.submit(work, work.release)
 
     def _apply_unblocked_steps(self) -> None:
-        """Apply the steps that waited for a commit, even if their requests are gone."""
+        """Apply the steps that waited for a commit or a norm, even if their requests are gone."""
         for table in self._store.tables.values():
             if table.blocked and (slices := unblocked_slices(table)):
                 self._advance(table, slices)

@@ -80,6 +80,8 @@ class Slice:
         replicated: True if the replication layer calls `commit`; otherwise `publish` does.
         retained_steps: The number of previous BSP steps whose weights are kept.
         state: The optimizer state arrays.
+        squares: With global-norm clipping, the sums of squares of the retained steps' gradients,
+            newest first. Slices that have to repeat such a step need them for its norm.
         vectors: The solver vectors.
         bounded: True if the weights and state are known to be below the overflow-safe bound of
             `paramserver_kernels.engine.magnitude`.
@@ -109,6 +111,7 @@ class Slice:
         self.replicated = False
         self.retained_steps = 1
         self.state: tuple[Floats, ...] = ()
+        self.squares: tuple[float, ...] = ()
         self.vectors = Vectors()
         self.bounded = False
         self._state_pins = 0
@@ -134,6 +137,13 @@ class Slice:
     def is_committed(self) -> bool:
         """True if all replicas have the current weights."""
         return self.committed is self.current
+
+    def square_of(self, step: int) -> float | None:
+        """Return the sum of squares of a step's gradient; None if not known yet, or any more."""
+        if step >= self.step:
+            return self.sums.square if step == self.step else None
+        age = self.step - 1 - step
+        return self.squares[age] if age < len(self.squares) else None
 
     # Versions
 
@@ -175,6 +185,8 @@ class Slice:
         self.current = Weights(array, self.n, self.step)
         self.bounded = bounded
         if self.has_steps:
+            if self.sums.square is not None:
+                self.squares = (self.sums.square, *self.squares)[:RETAINED_STEPS]
             self.sums.reset()
             self.free_oldest()
             self._previous.insert(0, old)

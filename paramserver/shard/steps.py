@@ -2,10 +2,15 @@
 
 A slice applies its open step once all microbatches have arrived and the previous step is committed.
 So replication overlaps with the workers' next step, but never falls further behind.
+
+Global-norm clipping splits a step into two passes. The first adds the sums and measures each
+slice's sum of squares. The second applies the update once the norm over all slices is known: to the
+shard itself if it has the whole table, otherwise from a client that has collected the squares.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import cast
 
@@ -13,11 +18,12 @@ from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
 from paramserver.base.spans import Span
 from paramserver.errors import BadMessage, NonFinite, ParamserverError, Rejected, StepNotOpen
-from paramserver.shard.jobs import Job, Op
+from paramserver.shard.jobs import Clamp, Job, Op, SumSquares
 from paramserver.shard.slice import Slice, SliceSnapshot
 from paramserver.shard.sums import HeldBodies, HeldBody, SubtreeSum
 from paramserver.shard.table import ShardTable, Work, record_vectors, require_writable
 from paramserver.shard.update_ops import Change, update_ops
+from paramserver.spec.clipping import clip_factor, global_norm
 from paramserver.spec.reduction import is_subtree
 from paramserver.wire.messages.shard import PushSums
 from paramserver_kernels.errors import NotFinite
@@ -68,6 +74,8 @@ def accept_sums(
             slice_.sums.add(subtree, message.microbatches)
         if indices:
             new.append(slice_)
+        if message.norm is not None and message.step == slice_.closed_steps:
+            slice_.sums.global_norm = message.norm
         start += slice_.size
     table.applied += bool(new)
     table.duplicates += bool(spans) and not new
@@ -120,7 +128,23 @@ def _missing(table: ShardTable, slice_: Slice, message: PushSums, spans: list[Sp
 
 def unblocked_slices(table: ShardTable) -> list[Slice]:
     """Return the slices whose complete step had to wait, and can be applied now."""
-    return [slice_ for slice_ in table.blocked.values() if slice_.is_committed]
+    if table.spec.optimizer.clip_norm is not None and table.is_whole:
+        norms: dict[int, float | None] = {}
+        for slice_ in table.blocked.values():
+            step = slice_.step
+            if step not in norms:
+                norms[step] = global_norm(other.square_of(step) for other in table.slices.values())
+            if norms[step] is not None:
+                slice_.sums.global_norm = norms[step]
+    return [slice_ for slice_ in table.blocked.values() if _can_apply(table, slice_)]
+
+
+def _can_apply(table: ShardTable, slice_: Slice) -> bool:
+    """Return True if nothing keeps a slice from applying its complete step."""
+    sums = slice_.sums
+    if table.spec.optimizer.clip_norm is not None and None in (sums.square, sums.global_norm):
+        return False
+    return slice_.is_committed
 
 
 class StepWork(Work):
@@ -137,22 +161,25 @@ class StepWork(Work):
         self._bodies = bodies
         self._open: list[Slice] = []
         self._closing: list[Slice] = []
+        self._measuring: dict[Slice, list[float]] = {}
         self._inputs: list[SubtreeSum] = []
         self._changes: list[Change] = []
         self._gradients: list[tuple[Slice, Floats]] = []
         self._snapshots: list[tuple[Slice, SliceSnapshot]] = []
         for slice_ in slices:
             sums = slice_.sums
-            if sums.is_complete and slice_.is_committed:
+            if sums.is_complete and _can_apply(table, slice_):
                 sums.closing = True
                 table.blocked.pop(slice_.index, None)
                 self._closing.append(slice_)
                 continue
             if sums.is_complete:
                 table.blocked[slice_.index] = slice_
-            if bodies.over_limit or (sums.has_additions and not sums.is_complete):
+            if sums.is_complete and table.spec.optimizer.clip_norm is not None:
+                self._measuring[slice_] = []
+            elif bodies.over_limit or (sums.has_additions and not sums.is_complete):
                 self._open.append(slice_)
-        self.wakes_waiters = bool(self._closing)
+        self.wakes_waiters = bool(self._closing or self._measuring)
 
     def __repr__(self) -> str:
         return f"<StepWork of {self.table.name}: {len(self._closing)} slices close their step>"
@@ -160,18 +187,23 @@ class StepWork(Work):
     @property
     def has_job(self) -> bool:
         """True if there is something to compute, so the work must be submitted."""
-        return bool(self._open or self._closing)
+        return bool(self._open or self._measuring or self._closing)
 
     def prepare(self) -> Job:
         """Return the job that adds the sums, updates the weights and takes requested snapshots."""
         table, combine = self.table, self.table.spec.combine
         closing = [slice_ for slice_ in self._closing if table.holds(slice_)]
         still_open = [slice_ for slice_ in self._open if not slice_.sums.closing]
+        measuring = [slice_ for slice_ in self._measuring if table.holds(slice_)]
+        still_open += measuring
+        optimizer = table.spec.optimizer
+        first_pass = measuring if optimizer.clip_norm is not None else closing
         for slice_ in still_open if self._bodies.over_limit else ():
             slice_.sums.leave_requests()
+        if combine != "update" or optimizer.clip_value is not None:
+            for slice_ in first_pass:
+                slice_.sums.leave_requests()  # the total is kept, widened or modified
         for slice_ in closing:
-            if combine != "update":
-                slice_.sums.leave_requests()  # the total is kept, or needs float64
             slice_.writable_state()
             slice_.free_oldest()
         outputs = [slice_.size for slice_ in closing] if combine != "solver" else []
@@ -180,6 +212,8 @@ class StepWork(Work):
         buffers = iter(table.buffers.acquire(sizes + outputs))
         # All allocations succeeded, so nothing below can fail.
         ops: list[Op] = [op for sums in adding for op in sums.plan(buffers, self._inputs)]
+        for slice_ in first_pass if optimizer.clips else ():
+            ops += self._clipping_ops(slice_)
         for slice_ in closing:
             total = slice_.sums.take_total()
             if combine == "solver":
@@ -189,7 +223,11 @@ class StepWork(Work):
             scale = 1 / max(total.examples, 1)
             values, addend = [operand.values for operand in total.operands] or (total.values, None)
             assert values is not None
-            self._changes.append(Change(slice_, values, scale, total.norm, next(buffers), addend))
+            change = Change(slice_, values, scale, total.norm, next(buffers), addend)
+            if optimizer.clip_norm is not None:
+                assert slice_.sums.global_norm is not None
+                change.clip = clip_factor(slice_.sums.global_norm * scale, optimizer.clip_norm)
+            self._changes.append(change)
         ops += update_ops(table, self._changes)
         for change in self._changes:
             snapshot = change.slice.requested_snapshot()
@@ -197,6 +235,18 @@ class StepWork(Work):
                 self._snapshots.append((change.slice, snapshot))
                 ops += change.slice.snapshot_ops(snapshot, change.out)
         return Job(ops)
+
+    def _clipping_ops(self, slice_: Slice) -> list[Op]:
+        """Return the operations that clip the values of a step's sum, and measure it."""
+        optimizer, total = self.table.spec.optimizer, slice_.sums.borrow_total(self._inputs)
+        ops: list[Op] = []
+        for start, stop in self.table.trainable_ranges(slice_):
+            if optimizer.clip_value is not None:
+                limit = optimizer.clip_value * max(slice_.sums.examples, 1)
+                ops.append(Clamp(total[start:stop], limit))
+            if optimizer.clip_norm is not None:
+                ops.append(SumSquares(total[start:stop], self._measuring[slice_]))
+        return ops
 
     def release(self) -> None:
         """Free the sums that the job has read."""
@@ -206,6 +256,8 @@ class StepWork(Work):
     def finish(self, job: Job) -> None:
         """Publish the new weights or, for a solver's table, store the step's summed gradient."""
         table = self.table
+        for slice_, squares in self._measuring.items():
+            slice_.sums.square = math.fsum(squares)
         for change in self._changes:
             change.slice.publish(change.out, bounded=job.bounded)
         for slice_, snapshot in self._snapshots:
@@ -220,8 +272,9 @@ class StepWork(Work):
         """Stop the table if the step overflowed, because added sums cannot be rolled back."""
         table = self.table
         if isinstance(error, NotFinite):
+            step = min(slice_.step for slice_ in (*self._closing, *self._measuring))
             error = table.stopped = NonFinite(
-                f"step {self._closing[0].step} of table {table.name!r} overflowed although each "
+                f"step {step} of table {table.name!r} overflowed although each "
                 "microbatch was finite: lower the learning rate"
             )
         table.discard_sums()

@@ -7,7 +7,8 @@ on how the microbatches were grouped into pushes, or on the order in which those
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import cast
 
 import numpy as np
 
@@ -110,22 +111,29 @@ class StepSums:
         size: The number of elements in the slice.
         buffers: The table's buffer pool.
         combine: What the total is for. "mean" weights microbatches by their examples, in float64.
+        clips: True if the total is clipped, so that the optimizer cannot do the last addition.
 
     Attributes:
         microbatches: The number of microbatches in the step; 0 until its first push.
         received: The number of microbatches that have arrived.
         examples: Their number of examples.
         closing: True once the work that applies the step is queued.
+        square: With global-norm clipping, the total's sum of squares, once it is computed.
+        global_norm: With global-norm clipping, the total's norm over all slices, once it is known.
     """
 
-    def __init__(self, size: int, buffers: BufferPool, combine: Combine) -> None:
-        weighted, self._fused = combine == "mean", combine == "update"
+    def __init__(
+        self, size: int, buffers: BufferPool, combine: Combine, *, clips: bool = False
+    ) -> None:
+        weighted, self._fused = combine == "mean", combine == "update" and not clips
         self._buffer_size = 2 * size if weighted else size
         self._buffers = buffers
         self._weighted = weighted
         self._held: dict[int, SubtreeSum] = {}  # by first microbatch
         self.microbatches = self.received = self.examples = 0
         self.closing = False
+        self.square: float | None = None
+        self.global_norm: float | None = None
 
     def __repr__(self) -> str:
         return f"<StepSums: {self.received} of {self.microbatches} in {len(self._held)} sums>"
@@ -226,6 +234,13 @@ class StepSums:
         inputs += node.operands
         node.operands = ()
 
+    def borrow_total(self, inputs: list[SubtreeSum]) -> Floats:
+        """Return the float32 sum of a complete step, valid until the caller frees ``inputs``."""
+        total = self._held[0]
+        if total.body is not None:
+            inputs.append(replace(total, body=total.body.acquire()))
+        return cast(Floats, total.values)
+
     def take_total(self) -> SubtreeSum:
         """Remove and return the sum of a complete step; the caller frees it.
 
@@ -240,3 +255,4 @@ class StepSums:
         self._held.clear()
         self.microbatches = self.received = self.examples = 0
         self.closing = False
+        self.square = self.global_norm = None

@@ -49,7 +49,8 @@ class ShardTable:
         has_steps: True for a BSP table.
         bounds: Element offsets of all slices; slice ``i`` is ``bounds[i]:bounds[i + 1]``.
         slices: This shard's slices by index.
-        blocked: The slices whose complete BSP step waits for the commit of the previous one.
+        blocked: The slices whose complete BSP step waits for its norm, or for the commit of the
+            previous step.
         staleness: Histogram of push staleness, in updates.
         applied: The number of pushes applied.
         duplicates: The number of pushes ignored as duplicates.
@@ -101,7 +102,7 @@ class ShardTable:
             return
         size = self.bounds[index + 1] - self.bounds[index]
         name = f"{self.name}/{index}"
-        sums = StepSums(size, self.buffers, self.spec.combine)
+        sums = StepSums(size, self.buffers, self.spec.combine, clips=self.spec.optimizer.clips)
         self.slices[index] = Slice(
             name, index, size, chain_version, self.buffers, sums, has_steps=self.has_steps
         )
@@ -138,6 +139,20 @@ class ShardTable:
         return min(
             max(self.spec.size - self.spec.state - self.bounds[slice_.index], 0), slice_.size
         )
+
+    def trainable_ranges(self, slice_: Slice) -> list[tuple[int, int]]:
+        """Return the ``(start, stop)`` ranges within a slice that its next update optimizes."""
+        size, offset = self.trainable_size(slice_), self.bounds[slice_.index]
+        phase = self.spec.optimizer.phase_at(slice_.n)
+        if phase is None or phase.trainable is None:
+            return [(0, size)] if size else []
+        ranges = ((max(a - offset, 0), min(b - offset, size)) for a, b in phase.trainable)
+        return [(start, stop) for start, stop in ranges if start < stop]
+
+    @property
+    def is_whole(self) -> bool:
+        """True if this shard is the primary of every slice of the table."""
+        return len(self.slices) == len(self.bounds) - 1
 
     def raise_if_stopped(self) -> None:
         """Raise the error that stopped the table, if it is stopped."""

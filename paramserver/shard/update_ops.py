@@ -24,6 +24,7 @@ class Change:
         norm: An upper bound on the gradient's Euclidean norm, or None if unknown.
         out: The buffer for the new weights.
         addend: Added to ``gradient`` by the optimizer; ``norm`` bounds both and their sum.
+        clip: A further multiplier for the gradient of the trainable weights.
     """
 
     slice: Slice
@@ -32,6 +33,7 @@ class Change:
     norm: float | None
     out: Floats
     addend: Floats | Doubles | None = None
+    clip: float = 1.0
 
 
 def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
@@ -64,7 +66,7 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
             out=change.out,
             state=state,
             gradient=change.gradient,
-            scale=change.scale,
+            scale=change.scale * change.clip,
             rate=rate,
             step=step,
             bounded=slice_.bounded and (norm is None or norm < BOUND),
@@ -74,16 +76,12 @@ def update_ops(table: ShardTable, changes: Iterable[Change]) -> list[Op]:
         weights = table.trainable_size(slice_) if has_state else slice_.size
         if weights < slice_.size:
             rest = _subrange(update, weights, slice_.size)
-            subtracted.append(replace(rest, state=(), rate=1.0, step=1))
+            subtracted.append(replace(rest, state=(), scale=change.scale, rate=1.0, step=1))
             update = _subrange(update, 0, weights)
         phase = optimizer.phase_at(last_n) if optimizer.phases else None
         if weights and phase is not None and phase.trainable is not None:
             ops.append(Copy(update.weights, update.out))
-            start = table.bounds[slice_.index]
-            for first, last in phase.trainable:
-                first, last = max(first - start, 0), min(last - start, weights)
-                if first < last:
-                    updated.append(_subrange(update, first, last))
+            updated += [_subrange(update, *span) for span in table.trainable_ranges(slice_)]
         elif weights:
             updated.append(update)
     # The stateless operation goes first, so that its failure needs no rollback.

@@ -29,6 +29,7 @@ from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
 Combine = Literal["update", "mean", "solver"]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
+Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 
 MAX_PHASES = 100
 """The maximum number of phases of an optimizer, which is stored in every cluster map."""
@@ -127,6 +128,11 @@ class Optimizer(Hyperparameters, FrozenModel):
         reset_every: Zero the optimizer state every this many updates; None means never.
         phases: Later phases with their own schedules. Each starts with zeroed optimizer state. The
             schedule above applies until the first phase starts.
+        clip_value: BSP only. Clips each element of a step's mean gradient to this magnitude, before
+            ``clip_norm``, like ``torch.nn.utils.clip_grad_value_``.
+        clip_norm: BSP only. Scales a step's mean gradient down to this L2 norm over all trainable
+            weights, like ``torch.nn.utils.clip_grad_norm_``. If the table is spread over several
+            shards, this costs one more round trip per step.
 
     Raises:
         UserError: A name or value is invalid, or ``momentum`` is given to an optimizer that ignores it.
@@ -140,6 +146,8 @@ class Optimizer(Hyperparameters, FrozenModel):
 
     name: OptimizerName = "sgd"
     phases: Phases = ()
+    clip_value: Limit | None = None
+    clip_norm: Limit | None = None
 
     def __new__(cls, **values: Any) -> Self:
         """Validate a direct constructor call. (``model_validate`` passes no values here.)"""
@@ -160,6 +168,11 @@ class Optimizer(Hyperparameters, FrozenModel):
         if any(later.first <= earlier.first for earlier, later in pairwise(self.phases)):
             raise ValueError("the first updates of phases must increase")
         return self
+
+    @property
+    def clips(self) -> bool:
+        """True if the shards clip the gradient of each step."""
+        return self.clip_value is not None or self.clip_norm is not None
 
     def phase_at(self, update: int) -> OptimizerPhase | None:
         """Return the phase that contains server update ``update``, or None before the first phase."""
@@ -245,6 +258,13 @@ class TableSpec(FrozenModel):
             raise ValueError(
                 f"combine={self.combine!r} uses no optimizer: remove {self.optimizer.name}"
             )
+        if self.optimizer.clips and self.consistency != "bsp":
+            raise ValueError(
+                f"clip_value and clip_norm require BSP, not {self.consistency!r}: set microbatches, "
+                "or clip each gradient before pushing it"
+            )
+        if self.optimizer.clips and self.combine != "update":
+            raise ValueError(f"combine={self.combine!r} applies no gradient that could be clipped")
         if self.microbatches != 1 and self.consistency != "bsp":
             raise ValueError(f"microbatches require BSP, not {self.consistency!r}")
         return self

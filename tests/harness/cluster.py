@@ -25,7 +25,7 @@ from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConf
 from paramserver.peer.peer import Peer
 from paramserver.spec.run import RunSpec
 from paramserver.spec.slicing import MIN_SLICE_BYTES
-from paramserver.spec.table import optimizer_spec
+from paramserver.spec.table import Optimizer, optimizer_spec
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan, new_run_name
 from paramserver.training.result import Result
@@ -229,6 +229,18 @@ def tree_sum(leaves: Sequence[Any]) -> Any:
     return leaves[0]
 
 
+def clip_step(optimizer: Optimizer, sums: Sequence[Floats], examples: int) -> float:
+    """Clip a step's summed gradients by value in place; return the factor that clips their norm."""
+    if optimizer.clip_value is not None:
+        bound = np.float32(optimizer.clip_value * examples)
+        for values in sums:
+            values[:] = values.clip(-bound, bound)
+    if optimizer.clip_norm is None:
+        return 1.0
+    norm = float(np.linalg.norm(np.concatenate(sums).astype(np.float64))) / examples
+    return min(optimizer.clip_norm / (norm + 1e-6), 1.0)
+
+
 def train_reference(
     recipe: Recipe, microbatches: int, device: str = "auto", steps: int | None = None
 ) -> Floats:
@@ -255,7 +267,7 @@ def train_reference(
         dataset,
         seed=recipe.seed,
         max_batch=train.batch_size,
-        clip=clip,
+        clip=None if spec.table.optimizer.clips else clip,
         local=local,
         pretraining=plan.task.pretraining,
     )
@@ -295,13 +307,22 @@ def train_reference(
                 one[:] = 0
         scale = 1.0 / len(span)
         phase = optimizer.phase_at(step)
-        for start, stop in (phase and phase.trainable) or [(0, trainable)]:
+        ranges = (phase and phase.trainable) or [(0, trainable)]
+        clipped = scale * clip_step(optimizer, [summed[a:b] for a, b in ranges], len(span))
+        for start, stop in ranges:
             params, gradient = weights[start:stop], summed[start:stop]
             own_state = tuple(one[start:stop] for one in state)
             runner.apply(
                 [
                     Update(
-                        params, params, own_state, gradient, scale, rate, number, momentum=momentum
+                        params,
+                        params,
+                        own_state,
+                        gradient,
+                        clipped,
+                        rate,
+                        number,
+                        momentum=momentum,
                     )
                 ]
             )

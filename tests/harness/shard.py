@@ -62,9 +62,10 @@ class LimitedAllocator:
 
 
 class AcceptedSums(StepWork):
-    """The work that follows a push of partial sums; ``duplicates`` slices already had all of it."""
+    """The work that follows a push of partial sums, which is ``new`` to some slices."""
 
     duplicates = 0
+    new: Sequence[Slice] = ()
 
 
 class FakeShard:
@@ -158,7 +159,7 @@ class FakeShard:
         finally:
             body.release()
         work = AcceptedSums(self.table, new, self.bodies)
-        work.duplicates = len(to) - len(new)
+        work.duplicates, work.new = len(to) - len(new), new
         return work
 
     def finish(self, *pushes: SequencedPush | StepWork) -> None:
@@ -174,6 +175,8 @@ class FakeShard:
             job = work.prepare()
             job.run(self.runners)
         except (OutOfMemory, HostOutOfMemory, NotFinite) as error:
+            if work.retry_on_oom and isinstance(error, OutOfMemory):
+                return error.copy()  # the caller may run it again
             return work.fail(error)
         finally:
             if isinstance(work, StepWork):

@@ -7,7 +7,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.base.identity import ChainOwner
-from paramserver.wire.messages.shard import Count, Name
+from paramserver.wire.messages.shard import Count, Magnitude, Name
 from paramserver.wire.registry import RequestMessage, message
 
 EVICTED = -1
@@ -69,6 +69,7 @@ class SliceBatch(NamedTuple):
         n: The number of updates applied to the weights.
         step: The BSP step that the weights are for.
         vectors: The solver vectors' metadata, or None if they are unchanged.
+        squares: See `paramserver.shard.slice.Slice`; valid if the payload has weights.
     """
 
     slice: int
@@ -81,6 +82,7 @@ class SliceBatch(NamedTuple):
     n: Count
     step: Count
     vectors: VectorsState | None
+    squares: tuple[Magnitude, ...] = ()
 
 
 @message(193)

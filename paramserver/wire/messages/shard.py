@@ -20,6 +20,8 @@ Count = Annotated[int, Field(ge=0, le=1 << 53)]
 Name = Annotated[str, Field(max_length=MAX_NAME)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 Seconds = Annotated[float, Field(allow_inf_nan=False, ge=0)]
+Magnitude = Annotated[float, Field(ge=0, le=1e200)]
+"""A norm or a sum of squares of float32 values."""
 
 
 class SliceRef(NamedTuple):
@@ -145,11 +147,13 @@ class PushSumsReply:
     """Reply to `PushSums`. Body: the next step's weights, if requested and the step has closed.
 
     Attributes:
-        closed: False if the long poll timed out first.
+        closed: False if the long poll timed out first, or if the step needs its norm.
         committed: All steps below this one are committed on these slices.
         duplicates: The number of slices that already had all of the push.
         held: Seconds between the request's arrival and this reply.
         versions: The versions of the weights in the body.
+        squares: If ``measure`` was set and all slices have the whole step: each one's sum of squares
+            of the summed gradient. None stands for a step so old that every slice has committed it.
     """
 
     closed: bool
@@ -157,6 +161,7 @@ class PushSumsReply:
     duplicates: int
     held: Seconds
     versions: list[SliceVersion]
+    squares: list[Magnitude | None]
 
 
 @message(69)
@@ -171,6 +176,9 @@ class PushSums(RequestMessage[PushSumsReply]):
         early: True to reply once the step is applied, which is no acknowledgment; otherwise, once it
             is committed.
         return_weights: True if the reply should carry the next step's weights, which saves a pull.
+        measure: With global-norm clipping, True to reply as soon as the slices' squares are known,
+            unless the request covers the whole table, so that the shard knows the norm itself.
+        norm: The norm of the step's summed gradient, from the squares of all slices.
     """
 
     table: str
@@ -183,6 +191,8 @@ class PushSums(RequestMessage[PushSumsReply]):
     wait: Seconds
     early: bool = False
     return_weights: bool = False
+    measure: bool = False
+    norm: Magnitude | None = None
 
 
 @message(73)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import struct
 import time
@@ -11,9 +10,9 @@ from contextlib import AsyncExitStack
 import numpy as np
 
 from paramserver.base.arrays import aligned
-from paramserver.base.waiting import root_cause
+from paramserver.base.spans import Span
 from paramserver.client.connect import Client
-from paramserver.client.table import PulledTable, TableClient
+from paramserver.client.table import PartialSum, PulledTable, TableClient
 from paramserver.doctor.messages import receive
 from paramserver.errors import ConnectionLost
 from paramserver.spec.table import TableSpec
@@ -70,7 +69,7 @@ SUITE = Suite(
     "wire",
     "pushes and pulls between a worker and a shard, vs. a raw blocking socket",
     (
-        "received: BSP push until buffered (two microbatches, out of order); applied: ASP push, SGD",
+        "received: BSP push until checked for NaN (of a closed step); applied: ASP push, SGD",
         "sequential transfers between two processes; ours use a Unix socket and shared memory",
     ),
     run,
@@ -78,8 +77,8 @@ SUITE = Suite(
 
 
 def transfer_count(size: int, *, quick: bool) -> int:
-    """Return the number of transfers per round; it is even, because a BSP step takes two."""
-    return max((QUICK_BYTES_PER_ROUND if quick else BYTES_PER_ROUND) // size // 2 * 2, 2)
+    """Return the number of transfers per round."""
+    return max((QUICK_BYTES_PER_ROUND if quick else BYTES_PER_ROUND) // size, 2)
 
 
 class Ours:
@@ -89,7 +88,6 @@ class Ours:
         self._client = client
         self._quick = quick
         self._tables: dict[tuple[bool, int], TableClient] = {}
-        self._steps: dict[int, int] = {}
 
     async def prepare(self, kind: str, size: int) -> Prepared:
         """Create the table if necessary, and run one round to fault in its memory."""
@@ -109,45 +107,22 @@ class Ours:
     async def measure(self) -> dict[str, float]:
         """Return the mean seconds per transfer."""
         count = transfer_count(self._size * 4, quick=self._quick)
-        if self._kind == "received":
-            return {"seconds": sum([await self._step() for _ in range(count // 2)]) / count}
         start = time.perf_counter()
         for _ in range(count):
             if self._kind == "pull":
                 await pull(self._table, self._pulled)
+            elif self._kind == "received":
+                await self._push_step()
             else:
                 await self._table.push(
                     self._gradient, computed_from=self._pulled.versions.tolist(), finite=True
                 )
         return {"seconds": (time.perf_counter() - start) / count}
 
-    async def _step(self) -> float:
-        """Push a step's two microbatches in reverse order; return the seconds until both arrived.
-
-        The shard must buffer the out-of-order microbatch. The optimizer update is not timed.
-        """
-        step = self._steps.get(self._size, 0)
-        self._steps[self._size] = step + 1
-        elapsed = 0.0
-        try:
-            async with asyncio.TaskGroup() as group:
-                for microbatch in (1, 0):
-                    received = asyncio.Event()
-                    start = time.perf_counter()
-                    group.create_task(
-                        self._table.send_microbatch(
-                            self._gradient,
-                            step=step,
-                            microbatch=microbatch,
-                            examples=1,
-                            on_received=received.set,
-                        )
-                    )
-                    await received.wait()
-                    elapsed += time.perf_counter() - start
-        except BaseExceptionGroup as errors:
-            raise root_cause(errors) from errors
-        return elapsed
+    async def _push_step(self) -> None:
+        """Push all of step 0. Only the first push, which is not timed, updates the weights."""
+        sums = [PartialSum(Span(0, 1), 1, self._gradient)]
+        await self._table.push_sums(sums, step=0, microbatches=1, into=None, early=True)
 
 
 class RawSocket:

@@ -16,7 +16,7 @@ from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.errors import DeadlineExceeded, UserError
 from paramserver.spec.slicing import MIN_SLICE_BYTES
 from paramserver.spec.table import TableSpec
-from paramserver.wire.messages.shard import Pull, PullReply, PushReply, SliceVersion
+from paramserver.wire.messages.shard import Pull, PullReply, PushSumsReply, SliceVersion
 from tests.harness.virtual_time import VirtualLoop, elapse
 
 SIZE = 2048
@@ -35,11 +35,8 @@ class Shard:
                 True,
                 [SliceVersion(chain_version, 3, 3 + at) for at, chain_version in message.slices],
             )
-        options["on_interim"](None)
-        await elapse(min(timeout, LONG_POLL))
-        if timeout < LONG_POLL:
-            raise DeadlineExceeded("no answer")
-        return PushReply(committed=False, duplicates=0, staleness=0, slices=1)
+        await elapse(min(message.wait, LONG_POLL))
+        return PushSumsReply(False, message.step, 0, message.wait, [], [])
 
 
 def table(shard: Any) -> TableClient:

@@ -21,7 +21,9 @@ from paramserver.replication.replicated_table import ReplicatedTable
 from paramserver.replication.slice_replica import SliceReplica
 from paramserver.shard.dedup import MAX_WORKERS, DedupLog
 from paramserver.shard.memory import BufferPool
-from paramserver.shard.slice import MicrobatchSum, Slice
+from paramserver.shard.slice import Slice
+from paramserver.shard.steps import StepWork, unblocked_slices
+from paramserver.shard.sums import StepSums
 from paramserver.shard.table import ShardTable
 from paramserver.shard.vector_ops import ComputeWork
 from paramserver.spec.table import Optimizer
@@ -137,16 +139,16 @@ def test_pending_pushes_share_a_batch_and_evictions_carry_no_weights() -> None:
         second.shard.push(A, 5, 1.0)
 
 
-def test_snapshot_includes_the_previous_step() -> None:
+def test_snapshot_includes_the_two_previous_steps() -> None:
     first, second = Peer(FIRST, steps=1), Peer(SECOND, steps=1)
     first.reconfigure(chains(FIRST))
-    for step in range(2):
+    for step in range(3):
         first.shard.finish(first.shard.push_microbatch(step, 0, np.ones(SIZE, np.float32)))
     joining = chains(FIRST).with_chains(lambda chain: chain._replace(joining=SECOND))
     first.reconfigure(joining)
     second.reconfigure(joining)
     batches = send(first, second)
-    assert [one.message.arrays for one in batches] == [3, 3, 3]
+    assert [one.message.arrays for one in batches] == [4, 4, 4]
     assert first.replicas is not None
     assert all(one.replica.successor_caught_up for one in first.replicas.slices.values())
     joined = joining.with_chains(
@@ -155,7 +157,71 @@ def test_snapshot_includes_the_previous_step() -> None:
     second.reconfigure(joined)
     second.reconfigure(joined.with_chains(lambda chain: chain._replace(members=(SECOND,))))
     for slice_ in second.shard.slices:
-        assert (slice_.step, slice_.pin(2).array[0], slice_.pin(1).array[0]) == (2, -2.5, -1.0)
+        assert [slice_.pin(step).array[0] for step in (3, 2, 1)] == [-4.25, -2.5, -1.0]
+
+
+@pytest.mark.parametrize("gap", [1, 2, 3, 4])
+def test_backup_retains_two_steps_however_many_a_batch_spans(gap: int) -> None:
+    first, second = Peer(FIRST, steps=1), Peer(SECOND, steps=1)
+    joining = chains(FIRST).with_chains(lambda chain: chain._replace(joining=SECOND))
+    first.reconfigure(joining)
+    second.reconfigure(joining)
+    snapshot = first.pack()  # commits do not wait for it
+    for step in range(gap):
+        first.shard.finish(first.shard.push_microbatch(step, 0, np.ones(SIZE, np.float32)))
+    second.receive(snapshot)
+    for outgoing in snapshot:
+        outgoing.complete(acked=True)
+    for step in range(gap, gap + 3):
+        send(first, second)
+        assert second.replicas is not None
+        backup, slice_ = second.replicas.slices[0].backup, first.shard.slices[0]
+        expected = [slice_.pin(old).array[0] for old in (step - 1, step - 2) if old >= 0]
+        assert [weights[0] for weights in backup.previous] == expected
+        first.shard.finish(first.shard.push_microbatch(step, 0, np.ones(SIZE, np.float32)))
+
+
+def test_steady_state_reuses_three_weight_buffers_and_never_copies_the_state() -> None:
+    first, second, both = Peer(FIRST, steps=1), Peer(SECOND, steps=1), chains(FIRST, SECOND)
+    first.reconfigure(both)
+    second.reconfigure(both)
+    slice_ = first.shard.slices[-1]
+    state, buffers, in_flight = slice_.state, [], first.pack()
+    for step in range(8):
+        first.shard.finish(first.shard.push_microbatch(step, 0, np.ones(SIZE, np.float32)))
+        assert slice_.step == max(step, 1), "the previous step is not committed yet"
+        for outgoing in in_flight:
+            outgoing.complete(acked=True)
+        table = first.table
+        first.shard.finish(StepWork(table, unblocked_slices(table), first.shard.bodies))
+        assert slice_.step == step + 1
+        in_flight = first.pack()
+        buffers.append(slice_.weights.array)
+    assert slice_.state is state
+    assert len({*map(id, buffers)}) == 3
+
+
+def test_new_primary_serves_once_a_batch_without_weights_is_committed() -> None:
+    third = Member(name="c", incarnation=1, address="c:1")
+    first, second, three = Peer(FIRST), Peer(SECOND), chains(FIRST, SECOND, third)
+    first.reconfigure(three)
+    second.reconfigure(three)
+    assert first.replicas is not None
+    assert second.replicas is not None
+    first.shard.finish(first.shard.push(A, 0, 1.0))
+    for entry in (None, DedupEntry(*A, EVICTED, 0)):
+        if entry is not None:
+            first.replicas.record(first.shard.slices, entry)
+        batches = first.pack()
+        for outgoing in batches:
+            second.replicas.receive(outgoing.message, outgoing.body)
+        for outgoing in (*second.pack(), *batches) if entry is None else ():
+            outgoing.complete(acked=True)
+    second.reconfigure(three.with_chains(lambda chain: chain._replace(members=(SECOND, third))))
+    for outgoing in second.pack():
+        assert not outgoing.body
+        outgoing.complete(acked=True)
+    assert all(slice_.is_committed for slice_ in second.shard.slices)
 
 
 def test_snapshots_with_long_dedup_logs_are_split_into_several_messages() -> None:
@@ -187,14 +253,14 @@ def test_promoted_backup_does_not_reuse_shared_memory() -> None:
         one.backup.apply(batch, [None], [weights], 0, shared=step == 1)
     buffers = BufferPool()
     buffers.capacity = 4
-    slice_ = Slice("t/0", 0, 8, 1, buffers, MicrobatchSum(8, 1, weighted=False))
+    slice_ = Slice("t/0", 0, 8, 1, buffers, StepSums(8, buffers, "update"), has_steps=True)
     one.promote(slice_, DedupLog())
     one.commit()
     assert slice_.pin(1).array is sent[0]
-    for weights in range(3, 6):
+    for weights in range(3, 7):
         slice_.publish(np.full(8, weights, np.float32), bounded=True)
         one.commit()
-        slice_.free_previous()
+        slice_.free_oldest()
     used = buffers.acquire([8] * len(buffers))
     assert used
     assert not any(np.shares_memory(mine, theirs) for mine in used for theirs in sent)
@@ -204,8 +270,9 @@ def test_readers_do_not_see_uncommitted_steps() -> None:
     first, both = Peer(FIRST, steps=1), chains(FIRST, SECOND)
     first.reconfigure(both)
     before = committed(first.shard.slices).copy()
-    for step in range(3):
+    for step in range(2):  # the second one has to wait
         first.shard.finish(first.shard.push_microbatch(step, 0, np.ones(SIZE, np.float32)))
+        assert all(slice_.pin(1).step == 0 for slice_ in first.shard.slices)
         assert (committed(first.shard.slices) == before).all()
 
 

@@ -9,9 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.base.arrays import aligned
 from paramserver.errors import OutOfMemory
+from paramserver.shard import jobs, snapshots
 from paramserver.shard import memory as memories
-from paramserver.shard import snapshots
 from paramserver.shard.pushes import SequencedPush
 from paramserver.shard.snapshots import SnapshotWork
 from paramserver.shard.steps import StepWork
@@ -73,25 +74,24 @@ def test_push(memory: LimitedAllocator) -> None:
     assert [slice_.weights.n for slice_ in shard.slices] == [1, 1, 1]
 
 
-def test_step_with_several_microbatches(memory: LimitedAllocator) -> None:
-    shard = FakeShard(steps=3, optimizer=ADAM)
-    for microbatch, arrays in ((2, 3), (0, 3), (1, 3)):  # buffered, summed, new weights
-        taken = fail_at_each(
-            shard,
-            memory,
-            lambda microbatch=microbatch: apply(
-                shard, lambda: shard.push_microbatch(0, microbatch, ONE)
-            ),
-        )
-        assert taken == arrays
-    assert [slice_.step for slice_ in shard.slices] == [1, 1, 1]
-
-
-@pytest.mark.parametrize("combine", ["update", "mean"])
-def test_step_with_one_microbatch(memory: LimitedAllocator, combine: Any) -> None:
-    shard = FakeShard(steps=1, combine=combine)
-    fail_at_each(shard, memory, lambda: apply(shard, lambda: shard.push_microbatch(0, 0, ONE)))
-    assert [slice_.step for slice_ in shard.slices] == [1, 1, 1]
+@pytest.mark.parametrize(
+    ("combine", "microbatches", "arrays"),
+    [("update", 1, 3), ("update", 3, 6), ("mean", 1, 6), ("mean", 3, 6), ("solver", 1, 3)],
+)
+def test_step_can_be_retried(
+    memory: LimitedAllocator,
+    combine: Any,
+    microbatches: int,
+    arrays: int,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(jobs, "allocate", aligned)  # a running job is resumed, not prepared again
+    shard = FakeShard(microbatches, combine=combine)
+    *_, closing = [shard.push_microbatch(0, microbatch, ONE) for microbatch in range(microbatches)]
+    assert fail_at_each(shard, memory, lambda: apply(shard, lambda: closing)) == arrays
+    assert [slice_.closed_steps for slice_ in shard.slices] == [1, 1, 1]
+    assert (shard.weights() == {"update": -1, "mean": 1, "solver": 0}[combine]).all()
+    assert shard.bodies.size == 0
 
 
 def test_capture(memory: LimitedAllocator) -> None:

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 from fractions import Fraction
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
-from paramserver.errors import BadMessage, Evicted, NonFinite, Rejected
+from paramserver.base.spans import Span
+from paramserver.client.steps import PartialSum
+from paramserver.errors import BadMessage, Evicted, NonFinite, StepNotOpen
+from paramserver.spec.reduction import subtrees
 from paramserver.spec.table import Optimizer
+from tests.harness.cluster import tree_sum
 from tests.harness.shard import ADD, SIZE, A, FakeShard
 
 ONE = np.ones(SIZE, np.float32)
 
 
-def test_microbatches_are_summed_in_index_order_and_weighted_by_examples() -> None:
+def test_microbatches_are_summed_in_tree_order_and_weighted_by_examples() -> None:
     shard = FakeShard(steps=3)
     pieces = [np.full(SIZE, value, np.float32) for value in (1e8, -1e8, 1.0)]
     counts = (2, 1, 1)
@@ -85,7 +92,7 @@ def test_duplicate_and_late_microbatches_are_ignored() -> None:
     late = shard.push_microbatch(0, 1, 9 * ONE)
     assert (late.duplicates, late.has_job) == (3, False)
     assert (shard.weights() == -1).all()
-    with pytest.raises(Rejected, match="step 3"):
+    with pytest.raises(StepNotOpen, match="step 3"):
         shard.push_microbatch(3, 0, ONE)
     with pytest.raises(BadMessage, match="microbatch 2 is out of range: a step has 2"):
         shard.push_microbatch(1, 2, ONE)
@@ -98,14 +105,79 @@ def test_microbatch_of_an_evicted_worker_is_rejected() -> None:
         shard.push_microbatch(0, 0, ONE)
 
 
-def test_out_of_order_microbatches_are_copied() -> None:
-    shard = FakeShard(steps=3)
-    for microbatch in (2, 1):
-        mine = ONE.copy()
-        assert not shard.push_microbatch(0, microbatch, mine).has_job
-        mine[:] = 9
-    shard.finish(shard.push_microbatch(0, 0, ONE))
+@settings(max_examples=60, deadline=None)
+@given(st.data(), st.integers(1, 21), st.booleans())
+def test_result_does_not_depend_on_how_microbatches_are_grouped(
+    data: st.DataObject, count: int, may_hold: bool
+) -> None:
+    """Ranges overlap, as after a reassignment, and jobs run at arbitrary times after their push."""
+    rng = np.random.default_rng(count)
+    leaves = [
+        *(rng.standard_normal((count, SIZE)) * 10.0 ** rng.integers(-3, 3, (count, 1))).astype(
+            np.float32
+        )
+    ]
+    ends = st.sets(st.integers(0, count), min_size=2, max_size=2).map(sorted)
+    edges = sorted({0, count} | data.draw(st.sets(st.integers(0, count))))
+    ranges = data.draw(st.permutations([*pairwise(edges), *data.draw(st.lists(ends, max_size=4))]))
+    shard, queue = FakeShard(steps=1), []
+    if not may_hold:
+        shard.bodies.limit = 0
+    for start, stop in ranges:
+        sums = [
+            PartialSum(span, 3 * len(span), tree_sum(leaves[span.start : span.stop]))
+            for span in subtrees(Span(start, stop), count)
+        ]
+        queue.append(shard.push_sums(0, sums, count))
+        for _ in range(data.draw(st.integers(0, len(queue)))):
+            shard.finish(queue.pop(0))
+    shard.finish(*queue)
+    expected = -(np.float32(1 / (3 * count)) * tree_sum(leaves))
+    np.testing.assert_array_equal(shard.weights(), expected)
+    assert shard.bodies.size == 0
+
+
+def test_waiting_sums_stay_in_their_requests_up_to_a_limit() -> None:
+    shard = FakeShard(steps=8)
+    shard.bodies.limit = 2 * ONE.nbytes
+    for microbatch, held in ((0, 1), (2, 2), (4, 0), (6, 1), (1, 1), (3, 1), (5, 1), (7, 0)):
+        shard.finish(shard.push_microbatch(0, microbatch, ONE))
+        assert shard.bodies.size == held * ONE.nbytes
     assert (shard.weights() == -1).all()
+
+
+def test_lost_slices_and_dropped_tables_release_their_requests() -> None:
+    shard = FakeShard(steps=2)
+    shard.push_microbatch(0, 0, ONE)
+    closing = shard.push_microbatch(0, 1, ONE)
+    shard.table.remove_slice(1)
+    shard.finish(closing)
+    assert ([slice_.step for slice_ in shard.slices], shard.bodies.size) == ([1, 0, 1], 0)
+    shard.push_microbatch(1, 0, ONE[:1024], slices=shard.slices[:1])
+    shard.store.drop("t")
+    assert shard.bodies.size == 0
+
+
+@pytest.mark.parametrize(
+    ("combine", "spans", "count", "problem"),
+    [
+        ("update", [(1, 3)], 4, "not a subtree"),
+        ("update", [(0, 3)], 4, "not a subtree"),
+        ("update", [(2, 2)], 4, "not a subtree"),
+        ("update", [(0, 2), (1, 2)], 4, "not after the previous"),
+        ("update", [(0, 1)], 5, "has 4 microbatches, not 5"),
+        ("mean", [(0, 2)], 4, "push them singly"),
+    ],
+)
+def test_invalid_sums_change_nothing(
+    combine: Any, spans: list[tuple[int, int]], count: int, problem: str
+) -> None:
+    shard = FakeShard(steps=4, combine=combine)
+    shard.push_microbatch(0, 3, ONE)
+    with pytest.raises(BadMessage, match=problem):
+        shard.push_sums(0, [PartialSum(Span(*span), 1, ONE) for span in spans], count)
+    assert [slice_.sums.received for slice_ in shard.slices] == [1, 1, 1]
+    assert shard.bodies.size == ONE.nbytes
 
 
 @pytest.mark.parametrize("optimizer", [ADD, Optimizer(name="adam")])

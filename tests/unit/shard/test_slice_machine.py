@@ -13,12 +13,17 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from paramserver.base.arrays import Floats
 from paramserver.base.identity import PeerId
+from paramserver.base.spans import Span
+from paramserver.client.steps import PartialSum
 from paramserver.errors import Evicted, OutOfMemory, StaleSequence
 from paramserver.shard import memory, snapshots
-from paramserver.shard.pushes import PushWork
+from paramserver.shard.pushes import SequencedPush
 from paramserver.shard.slice import Slice, Weights
 from paramserver.shard.snapshots import SnapshotWork
+from paramserver.shard.steps import StepWork
+from paramserver.shard.sums import MAX_HELD_BYTES
 from paramserver.shard.table import Work
+from paramserver.spec.reduction import subtrees
 from paramserver.spec.table import Optimizer
 from tests.harness.shard import FakeShard, LimitedAllocator
 
@@ -27,6 +32,11 @@ PLAIN = Optimizer(name="momentum", momentum=0.0, learning_rate=1.0)
 MICROBATCHES = 4
 SOME = st.sets(st.integers(0, 2), min_size=1).map(sorted)
 """A nonempty set of slice indices."""
+
+
+def leaf_sum(step: int, span: Span) -> int:
+    """Return the summed values of some microbatches; no two sets of them have the same sum."""
+    return (step + 1) * (2**span.stop - 2**span.start)
 
 
 class Slices(RuleBasedStateMachine):
@@ -62,7 +72,10 @@ class Slices(RuleBasedStateMachine):
         self.memory.left = 0 if out_of_memory else None
         (error,) = self.shard.run(work)
         self.memory.left = None
-        if isinstance(work, PushWork):
+        if error is not None and work.retry_on_oom:
+            assert isinstance(error, OutOfMemory)
+            self.queue.insert(0, work)
+        elif isinstance(work, SequencedPush | StepWork):
             self.applied(work, error)
         elif isinstance(work, SnapshotWork):
             assert error is None
@@ -133,11 +146,11 @@ class Slices(RuleBasedStateMachine):
         self.saved = None
         table, known = self.shard.table, set[int]()
         for slice_ in self.shard.slices:
-            kept = (slice_.current, slice_._previous)
+            kept = (slice_.current, *slice_._previous)
             assert not any(version.pins for version in kept if version is not None)
             arrays = [version.array for version in kept if version is not None]
-            known |= {*map(id, (*arrays, *slice_.state, slice_.microbatches.total))}
-            known |= {id(array) for array, _ in slice_.microbatches._pending.values()}
+            known |= {*map(id, (*arrays, *slice_.state))}
+            known |= {id(held.buffer) for held in slice_.sums._held.values()}
         known |= {id(array) for free in table.buffers._free.values() for array in free}
         if not {*map(id, self.memory.in_use())} <= known:
             gc.collect()  # a raised exception may still reference some
@@ -236,62 +249,59 @@ class Sequenced(Slices):
 
 
 class Microbatches(Slices):
-    """BSP microbatches arrive in any order, at subsets of the slices, and repeatedly."""
+    """Overlapping BSP sums arrive in any order, at subsets of the slices, and repeatedly."""
 
     microbatches = MICROBATCHES
 
     def __init__(self) -> None:
         super().__init__()
         self.seen: set[tuple[int, int, int]] = set()
-        self.bodies: dict[int, Floats] = {}
 
     def reset_pushes(self) -> None:
         step = self.shard.table.step
         self.seen = {one for one in self.seen if one[0] < step}
 
     @rule(
-        microbatch=st.integers(0, MICROBATCHES - 1),
+        ends=st.sets(st.integers(0, MICROBATCHES), min_size=2, max_size=2).map(sorted),
         ago=st.integers(0, 3),
         indices=SOME,
-        out_of_memory=st.booleans(),
+        may_hold=st.booleans(),
     )
-    def push(self, microbatch: int, ago: int, indices: list[int], out_of_memory: bool) -> None:
-        """Push a microbatch of the step that every slice has reached, or of an earlier one."""
+    def push(self, ends: list[int], ago: int, indices: list[int], may_hold: bool) -> None:
+        """Push microbatches of the step that every slice has reached, or of an earlier one."""
         step = max(self.shard.table.step - max(ago - 1, 0), 0)
         some = self.some(indices)
-        value = float(MICROBATCHES * (step + microbatch))
-        gradient = np.full(sum(slice_.size for slice_ in some), value, np.float32)
-        self.memory.left = 0 if out_of_memory else None
-        try:
-            push = self.shard.push_microbatch(step, microbatch, gradient, slices=some)
-        except OutOfMemory:
-            return
-        finally:
-            self.memory.left = None
-        known = {index for index in indices if (step, microbatch, index) in self.seen}
-        assert push.duplicates == len(known)
-        assert {slice_.index for slice_, _ in push.new} == {*indices} - known
-        self.seen |= {(step, microbatch, index) for index in indices}
+        size = sum(slice_.size for slice_ in some)
+        sums = [
+            PartialSum(
+                span, len(span), np.full(size, MICROBATCHES * leaf_sum(step, span), np.float32)
+            )
+            for span in subtrees(Span(*ends), MICROBATCHES)
+        ]
+        self.shard.bodies.limit = MAX_HELD_BYTES if may_hold else 0
+        push = self.shard.push_sums(step, sums, slices=some)
+        pushed = {(step, microbatch, index) for microbatch in range(*ends) for index in indices}
+        assert {slice_.index for slice_ in push.new} == {index for *_, index in pushed - self.seen}
+        self.seen |= pushed
         if push.has_job:
-            self.bodies[id(push)] = gradient
             self.queue.append(push)
-        else:
-            gradient.fill(np.nan)  # the receive buffer is reused
 
     def applied(self, push: Any, error: Exception | None) -> None:
         assert error is None, "an accepted microbatch must not fail"
-        self.bodies.pop(id(push)).fill(np.nan)
-        for slice_, _ in push.new:
+        for slice_ in push.new:
             if slice_.step > self.updates[slice_.index]:
                 step = self.updates[slice_.index]
                 assert all(
                     (step, microbatch, slice_.index) in self.seen
                     for microbatch in range(MICROBATCHES)
                 )
-                self.sums[slice_.index] += sum(
-                    step + microbatch for microbatch in range(MICROBATCHES)
-                )
+                self.sums[slice_.index] += leaf_sum(step, Span(0, MICROBATCHES))
                 self.updates[slice_.index] += 1
+
+    def end(self) -> None:
+        super().end()
+        self.shard.store.drop("t")
+        assert self.shard.bodies.size == 0, "a request body leaked"
 
     @invariant()
     def a_step_closes_with_its_last_microbatch(self) -> None:

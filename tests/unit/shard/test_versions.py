@@ -79,4 +79,4 @@ def test_partially_closed_step_can_be_recomputed() -> None:
         assert again.duplicates == 1
         shard.finish(again)
         assert pinned(step + 1) == [(step + 1, before - 1)] * 3
-    assert len(shard.table.buffers) == 0, "a slice keeps only two versions"
+    assert all(len(slice_._previous) == 1 for slice_ in shard.slices), "two versions are enough"
