@@ -55,7 +55,7 @@ async def test_run_and_table_creation_survive_metadata_loss(
             table = await client.create_table("after-wipe", TWO)
             assert (await table.pull() == 2).all()
         placed = running.host.view.map
-        assert placed.run == known.run
+        assert placed.runs == known.runs
         assert placed.tables.keys() == {*known.tables, "after-wipe"}
         assert await value_of(store, f"config/{training.name}") is not None
         await training.wait_for_progress()

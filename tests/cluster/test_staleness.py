@@ -111,13 +111,24 @@ async def test_worker_producing_nan_is_evicted_and_the_others_finish(
 ) -> None:
     recipe = recipe_of(consistency=consistency, train__epochs=1)
     states: list[dict[str, Any]] = []
-    result, weights = await train(
-        recipe,
-        tmp_path,
-        both=3,
-        wrap={"peer-1": lambda inner: Poisoned(inner, reports_nan)},
-        progress=states.append,
-    )
+    all_joined = threading.Event()  # or this short run might end before peer-1 has any work
+
+    def on_progress(state: dict[str, Any]) -> None:
+        states.append(state)
+        if len(state["workers"]) == 3:
+            all_joined.set()
+
+    def start_together(compute: Any) -> Any:
+        initial_weights = compute.initial_weights
+        compute.initial_weights = lambda seed: all_joined.wait(60) and initial_weights(seed)
+        return compute
+
+    wrap = {
+        "peer-0": start_together,
+        "peer-1": lambda inner: start_together(Poisoned(inner, reports_nan)),
+        "peer-2": start_together,
+    }
+    result, weights = await train(recipe, tmp_path, both=3, wrap=wrap, progress=on_progress)
     assert result.status == "done"
     assert result.examples == 1438
     assert np.isfinite(weights).all()

@@ -21,15 +21,17 @@ async def hang(_: Any) -> None:
     await asyncio.Event().wait()
 
 
-async def test_applied_but_unreported_step_is_checkpointed(tmp_path: Path) -> None:
+async def test_applied_but_unreported_steps_are_checkpointed(tmp_path: Path) -> None:
     recipe = recipe_of(train__epochs=10_000, cluster__timeout=1.0)
     plan = plan_of(recipe)
     drivers: list[Driver] = []
+    reported: list[int] = []
 
     async with cluster(shards=1, workers=1, timeout=1.0) as running:
         handlers = running.peers[0].requests.handlers
 
         def on_progress(state: dict[str, Any]) -> None:
+            reported.append(state["steps"])
             if state["steps"]:  # drop all further messages from the worker
                 handlers.update({Report: hang, Heartbeat: hang})
             if state["evicted"]:
@@ -39,7 +41,7 @@ async def test_applied_but_unreported_step_is_checkpointed(tmp_path: Path) -> No
         result, weights = await running.train(plan, spec, tmp_path, on_progress, drivers.append)
     assert (result.status, result.stopped_because) == ("stopped", "enough")
     saved = load_latest(tmp_path, print)
-    assert saved.run["steps"] == result.steps + 1
+    assert saved.run["steps"] == result.steps > reported[-1]
     alone = train_reference(recipe, 1, "numpy", steps=saved.run["steps"])
     assert np.allclose(weights, alone, atol=1e-5)
 

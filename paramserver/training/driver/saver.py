@@ -185,7 +185,7 @@ class RunSaver:
         """Write the final weights as the run's model and as a checkpoint.
 
         Args:
-            result: Receives the paths of both.
+            result: Receives the paths of both, and the number of steps that they include.
             timeout: Returns how many seconds to keep retrying unreachable peers; it may shrink.
 
         Raises:
@@ -204,6 +204,10 @@ class RunSaver:
                     log.warning("waiting for the run's final weights: %s", error)
                 warned = True
                 await asyncio.sleep(MIN_RETRY_DELAY)
+        # The shards may have committed steps that the last worker did not live to report.
+        counts: Any = snapshot.run
+        result.steps, result.examples = counts["steps"], counts["examples"]
+        result.epochs = counts["epochs_done"]
         path, save = self._output / MODEL_FILE, self._plan.task.save
         try:
             await self._loop.run_in_executor(None, save, path, snapshot.table.weights, {})

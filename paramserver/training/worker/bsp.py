@@ -266,12 +266,17 @@ class BspTrainer:
         """Compute the microbatches of a subtree, and add them in the reduction tree's order."""
         if len(subtree) > 1:
             left, right = [await self._sum(window, step, child) for child in children(subtree)]
+            started = self._now()
             if left.values.size > MAX_INLINE_ADD:
-                started = self._now()
-                await self._thread.run(_add, left.values, right.values)
-                self._reporter.pending.record_time(compute=self._now() - started)
+                finite = await self._thread.run(_add, left.values, right.values)
             else:
-                _add(left.values, right.values)
+                finite = _add(left.values, right.values)
+            self._reporter.pending.record_time(compute=self._now() - started)
+            if not finite:
+                raise NonFinite(
+                    f"step {step} of table {self._table.name!r} overflowed although each "
+                    "microbatch was finite"
+                )
             self._free_buffers.append(right.values)
             return PartialSum(subtree, left.examples + right.examples, left.values)
         if not self._ranges(step):  # other workers have taken over
@@ -354,6 +359,11 @@ class BspTrainer:
         await self._thread.run(self._thread.compute.release_buffers)
 
 
-def _add(total: Floats, addend: Floats) -> None:
-    with np.errstate(all="ignore"):  # the shards reject an overflow
-        np.add(total, addend, out=total)
+def _add(total: Floats, addend: Floats) -> bool:
+    """Add in place; return False if the sum overflows."""
+    try:
+        with np.errstate(all="ignore", over="raise"):
+            np.add(total, addend, out=total)
+    except FloatingPointError:
+        return False
+    return True
