@@ -12,7 +12,7 @@ if TYPE_CHECKING:  # slow to import, and `paramserver status` imports this modul
 COMPUTE_BOUND = 0.7
 """The share of compute above which tuning the communication gains less than more workers do."""
 UNEQUAL = 0.2
-"""The difference between two workers' shares of compute at which they count as unequal."""
+"""Workers are unequal if the least busy one waits this much more of its time than the busiest."""
 MIN_PRESENCE = 0.25
 """A worker is compared only if it trained this fraction of the time of the longest-serving one."""
 LARGE_MODEL = 2_000_000
@@ -40,21 +40,18 @@ def explain_speed(
         return None
     share = shares(total)
     longest = max(map(_seconds, time["workers"].values()), default=0.0)
-    busy = [
-        shares(worker)["compute"]
-        for worker in time["workers"].values()
-        if _seconds(worker) >= MIN_PRESENCE * longest
-    ]
+    workers = [shares(x) for x in time["workers"].values() if _seconds(x) >= MIN_PRESENCE * longest]
+    workers.sort(key=lambda worker: worker["compute"])
     if share["compute"] >= COMPUTE_BOUND:
         fixed = recipe.train.microbatches if recipe.consistency == "bsp" else None
-        also = ", with more train.microbatches" if fixed is not None and fixed <= len(busy) else ""
+        also = ", with more train.microbatches" if fixed and fixed <= len(workers) else ""
         advice = f"workers on more machines or GPUs should help{also}"
         return f"{_percent(share['compute'])} of the time went to compute: {advice}"
     shards = ["more shards"] if parameters >= LARGE_MODEL and not local else []
     if share["network"] >= share["waiting"]:
         use = f"{_percent(share['network'])} of the time went to the network"
         options = [*_larger_batch(recipe), *_local_steps(recipe), *shards]
-    elif busy and max(busy) - min(busy) >= UNEQUAL:
+    elif workers and workers[0]["waiting"] - workers[-1]["waiting"] >= UNEQUAL:
         use = f"{_percent(share['waiting'])} of the time went to waiting for slower workers"
         options = _for_unequal_workers(recipe)
     else:

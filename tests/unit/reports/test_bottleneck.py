@@ -66,6 +66,10 @@ def test_more_shards_are_suggested_only_across_machines() -> None:
     assert explain(NETWORK, local=False) == f"{explain(NETWORK)}, or more shards"
 
 
+def test_no_worker_is_blamed_if_all_wait_alike() -> None:
+    assert "slower workers" not in explain([(4, 1, 5), (1, 4, 5)])
+
+
 def test_worker_that_barely_took_part_is_not_compared() -> None:
     assert "slower workers" not in explain([(40, 10, 50), (1, 0, 0)])
 
