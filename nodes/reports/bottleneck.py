@@ -52,7 +52,7 @@ def explain_speed(
         use = f"{_percent(share['network'])} of the time went to the network"
         options = [*_larger_batch(recipe), *_local_steps(recipe), *shards]
     elif workers and workers[0]["waiting"] - workers[-1]["waiting"] >= UNEQUAL:
-        use = f"{_percent(share['waiting'])} of the time went to waiting for slower workers"
+        use = f"{_percent(share['waiting'])} of the time went to waiting, with unequal loads"
         options = _for_unequal_workers(recipe)
     else:
         use = f"{_percent(share['waiting'])} of the time went to waiting"
@@ -124,5 +124,7 @@ def _for_unequal_workers(recipe: Recipe) -> list[str]:
     """Suggest smaller units of work, or no barrier: SSP still follows a worker that is always slow."""
     if recipe.consistency == "asp":  # waits only for the last minibatches before a validation
         return ["removing the slowest worker"]
-    finer = ["more train.microbatches"] if recipe.consistency == "bsp" else ["a larger --staleness"]
+    finer = ["a larger --staleness"]
+    if recipe.consistency == "bsp":  # a worker is left out if its share would not repay a transfer
+        finer = ["more train.microbatches", *_larger_batch(recipe)]
     return [*finer, "--consistency asp"] if _may_leave_bsp(recipe) else finer

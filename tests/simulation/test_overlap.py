@@ -94,3 +94,17 @@ def test_no_overlap_if_weights_must_include_the_last_push(
     expected = {"step": 1.8, "compute": 1.0, "network": 0.8, "waiting": 0.0}
     assert per_step(state) == pytest.approx(expected, abs=0.03)
     assert state["staleness"]["versions_mean"] == 0
+
+
+def test_time_of_a_bsp_worker_without_work_counts_as_waiting(tmp_path: Path) -> None:
+    async def finish(_: object, __: object, training: asyncio.Task[RunOutcome]) -> RunOutcome:
+        return await training
+
+    table = TableSpec(
+        size=SIZE, consistency="bsp", microbatches=1, optimizer=Optimizer(learning_rate=1.0)
+    )
+    machines = [SHARD, WORKER, WORKER]
+    state = simulate_run(tmp_path, finish, table, epochs=20, machines=machines).state
+    total = state["time_breakdown"]["total"]
+    assert total["compute"] == pytest.approx(state["seconds"], rel=0.15)
+    assert total["waiting"] == pytest.approx(state["seconds"], rel=0.15)

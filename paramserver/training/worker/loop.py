@@ -164,6 +164,7 @@ class RunWorker:
             if self._leaving:
                 await self._reporter.leave()
                 return Finished("left", None)
+            self._stopwatch.lap()
             work = await self._reporter.report(wants_work=True)
             if isinstance(work, Finished):
                 return work
@@ -174,8 +175,13 @@ class RunWorker:
                 self._reporter.pending.initialized = True
             elif isinstance(work, StepPlan):
                 assert self._group is not None
-                await self._bsp.train(work, self._group)
+                self._stopwatch.stop()  # BSP steps record their own time, but not the gaps
+                try:
+                    await self._bsp.train(work, self._group)
+                finally:
+                    self._stopwatch.start()
             elif isinstance(work, Calibrate):
+                self._stopwatch.start()
                 await self._bsp.calibrate(work)
             elif isinstance(work, TrainRange):
                 assert self._group is not None

@@ -1,4 +1,4 @@
-"""Divides an SSP or ASP worker's time into compute, network and waiting."""
+"""Divides a worker's time into compute, network and waiting."""
 
 from __future__ import annotations
 
@@ -29,26 +29,27 @@ class Stopwatch:
 
     def start(self) -> None:
         """Start recording, or continue."""
-        self._lap()
+        self.lap()
         self._since = self._clock()
 
     def stop(self) -> None:
         """Record the time until now, and nothing more until `start`."""
-        self._lap()
+        self.lap()
         self._since = None
 
     @contextmanager
     def measure(self, activity: Activity) -> Iterator[None]:
         """Mark an activity as in progress for the duration of a ``with`` block."""
-        self._lap()
+        self.lap()
         self._active[activity] += 1
         try:
             yield
         finally:
-            self._lap()
+            self.lap()
             self._active[activity] -= 1
 
-    def _lap(self) -> None:
+    def lap(self) -> None:
+        """Record the time until now, unless the stopwatch is stopped."""
         if self._since is not None:
             now, active = self._clock(), self._active
             use = "compute" if active["compute"] else "network" if active["network"] else "waiting"

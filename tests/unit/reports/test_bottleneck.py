@@ -38,8 +38,8 @@ def test_main_use_of_the_time_is_named() -> None:
         "50 % of the time went to waiting: try a larger --batch-size, or --consistency ssp"
     )
     assert explain(UNEQUAL) == (
-        "40 % of the time went to waiting for slower workers: try more train.microbatches, "
-        "or --consistency asp"
+        "40 % of the time went to waiting, with unequal loads: try more train.microbatches, "
+        "or a larger --batch-size, or --consistency asp"
     )
 
 
@@ -67,11 +67,11 @@ def test_more_shards_are_suggested_only_across_machines() -> None:
 
 
 def test_no_worker_is_blamed_if_all_wait_alike() -> None:
-    assert "slower workers" not in explain([(4, 1, 5), (1, 4, 5)])
+    assert "unequal" not in explain([(4, 1, 5), (1, 4, 5)])
 
 
 def test_worker_that_barely_took_part_is_not_compared() -> None:
-    assert "slower workers" not in explain([(40, 10, 50), (1, 0, 0)])
+    assert "unequal" not in explain([(40, 10, 50), (1, 0, 0)])
 
 
 @pytest.mark.parametrize(
