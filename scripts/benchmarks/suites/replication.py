@@ -125,7 +125,7 @@ async def shard_role(channel: ParentChannel) -> None:
     settings = channel.settings
     engine = partial(open_optimizer_device, settings["device"])
     config = PeerConfig(cluster=ClusterConfig(replicas=settings["replicas"]))
-    identity = new_identity("first" if settings["join"] is None else "second")
+    identity = new_identity(settings.get("peer", "first" if settings["join"] is None else "second"))
     peer = Peer(
         config, identity, b"", shard=True, join=settings["join"], open_optimizer_device=engine
     )

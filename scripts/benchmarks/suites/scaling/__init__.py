@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
-from scripts.benchmarks.suites.scaling import emulated, frames, real
+from scripts.benchmarks.suites.scaling import emulated, frames, late_shard, real
 
 PARTS = (
     real.run,
     emulated.run,
+    late_shard.run,
     frames.run,
 )
 """Each part starts its processes only if `Reporter.selects` one of its cases."""

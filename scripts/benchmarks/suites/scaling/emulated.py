@@ -14,6 +14,7 @@ from typing import Any
 from paramserver.base.identity import new_identity
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import suppress_echo
+from paramserver.cluster.map import ClusterMap
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import NotReady
 from paramserver.peer.peer import Peer
@@ -29,6 +30,7 @@ from scripts.benchmarks.harness.suite import Settings
 from scripts.benchmarks.suites.scaling.emulated_task import (
     UNIT_EXAMPLES,
     UNIT_SECONDS,
+    WEIGHTS,
     EmulatedTask,
 )
 from scripts.benchmarks.suites.steady_run import Period, Periods
@@ -59,12 +61,14 @@ class Scenario:
         units: Batch size, in multiples of `UNIT_EXAMPLES`.
         microbatches: A fixed number of microbatches, or None for the default.
         late: Speed of a worker that joins after the warm-up, if any.
+        weights: Number of float32 weights.
     """
 
     speeds: tuple[float, ...]
     units: int
     microbatches: int | None = None
     late: float | None = None
+    weights: int = WEIGHTS
 
 
 class Cluster:
@@ -95,6 +99,16 @@ class Cluster:
         await wait_all_started(*added)
         self.workers += added
 
+    async def add_shard(self, name: str) -> None:
+        """Start another shard, and wait until it has joined."""
+        options = {"replicas": ClusterConfig().replicas, "join": self._address, "peer": name}
+        await wait_all_started(await self._spawn("shard", None, **options))
+
+    @property
+    def map(self) -> ClusterMap:
+        """The current cluster map."""
+        return self._peer.view.map
+
     async def _spawn(
         self, role: str, cores: tuple[int, ...] | None, **options: Any
     ) -> BenchProcess:
@@ -105,7 +119,7 @@ class Cluster:
     @asynccontextmanager
     async def training(self, scenario: Scenario) -> AsyncIterator[Training]:
         """Train while the context is open; afterwards, `Training.step_starts` is complete."""
-        task = EmulatedTask(scenario.units * UNIT_EXAMPLES, scenario.microbatches)
+        task = EmulatedTask(scenario.units * UNIT_EXAMPLES, scenario.microbatches, scenario.weights)
         plan = Plan(task, new_run_name("emulated"), ONE_DAY, keep_checkpoints=1)
         count = len(scenario.speeds)
         spec = plan.spec(workers=count, min_workers=count, min_shards=SHARDS)

@@ -49,15 +49,17 @@ class EmulatedTask:
     Attributes:
         batch_size: Examples per step.
         microbatches: A fixed number of microbatches, or None for the default.
+        weights: Number of float32 weights.
     """
 
     batch_size: int
     microbatches: int | None
+    weights: int = WEIGHTS
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
         """Describe the run."""
         table = TableSpec(
-            size=WEIGHTS,
+            size=self.weights,
             optimizer=Optimizer(name="sgd", learning_rate=((0, 1e-3),)),
             consistency="bsp",
             microbatches=microbatches or self.microbatches or workers,
@@ -104,6 +106,7 @@ class EmulatedDevice:
 
     def __init__(self, speed: float) -> None:
         self._seconds_per_example = UNIT_SECONDS / UNIT_EXAMPLES / speed
+        self._size = 0
         self.step_starts: dict[int, float] = {}
 
     def open(self) -> None:
@@ -111,6 +114,7 @@ class EmulatedDevice:
 
     def build(self, spec: RunSpec, report: ReportActivity) -> tuple[Compute, str]:
         """Return this device."""
+        self._size = spec.table.size
         return cast(Compute, self), FINGERPRINT
 
     def release_buffers(self) -> None:
@@ -118,7 +122,7 @@ class EmulatedDevice:
 
     def initial_weights(self, seed: int) -> Floats:
         """Return zeros."""
-        return np.zeros(WEIGHTS, np.float32)
+        return np.zeros(self._size, np.float32)
 
     def gradient(
         self,
